@@ -14,7 +14,7 @@ use tokio::task::AbortHandle;
 use crate::convert::{Reply, failure};
 use crate::process::{Owned, Process};
 
-/// How often a waiting thread checks for signals such as Ctrl-C.
+/// The interval at which a waiting thread checks for signals such as Ctrl-C.
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The result of a call.
@@ -69,15 +69,15 @@ impl Call {
         }
     }
 
-    /// Like `wait`, but appends the returned list to `taken`. If Python did that after `wait`, a signal handler could
-    /// raise in between, and the items would be lost.
+    /// Like `wait`, but appends the returned items to `taken`. If Python code appended them after `wait`, a signal
+    /// handler could raise an exception between the two steps, and the items would be lost.
     fn wait_into(&self, taken: &Bound<'_, PyAny>) -> PyResult<()> {
         let items = self.wait(taken.py())?;
         taken.call_method1("extend", (items,)).map(drop)
     }
 
-    /// Runs the call in the background; its result goes to `future`, on the loop of `completions`. Once the
-    /// interpreter is exiting, the loop is no longer woken, and must poll [`Completions::deliver`].
+    /// Runs the call in the background, and delivers its result to `future` on the loop of `completions`. Once the
+    /// interpreter is exiting, the loop is no longer woken, so it must poll [`Completions::deliver`].
     fn start(&self, completions: &Bound<'_, Completions>, future: Py<PyAny>) -> PyResult<Task> {
         let (process, running) = self.take()?;
         let (waiting, slot) = (completions.get().waiting.clone(), Slot::default());
@@ -158,9 +158,9 @@ impl Drop for Promise {
 
 /// The results that one asyncio loop has not yet received.
 pub(crate) struct ResultQueue {
-    /// `loop.call_soon_threadsafe`.
+    /// The loop's `call_soon_threadsafe` method.
     schedule: Py<PyAny>,
-    /// Bounded by the number of the loop's calls in flight.
+    /// The queued results with their futures. There is at most one per call that the loop has in flight.
     results: Mutex<Vec<(Py<PyAny>, Slot)>>,
 }
 

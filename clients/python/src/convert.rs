@@ -99,7 +99,7 @@ pub(crate) fn duration(seconds: Option<f64>) -> PyResult<Option<Duration>> {
     if duration.is_zero() { Err(invalid()) } else { Ok(Some(duration)) }
 }
 
-/// An add. Its amount and bounds must be signed 64-bit integers.
+/// Converts the arguments of an add. The amount and the bounds must be signed 64-bit integers.
 pub(crate) fn addition(
     key: &Bound<'_, PyAny>,
     delta: &Bound<'_, PyAny>,
@@ -128,7 +128,7 @@ fn integer(object: &Bound<'_, PyAny>, name: &str) -> PyResult<i64> {
     }
 }
 
-/// One operation of a batch, as `kritaclient._values` encodes it: `(kind, key, further arguments)`.
+/// Converts one operation of a batch, which `kritaclient._values` encodes as `(kind, key, further arguments)`.
 pub(crate) fn operation(object: &Bound<'_, PyAny>) -> PyResult<BatchOperation> {
     type Any<'py> = Bound<'py, PyAny>;
     let (kind, key, rest): (String, Any<'_>, Any<'_>) = object.extract()?;
@@ -194,7 +194,7 @@ fn optional_value(py: Python<'_>, read: &RecordRead) -> PyResult<Py<PyAny>> {
     read.record.as_ref().map_or_else(|| Ok(py.None()), |record| value(py, record, read.stale_at))
 }
 
-/// A read that a quorum confirmed.
+/// Wraps a record as the result of a read that a quorum confirmed.
 pub(crate) fn confirmed(record: Option<Record>) -> RecordRead {
     RecordRead { record, stale_at: None }
 }
@@ -338,7 +338,7 @@ fn outcome(py: Python<'_>, outcome: BatchOutcome) -> PyResult<Py<PyAny>> {
     Ok(parts.into_any().unbind())
 }
 
-/// The fields of `kritaclient.Shard`.
+/// Returns the fields from which Python builds a `kritaclient.Shard`.
 fn shard_fields(py: Python<'_>, shard: &kritaclient::Shard) -> PyResult<Py<PyAny>> {
     let fields = PyDict::new(py);
     fields.set_item("number", shard.number)?;

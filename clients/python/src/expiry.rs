@@ -50,9 +50,10 @@ pub(crate) fn wait_limit(object: Option<&Bound<'_, PyAny>>) -> PyResult<Option<D
 
 /// Converts a Unix timestamp or a `datetime` with a time zone.
 fn deadline(object: &Bound<'_, PyAny>) -> PyResult<Expiry> {
-    /// In September 2001. A smaller number is probably a TTL, and would remove the key at once.
+    /// The earliest accepted Unix timestamp, in September 2001. A smaller number is probably a TTL, and would remove
+    /// the key at once.
     const SECONDS_MIN: f64 = 1e9;
-    /// In the year 5138. A larger number is probably in milliseconds.
+    /// The latest accepted Unix timestamp, in the year 5138. A larger number is probably in milliseconds.
     const SECONDS_MAX: f64 = 1e11;
     let py = object.py();
     let timestamp = match object.hasattr(intern!(py, "utcoffset"))? {

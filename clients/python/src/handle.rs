@@ -28,7 +28,7 @@ use crate::watch::{Watch, waiting_time};
 
 /// One process's client, with its own connections and sessions.
 pub(crate) struct Connection {
-    /// The error is that of invalid options. The first call reports it.
+    /// The client, or an error if the options are invalid. The first call reports that error.
     client: Result<Client, Error>,
 }
 
@@ -43,12 +43,13 @@ impl Connection {
 #[pyclass(frozen, module = "kritaclient._native")]
 pub(crate) struct Handle {
     options: Options,
-    /// `None` once it is closed. Only locked with the GIL held, so a forked child never finds it locked.
+    /// The connection, or `None` once the client is closed. The mutex is locked only with the GIL held, so a forked
+    /// child never finds it locked.
     current: Mutex<Option<Owned<Arc<Connection>>>>,
 }
 
 impl Handle {
-    /// Runs `work` on this process's connection. After a fork, it first creates a new one.
+    /// Runs `work` on this process's connection. In a forked child, it first creates a new connection.
     fn on_connection<R>(
         &self,
         py: Python<'_>,
@@ -80,7 +81,7 @@ impl Handle {
 }
 
 impl Drop for Handle {
-    /// A snapshot that has just ended is released even if the program exits next.
+    /// Ensures that a snapshot that has just ended is released, even if the program exits immediately afterwards.
     fn drop(&mut self) {
         self.finish_releases();
     }
@@ -142,7 +143,7 @@ impl Handle {
         }))
     }
 
-    /// Makes the program's exit wait for what this client is releasing now.
+    /// Makes the program wait at exit for the releases that this client has in flight.
     fn finish_releases(&self) {
         let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(connection) = current.as_ref().filter(|connection| connection.process().is_this_one())
@@ -272,8 +273,8 @@ impl Handle {
         })
     }
 
-    /// Resolves an unknown outcome, and returns whether the write was applied. The message identifies the write only
-    /// if the caller rebuilt the exception without its id.
+    /// Resolves an unknown outcome, and returns whether the write was applied. `write_id` identifies the write. If the
+    /// caller has rebuilt the exception without that id, `message` identifies it instead.
     fn resolve(
         &self,
         py: Python<'_>,
@@ -331,7 +332,8 @@ impl Handle {
         timeout: Option<f64>,
         fence: Option<&Lock>,
     ) -> PyResult<Attempt> {
-        // A caller may pass what is left of its own deadline. Without time, the first request fails as not applied.
+        // A caller may pass the time left until its own deadline. If no time is left, the first request fails as not
+        // applied.
         let timeout = if timeout.is_some_and(|seconds| seconds <= 0.0) {
             Some(Duration::ZERO)
         } else {

@@ -11,13 +11,14 @@ use crate::call::Call;
 use crate::convert::{Reply, failure};
 use crate::process::{Owned, Process};
 
-/// A lock from its grant on. It belongs to the process that acquired it: a forked child neither holds nor releases it.
+/// A granted lock. It belongs to the process that acquired it: a forked child neither holds nor releases it.
 #[pyclass(frozen, module = "kritaclient._native")]
 pub(crate) struct Lock {
-    /// `None` once it is released. Only locked with the GIL held, so a forked child never finds it locked.
+    /// The lock and its client, or `None` after the release. The mutex is locked only with the GIL held, so a forked
+    /// child never finds it locked.
     lock: Mutex<Option<Owned<(kritaclient::Lock, Client)>>>,
     fence: Owned<Fence>,
-    /// Copies for a forked child, which must not touch `fence`.
+    /// The lock's key. `key` and `number` are copied from `fence`, because a forked child must not access `fence`.
     key: bytes::Bytes,
     /// The fencing number.
     #[pyo3(get)]
@@ -56,12 +57,12 @@ impl Lock {
 
 #[pymethods]
 impl Lock {
-    /// The message that says why the lock was lost, unless it is held or was held until its release.
+    /// Returns why the lock was lost, or `None` if it is still held or was held until its release.
     fn loss(&self) -> Option<String> {
         self.own_fence()?.loss().map(|error| error.detail().message.clone())
     }
 
-    /// Releases the lock in the background. The program's exit waits for that.
+    /// Releases the lock in the background. At exit, the program waits for the release.
     fn discard(&self) {
         if let Some((lock, client)) = self.take() {
             drop(lock);
@@ -69,7 +70,7 @@ impl Lock {
         }
     }
 
-    /// For how many seconds the lock is certain to last; 0 once it is lost or released.
+    /// Returns the number of seconds for which the lock is certain to last, or 0 once it is lost or released.
     fn remaining(&self) -> f64 {
         self.own_fence().and_then(|fence| fence.remaining().ok()).unwrap_or_default().as_secs_f64()
     }
@@ -84,7 +85,7 @@ impl Lock {
         }))
     }
 
-    /// Releases the lock. Returns whether it was held until then. A call that is dropped releases it in the
+    /// Releases the lock. Returns whether it was held until then. If the call is dropped, the lock is released in the
     /// background.
     fn release(&self, py: Python<'_>) -> PyResult<Call> {
         let lock = self.take();

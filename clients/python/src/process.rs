@@ -25,9 +25,10 @@ pub(crate) struct Process {
     /// The channel to the thread that wakes asyncio loops. Only that thread waits for the GIL, so a busy interpreter
     /// does not delay network I/O.
     wakes: mpsc::Sender<Wake>,
-    /// That thread, until it is stopped.
+    /// The handle of the thread that wakes asyncio loops, or `None` once that thread is stopped.
     waker: Mutex<Option<JoinHandle<()>>>,
-    /// The tasks that wait for the releases of clients that have ended. Only locked with the GIL held.
+    /// The tasks that wait until closed or dropped clients have sent their releases. The mutex is locked only with the
+    /// GIL held.
     releases: Mutex<Vec<tokio::task::JoinHandle<()>>>,
 }
 
@@ -39,7 +40,8 @@ enum Wake {
     End,
 }
 
-/// Only locked with the GIL held. A thread that forks holds the GIL, so a child never finds this locked.
+/// The state of the current process. The mutex is locked only with the GIL held. A thread that forks holds the GIL, so
+/// a child never finds it locked.
 static CURRENT: Mutex<Option<&'static Process>> = Mutex::new(None);
 
 impl Process {
@@ -78,7 +80,7 @@ impl Process {
         self.id == std::process::id()
     }
 
-    /// Makes [`wait_for_releases`] wait for what `client` is releasing now.
+    /// Makes [`wait_for_releases`] wait for the releases that `client` has in flight.
     pub(crate) fn finish_releases(&self, client: Client) {
         let mut releases = self.releases.lock().unwrap_or_else(PoisonError::into_inner);
         releases.retain(|task| !task.is_finished());
@@ -92,7 +94,7 @@ impl Process {
     }
 }
 
-/// Waits up to 2 s for the releases of the clients that have ended. Python calls it when it exits.
+/// Waits up to 2 s until closed or dropped clients have sent their releases. Python calls this function at exit.
 #[pyfunction]
 pub(crate) fn wait_for_releases(py: Python<'_>) {
     let current = *CURRENT.lock().unwrap_or_else(PoisonError::into_inner);
@@ -133,8 +135,8 @@ fn wake_loops(receiver: &mpsc::Receiver<Wake>) {
     }
 }
 
-/// A value that only the process that created it drops. In a forked child, its mutexes may be held by threads that do
-/// not exist.
+/// A value that is dropped only by the process that created it. In a forked child, the value's mutexes may be held by
+/// threads that do not exist.
 pub(crate) struct Owned<T> {
     process: &'static Process,
     value: Option<T>,

@@ -20,7 +20,8 @@ pub(crate) struct Query(kritaclient::Query);
 
 #[pymethods]
 impl Query {
-    /// Selects the keys of a range that match `condition`, which is the text form or a tree from `_filters`.
+    /// Creates a query for the keys of a range that match `condition`. The condition is a filter in text form, or a
+    /// tree from `_filters`.
     #[new]
     fn new(
         prefix: Option<&Any<'_>>,
@@ -71,7 +72,7 @@ impl Query {
     }
 }
 
-/// Returns what `patch` makes of the value of `key`, as the servers compute it.
+/// Returns the result of applying `patch` to the value of `key`, as the servers compute it.
 #[pyfunction]
 pub(crate) fn merge_patch<'py>(
     py: Python<'py>,
@@ -89,7 +90,7 @@ pub(crate) fn direction(reverse: bool) -> Direction {
     if reverse { Direction::Reverse } else { Direction::Forward }
 }
 
-/// Reads the next page. A range that is empty by its bounds has none.
+/// Reads the next page. If the bounds make the range empty, returns an empty page.
 pub(crate) async fn next_page(mut results: QueryResults) -> Result<Reply, Error> {
     Ok(match results.next_page().await.transpose()? {
         Some(QueryPage { items, cursor, explanation, .. }) => Reply::Page(items, cursor, explanation),
@@ -107,7 +108,7 @@ pub(crate) fn path(field: &Any<'_>) -> PyResult<Path> {
     }
 }
 
-/// The fields of `kritaclient.Index`.
+/// Returns the fields from which Python builds a `kritaclient.Index`.
 pub(crate) fn index_fields(py: Python<'_>, index: &Index) -> PyResult<Py<PyAny>> {
     let fields = PyDict::new(py);
     fields.set_item("name", &index.name)?;
@@ -130,7 +131,7 @@ fn filter(condition: &Any<'_>) -> PyResult<Filter> {
     Ok(filter)
 }
 
-/// Converts `(operator, operands...)`, which has `depth` trees around it.
+/// Converts a filter tree of the form `(operator, operands...)`. `depth` is its nesting level.
 fn filter_of_tree(tree: &Any<'_>, depth: usize) -> PyResult<Filter> {
     let py = tree.py();
     if depth > FILTER_DEPTH_MAX {
@@ -164,7 +165,7 @@ fn filter_of_tree(tree: &Any<'_>, depth: usize) -> PyResult<Filter> {
     })
 }
 
-/// Parses a text form. The error shows the text with a caret under the mistake.
+/// Parses a filter or a path in text form. The error shows the text with a caret under the mistake.
 fn parse<T>(text: &Bound<'_, PyString>, parser: fn(&str) -> Result<T, json::Error>) -> PyResult<T> {
     let (py, text) = (text.py(), text.to_cow()?);
     parser(&text).map_err(|error| invalid(py, error.annotate(&text)))

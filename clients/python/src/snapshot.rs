@@ -16,7 +16,7 @@ use crate::scan::Scan;
 struct State {
     connection: Arc<Connection>,
     range: ScanOptions,
-    /// `Some` between `begin` and `end`.
+    /// The snapshot. It is `Some` between `begin` and `end`.
     pinned: Mutex<Option<kritaclient::Snapshot>>,
 }
 
@@ -27,7 +27,7 @@ pub(crate) struct Taken {
 }
 
 impl Taken {
-    /// Makes the snapshot readable. This runs with the GIL held, so it cannot overtake an `end`.
+    /// Makes the snapshot readable. This runs with the GIL held, so it cannot race with a call of `end`.
     pub(crate) fn deliver(self) {
         *self.state.pinned.lock().unwrap_or_else(PoisonError::into_inner) = Some(self.snapshot);
     }

@@ -18,7 +18,8 @@ use crate::process::{Owned, Process};
 /// An attempt, from its start until `finish` or `abort`.
 #[pyclass(frozen, module = "kritaclient._native")]
 pub(crate) struct Attempt {
-    /// `None` once it has ended. Only locked with the GIL held, so a forked child never finds it locked.
+    /// The attempt, or `None` once it has ended. The mutex is locked only with the GIL held, so a forked child never
+    /// finds it locked.
     attempt: Mutex<Option<Owned<TransactionAttempt>>>,
 }
 

@@ -31,7 +31,8 @@ struct Shared {
 }
 
 enum State {
-    /// The set has the task that establishes the watch, once a step has begun. It outlasts a step that times out.
+    /// The watch is not established yet. The first step adds the task that establishes it to this set, so the task
+    /// survives a step that times out.
     New(JoinSet<Result<kritaclient::Watch, Error>>),
     Established(Box<kritaclient::Watch>),
     Closed,
@@ -89,7 +90,8 @@ impl Watch {
         };
         let pause = page.pause.as_ref().map(|pause| (pause.to_string(), shards, error));
         tuples.push(("progress", page.cursor, page.resolved_version, pause).into_pyobject(py)?);
-        // Creating the exception runs Python code, which a signal can interrupt. The rest does not.
+        // Creating the exception runs Python code, which a signal can interrupt. The remaining steps run no Python
+        // code.
         if shared.page().take().is_some() {
             events.call_method1("extend", (tuples,))?;
         }

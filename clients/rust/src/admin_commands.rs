@@ -58,8 +58,8 @@ impl Round {
         Self { began: Instant::now(), timeout, best_error: None, is_refused: false }
     }
 
-    /// Returns how long the next of `nodes` nodes may take, or `None` if the round has too little time left for it.
-    /// A node that hangs leaves a third of the timeout to the others.
+    /// Returns the timeout for the next node out of `nodes` nodes, or `None` if the round has too little time left. If
+    /// one node hangs, a third of the caller's timeout remains for the others.
     fn node_limit(&self, nodes: usize) -> Option<Duration> {
         let share = if nodes == 1 { self.timeout } else { self.timeout / 3 * 2 };
         let remaining = self.timeout.saturating_sub(self.began.elapsed());
@@ -67,7 +67,8 @@ impl Round {
             .then(|| remaining.min(share).min(ADMIN_TIMEOUT))
     }
 
-    /// Whether a request after `pause` is worth sending. A change that times out has an unknown outcome.
+    /// Whether enough time remains after `pause` to send another request. If a change timed out, its outcome would be
+    /// unknown.
     fn has_time(&self, pause: Duration) -> bool {
         self.timeout.saturating_sub(self.began.elapsed() + pause) > (self.timeout / 10).min(ELECTION_MAX)
     }
@@ -147,7 +148,7 @@ impl Cluster {
         limit: Duration,
     ) -> Result<()> {
         let (target, recipient) = match &command {
-            // These are for a node that is not a member yet, even if a lost member had the same address.
+            // These commands go to a node that is not a member yet, even if a lost member had the same address.
             AdminCommand::Create(_) | AdminCommand::Join(_) => {
                 (Target { node_number: 0, address: address.to_owned(), core: None }, Recipient::Address)
             }
@@ -183,8 +184,8 @@ impl Cluster {
         }
     }
 
-    /// Which nodes may receive a request for the cluster's metadata. A seed always may, even if it is a node of a
-    /// re-created cluster that this client has not noticed yet.
+    /// Returns which nodes may receive a request for the cluster's metadata. A seed node always may, even if it belongs
+    /// to a re-created cluster that this client has not noticed yet.
     fn admin_recipient(&self, target: &Target) -> Recipient {
         if self.is_seed(&target.address) { Recipient::Address } else { self.any_node() }
     }
@@ -201,7 +202,7 @@ impl Cluster {
         }
     }
 
-    /// Sends a read that any node can serve to one node after another, until one succeeds or `timeout` has passed.
+    /// Sends a read that any node can serve. Tries the nodes in turn, until one succeeds or `timeout` has passed.
     pub(crate) async fn read_from_any_node(
         &self,
         mut request: Request,

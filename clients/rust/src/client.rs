@@ -104,7 +104,7 @@ impl Client {
         self.timeout
     }
 
-    /// The default timeout. Unlike that of a single request, it has no upper limit.
+    /// The default timeout in milliseconds. Unlike the timeout of a single request, it has no upper limit.
     pub(crate) fn timeout_ms(&self) -> u64 {
         milliseconds(self.default_timeout())
     }

@@ -39,13 +39,13 @@ use krita_proto::error::ErrorCode;
 use krita_proto::ring::Ring;
 use krita_proto::routing::TIMEOUT_MS_MAX;
 
-/// The minimum timeout for the first replica in a read that any replica may serve. Above this, the read reserves half
-/// of its time for a second replica.
+/// The minimum timeout for the first replica, in a read that any replica may serve. If the read has enough time, it
+/// reserves half for a second replica.
 const FIRST_REPLICA_MS_MIN: u64 = 250;
 
-/// A shard uses a write's reported age to decide whether it would still have a record of it, and allows 30 s for the
-/// request's transit. If the response takes longer than this by either clock, the request may have been delayed too
-/// long for that age to be valid.
+/// The maximum round-trip time of a request that resolves a write, by either clock. The shard uses the write's reported
+/// age to decide whether it would still have a record of the write, and allows 30 s for the request's transit. After a
+/// slower response, the reported age may have been outdated when it arrived.
 const RESOLVE_MS_MAX: u64 = 10_000;
 
 /// The state that all clones of a client share.
@@ -76,7 +76,7 @@ impl Drop for Cluster {
 /// If the wall clock advances this much more than the monotonic clock, the machine was suspended or its clock was set.
 const SUSPEND_MS_MIN: u64 = 10_000;
 
-/// How often a write that waits for a slot in its session's window checks again.
+/// The interval at which a waiting write checks for a free slot in its session's window.
 const WINDOW_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
@@ -477,7 +477,7 @@ impl Cluster {
                 return Ok(OpenTicket { cluster: self, ticket });
             }
             let deadline = self.instant(call.deadline());
-            // Check periodically, because a session that slow writes block is replaced after a while.
+            // Check periodically, because a session that is blocked by slow writes is replaced after a while.
             let until = deadline.min(Instant::now() + WINDOW_POLL_INTERVAL);
             if tokio::time::timeout_at(until, ended).await.is_err() && until == deadline {
                 return Err(call.abort(self.now()));
@@ -515,7 +515,7 @@ impl Cluster {
                     self.refresh_requested.notify_one();
                 }
             }
-            // The node may be back immediately, so only the next attempt avoids it.
+            // The node may be reachable again immediately, so only the next attempt avoids it.
             Attempt::Lost(_) => {}
             Attempt::NotSent(_) | Attempt::TimedOut => {
                 if let Some(topology) = &mut state.topology {

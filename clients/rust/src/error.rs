@@ -150,7 +150,8 @@ impl Error {
         Self::new(ErrorCode::InvalidArgument, message)
     }
 
-    /// Not a `From` conversion: a second one would break type inference for `?` in the closures of released programs.
+    /// Converts a JSON error. This is not a `From` impl, because a second one would break type inference for `?` in the
+    /// closures of released programs.
     pub(crate) fn invalid_json(error: krita_json::Error) -> Self {
         Self::invalid(error.to_string())
     }

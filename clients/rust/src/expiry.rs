@@ -14,7 +14,7 @@ use crate::core::retry::milliseconds;
 use crate::error::{Error, Result};
 use crate::types::{Condition, Entry, Read, ScanItem};
 
-/// In September 2001. An earlier deadline is probably a TTL, or in the wrong unit.
+/// The earliest plausible deadline, in September 2001. An earlier one is probably a TTL, or in the wrong unit.
 const PLAUSIBLE_DEADLINE_MIN: Duration = Duration::from_secs(1_000_000_000);
 
 /// How a put sets its key's deadline. A [`Duration`] converts into [`Expiry::After`].
@@ -48,7 +48,7 @@ impl Expiry {
         self.to_wire().map(drop)
     }
 
-    /// Returns `None` for a plain put.
+    /// Converts the expiry into its protocol message. Returns `None` for a plain put.
     pub(crate) fn to_wire(self) -> Result<Option<v1::Expiry>> {
         use v1::expiry::Expiry as Wire;
         let wire = match self {

@@ -92,7 +92,7 @@ pub use krita_proto::error::ErrorCode;
 /// Bounds of key ranges.
 pub use krita_proto::keys;
 pub use krita_proto::ring::{HashRange, slice_of};
-/// The released name of [`slice_of`].
+/// An alias of [`slice_of`], kept for compatibility.
 pub use krita_proto::routing::shard_of;
 /// The checksum of a key and its value, as a page of a [`Snapshot`] reports it for omitted values.
 pub use krita_proto::routing::value_checksum;

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use crate::client::Client;
 use crate::error::{Error, Result};
 
-/// How long a closing client waits for its releases. What it cannot release in that time expires.
+/// How long a closing client waits for its releases. Resources that it cannot release in that time expire.
 const RELEASE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl Client {
@@ -49,7 +49,7 @@ pub(crate) trait Resource: Send + Sync {
     fn release(&self);
 }
 
-/// Shared by all clones of a client, and by its locks.
+/// The closed flag, resources and pending releases of a client. Its clones and its locks share them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lifetime {
     is_closed: Sender<bool>,
@@ -135,7 +135,7 @@ fn closed_error() -> Error {
     Error::new(ErrorCode::Unavailable, "the client was closed")
 }
 
-/// Returns the result of a task, and continues its panic.
+/// Returns the result of a task. If the task panicked, propagates the panic.
 pub(crate) fn joined<T>(result: Result<Result<T>, tokio::task::JoinError>) -> Result<T> {
     result.unwrap_or_else(|failure| match failure.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),

@@ -21,13 +21,13 @@ use crate::error::{Error, Result};
 use crate::lifetime::{Lifetime, joined, shutting_down};
 use crate::waiter::Outage;
 
-/// The longest sleep of a holder. Timers stop while the machine is suspended, but the lease does not.
+/// The longest sleep of a lock holder. Timers stop while the machine is suspended, but the lease still expires.
 const SLEEP_MS_MAX: u64 = 1_000;
 
 /// The caller stops waiting this long after its limit, so that the last request's own error normally arrives first.
 const END_GRACE_MS: u64 = 100;
 
-/// How long, and how often, the client tries to resolve an acquire after its caller has stopped waiting.
+/// The total time and the retry interval for resolving an acquire after its caller has stopped waiting.
 const RESOLVE_MS_MAX: u64 = 60_000;
 const RESOLVE_PAUSE: Duration = Duration::from_secs(1);
 
@@ -46,7 +46,8 @@ pub struct Lock {
     renewal: Option<AbortHandle>,
 }
 
-/// A handle to a lock, for checking it and for fencing transactions. It is cheap to clone, and does not keep the lock.
+/// A handle to a lock, for checking it and for fencing transactions. It is cheap to clone, and does not keep the lock
+/// held.
 #[derive(Clone, Debug)]
 pub struct Fence {
     shared: Arc<Shared>,
@@ -55,7 +56,7 @@ pub struct Fence {
 #[derive(Debug)]
 struct Shared {
     lease: Mutex<Lease>,
-    /// Notified when the lease has ended for any reason other than time.
+    /// Notified when the lease has ended for any reason other than its timeout.
     ended: Notify,
     lifetime: Lifetime,
 }
@@ -256,7 +257,7 @@ async fn run(
             let release = async move { send(&sender, request).await };
             client.cluster().lifetime.spawn_release(&Handle::current(), release);
         }
-        // If the caller leaves without receiving the lock, dropping it releases it.
+        // If the caller is gone before it receives the lock, the lock is dropped and thereby released.
         Ok(Some(lease)) => drop(caller.send(Ok(Some(Lock::new(client, lease))))),
         result => {
             drop(caller.send(result.map(|_| None)));
@@ -298,7 +299,7 @@ async fn acquire(
     }
 }
 
-/// Releases the grants that a failed wait may still receive after an outage has ended.
+/// Releases any lease that the failed wait is granted once an outage has ended.
 async fn release_late_grants(client: &Client, acquisition: &Acquisition) {
     let until = now().after(RESOLVE_MS_MAX);
     for unknown in acquisition.unresolved() {
@@ -316,7 +317,7 @@ async fn release_late_grants(client: &Client, acquisition: &Acquisition) {
     }
 }
 
-/// Renews the lease until it ends. It does not delete the key then, because only the holder knows when its work has
+/// Renews the lease until it ends. This task never deletes the key, because only the holder knows when its work has
 /// stopped.
 async fn renew(client: Client, fence: Fence) {
     let renewals = async {

@@ -16,7 +16,7 @@ use crate::transport::{Connector, Link, PollSlot};
 /// An address, a core and a lane: 0 for ordinary calls, and from 1 for long polls.
 type LinkKey = (String, Option<u16>, u8);
 
-/// The most connections for long polls to one core.
+/// The maximum number of long-poll connections to one core.
 const POLL_LANES_MAX: u8 = 32;
 
 #[derive(Default)]
@@ -29,7 +29,7 @@ struct Slot {
 /// All connections of a client.
 pub(crate) struct Pool {
     connector: Arc<Connector>,
-    /// Bounded by the members of the cluster times their cores and lanes: see `retain`.
+    /// The connections. Their number is bounded by members times cores times lanes; see `retain`.
     slots: Mutex<BTreeMap<LinkKey, Arc<tokio::sync::Mutex<Slot>>>>,
 }
 
@@ -91,7 +91,8 @@ impl Pool {
     /// The open connection to a core of a node, if there is one. Never connects and never waits.
     pub(crate) fn open_link(&self, address: &str, core: Option<u16>) -> Option<Arc<Link>> {
         let slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
-        // A locked slot is connecting. Holding `slots` stops two callers of this method from locking each other out.
+        // A locked slot is still connecting. `slots` stays locked here, so that two callers of this method cannot make
+        // each other's `try_lock` fail.
         let slot = slots.get(&(address.to_owned(), core, 0))?.try_lock().ok()?;
         slot.link.clone().filter(|link| link.is_open())
     }

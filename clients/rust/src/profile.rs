@@ -119,7 +119,7 @@ impl Profile {
         let node = NodeFile::read(&path).map_err(configuration)?;
         Ok(Self {
             nodes: node.nodes(),
-            // Also applies to an explicit host that has no port.
+            // This port also applies to an explicit host that has no port.
             port: node.text("port").and_then(|port| port.parse().ok()),
             cluster_name: node.text("cluster_name"),
             token,
@@ -185,7 +185,7 @@ impl Profile {
             None if has_credentials => return Ok(self),
             None => Self::of_folder(here)?,
         };
-        // The directory's `insecure` setting applies only to its own nodes.
+        // The directory's `insecure` setting applies only to the nodes that the directory itself names.
         found.insecure &= !names_a_node;
         Ok(self.or(found))
     }

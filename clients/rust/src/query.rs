@@ -63,7 +63,7 @@ pub struct Query {
     pub limit: Option<u64>,
     /// The maximum number of items per request, up to 10,000. 0 selects a default.
     pub page_items: u32,
-    /// Continue after this cursor, which a query that differs at most in its limits has returned.
+    /// Continue after this cursor. It must come from the same query, although the limits may differ.
     pub cursor: Option<String>,
     /// Examine every key of the range, even if an index could be used.
     pub without_index: bool,
@@ -160,9 +160,9 @@ pub struct Explanation {
     pub index: Option<String>,
     /// The number of keys and index entries that the shards examined.
     pub examined: u64,
-    /// The highest number of shards that read their part of one page key by key, without an index.
+    /// The number of shards that scanned their keys without an index. For several pages, this is the maximum.
     pub shards_scanned: u32,
-    /// No quorum confirmed the read of some shard, so the results may be stale.
+    /// True if at least one shard was read without confirmation by a quorum, so the results may be stale.
     pub is_stale: bool,
 }
 

@@ -22,7 +22,7 @@ pub(crate) enum Plan {
 /// The reachability of all addresses that the client has tried.
 #[derive(Default)]
 pub(crate) struct Reachability {
-    /// Bounded by the members and the seed nodes: see `retain`.
+    /// The history of each address. Only members and seed nodes have an entry; see `retain`.
     addresses: BTreeMap<String, History>,
 }
 

@@ -46,7 +46,7 @@ pub struct Scan {
     slice_count: u32,
     /// The number of stale parts when the scan ended.
     stale_parts: usize,
-    /// The versions by slice; reset by each page.
+    /// A cache of the versions by slice. Each new page resets it.
     versions: OnceLock<BTreeMap<u32, ShardVersion>>,
     /// The runtime that sends the releases when the scan is dropped.
     runtime: Option<Handle>,
@@ -256,7 +256,8 @@ impl Scan {
         let is_short =
             reply.more && self.options.limit.is_none_or(|limit| (reply.items.len() as u64) < limit);
         if may_restart && is_short {
-            // Large values end a page early, and the next one must be from the same view.
+            // Large values have ended the page early. Restart with pinned views, because all pages must come from the
+            // same view.
             (self.merge, self.fetching) = (None, JoinSet::new());
             self.waiting.clear();
             return self.begin(true).await;

@@ -45,7 +45,7 @@ const OUTGOING_BYTES_MAX: usize = 1024 * 1024;
 /// timeout leaves the connection open for other calls.
 const SILENCE_MS_MAX: u64 = 1_000;
 
-/// From this size on, a request or response does not time out while its transfer makes progress.
+/// A request or response of at least this size does not time out while its transfer makes progress.
 const LARGE_BYTES: usize = 64 * 1024;
 
 /// How long a caller waits for a response.
@@ -79,7 +79,8 @@ struct Caller {
     slot: Option<PollSlot>,
 }
 
-/// A long poll's share of a connection. It is taken until the response arrives, even if the caller has left.
+/// A long poll's slot on a connection. It stays occupied until the response arrives, even if the caller has stopped
+/// waiting.
 pub(crate) type PollSlot = OwnedSemaphorePermit;
 
 /// A connection that has completed its handshake. Concurrent requests share it.
@@ -104,7 +105,8 @@ struct Shared {
     opened: Instant,
     /// The peer's last activity, in milliseconds since `opened`: it sent bytes, or a blocked write to it made progress.
     active_ms: AtomicU64,
-    /// The start of the first call that has timed out since that activity. If there is none, it is at most `active_ms`.
+    /// When the first call that timed out after the peer's last activity began. If there is no such call, this is at
+    /// most `active_ms`.
     unanswered_since_ms: AtomicU64,
     /// The bytes received so far of an incomplete response.
     partial_response_bytes: AtomicUsize,
@@ -364,7 +366,7 @@ impl Link {
         Self { sender, shared, task, poll_slots, log_time_ms, cluster_id, node_number }
     }
 
-    /// Whether requests may be sent on it.
+    /// Whether requests may be sent on this connection.
     pub(crate) fn is_open(&self) -> bool {
         // The driver task also ends if its runtime shuts down.
         self.shared.is_open.load(Ordering::Acquire) && !self.sender.is_closed()
@@ -402,7 +404,8 @@ impl Link {
         self.poll_slots.clone().try_acquire_owned().ok()
     }
 
-    /// Like [`Link::call`]. The timeout, and the silence that marks a dead connection, start at the end of the wait.
+    /// Like [`Link::call`], for a long poll. The timeout and the detection of a dead connection start only when the
+    /// wait has ended.
     pub(crate) async fn long_poll(
         &self,
         request: Request,

@@ -290,7 +290,7 @@ impl Patch {
         Self { condition, ..self }
     }
 
-    /// Whether the patch is not a JSON object, and therefore replaces the whole value. That is rarely meant, so the
+    /// Whether the patch is not a JSON object, and therefore replaces the whole value. That is rarely intended, so the
     /// client logs a warning for such a patch.
     pub fn replaces_value(&self) -> bool {
         !self.patch.trim_ascii_start().starts_with(b"{")

@@ -36,7 +36,7 @@ pub(crate) struct UnresolvedWrite {
     /// The write's anchor.
     pub(crate) position: Option<u64>,
     pub(crate) id: v1::RequestId,
-    /// When it was first sent, or earlier.
+    /// When the write was first sent, or an earlier time.
     pub(crate) sent_at: Clocks,
 }
 
@@ -66,8 +66,8 @@ impl WriteId {
         detail.message += &format!(" (write {} of session {:016x})", self.sequence, self.session);
     }
 
-    /// Compatibility: reads back what [`WriteId::attach_to`] wrote, and ignores the rest of the message. The id cannot
-    /// be a field, because released programs construct and destructure [`Detail`].
+    /// Reads back the id that [`WriteId::attach_to`] wrote, and ignores the rest of the message. For compatibility, the
+    /// id cannot be a field: released programs construct and destructure [`Detail`].
     fn attached_to(detail: &Detail) -> Option<Self> {
         let (_, id) = detail.message.rsplit_once(" (write ")?;
         let (sequence, session) = id.split_once(')')?.0.split_once(" of session ")?;

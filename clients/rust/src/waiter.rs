@@ -53,10 +53,10 @@ impl<'a> Waiter<'a> {
 /// reads meanwhile.
 pub(crate) struct Outage<'a> {
     client: &'a Client,
-    /// The key of the probe read that distinguishes the two.
+    /// The key of the probe read that distinguishes an outage from a cluster that has not been upgraded.
     key: Bytes,
     is_logged: bool,
-    /// The cluster served that read just before the latest request.
+    /// True if the cluster served the probe read just before the latest request.
     serves_reads: bool,
 }
 

@@ -489,7 +489,7 @@ async fn failed_add_names_its_key_and_position() {
 }
 
 #[tokio::test]
-async fn read_only_transaction_whose_validation_is_lost_is_not_unknown() {
+async fn lost_validation_of_read_only_transaction_is_not_unknown_outcome() {
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await;
     for result in [Ok(()), Err(Error::new(ErrorCode::Internal, "the function's verdict"))] {

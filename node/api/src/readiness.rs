@@ -26,7 +26,7 @@ pub enum Readiness {
 }
 
 impl fmt::Display for Readiness {
-    /// Names no node or address, because probes need no token.
+    /// The text includes no node name or address, because probes need no token.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ready => write!(f, "ready"),

@@ -125,11 +125,11 @@ pub fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
             Failure::new(ErrorCode::Internal, "unexpected outcome for this kind of request")
         }
     };
-    // With UNKNOWN_OUTCOME the log time tells the client that this attempt was not applied.
+    // With UNKNOWN_OUTCOME, the presence of a log time tells the client that this attempt was not applied.
     Failure { log_time_ms, ..failure }
 }
 
-/// The most bytes of a key that an error message shows.
+/// The maximum number of key bytes in an error message.
 const KEY_BYTES_SHOWN: usize = 64;
 
 /// Quotes, escapes and truncates a key for an error message.

@@ -23,7 +23,8 @@ const SPACE_WAIT_MAX: Duration = Duration::from_secs(60);
 /// A response up to this size is never rejected for lack of memory.
 const SMALL_RESPONSE_BYTES: usize = 1 << 10;
 
-/// The same for a request that may have changed data: the results of the largest batch of writes fit.
+/// The response to a request that may have changed data is never rejected for lack of memory up to this size. The
+/// results of the largest batch of writes fit.
 const SMALL_WRITE_RESPONSE_BYTES: usize = 256 << 10;
 
 const NO_MEMORY: &str = "cannot send the response: the node's memory for responses in flight is full";
@@ -51,10 +52,10 @@ pub trait ReplySink {
         None
     }
 
-    /// Holds a response's part of those budgets until the response has been sent.
+    /// Holds a response's share of the connection's and the core's budgets until the response has been sent.
     fn hold(&self, _ticket: u64, _share: Share, _reservation: Option<Reservation>) {}
 
-    /// Reserves memory for a response of `bytes` that follows at once. False: it does not fit.
+    /// Reserves memory for a response of `bytes` that is about to be sent. Returns false if it does not fit.
     fn admit(&self, _ticket: u64, _bytes: usize) -> bool {
         true
     }
@@ -191,7 +192,8 @@ impl Responder {
         self.respond(kind, body);
     }
 
-    /// The error to send instead of a response with values that does not fit into the memory budget.
+    /// Returns the error to send instead of a response, if the response has values and does not fit into the memory
+    /// budget.
     #[cold]
     fn rejection(&self, kind: FrameKind, bytes: usize) -> Option<Failure> {
         use FrameKind::{BatchReply, GetReply, QueryReply, ScanReply, TransactReply, WatchReply};
@@ -245,7 +247,7 @@ impl Responder {
     }
 }
 
-/// The number of the field `served_by` in a reply to a request that has a slice.
+/// Returns the protobuf field number of `served_by`, for replies to requests that name a slice.
 #[inline]
 fn served_by_field(kind: FrameKind) -> Option<u32> {
     match kind {

@@ -29,7 +29,7 @@ const FREE_FAILURES: u32 = 32;
 const DELAY_STEP: Duration = Duration::from_millis(50);
 const DELAY_MAX: Duration = Duration::from_secs(5);
 
-/// How long a new token may take to reach this core, and how often the core checks for it.
+/// The maximum wait for a new token to reach this core, and the interval between checks for it.
 const NEW_TOKEN_WAIT_MAX: Duration = Duration::from_millis(750);
 const NEW_TOKEN_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -66,7 +66,7 @@ impl<R: Runtime> Admission<R> {
         self.report_if_full(input.addresses.take_slot(limit), address)
     }
 
-    /// Counts the same connection as a client's. `None`: there are too many clients.
+    /// Counts an identified connection against the client limit. `None`: there are too many clients.
     pub(super) fn admit_client(
         &self,
         slot: ConnectionSlot,

@@ -27,7 +27,8 @@ pub trait Backend {
     /// Which shard owns which hash range, as far as this core knows. `None`: the core does not serve yet.
     fn ring(&self) -> Option<Arc<ShardRing>>;
 
-    /// [`ShardRequest::decode`] with that ring. Fails if the core does not serve yet.
+    /// Decodes a request with [`ShardRequest::decode`] and the core's current ring. Fails if the core does not serve
+    /// yet.
     fn decode(
         &self,
         kind: FrameKind,
@@ -115,10 +116,12 @@ pub trait PeerHandler {
     /// Rejects a node that belongs to a different cluster with the same name.
     fn validate_peer(&self, peer: &v1::NodeIdentity) -> Result<(), Failure>;
 
-    /// An accepted node reports what it remembers of this node's logs. This precedes all of its frames.
+    /// Handles an accepted node's report of the log positions that it remembers for this node. The report precedes all
+    /// frames from that node.
     fn on_remembered_logs(&self, peer: &v1::NodeIdentity, remembered: &v1::RememberedLogs);
 
-    /// The reply to an accepted hello: of a node if `peer` is set, otherwise of a client.
+    /// Returns the reply to an accepted hello. `peer` is set if the hello came from a node, and `None` if it came from
+    /// a client.
     fn hello_reply(&self, peer: Option<&v1::NodeIdentity>) -> v1::HelloReply;
 
     /// The node's number, if it is a member. `last_known` is the previous result, which is cheaper to confirm.

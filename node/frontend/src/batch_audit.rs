@@ -30,7 +30,7 @@ impl<'a> AuditedBatch<'a> {
         self.record()
     }
 
-    /// Takes the outcomes, so a second call records nothing.
+    /// Writes the audit records and returns the response. It consumes the outcomes, so a second call records nothing.
     fn record(&mut self) -> v1::KeyBatchReply {
         let reply = std::mem::replace(&mut self.outcomes, Outcomes::new(0)).into_reply();
         if !self.auditor.records_all(FrameKind::Batch) {
@@ -55,7 +55,7 @@ impl<'a> AuditedBatch<'a> {
         reply
     }
 
-    /// Writes several records if the keys exceed the size limit of one.
+    /// Writes the audit record of these operations, or several records if their keys exceed the size limit of a record.
     fn record_operations(&self, mut operations: &[v1::Operation], failure: Option<&Failure>) {
         while !operations.is_empty() {
             let mut described = events::describe_batch(operations);

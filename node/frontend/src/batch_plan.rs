@@ -98,7 +98,8 @@ impl<'a> Plan<'a> {
     pub(super) fn after_move(&self, part: &Part, failure: &Failure) -> Next {
         let (gets, writes) = self.separate_gets(part);
         match (part.record, self.identity) {
-            // Without that record, another copy of the batch could still apply the writes together.
+            // Send each write alone only once the shard has recorded the division. Otherwise another copy of the batch
+            // could still apply the writes together.
             (Record::OfBatch, Identity::IdempotencyKey) if is_divided(failure) => {
                 let alone =
                     |position| Part { slice: part.slice, positions: vec![position], record: Record::OfWrite };
@@ -109,7 +110,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// The gets of a part as a part of their own, and the positions of its writes.
+    /// Splits a part into a new part with its gets, and the positions of its writes.
     fn separate_gets(&self, part: &Part) -> (Option<Part>, Vec<usize>) {
         let (positions, writes): (Vec<usize>, Vec<usize>) =
             part.positions.iter().partition(|position| is_get(&self.operations[**position]));

@@ -33,7 +33,8 @@ use crate::gateway::Gateway;
 use crate::settling::{atomic_id, session_slice};
 use crate::{batch_plan, idempotency, locking};
 
-/// How many parts are in flight at once. It is lower with gets, whose responses may each be as large as an entry.
+/// The maximum number of parts in flight. The limit is lower for a batch with gets, because each response may be as
+/// large as a log entry.
 pub(super) const PARTS_AT_ONCE: usize = 64;
 const PARTS_WITH_GETS_AT_ONCE: usize = 8;
 
@@ -55,7 +56,8 @@ pub(super) async fn batch<R: Runtime>(
     Ok(reply)
 }
 
-/// The error with which a batch is counted: a failure of the cluster if any operation had one.
+/// Returns the error under which a batch is counted in the metrics. A failure of the cluster takes precedence over
+/// other errors.
 fn worst_error(reply: &v1::KeyBatchReply) -> Option<ErrorCode> {
     let errors = reply.outcomes.iter().filter_map(|outcome| match outcome.outcome.as_ref()? {
         Outcome::Error(error) => Some(ErrorCode::from_number(error.code)),
@@ -72,7 +74,8 @@ async fn execute_batch<R: Runtime>(
 ) -> Result<v1::KeyBatchReply, Failure> {
     let slice_count = gateway.slice_count()?;
     validate(&request)?;
-    // The keys of a release only name shards. Each shard checks the further permissions that a lock requires.
+    // A release needs no authorization here, because its keys only select shards. For a lock, each shard checks the
+    // additional permissions.
     if !request.lock.as_ref().is_some_and(|lock| lock.release) {
         let allowed = gateway.authorizer().authorize_batch(caller, &request.operations);
         gateway.auditor().record_if_denied(caller, || of_batch(&request.operations), allowed)?;
@@ -185,8 +188,9 @@ async fn transact<R: Runtime>(
     Ok(v1::KeyBatchReply { outcomes: outcomes.collect(), lock_owner: None })
 }
 
-/// The slice whose shard coordinates an atomic batch. That shard records the request id, so the slice depends only on
-/// the request: a retry on any node reaches it. By default a request id chooses the slice, so that settle can find it.
+/// Returns the slice whose shard coordinates an atomic batch. That shard records the request id, so the slice depends
+/// only on the request, and a retry through any node reaches the same shard. By default the request id determines the
+/// slice, so that a settle request can find it.
 fn coordinator_slice(
     operations: &[v1::Operation],
     named_key: &Bytes,
@@ -353,7 +357,8 @@ pub(super) fn is_get(operation: &v1::Operation) -> bool {
     matches!(operation.operation, Some(Kind::Get(_)))
 }
 
-/// Rejects a request that only some shards would reject, or that no shard could check.
+/// Validates a batch before it is split. Otherwise only some shards would reject an invalid batch, or none could detect
+/// the problem.
 fn validate(request: &v1::KeyBatch) -> Result<(), Failure> {
     let v1::KeyBatch { operations, atomic, lock, lock_owner, coordinator_key, .. } = request;
     let invalid = |message: &str| Err(Failure::invalid(message));
@@ -401,7 +406,7 @@ fn validate(request: &v1::KeyBatch) -> Result<(), Failure> {
     }
 }
 
-/// The space in a response for an outcome without a value, with a counter, or with an error.
+/// The bytes that a response reserves for each outcome: enough for a result without a value, a counter, or an error.
 const OUTCOME_BYTES: usize = 120;
 
 /// Collects the outcomes of a batch's parts in the order of the request, within the size limit of a response.
@@ -485,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn coordinator_is_the_named_key_or_else_the_increment() {
+    fn coordinator_is_the_shard_of_the_named_key_or_of_the_positive_add() {
         let payment = [put_on(1), add_on(2, -5), add_on(3, 5)];
         for id in (1..20).map(|session| Some(id_by_key(session))).chain([None]) {
             assert_eq!(coordinator_slice(&payment, &Bytes::new(), id.as_ref(), SHARD_COUNT).0, 3);

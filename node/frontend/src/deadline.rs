@@ -11,13 +11,14 @@ use krita_runtime::{Clock, Instant};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Deadline {
     until: Instant,
-    /// Reads that may fall back to any replica stop waiting for a leader here, after three quarters of the time.
+    /// After this time, reads that may fall back to any replica stop waiting for a leader. It is at three quarters of
+    /// the timeout.
     search_until: Instant,
 }
 
 impl Deadline {
-    /// A deadline from now. `timeout_ms` is the request's own timeout (0 for `default`), and `limit` that of its
-    /// transport.
+    /// Returns the deadline of a request that starts now. `timeout_ms` is the request's own timeout (0 for `default`),
+    /// and `limit` is the timeout of its transport.
     pub(crate) fn of(
         clock: &impl Clock,
         timeout_ms: u32,

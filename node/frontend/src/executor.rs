@@ -40,7 +40,7 @@ type Response = (FrameKind, Bytes);
 /// Which part of its client's request an executed message is.
 #[derive(Clone, Copy)]
 pub(super) enum Scope<'a> {
-    /// All of the request. It is audited, and the meter receives its stages.
+    /// The message is the whole request. It is audited, and the meter receives its stages.
     Whole(&'a RequestMeter),
     /// The part that represents the request in the audit log.
     MainPart,
@@ -248,7 +248,8 @@ impl<R: Runtime> Executor<R> {
         }
     }
 
-    /// A read fails after its timeout even if the disk hangs. Anything else waits for its response.
+    /// Awaits the response. A read fails after its timeout even if the disk hangs; other requests wait until they are
+    /// answered.
     async fn await_response(
         &self,
         receiver: oneshot::Receiver<Response>,
@@ -311,7 +312,7 @@ fn execute_on_node(
 struct TaskSink {
     sender: Cell<Option<oneshot::Sender<Response>>>,
     stages: Cell<v1::Stages>,
-    /// Charged for scan pages for as long as a scan buffers them.
+    /// The budget to which scan pages are charged while a scan buffers them.
     scan_memory: Option<MemoryBudget>,
     /// The memory of a large write, which continues even if its HTTP client disconnects.
     _request_memory: Option<Reservation>,

@@ -222,10 +222,11 @@ impl<R: Runtime> Gateway<R> {
         self.backend.ring().ok_or_else(|| self.backend.not_serving())
     }
 
-    /// After `RANGE_MOVED`: waits a little, and returns the ring by which to plan again.
+    /// Waits briefly after a `RANGE_MOVED` failure, and returns the ring with which to plan the request again.
     ///
     /// # Errors
-    /// `failure` is of another kind, or the deadline is near. It is never `RANGE_MOVED`: HTTP clients have no map.
+    /// `failure` is of another kind, or the deadline is near. The error is never `RANGE_MOVED`, because HTTP clients
+    /// have no shard map.
     pub(super) async fn ring_after(
         &self,
         failure: Failure,

@@ -16,10 +16,11 @@ use krita_proto::error::ErrorCode;
 /// The longest host that an error message repeats, in characters.
 const SHOWN_CHARS_MAX: usize = 300;
 
-/// Load balancers and orchestrators request these by any name.
+/// The paths that are exempt from the check, because load balancers and orchestrators request them under any host name.
 const HEALTH_PATHS: [&str; 4] = ["/livez", "/readyz", "/healthz", "/healthcheck"];
 
-/// Rejects a request from `peer` for a host name that the node does not know. `host_name` is the machine's.
+/// Rejects a request from `peer` for a host name that the node does not know. `host_name` is the name of the local
+/// machine.
 pub(super) fn check(
     config: &Config,
     host_name: Option<&str>,
@@ -37,7 +38,7 @@ pub(super) fn check(
     if !is_checked || is_known(config, host_name, host_of(authority)) || HEALTH_PATHS.contains(&uri.path()) {
         return Ok(());
     }
-    // As cors_origins requires it: in lower case, and without the default port.
+    // Normalize the authority to the form that cors_origins requires: lower case, and without the default port.
     let authority = authority.strip_suffix(":80").unwrap_or(authority).to_ascii_lowercase();
     let authority: String = authority.chars().take(SHOWN_CHARS_MAX).collect();
     let message = format!(
@@ -62,8 +63,9 @@ fn is_from_allowed_page(config: &Config, headers: &HeaderMap) -> bool {
     origin.is_some_and(|origin| config.cors_origins.iter().any(|allowed| origin == allowed))
 }
 
-/// A heuristic. A page's GET to its own origin over plain HTTP has no `Origin` and no `Sec-Fetch-*`, and the page can
-/// omit `Referer` and, in some browsers, replace `User-Agent`. That leaves `Accept-Language`.
+/// Guesses whether a browser sent the request. A page's GET to its own origin over plain HTTP has no `Origin` and no
+/// `Sec-Fetch-*`. The page can also omit `Referer` and, in some browsers, replace `User-Agent`. Only `Accept-Language`
+/// then identifies the browser.
 fn is_from_browser(headers: &HeaderMap) -> bool {
     let mut has_language = false;
     let mut has_fetch_mode = false;
@@ -76,7 +78,8 @@ fn is_from_browser(headers: &HeaderMap) -> bool {
             _ => {}
         }
     }
-    // The fetch of Node.js sends both. A page cannot set Sec-Fetch-Mode, and a browser adds Sec-Fetch-Site to it.
+    // The `fetch` of Node.js sends both Accept-Language and Sec-Fetch-Mode. A page cannot imitate that: it cannot set
+    // Sec-Fetch-Mode, and a browser that sends that header also sends Sec-Fetch-Site.
     has_language && !has_fetch_mode
 }
 

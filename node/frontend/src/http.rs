@@ -58,8 +58,8 @@ impl<R: Runtime> HttpFrontEnd<R> {
     }
 }
 
-/// The limits of a core with this memory budget. Clients without a token can open streams too, so on a small machine
-/// their memory must be small as well.
+/// Returns the HTTP limits for a core with this memory budget. Clients without a token can open streams too, so the
+/// memory for streams must shrink with the budget.
 fn options(budget_bytes: usize) -> HttpOptions {
     let defaults = HttpOptions::default();
     let stream_bytes_max = defaults.stream_bytes_max.min(budget_bytes.saturating_mul(STREAM_BUDGETS));
@@ -80,7 +80,7 @@ impl<R: Runtime> HttpService for Service<R> {
         async move {
             match grpc::is_grpc(request.headers().get(header::CONTENT_TYPE)) {
                 true => grpc::serve(gateway, request).await,
-                // Boxed, so that gRPC calls do not copy its much larger future.
+                // Box the REST future, which is much larger, so that gRPC calls do not copy it.
                 false => Box::pin(rest::serve(gateway, request)).await,
             }
         }
@@ -109,7 +109,7 @@ impl<R: Runtime> HttpService for Service<R> {
 }
 
 impl<R: Runtime> Service<R> {
-    /// An error response, in the protocol of the request or the response that has these headers.
+    /// Returns an error response. `headers`, from the request or from a response, determine whether it is gRPC or REST.
     fn refuse(&self, failure: Failure, headers: &HeaderMap, page: Page<'_>) -> Response<OutgoingBody> {
         if grpc::is_grpc(headers.get(header::CONTENT_TYPE)) {
             return grpc::refused(failure);
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_memory_follows_a_small_budget() {
+    fn stream_memory_limit_shrinks_with_a_small_budget() {
         assert_eq!([32 << 20, 1 << 30].map(|bytes| options(bytes).stream_bytes_max), [128 << 20, 384 << 20]);
     }
 

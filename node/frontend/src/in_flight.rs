@@ -24,14 +24,14 @@ const REQUESTS_MAX: u32 = 4096;
 /// The limit on one connection's responses that wait for space in its outgoing queue.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
-/// The limit on the bytes that this core has read from disk for one connection, and has not queued yet.
+/// The maximum number of bytes that this core has read from disk for one connection but not yet queued.
 const UNQUEUED_BYTES_MAX: u64 = 16 << 20;
 
 /// The limit on the size of one client's open requests, not counting those below [`REQUEST_BYTES`].
 const HELD_BYTES_MAX: usize = 64 << 20;
 
-/// What each open request is charged for its bookkeeping and a small body. Only larger bodies are tracked one by one,
-/// which keeps small requests free of an extra allocation.
+/// The bytes charged to each open request, for its bookkeeping and a small body. Only larger bodies are tracked
+/// individually, so small requests need no extra allocation.
 pub(super) const REQUEST_BYTES: usize = 2 << 10;
 
 /// The state of one connection.
@@ -41,7 +41,7 @@ pub(super) struct InFlight {
     /// Requests whose response has not been queued yet.
     open: Cell<u32>,
     responded: Notify,
-    /// Responses that found the outgoing queue full. A task moves them there while there are any.
+    /// Responses that did not fit into the outgoing queue. A task moves them into the queue as it drains.
     waiting: RefCell<VecDeque<Response>>,
     waiting_bytes: Cell<usize>,
     is_moving: Cell<bool>,
@@ -49,7 +49,7 @@ pub(super) struct InFlight {
     held_bytes: Cell<usize>,
     /// The part of `held_bytes` that has no reservation of its own.
     unreserved_bytes: Cell<usize>,
-    /// Covers pipelined requests beyond the connection's allowance.
+    /// The memory reserved for pipelined requests beyond the connection's allowance.
     window: RefCell<Reservation>,
     /// See [`UNQUEUED_BYTES_MAX`].
     unqueued: Rc<Budget>,
@@ -119,7 +119,8 @@ impl InFlight {
             .saturating_sub(UNMETERED_BYTES)
     }
 
-    /// Reserves memory for the open requests. It can only fail while some are open, so a response will follow.
+    /// Reserves memory for the open requests. It can fail only while requests are open, so a later response will free
+    /// memory.
     fn grow_window(&self) -> bool {
         let (needed, mut window) = (self.window_bytes(), self.window.borrow_mut());
         needed <= window.bytes() || window.try_resize(needed.next_multiple_of(UNMETERED_BYTES))
@@ -164,7 +165,7 @@ impl InFlight {
         None
     }
 
-    /// Moves waiting responses into the outgoing queue as it drains. Ends soon if the connection does.
+    /// Moves waiting responses into the outgoing queue as it drains. Returns soon after the connection closes.
     async fn move_waiting(self: Rc<Self>) {
         loop {
             self.sender.writable().await;
@@ -180,8 +181,8 @@ impl InFlight {
     }
 }
 
-/// Sends responses to the connection's outgoing queue. One round may produce more than the queue takes, even for a
-/// client that reads as fast as it can, so the excess waits.
+/// Sends responses to the connection's outgoing queue. One round may produce more responses than the queue holds, even
+/// for a client that reads as fast as it can, so the excess waits.
 pub(super) struct ConnectionSink<R: Runtime> {
     pub(super) runtime: R,
     pub(super) in_flight: Rc<InFlight>,
@@ -198,7 +199,7 @@ impl<R: Runtime> ReplySink for ConnectionSink<R> {
         };
         if in_flight.waiting_bytes.get() + response.body.len() > WAITING_BYTES_MAX {
             if !self.is_node {
-                // A dropped response would leave the client waiting.
+                // Close the connection, because silently dropping the response would leave the client waiting.
                 in_flight.sender.close("the client does not read its responses");
                 // A closed queue accepts anything, which completes the request.
                 in_flight.queue(response);
@@ -254,7 +255,7 @@ impl<R: Runtime> ReplySink for ConnectionSink<R> {
 pub(super) struct LargeSink {
     inner: Rc<dyn ReplySink>,
     in_flight: Rc<InFlight>,
-    /// What it adds to the connection's `held_bytes` and `unreserved_bytes`.
+    /// The amounts that the request adds to the connection's `held_bytes` and `unreserved_bytes`.
     held_bytes: usize,
     unreserved_bytes: usize,
     reservation: Cell<Option<Reservation>>,

@@ -51,7 +51,7 @@ impl<R: Runtime> IndexLister<R> {
             (request.name.is_empty() || index.name == request.name) && is_visible(&index.prefix)
         });
         indexes.sort_by(|first, second| first.name.cmp(&second.name));
-        // Below its feature version a cluster has no index, so older nodes never receive a progress request.
+        // A cluster whose feature version predates indexes has none, so older nodes never receive a progress request.
         if indexes.is_empty() {
             return Ok(v1::ListIndexesReply::default());
         }
@@ -66,7 +66,7 @@ impl<R: Runtime> IndexLister<R> {
     }
 }
 
-/// Each shard has the same weight in the progress.
+/// Combines the shards' progress reports for one index. Each shard has the same weight.
 fn summarize(
     index: v1::MetaIndex,
     shards: &[(ShardNumber, Option<v1::IndexProgressReply>)],

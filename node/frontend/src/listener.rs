@@ -30,7 +30,7 @@ const SURPLUS_LIFETIME_MAX: Duration = Duration::from_secs(5);
 /// The pause after the operating system has failed to accept a connection.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The front ends of one core. Its tasks own it, so the backend does not have to.
+/// The front ends of one core. The listener's own tasks keep it alive, so the backend does not have to own it.
 pub struct Listener<R: Runtime, B> {
     runtime: R,
     lifecycle: Rc<Lifecycle>,
@@ -87,7 +87,7 @@ impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listen
     /// Serves a connection in a task of its own. `received` holds the bytes that another core has read from it.
     pub fn spawn_connection(self: &Rc<Self>, stream: R::Stream, received: Bytes) {
         let Some(slot) = self.admission.admit_connection(stream.peer_address()) else { return };
-        // The handshake of a connection from another core was counted there.
+        // A connection that another core handed over was already counted against the handshake limit there.
         if received.is_empty() && !self.admission.admit_handshake(stream.peer_address()) {
             return;
         }
@@ -111,7 +111,8 @@ impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listen
                     Ok(_address_slot) => self.http.serve(*connection).await,
                     Err(_) => {
                         connection.is_surplus = true;
-                        // A client that reconnects may be within the limit. Writes that have begun continue.
+                        // Close the connection soon, because the client may be within the limit when it reconnects.
+                        // Writes that have begun continue.
                         let _late =
                             timeout(&self.runtime, SURPLUS_LIFETIME_MAX, self.http.serve(*connection)).await;
                     }

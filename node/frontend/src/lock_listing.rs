@@ -21,7 +21,7 @@ use crate::survey::Surveyor;
 /// The number of rows if the request has no limit.
 const ROWS_DEFAULT: u32 = 100;
 
-/// The maximum number of rows, of a response and from one shard.
+/// The maximum number of rows in a response, and in the reply of one shard.
 pub(super) const ROWS_MAX: u32 = 1_000;
 
 /// The maximum number of listings in progress on one core.
@@ -81,7 +81,7 @@ impl<R: Runtime> LockLister<R> {
 
 /// The oldest locks of the shards that have responded so far.
 struct Listing {
-    /// `reply.locks.len() <= limit <= ROWS_MAX`.
+    /// The maximum number of rows. Invariant: `reply.locks.len() <= limit <= ROWS_MAX`.
     limit: u32,
     involving_shard: Option<ShardNumber>,
     reply: v1::ListLocksReply,
@@ -97,7 +97,8 @@ impl Listing {
         }
     }
 
-    /// How many rows to request from each shard. One more than the limit reveals a truncation. Shards do not filter.
+    /// Returns how many rows to request from each shard. Requesting one more than the limit reveals a truncation.
+    /// Shards do not apply the filter, so a filtered listing requests the maximum.
     fn rows_per_shard(&self) -> u32 {
         if self.involving_shard.is_some() { ROWS_MAX } else { ROWS_MAX.min(self.limit + 1) }
     }

@@ -128,7 +128,8 @@ async fn execute<R: Runtime>(
 /// Divides a request into one part for each shard.
 struct Plan<'a> {
     gets: &'a [v1::Operation],
-    /// A key range has keys on every shard, so every shard then has a part, which may have no gets.
+    /// True if the request has key ranges. A range has keys on every shard, so every shard then gets a part, even one
+    /// without gets.
     has_ranges: bool,
     slice_count: u32,
 }
@@ -138,7 +139,7 @@ impl Plan<'_> {
         self.parts(ring, HashRange::ALL, &(0..self.gets.len()).collect::<Vec<_>>())
     }
 
-    /// The parts of a hash range that has the gets at `positions`, in the order of the ring.
+    /// Divides a hash range into one part per shard, in ring order, and distributes the gets at `positions` among them.
     fn parts(
         &self,
         ring: &ShardRing,
@@ -166,7 +167,8 @@ impl Plan<'_> {
     }
 }
 
-/// Translates a position in a shard's part into one in the request. In both, the ranges follow the gets.
+/// Translates an operation's position in a shard's part into its position in the request. In both, the ranges are
+/// numbered after the gets.
 fn position_in_request(position: u32, gets_of_part: &[usize], get_count: usize) -> u32 {
     let position = position as usize;
     let range = || get_count + position - gets_of_part.len();

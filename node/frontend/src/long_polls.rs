@@ -31,7 +31,7 @@ use crate::executor::decode_failure;
 /// How often the open polls are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How soon a shutdown ends them.
+/// The interval between checks for a shutdown, which ends all open polls.
 const SHUTDOWN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long before the deadline of its transport a poll stops waiting, so that its response arrives in time.
@@ -163,7 +163,7 @@ impl<R: Runtime> LongPolls<R> {
         Ok((poll, slot.map_err(|exceeded| reject(&self.metrics, exceeded, "one core serves"))?))
     }
 
-    /// Ends the polls that must not wait any longer, for as long as any is open.
+    /// Periodically ends the polls that must stop waiting. Runs while any poll is open.
     async fn supervise(self: Rc<Self>) {
         let mut check_at = self.runtime.now() + CHECK_INTERVAL;
         while !self.open.borrow().is_empty() && !self.lifecycle.is_ending() {
@@ -212,7 +212,7 @@ impl<R: Runtime> OpenPoll<R> {
         if self.polls.is_stopping() {
             return Err(shutting_down());
         }
-        // The backend gets time to report why it is late.
+        // Allow a grace period after the deadline, so that the backend can report why it is late.
         if self.polls.runtime.now() >= self.deadline + CHECK_INTERVAL {
             return Err(Failure::deadline());
         }
@@ -224,7 +224,7 @@ impl<R: Runtime> OpenPoll<R> {
 
     fn check(&self) {
         let Err(failure) = self.may_wait() else { return };
-        // Only the backend knows whether a write has been applied, so it responds itself.
+        // Only the backend knows whether a write has been applied, so the response to a write is left to the backend.
         if !self.poll.changes_data() {
             self.fail(&failure);
         }
@@ -264,7 +264,7 @@ impl<R: Runtime> ReplySink for OpenPoll<R> {
             return self.finish(kind, body, None);
         }
         let failure = decode_failure(&body);
-        // The backend knows that the poll was abandoned, but not why.
+        // The backend knows that the poll was abandoned, but not why, so replace its error with the actual reason.
         let reason = self.may_wait().err().filter(|_| failure.code != ErrorCode::UnknownOutcome);
         self.fail(&reason.unwrap_or(failure));
     }

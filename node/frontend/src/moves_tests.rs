@@ -58,7 +58,7 @@ async fn while_moving<T>(
 fn redirect_is_routed_again_until_the_deadline() {
     run("", async |server| {
         server.backend.set_ring(one_shard());
-        // For twice as long as a shard may have no leader.
+        // Redirect for twice as long as requests are retried while a shard has no leader.
         (0..120).for_each(|_| server.backend.respond(&Failure::not_owner().to_wire()));
         server.backend.respond(&v1::GetReply::default());
         let (gateway, caller) = (server.gateway(), server.admin());

@@ -77,9 +77,10 @@ struct Session {
 /// The node at the other end of a connection.
 struct Peer {
     identity: v1::NodeIdentity,
-    /// Its number, once it has been found to be a member.
+    /// The node's number, once it is known to be a member.
     number: Cell<Option<u32>>,
-    /// It connected before this core served, so the hello reply lacked the cores of the shards.
+    /// True if the node connected before this core was serving, so the hello reply did not list the cores of the
+    /// shards.
     is_early: bool,
 }
 
@@ -126,7 +127,8 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
     pub(super) async fn serve(&self, incoming: Incoming<R>, slot: ConnectionSlot) {
         let Incoming { mut connection, hello, correlation } = incoming;
         let (address, peer) = (connection.peer_address(), hello.node.as_ref());
-        // A client is counted before its token is checked: a delayed rejection must not use the capacity of nodes.
+        // A client is counted before its token is checked, so that a delayed rejection does not occupy the capacity
+        // reserved for nodes.
         let slot = match peer {
             Some(peer) => {
                 self.backend.on_peer_hello(peer);
@@ -408,7 +410,8 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         let (bytes, is_client) = (frame.body.len(), session.peer.is_none());
         let mut sink = session.sink.clone();
         if !is_client && LongPoll::has_kind(frame.kind) {
-            // The leader limits these itself. They must not get the node's other forwarded requests rejected.
+            // The leader limits long polls itself. They do not count as open requests, or they could cause the peer's
+            // other forwarded requests to be rejected.
             sink = Rc::new(LongPollSink { inner: sink, in_flight: session.in_flight.clone() });
         } else {
             session.in_flight.begin();
@@ -417,7 +420,8 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             sink = Rc::new(AdaptingSink { inner: sink, meta: self.meta.clone(), adaptation });
         }
         if bytes >= REQUEST_BYTES {
-            // A node's large forwarded requests must not get its transaction steps rejected.
+            // A peer's bytes do not count towards the connection's limit, or its large forwarded requests could cause
+            // its transaction steps to be rejected.
             let held_bytes = if is_client { bytes } else { 0 };
             sink = LargeSink::new(sink, &session.in_flight, held_bytes, session.reserved.take());
         }
@@ -430,7 +434,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         Responder::new(sink, frame.correlation, changes_data)
     }
 
-    /// Audits a denied request, unless its [`AuditedSink`] does.
+    /// Audits a denied request, unless its [`AuditedSink`] will audit it.
     fn audit_denial(&self, session: &Session, kind: FrameKind, body: &Bytes, failure: &Failure) {
         if !self.auditor.records_all(kind) {
             self.auditor.record_request(&session.audited_caller(), kind, body, Some(failure));
@@ -446,8 +450,8 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
     }
 }
 
-/// The error for a peer's request that no member has forwarded. A node that has just joined may not be known here yet,
-/// so its client may retry.
+/// Returns the error for a peer's request that was not forwarded by a member. A node that has just joined may not be
+/// known here yet, so the error for a forwarded request is retryable.
 fn not_forwarded_by_member(request: &ShardRequest) -> Failure {
     match request.forwarded {
         true => Failure::not_ready("the forwarding node is not known as a cluster member yet; retry"),

@@ -23,8 +23,8 @@ use crate::gateway::Gateway;
 /// Distinguishes the sessions of atomic batches from those of other writes.
 const ATOMIC: u64 = 0x6b72_6974_615f_7478;
 
-/// The id by which shards know an atomic batch. An ordinary batch has one id in many slices, each of which records only
-/// its own part, and such a part must not be mistaken for a transaction.
+/// Returns the request id under which shards record an atomic batch. It differs from the client's id because an
+/// ordinary batch uses one id in many slices, and the record of one such part must not be mistaken for a transaction.
 pub(super) fn atomic_id(id: v1::RequestId) -> v1::RequestId {
     let session = id.session ^ ATOMIC;
     v1::RequestId { session: if session == 0 { ATOMIC } else { session }, ..id }
@@ -78,7 +78,8 @@ pub(super) async fn settle<R: Runtime>(
     }
 }
 
-/// Settles an atomic batch on the likely coordinators first, and on all other shards only if neither applied it.
+/// Settles an atomic batch. Asks the two likely coordinators first, and all other shards only if neither of them
+/// applied the batch.
 async fn settle_atomic<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,
@@ -105,7 +106,7 @@ async fn settle_atomic<R: Runtime>(
         .filter(|slice| *slice != of_session)
         .partition(|slice| *slice == of_key);
     for slices in [likely, others] {
-        // The first request has authorized and audited the client.
+        // The first request has already authorized and audited the client, so the remaining ones are sent as the node.
         let settles = slices.into_iter().map(|slice| settle_on(&Caller::Node, slice));
         let mut results = stream::iter(settles).buffer_unordered(PARTS_AT_ONCE);
         while let Some(result) = results.next().await {
@@ -145,7 +146,8 @@ mod tests {
         coordinate_by_key: true,
     };
 
-    /// Settles an atomic batch. The shards respond in turn: whether they applied it, or with an error.
+    /// Settles an atomic batch against scripted shard responses. Each response says whether the shard applied the
+    /// batch, or is an error.
     async fn settle_with(
         server: &TestServer,
         responses: &[Result<bool, ErrorCode>],
@@ -199,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn not_applied_requires_every_shard_and_is_audited_once() {
+    fn not_applied_result_requires_every_shard_and_is_audited_once() {
         run("", async |server| {
             assert_eq!(settle_with(&server, &[Ok(false); 4]).await, Ok(false));
             assert_eq!(server.records.take(), ["admin native settle OK"]);
@@ -207,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn one_failed_shard_prevents_not_applied() {
+    fn one_failed_shard_prevents_a_not_applied_result() {
         run("", async |server| {
             let responses =
                 [Ok(false), Err(ErrorCode::Overloaded), Err(ErrorCode::UnknownOutcome), Ok(false)];

@@ -56,7 +56,7 @@ pub(super) fn adapt_request(
     body: &mut Bytes,
 ) -> Result<Option<Adaptation>, Failure> {
     match kind {
-        // The ring may change before the reply arrives, so these are adapted even if it is plain now.
+        // The ring may change before the reply arrives, so these replies are adapted even if the ring is plain now.
         FrameKind::NodeStatus => Ok(Some(Adaptation::NodeStatus)),
         FrameKind::ClusterRead => Ok(Some(Adaptation::ClusterRead)),
         _ if ring.is_plain() => Ok(None),

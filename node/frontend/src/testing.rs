@@ -201,17 +201,17 @@ impl TestServer {
         self.http_with_headers(request, &format!("token: {token}\r\n")).await
     }
 
-    /// The same without a token.
+    /// Sends an HTTP/1.1 request without a body or a token, and returns the whole response.
     pub(super) async fn http_without_token(&self, request: &str) -> String {
         self.http_with_headers(request, "").await
     }
 
-    /// The same with these header lines, each of which ends with CRLF.
+    /// Sends an HTTP/1.1 request with these header lines, each of which must end with CRLF.
     pub(super) async fn http_with_headers(&self, request: &str, headers: &str) -> String {
         self.http_with_body(request, headers, "").await
     }
 
-    /// The same with a body, whose length must be among the headers.
+    /// Sends an HTTP/1.1 request with a body. `headers` must include its length.
     pub(super) async fn http_with_body(&self, request: &str, headers: &str, body: &str) -> String {
         let mut stream = self.runtime().connect(&self.address, CONNECT_TIMEOUT).await.unwrap();
         let text = format!("{request} HTTP/1.1\r\nhost: node1\r\n{headers}connection: close\r\n\r\n{body}");
@@ -222,7 +222,7 @@ impl TestServer {
     }
 }
 
-/// Records requests, and replies with scripted responses. Without one, it never replies.
+/// Records requests, and replies with scripted responses. A request without a scripted response gets no reply.
 #[derive(Default)]
 pub(super) struct FakeBackend {
     ring: RefCell<Option<Arc<ShardRing>>>,
@@ -274,7 +274,7 @@ impl FakeBackend {
         of_kind.map(|(_, body)| M::decode(body.clone()).unwrap()).collect()
     }
 
-    /// The queries so far. Here and in a scripted reply, a cursor is the key that it follows.
+    /// The queries so far. In these queries and in scripted replies, a cursor is simply the last key before it.
     pub(super) fn queries(&self) -> Vec<v1::Query> {
         self.queries.borrow().clone()
     }

@@ -16,7 +16,7 @@ use krita_runtime::Instant;
 /// A chunk up to this size needs no reservation.
 pub(super) const SMALL_CHUNK_BYTES: usize = 8 << 10;
 
-/// For how long a watch counts as waiting for memory after its last attempt.
+/// How long a watch counts as waiting for memory after its last failed reservation.
 const SHORTAGE_DURATION: Duration = Duration::from_secs(2);
 
 /// The watches' part of a core's memory budget.
@@ -31,7 +31,8 @@ impl WatchMemory {
         Self { budget, short_at: Cell::new(None) }
     }
 
-    /// Reserves memory for a chunk with this many changes, for as long as the result lives. `None`: there is none.
+    /// Reserves memory for a chunk with this many changes, until the result is dropped. Returns `None` if no memory is
+    /// available.
     pub(super) fn reserve(&self, chunk: Bytes, changes: usize, now: Instant) -> Option<Bytes> {
         if chunk.len() <= SMALL_CHUNK_BYTES {
             return Some(chunk);

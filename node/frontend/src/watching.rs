@@ -20,15 +20,15 @@ use prost::Message as _;
 use crate::gateway::Gateway;
 use crate::watch_memory::{SMALL_CHUNK_BYTES, changes_per_small_chunk};
 
-/// The interval of progress reports if the request has none, and the shortest one.
+/// The default and the minimum interval between progress reports.
 const PROGRESS_MS_DEFAULT: u32 = 10_000;
 pub(super) const PROGRESS_MS_MIN: u32 = 100;
 
 /// How often a stream tries again to reserve memory for a single change.
 const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// While another watch waits for memory, a client must read a large chunk within this time, plus one second for each
-/// [`FRAME_BYTES_PER_SECOND_MIN`].
+/// The time that a client has to read a large chunk while another watch waits for memory. It gets one more second for
+/// every [`FRAME_BYTES_PER_SECOND_MIN`] bytes.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 const PAUSE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -117,7 +117,8 @@ impl<R: Runtime> WatchStream<R> {
     }
 }
 
-/// Sends a chunk. Aborts the stream if its client does not read, and holds memory that another watch needs.
+/// Sends a chunk. Aborts the stream if its client has stopped reading while the stream holds memory that another watch
+/// needs.
 async fn send<R: Runtime>(
     gateway: &Gateway<R>,
     sender: &mut BodySender,

@@ -52,7 +52,7 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Otherwise the inner lock releases itself in the background.
+        // If this thread must not block, dropping the inner lock releases it in the background.
         if may_block() {
             let _logged = self.release_once();
         }

@@ -13,13 +13,13 @@ use crate::core::message::{Request, Response};
 use crate::error::{Error, Result};
 use crate::types::{Consistency, ReadOptions};
 
-/// An operation's result. For a get that no quorum confirmed, also the version of its shard.
+/// An operation's result. For a get that no quorum confirmed, it includes the version of the shard.
 type Outcome = (v1::OperationResult, Option<u64>);
 
 /// How the request for a group ended.
 enum Sent {
     Done(Result<Vec<Outcome>>),
-    /// Nothing was applied. These groups replace it.
+    /// Nothing was applied. Send these groups instead of the original one.
     Again(Vec<Group>),
 }
 
@@ -77,8 +77,8 @@ impl Client {
         }
     }
 
-    /// Returns one result per operation, with its position in the caller's list. It ends, because a group is replaced
-    /// only by smaller ones.
+    /// Sends a group, and returns one result per operation with its position in the caller's list. The retries
+    /// terminate, because a group is replaced only by smaller groups.
     async fn send_group(self, group: Group, consistency: Consistency) -> Vec<(usize, Result<Outcome>)> {
         let mut results = Vec::with_capacity(group.positions.len());
         let mut waiting = vec![group];
@@ -125,7 +125,8 @@ impl Client {
     }
 }
 
-/// The results of a group that was applied at `version`, or `None` if they consist of more than that version.
+/// Reconstructs the results of a group that was applied at `version`. Returns `None` unless all operations are puts or
+/// patches, whose only result is the version.
 fn outcomes_of_puts(group: &Group, version: u64) -> Option<Vec<Outcome>> {
     use v1::operation::Operation as Wire;
     let outcome = |operation: &v1::Operation| {

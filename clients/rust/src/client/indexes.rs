@@ -16,14 +16,14 @@ use crate::v1;
 use crate::v1::cluster_change::Change;
 use crate::waiter::Waiter;
 
-/// The first and the longest pause between two checks of a build.
+/// The initial and the maximum pause between two checks of an index build.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// The number of shards that are verified concurrently. Each reads all of its values under the prefix.
 const VERIFICATIONS_IN_FLIGHT_MAX: usize = 8;
 
-/// The most keys that an [`IndexCheck`] names.
+/// The maximum number of missing keys that an [`IndexCheck`] lists.
 const MISSING_KEYS_MAX: usize = 10;
 
 /// A secondary index and the progress of its build.
@@ -36,11 +36,11 @@ pub struct Index {
     pub prefix: Bytes,
     /// The indexed field of the JSON values.
     pub field: Path,
-    /// Every shard has built it.
+    /// True if every shard has built the index.
     pub is_ready: bool,
     /// The number of shards.
     pub shards_total: u32,
-    /// The number of shards that have built it.
+    /// The number of shards that have built the index.
     pub shards_ready: u32,
     /// The shards that did not respond. The other counts exclude them.
     pub unreachable_shards: Vec<u32>,
@@ -80,7 +80,7 @@ pub struct IndexCheck {
     pub keys: u64,
     /// The number of keys that the index lacks, and that queries may therefore miss.
     pub missing: u64,
-    /// The first few of them.
+    /// The first few keys that the index lacks.
     pub missing_keys: Vec<Bytes>,
     /// The shard is still building the index, so it was not checked.
     pub is_building: bool,

@@ -22,7 +22,7 @@ use crate::snapshot::Snapshot;
 use crate::types::{ScanItem, ScanOptions};
 use crate::v1;
 
-/// The size of [`Client::query_page`] if the query has no limit.
+/// The number of items that [`Client::query_page`] returns if the query has no limit.
 const PAGE_LIMIT_DEFAULT: u64 = 1_000;
 
 impl Client {
@@ -32,8 +32,8 @@ impl Client {
         self.results(query, Pager::new)
     }
 
-    /// Returns the first results of a query, up to its limit or else 1,000, and the cursor after them. The page is
-    /// shorter only at the end of the range.
+    /// Returns the first results of a query, and the cursor after them. The page has as many items as the query's
+    /// limit, or 1,000 if it has none. It is shorter only at the end of the range.
     pub async fn query_page(&self, query: Query) -> Result<QueryPage> {
         self.query(limited(query)).into_page().await
     }
@@ -137,7 +137,7 @@ pub struct QueryResults {
     cluster: Arc<Cluster>,
     timeout: Option<Duration>,
     pager: Pager,
-    /// Keeps the snapshot that the pager reads from being released.
+    /// The snapshot that the pager reads. Holding it here prevents its release.
     snapshot: Option<Snapshot>,
     /// The rest of the latest page, if the caller has received only some of its items.
     unread: Option<UnreadPage>,
@@ -149,7 +149,7 @@ pub struct QueryResults {
 type Fetch = Pin<Box<dyn Future<Output = Result<v1::QueryReply>> + Send>>;
 
 struct UnreadPage {
-    /// Never empty.
+    /// The items that the caller has not received yet. Never empty.
     items: VecDeque<(Bytes, Record)>,
     explanation: Explanation,
     /// The cursor before the page's first item.
@@ -180,9 +180,9 @@ impl QueryResults {
         Some(Ok(QueryPage { items: items.into(), cursor: self.cursor().map(str::to_owned), explanation }))
     }
 
-    /// Returns where [`Query::after`] continues without skipping an item, or `None` once the whole range has been
-    /// returned. It is exact at the limit, after a page and after an error. In the middle of a page, it is that page's
-    /// start.
+    /// Returns the cursor from which [`Query::after`] continues without skipping an item, or `None` once the whole
+    /// range has been returned. The cursor is exact at the limit, after a page and after an error. In the middle of a
+    /// page, it points to the start of that page.
     pub fn cursor(&self) -> Option<&str> {
         self.unread.as_ref().map_or(self.pager.cursor(), |unread| unread.cursor_before.as_deref())
     }

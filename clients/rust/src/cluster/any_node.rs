@@ -20,7 +20,8 @@ impl Cluster {
     pub(crate) async fn run_anywhere(&self, request: Request, timeout: Option<Duration>) -> Result<Response> {
         let mut call = self.call(CallKind::Read, timeout);
         if matches!(request, Request::DeleteRange(_)) {
-            // The keys that an attempt deletes after its timeout are missing from the count.
+            // Use long attempts, because keys that an attempt deletes after it has timed out are missing from the
+            // count.
             call = call.with_long_attempts();
         }
         let random = self.state().random.next() as u32;

@@ -23,7 +23,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of a background refresh.
 const MAP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often an idle client refreshes the map. Otherwise all nodes could change their addresses before its next call.
+/// The interval at which an idle client refreshes the map. Without it, all nodes could change their addresses before
+/// the client's next call.
 const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Refreshes the map on request and periodically, until the client is closed or dropped.
@@ -71,7 +72,7 @@ impl Cluster {
     }
 
     /// Like [`Cluster::fetch_status`], for a client that may have no connection yet. It first connects to the seed
-    /// nodes concurrently, so that an unresponsive one causes no delay.
+    /// nodes concurrently, so that an unresponsive seed causes no delay.
     async fn find_status(&self) -> Result<v1::ClusterStatusReply> {
         let is_new = self.state().topology.is_none();
         if is_new && !self.options.nodes.iter().any(|address| self.pool.is_open(address)) {

@@ -47,7 +47,8 @@ impl Recipient {
         }
     }
 
-    /// The same for a seed, which can stand in for a member only if it has identified itself.
+    /// Whether the seed node behind `link` may receive a request for `target`. A seed can stand in for a member only if
+    /// it has identified itself.
     fn accepts_seed(&self, link: &Link, target: &Target) -> bool {
         let is_identified = !matches!(self, Self::Member(_)) || link.node_number().is_some();
         is_identified && self.accepts(link, target)
@@ -76,7 +77,8 @@ enum Unusable {
 }
 
 impl Cluster {
-    /// Any node of the cluster, or the target alone while the cluster's id is unknown.
+    /// Returns the recipient for a request that any node of the cluster may serve. While the cluster's id is unknown,
+    /// only the target qualifies.
     pub(crate) fn any_node(&self) -> Recipient {
         self.id().map_or(Recipient::Address, Recipient::AnyNode)
     }
@@ -193,8 +195,8 @@ impl Cluster {
         let mut seeds = Vec::new();
         for seed in self.options.nodes.iter().filter(|seed| **seed != target.address) {
             let open = self.pool.open_link(seed, None);
-            // An advertised seed is another member. If it is not connected it may be down, and the caller's failover
-            // finds a live member sooner.
+            // A seed with an advertised address is another member. If that seed is not connected, it may be down, and
+            // the caller's failover would find a live member sooner.
             let is_candidate = match recipient {
                 Recipient::Address => false,
                 Recipient::AnyNode(_) => open.is_some() || !is_advertised(seed),

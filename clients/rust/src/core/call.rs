@@ -17,11 +17,11 @@ use crate::error::{Detail, Error};
 /// the leader, so waiting is better.
 const IMMEDIATE_REDIRECTS_MAX: u32 = 3;
 
-/// A hash range has no owner for a few commits while it moves. So the first retries of a misrouted request have a
-/// short backoff, and are free of the retry budget.
+/// The number of quick retries of a misrouted request. A moving hash range has no owner for a few commits, so these
+/// retries have a short backoff and do not count against the retry budget.
 const BRIEF_PAUSES_MAX: u32 = 12;
 
-/// The backoff of those retries doubles at most this many times.
+/// The backoff of a misrouted request's quick retries doubles at most this many times.
 const BRIEF_DOUBLINGS_MAX: u32 = 2;
 
 /// The maximum number of sessions that one call opens.
@@ -34,11 +34,11 @@ const REFUSALS_MAX: u32 = 3;
 /// separately.
 const STORED_BYTES_PER_MS: u64 = 4 * 1024;
 
-/// After a lock wait has timed out, a call with less time left than this ends. A shorter attempt would probably time
+/// The minimum time that a call needs to retry after a lock wait has timed out. A shorter attempt would probably time
 /// out on the client, and turn a write that is known to be unapplied into an unknown outcome.
 const LOCK_WAIT_MS_MIN: u64 = 500;
 
-/// Follows the name of a contended key in the error of a transaction that ran out of time.
+/// The advice that follows the name of a contended key in the error of a transaction that timed out.
 pub(crate) const ADD_ADVICE: &str = "if the key is a counter or a balance, use add instead of reading it";
 
 /// The kind of a call.
@@ -111,7 +111,7 @@ pub struct Call {
     policy: RetryPolicy,
     began: Timestamp,
     deadline: Timestamp,
-    /// The end of a long poll's wait; `began` for any other call.
+    /// When the wait of a long poll ends. For any other call, this equals `began`.
     wait_until: Timestamp,
     attempts: u32,
     pauses: u32,
@@ -151,7 +151,7 @@ impl Call {
         }
     }
 
-    /// The same call for a request that takes the cluster many round trips: one attempt may use a third of its time.
+    /// Lets one attempt use a third of the call's time, for a request that takes the cluster many round trips.
     #[must_use]
     pub fn with_long_attempts(mut self) -> Self {
         let third = std::time::Duration::from_millis(self.deadline.since(self.began) / 3);
@@ -159,7 +159,7 @@ impl Call {
         self
     }
 
-    /// The same call for a long poll, which the node may hold for `wait_ms` from now. The timeout applies on top of the
+    /// Makes the call a long poll, which the node may hold for `wait_ms` from now. The timeout applies on top of the
     /// wait, both to the call and to each attempt. An attempt waits only for [`Call::wait_ms`].
     #[must_use]
     pub fn with_wait(mut self, wait_ms: u32, now: Timestamp) -> Self {
@@ -172,7 +172,7 @@ impl Call {
         u32::try_from(self.wait_until.since(now)).unwrap_or(u32::MAX)
     }
 
-    /// The same call for a transaction that reads and writes a key, and so might avoid lock waits by using `add`.
+    /// Makes the error of a lock wait suggest `add`, for a transaction that reads and writes the same key.
     #[must_use]
     pub(crate) fn with_add_advice(mut self) -> Self {
         self.contention_advice = Some(ADD_ADVICE);
@@ -189,8 +189,8 @@ impl Call {
         let rest = self.deadline.since(now.max(self.wait_until));
         let storing_ms = request_bytes as u64 / STORED_BYTES_PER_MS;
         let least_ms = milliseconds(self.policy.attempt_timeout).max(1);
-        // Beyond the time needed to store the request, reserve half of the rest for a retry, because the node may be
-        // down.
+        // Allow enough time to store the request, but try to reserve half of the remaining time for a retry, because
+        // the node may be down.
         let enough_ms = least_ms.max(storing_ms + storing_ms / 4);
         let attempt_ms = least_ms.saturating_add(storing_ms).min(enough_ms.max(rest / 2));
         if rest == 0 { None } else { Some(rest.min(attempt_ms)) }
@@ -425,7 +425,7 @@ impl Call {
         if !has_leader_hint {
             return self.misrouted(error, now, random);
         }
-        // The hints may be for a shard that the map does not show as the owner.
+        // Refresh the map, because the hints may refer to a shard that the map does not show as the owner.
         let pause_ms = self.next_pause_ms(random).max(error.message.retry_after_ms.into());
         self.retry(
             Retry { pause_ms, new_session_at_ms: None, refresh: true, avoid: false, is_charged: true },
@@ -604,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn divided_write_is_unknown_if_an_attempt_was_lost() {
+    fn divided_write_has_unknown_outcome_after_a_lost_attempt() {
         let end = |attempts: Vec<Attempt>| {
             let mut call = Call::new(WRITE, RetryPolicy::default(), Timestamp(0), 60_000);
             attempts.into_iter().for_each(|attempt| drop(call.failed(attempt, Timestamp(1), 0)));

@@ -38,8 +38,8 @@ impl Merge {
         self.pages.hash_range(part)
     }
 
-    /// Replaces a part whose page failed with `RANGE_MOVED` by one for each of its owners. Returns `false`, and changes
-    /// nothing, if `ring` shows only one.
+    /// Splits a part whose page failed with `RANGE_MOVED` into one part per owning shard. Returns `false`, and changes
+    /// nothing, if `ring` shows only one owner.
     pub fn replan(&mut self, part: u32, ring: &Ring) -> bool {
         let is_divided = ring.owner_of(self.hash_range(part)).is_none();
         if is_divided {
@@ -98,8 +98,8 @@ impl Merge {
         &self.versions
     }
 
-    /// The log position of each slice. A slice with several parts reports one that has continued on newer data if there
-    /// is one, and otherwise the one with the lowest position.
+    /// Returns the log position of each slice. If a slice has several parts, it reports a part that has continued on
+    /// newer data, or else the part with the lowest position.
     pub fn slice_versions(&self, slice_count: u32) -> BTreeMap<u32, ShardVersion> {
         let rank = |version: &ShardVersion| (!version.is_newer, version.applied_index);
         let mut by_slice = BTreeMap::new();

@@ -406,13 +406,14 @@ impl Response {
         }
     }
 
-    /// Whether the write with this response reached the log, and so registered its session. An acquire does only if it
-    /// is granted.
+    /// Whether the write with this response reached the log, and so registered its session. An acquire reaches the log
+    /// only if it is granted.
     pub fn registers_session(&self) -> bool {
         !matches!(self, Self::Acquire(v1::AcquireReply { acquired: false, .. }))
     }
 
-    /// The shard's leader, if the response identifies it. A read that any replica may serve does not.
+    /// The shard's leader, if the response identifies it. The response to a read that any replica may serve names no
+    /// leader.
     pub fn served_by(&self) -> Option<&v1::ServedBy> {
         match self {
             Self::Write(reply) => reply.served_by.as_ref(),

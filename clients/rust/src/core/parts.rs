@@ -12,7 +12,7 @@ pub struct SnapshotPart {
     pub shard: u32,
     /// The range that the shard owned.
     pub hash_range: HashRange,
-    /// A write to the range is in the snapshot exactly if its version is at most this.
+    /// A write to the range is in the snapshot if and only if its version is at most this.
     pub version: u64,
     /// The node that pins the view.
     holder: u32,
@@ -23,7 +23,7 @@ pub struct SnapshotPart {
 pub struct SnapshotViews {
     scan_id: u64,
     slice_count: u32,
-    /// They cover the ring exactly, in its order.
+    /// The views in ring order. They cover the ring exactly.
     parts: Vec<SnapshotPart>,
 }
 
@@ -60,7 +60,7 @@ impl SnapshotViews {
         &self.parts
     }
 
-    /// The views that share a range, each cut to that range.
+    /// Returns the views that overlap `range`, each cut to that range.
     pub fn parts_in(&self, range: HashRange) -> impl Iterator<Item = SnapshotPart> + '_ {
         let first = self.parts.partition_point(|part| part.hash_range.last() < range.first());
         let cut = move |part: &SnapshotPart| {
@@ -69,7 +69,8 @@ impl SnapshotViews {
         self.parts[first..].iter().map_while(cut)
     }
 
-    /// Returns `page` for each view that has a part of `range`. Combine the responses with [`join_pages`].
+    /// Returns a copy of the request `page` for each view that overlaps `range`. Combine the responses with
+    /// [`join_pages`].
     pub fn requests(&self, range: HashRange, page: &v1::Scan) -> Vec<v1::Scan> {
         let request = |part: SnapshotPart| v1::Scan {
             scan_id: self.scan_id,
@@ -82,7 +83,7 @@ impl SnapshotViews {
     }
 }
 
-/// Returns `page` for a hash range, which one shard must own.
+/// Returns a copy of the request `page`, restricted to a hash range that a single shard must own.
 pub fn page_in(range: HashRange, slice_count: u32, page: &v1::Scan) -> v1::Scan {
     v1::Scan {
         shard: slice_at(range.first(), slice_count),
@@ -91,8 +92,8 @@ pub fn page_in(range: HashRange, slice_count: u32, page: &v1::Scan) -> v1::Scan 
     }
 }
 
-/// Combines pages of disjoint hash ranges that have the same start key. The result ends with the first of them that
-/// has more keys, because that range may continue before the later keys of the others.
+/// Combines pages of disjoint hash ranges that have the same start key. The result stops where the earliest unfinished
+/// page ends, because that page's range may have more keys before the later keys of the other pages.
 pub fn join_pages(mut pages: Vec<v1::ScanReply>) -> v1::ScanReply {
     if pages.len() == 1 {
         return pages.remove(0);

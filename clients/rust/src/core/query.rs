@@ -14,16 +14,16 @@ use crate::expiry::Record;
 use crate::query::{Direction, Explanation, Query, QueryPage};
 use crate::v1;
 
-/// The items of one request if the caller names no number. The node also limits a page's bytes.
+/// The default number of items per request. The node also limits the size of a page in bytes.
 const PAGE_ITEMS_DEFAULT: u32 = 1_000;
 
-/// The number of consecutive replies that may return the cursor of their request.
+/// The maximum number of consecutive replies that do not advance the cursor.
 const STALLS_MAX: u32 = 3;
 
 /// The paging state of one query.
 #[derive(Clone, Debug)]
 pub struct Pager {
-    /// The part that all requests share.
+    /// The fields that all requests of the query share.
     template: v1::Query,
     /// Whether the filter is within its limits.
     validity: Result<()>,
@@ -142,7 +142,8 @@ impl Pager {
         &self.explanation
     }
 
-    /// Never more than the limit allows, so that the last cursor is exactly at the limit.
+    /// The number of items to request. It never exceeds the remaining limit, so that the last cursor is exactly at the
+    /// limit.
     fn items_max(&self) -> u32 {
         u32::try_from(self.remaining).map_or(self.page_items, |remaining| remaining.min(self.page_items))
     }
@@ -210,7 +211,7 @@ impl RangeDelete {
         self.position.cursor().is_none()
     }
 
-    /// The number of keys deleted so far. It lacks those of a request whose reply was lost.
+    /// The number of keys deleted so far. It does not include the keys of a request whose reply was lost.
     pub fn deleted(&self) -> u64 {
         self.deleted
     }

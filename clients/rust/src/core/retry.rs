@@ -48,7 +48,7 @@ pub(crate) fn milliseconds(duration: Duration) -> u64 {
 /// stay a bounded share of the load and a client with little traffic can still retry.
 #[derive(Clone, Copy, Debug)]
 pub struct RetryBudget {
-    /// In thousandths of a retry; at most [`Self::CAPACITY`].
+    /// The available budget in thousandths of a retry; at most [`Self::CAPACITY`].
     tokens: u64,
     filled_at: Timestamp,
 }
@@ -57,7 +57,7 @@ impl RetryBudget {
     const RETRY: u64 = 1_000;
     const CAPACITY: u64 = 1_000 * Self::RETRY;
     const PER_SUCCESS: u64 = Self::RETRY / 5;
-    /// 200 retries per second.
+    /// The refill rate: 200 retries per second.
     const PER_MILLISECOND: u64 = Self::RETRY / 5;
 
     /// A full budget.

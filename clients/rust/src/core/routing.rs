@@ -31,8 +31,8 @@ pub fn shard_for(ring: &Ring, slice: u32, request: &Request) -> u32 {
     }
 }
 
-/// Returns the session for a write to `slice`. Each shard's part of a divided slice has its own, because a shard does
-/// not learn of the sessions that another shard registers.
+/// Returns the session for a write to `slice`. In a divided slice, each shard's part has its own session, because a
+/// shard does not know the sessions that another shard registers.
 pub fn session_for(ring: &Ring, slice: u32, request: &Request) -> SessionScope {
     let whole = SessionScope::of_slice(slice);
     if ring.is_plain() {
@@ -44,7 +44,7 @@ pub fn session_for(ring: &Ring, slice: u32, request: &Request) -> SessionScope {
     part.map_or(whole, |(_, part)| SessionScope { slice, offset: part.first() - range.first() })
 }
 
-/// Returns the position of a request's anchor, or `None` if its slice or its shard selects the shard.
+/// Returns the position of a request's anchor, or `None` if the request is routed by its slice or shard number.
 pub fn position_of(request: &Request) -> Option<u64> {
     match anchor(request) {
         Anchor::Position(position) => Some(position),
@@ -58,7 +58,7 @@ pub fn is_divided(ring: &Ring, slice: u32, request: &Request) -> bool {
     let span = if let Request::Batch(batch) = request {
         named(&batch.hash_range).or_else(|| span_of_keys(&batch.operations))
     } else if let Request::Scan(scan) = request {
-        // A snapshot's view keeps the range that its shard owned.
+        // A snapshot's view keeps its original hash range, so a scan of it is never divided.
         (!scan.of_moment).then(|| named(&scan.hash_range).unwrap_or(range_of_slice(ring, slice)))
     } else {
         None
@@ -111,7 +111,8 @@ fn span_of_keys(operations: &[v1::Operation]) -> Option<HashRange> {
     HashRange::new(positions.clone().min()?, positions.max()?)
 }
 
-/// The slice may be that of a cluster which has since been re-created with fewer slices.
+/// Returns the hash range of a slice. The slice number may be outdated, if the cluster was re-created with fewer
+/// slices.
 fn range_of_slice(ring: &Ring, slice: u32) -> HashRange {
     HashRange::of_slice(slice.clamp(1, ring.slice_count()), ring.slice_count())
 }
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn data_follows_its_anchor_and_admin_requests_their_shard() {
+    fn data_is_routed_by_anchor_and_admin_requests_by_shard() {
         let settle = |position| Request::Settle(v1::Settle { shard: 1, position, ..Default::default() });
         let verify = Request::Verify(v1::Verify { shard: 7, timeout_ms: 0 });
         let requests = [put(4), put(9), settle(position_of(&put(9))), settle(None), verify];

@@ -19,15 +19,15 @@ use crate::core::Timestamp;
 /// must record.
 pub const WINDOW: u64 = 256;
 
-/// How long after opening a session may be registered, in milliseconds of log time. It bounds how long the first write
+/// How long a new session may take to be registered, in milliseconds of log time. It bounds how long the first write
 /// may wait for a leader. Shards allow 30 s, which leaves a margin for clock skew.
 pub const REGISTRATION_MS: u64 = 20_000;
 
-/// A session that has been idle this long is replaced, in milliseconds of log time. Shards expire a session after ten
+/// The idle time after which a session is replaced, in milliseconds of log time. Shards expire a session after ten
 /// minutes.
 const IDLE_MS: u64 = 540_000;
 
-/// The minimum age of a session that is replaced because slow writes block it. This limits the number of abandoned
+/// A session that is blocked by slow writes is replaced only once it has this age. This limits the number of abandoned
 /// sessions that the shard retains.
 const BLOCKED_AGE_MS_MIN: u64 = 1_000;
 
@@ -35,7 +35,7 @@ const BLOCKED_AGE_MS_MIN: u64 = 1_000;
 /// late.
 const REGISTRATION_MARGIN_MS: u64 = 10_000;
 
-/// The most sessions per slice for long polls.
+/// The maximum number of long-poll sessions per slice.
 const POLL_SESSIONS_MAX: u8 = 64;
 
 /// An estimate of the cluster's log time: the last reported value plus the local time elapsed since.
@@ -65,12 +65,12 @@ impl LogClock {
 pub struct SessionScope {
     /// The slice.
     pub slice: u32,
-    /// The distance from the slice's first position to the part's.
+    /// The distance from the first ring position of the slice to the first position of the part.
     pub offset: u64,
 }
 
 impl SessionScope {
-    /// A slice that is not divided.
+    /// Returns the scope of a slice that is not divided.
     pub fn of_slice(slice: u32) -> Self {
         Self { slice, offset: 0 }
     }
@@ -82,11 +82,11 @@ pub struct Ticket {
     /// The slice.
     pub shard: u32,
     scope: SessionScope,
-    /// 0 for ordinary writes, and from 1 for long polls.
+    /// Selects one of the scope's sessions: 0 for ordinary writes, 1 or higher for long polls.
     lane: u8,
     session: u64,
     sequence: u64,
-    /// The session's value when the write began. It remains a valid lower bound.
+    /// The session's lowest unacknowledged sequence number when the write began. It remains a valid lower bound.
     lowest_unacknowledged: u64,
     register_until_ms: u64,
 }
@@ -97,10 +97,11 @@ struct Session {
     /// A write in this session has succeeded, so the shard has registered it.
     is_registered: bool,
     register_until_ms: u64,
-    /// The log time when its last write began.
+    /// The log time when the session's last write began.
     used_ms: u64,
     next_sequence: u64,
-    /// Every element is below `next_sequence`; `next_sequence - first <= WINDOW`.
+    /// The sequence numbers of the writes in progress. Each is below `next_sequence`, and `next_sequence - first <=
+    /// WINDOW`.
     outstanding: BTreeSet<u64>,
 }
 
@@ -122,9 +123,9 @@ impl Session {
 #[derive(Debug, Default)]
 pub struct Sessions {
     clock: LogClock,
-    /// The log time of each slice whose shard has rejected a session. It may differ greatly from `clock`.
+    /// The log time of each slice whose shard has rejected a session. That time may differ greatly from `clock`.
     shard_clocks: BTreeMap<u32, LogClock>,
-    /// By scope and lane.
+    /// The current sessions, by scope and lane.
     by_scope: BTreeMap<(SessionScope, u8), Session>,
 }
 
@@ -171,7 +172,7 @@ impl Sessions {
                 outstanding: BTreeSet::new(),
             };
             if scope.offset != 0 {
-                // Splits and merges change the parts, so drop their idle sessions.
+                // Splits and merges change the parts of divided slices, so drop the idle sessions of such parts.
                 self.by_scope
                     .retain(|(other, _), old| other.offset == 0 || log_time_ms < old.used_ms + IDLE_MS);
             }
@@ -266,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn session_registers_until_its_first_success() {
+    fn writes_request_registration_until_one_succeeds() {
         let mut sessions = sessions();
         let first = sessions.begin(1, Timestamp(500), 77).unwrap();
         let second = sessions.begin(1, Timestamp(600), 78).unwrap();

@@ -93,9 +93,9 @@ pub struct Topology {
     epoch_hinted: u64,
     members: BTreeMap<u32, String>,
     ring: Arc<Ring>,
-    /// By shard number, for each shard of `ring`.
+    /// The placement of each shard of `ring`, by shard number.
     places: BTreeMap<u32, Placement>,
-    /// The nodes that failed recently, each with the time until which it is tried last.
+    /// The nodes that failed recently, each with the time until which the client prefers other nodes.
     suspects: BTreeMap<u32, Timestamp>,
     /// The length of each node's latest suspicion. It is cleared when the node responds.
     suspicions_ms: BTreeMap<u32, u64>,
@@ -107,8 +107,8 @@ pub struct Topology {
 /// missed all of those changes could no longer find the cluster.
 const AGE_MAX_MS: u64 = 10_000;
 
-/// The first and the longest period for which a failed node is tried last. Each attempt on a node that is still down
-/// can cost a call two seconds.
+/// The initial and the maximum period for which the client prefers other nodes to a failed one. Each attempt on a node
+/// that is still down can cost a call two seconds.
 const SUSPICION_MS_MIN: u64 = 1_000;
 const SUSPICION_MS_MAX: u64 = 32_000;
 
@@ -199,12 +199,12 @@ impl Topology {
         slice_of(key, self.slice_count())
     }
 
-    /// The released name of [`Topology::slice_count`].
+    /// An alias of [`Topology::slice_count`], kept for compatibility.
     pub fn shard_count(&self) -> u32 {
         self.slice_count()
     }
 
-    /// The released name of [`Topology::slice_of`].
+    /// An alias of [`Topology::slice_of`], kept for compatibility.
     pub fn shard_of(&self, key: &[u8]) -> u32 {
         self.slice_of(key)
     }
@@ -293,9 +293,9 @@ impl Topology {
         self.first_owner(slice).is_some_and(|shard| self.has_second_replica(shard, now))
     }
 
-    /// Chooses the node for the next attempt on `shard`. It skips `avoid` and recently failed nodes, and prefers the
-    /// leader, then another replica (chosen by `rotation`), then any member, which forwards the request. If all were
-    /// skipped, it still returns one. The map lacks the shards that own no range, so any member serves for those.
+    /// Chooses the node for the next attempt on `shard`. Prefers the leader, then another replica (chosen by
+    /// `rotation`), then any member, which forwards the request. Skips `avoid` and recently failed nodes, unless no
+    /// other node is left. A shard that owns no range is not in the map, so its requests go to any member.
     pub fn shard_target(
         &self,
         shard: u32,

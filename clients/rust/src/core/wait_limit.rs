@@ -7,13 +7,14 @@ use std::time::Duration;
 use crate::core::Timestamp;
 use crate::expiry::rounded_up_ms;
 
-/// The shortest timeout of a request. The last long poll is answered only at the limit, so it may exceed it by this.
+/// The minimum timeout of a request. The last long poll is answered only at the limit, so the call may exceed the limit
+/// by this much.
 pub(crate) const RESPONSE_GRACE_MS: u64 = 500;
 
-/// The time that a call with a shorter limit still has to connect and to complete one request.
+/// The minimum time that a call gets to connect and complete one request, even if its limit is shorter.
 const DURATION_MS_MIN: u64 = 1_000;
 
-/// The same for a limit of zero, which requests a single attempt.
+/// The time that a call with a limit of zero gets for its single attempt.
 const TRY_MS: u64 = 1_500;
 
 /// The pause after a request that failed despite its own retries.
@@ -24,9 +25,10 @@ pub(crate) const PAUSE_MS: u64 = 250;
 pub(crate) struct WaitLimit {
     /// When the call stops waiting.
     deadline: Timestamp,
-    /// When its requests time out, unless that leaves them less than the grace; `deadline <= due <= end`.
+    /// When the call's requests time out, although each gets at least `RESPONSE_GRACE_MS`. Invariant: `deadline <= due
+    /// <= end`.
     due: Timestamp,
-    /// When it fails for lack of a response.
+    /// When the call fails if it has received no response.
     end: Timestamp,
 }
 
@@ -48,9 +50,10 @@ impl WaitLimit {
         self.end
     }
 
-    /// Shortens the timeout of a request, which applies after the `wait_ms` of its long poll.
+    /// Shortens a request's timeout to fit the limit. The timeout starts after the `wait_ms` of the request's long
+    /// poll.
     pub(crate) fn request_timeout_ms(self, now: Timestamp, wait_ms: u64, timeout_ms: u64) -> u64 {
-        // A process that was paused beyond its limit still makes one proper try.
+        // A process that was paused beyond its limit still gives one request enough time to complete.
         timeout_ms.min(self.due.since(now.after(wait_ms)).max(RESPONSE_GRACE_MS))
     }
 
@@ -64,7 +67,7 @@ impl WaitLimit {
         self.remaining_ms(now) > PAUSE_MS
     }
 
-    /// Stops waiting. A request in flight keeps its time.
+    /// Stops waiting. A request in flight keeps its timeout.
     pub(crate) fn cancel(&mut self) {
         self.deadline = Timestamp(0);
     }

@@ -168,7 +168,8 @@ impl TransactionAttempt {
                     shared.decide(|transaction, context| transaction.slept(context))
                 }
                 Step::Send(exchange) => {
-                    // The deadline may have just passed. Its error must not be mistaken for the commit's response.
+                    // The deadline may have just passed. Send anyway, so that a local timeout error is not mistaken for
+                    // the commit's response.
                     let response = shared.send(exchange, shared.remaining().unwrap_or_default()).await;
                     shared.decide(|transaction, context| transaction.received(response, context))
                 }

@@ -78,7 +78,8 @@ impl Transaction {
         }
     }
 
-    /// Like [`Transaction::put`], with the JSON encoding of `value`. It fails only if there is none.
+    /// Like [`Transaction::put`], with the JSON encoding of `value`. It fails only if `value` cannot be encoded as
+    /// JSON.
     pub fn put_json(&mut self, key: impl Into<Bytes>, value: &(impl Serialize + ?Sized)) -> Result<()> {
         encode_json(value).map(|value| self.put(key, value))
     }
@@ -173,7 +174,7 @@ impl Transaction {
         TransactionAttempt::begin_fenced(client, fence).map(|attempt| Self { attempt })
     }
 
-    /// Runs `body` as this attempt, and as each further one.
+    /// Runs `body` for this attempt, and again for each retry.
     async fn run<T>(mut self, mut body: impl AsyncFnMut(&mut Self) -> Result<T>) -> Result<T> {
         loop {
             let result = body(&mut self).await;

@@ -95,7 +95,8 @@ pub struct TypedChange<V> {
     pub change: Change,
 }
 
-/// Decodes the items of a scan, a query or a watch. An item that cannot be decoded is an error, but does not end them.
+/// Decodes the items of a scan, a query or a watch. An item that cannot be decoded yields an error, but the iteration
+/// continues.
 #[derive(Debug)]
 pub struct Decoded<I, C> {
     pub(crate) items: I,
@@ -131,7 +132,8 @@ impl<C> Keyspace<C> {
         Decoded { items, keys: self.clone() }
     }
 
-    /// Values are always fetched, because an absent one cannot be decoded.
+    /// Converts relative scan options to full keys. Values are always fetched, because a missing value cannot be
+    /// decoded.
     pub(crate) fn scan(&self, options: ScanOptions) -> ScanOptions {
         let (start, end) = self.bounds(&options.start, &options.end);
         ScanOptions { start, end, keys_only: false, ..options }
@@ -157,7 +159,8 @@ impl<C> Keyspace<C> {
 }
 
 impl<C: Codec> Keyspace<C> {
-    /// Returns the full key and the encoded value. Fails if the codec cannot decode that, as later reads would.
+    /// Returns the full key and the encoded value. Fails if the codec cannot decode that value, because later reads
+    /// would fail too.
     pub(crate) fn encode(&self, key: &[u8], value: &C::Value) -> Result<(Bytes, Bytes)> {
         let key = self.full(key);
         let failed = |reason: String| {
@@ -220,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn watch_of_one_key_remains_one() {
+    fn single_key_watch_stays_single_key_under_a_prefix() {
         assert_eq!(keyspace(b"a/").watch(WatchOptions::key("k")), WatchOptions::key("a/k"));
     }
 

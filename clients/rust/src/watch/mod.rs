@@ -34,8 +34,8 @@ use crate::waiter::Waiter;
 /// The delay before the next request of a paused watch.
 const PAUSE_BACKOFF: Duration = Duration::from_millis(250);
 
-/// The longest wait of a long poll that follows changes or a pause. It bounds how long an active watch stays on a node
-/// that has stopped responding, while an idle watch still sends few requests.
+/// The longest wait of a long poll right after changes or a pause. It bounds how long an active watch stays on an
+/// unresponsive node. An idle watch waits longer, and so sends few requests.
 const ACTIVE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl Client {
@@ -218,7 +218,7 @@ impl Watch {
             (None, None) | (Some(_), Some(_)) => {}
         }
         if pause.is_some() {
-            // The node may be the one that is cut off.
+            // Switch to another node, because this one may be cut off from the cluster.
             self.poller.moves = self.poller.moves.wrapping_add(1);
         }
         self.latest = Progress { had_changes: !changes.is_empty(), cursor, resolved_version, pause };
@@ -252,14 +252,15 @@ impl std::fmt::Debug for Watch {
     }
 }
 
-/// Sends a watch's requests. Any node serves them, so it picks some shard and uses the routing and failover for that.
+/// Sends a watch's requests. Any node can serve them, so the poller picks an arbitrary shard and uses that shard's
+/// routing and failover.
 #[derive(Clone)]
 struct Poller {
     cluster: Arc<Cluster>,
     options: WatchOptions,
     /// A random number that spreads the watches of ranges over nodes and cores.
     first_choice: u32,
-    /// How often the watch has moved on to the next shard's leader.
+    /// How many times the watch has switched to the next shard's leader.
     moves: u32,
 }
 
@@ -316,7 +317,7 @@ impl Poller {
     }
 }
 
-/// The part of `duration` that one long poll can wait.
+/// Converts `duration` to milliseconds, capped at the maximum wait of one long poll.
 fn long_poll_ms(duration: Duration) -> u32 {
     u32::try_from(milliseconds(duration)).unwrap_or(u32::MAX).min(WAIT_MS_MAX)
 }

@@ -20,16 +20,16 @@ const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(10);
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum WatchFrom {
-    /// With the writes that start after the watch is established.
+    /// Starts with the writes that begin after the watch is established.
     #[default]
     Now,
-    /// With the current state of the range, followed by every later change, without a gap.
+    /// Starts with the current state of the range, followed by every later change, without a gap.
     Initial,
-    /// After a cursor that a watch of the same range returned.
+    /// Starts after a cursor that a watch of the same range returned.
     Cursor(String),
-    /// With the first change whose version is greater than this. The cluster must have reached that version.
+    /// Starts with the first change whose version is greater than this. The cluster must have reached that version.
     AfterVersion(u64),
-    /// With the changes of this period before now.
+    /// Starts with the changes that were made within this period before now.
     Since(Duration),
 }
 
@@ -195,8 +195,8 @@ impl Change {
         self.value()?.map(decode).transpose()
     }
 
-    /// Whether this is a put without its value, which is larger than 64 KiB and has since been overwritten or deleted.
-    /// A later change has the key's current state.
+    /// Whether this is a put whose value was omitted. That happens if the value is larger than 64 KiB and has since
+    /// been overwritten or deleted. A later change has the key's current state.
     pub fn is_value_omitted(&self) -> bool {
         self.kind == ChangeKind::Put && self.value.is_none()
     }

@@ -42,7 +42,7 @@ pub(crate) fn session_refusal() -> v1::Error {
 #[derive(Default)]
 pub(crate) struct World {
     pub(crate) shard_count: u32,
-    /// The shards, unless each slice is one.
+    /// The shard map, or `None` for one shard per slice.
     pub(crate) ring: Option<Ring>,
     /// Replaces `ring` after the next data request.
     pub(crate) next_ring: Option<Ring>,
@@ -62,7 +62,7 @@ pub(crate) struct World {
     pub(crate) applied: u64,
     pub(crate) data: BTreeMap<Bytes, (Bytes, u64)>,
     answers: BTreeMap<(u64, u64), v1::WriteReply>,
-    /// The number of accepted connections, and the number of further ones to close immediately.
+    /// The number of accepted connections, and the number of future connections to close immediately.
     pub(crate) connections: u32,
     pub(crate) connections_refused: u32,
     /// The maximum number of gets in a batch whose values fit in one response.

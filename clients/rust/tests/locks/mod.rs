@@ -41,7 +41,7 @@ async fn waiters_do_not_hold_up_the_release() {
         tasks.spawn(async move { client.lock("lock", TTL).await });
     }
     let mut waiters = cluster.world().waiters.subscribe();
-    // Less than the wait of one poll, so that no waiter has been counted twice or has left its slot.
+    // The timeout is shorter than one poll's wait, so that no waiter is counted twice or has left its slot.
     let all_wait = tokio::time::timeout(Duration::from_secs(9), waiters.wait_for(|count| *count == WAITERS));
     drop(all_wait.await.expect("every waiter reaches the node"));
     assert_eq!(lock.release().await, Ok(true));

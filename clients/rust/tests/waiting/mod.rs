@@ -8,10 +8,11 @@ use crate::fake::{Fake, Fault, refusal};
 
 const TTL: Duration = Duration::from_secs(600);
 
-/// Only a guard against a hang: far above the limits in these tests, and far below the timeouts of their clients.
+/// A timeout that only guards against a hang. It is far above the limits in these tests, and far below the timeouts of
+/// their clients.
 const HANG: Duration = Duration::from_secs(60);
 
-/// A client for which each failed attempt is a failed request, as if an outage had outlasted the timeout.
+/// Returns a client that fails a request after one failed attempt, as if an outage had outlasted the timeout.
 fn without_retries(cluster: &Fake) -> Client {
     let mut options = cluster.options();
     options.retry.retries_max = 0;
@@ -56,7 +57,7 @@ async fn call_without_a_limit_outlasts_an_outage_that_has_already_begun() {
 }
 
 #[tokio::test]
-async fn not_ready_ends_a_wait_only_if_the_cluster_serves_reads() {
+async fn not_ready_error_ends_a_wait_only_if_the_cluster_serves_reads() {
     let cluster = Fake::start(1, 1).await;
     let client = without_retries(&cluster);
     let not_ready = Fault::Refuse(refusal(ErrorCode::NotReady));

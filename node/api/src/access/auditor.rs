@@ -27,9 +27,9 @@ const CLIENT_NAME_CHARS_MAX: usize = 128;
 pub struct Auditor {
     log: AuditLog,
     level: Cell<Level>,
-    /// Names the caller.
+    /// Provides the caller's name for a record.
     authorizer: Rc<Authorizer>,
-    /// Names the members in admin commands.
+    /// Provides the names of the members that admin commands refer to.
     meta: Rc<MetaView>,
     wall_clock: Box<dyn Fn() -> WallTime>,
 }
@@ -40,7 +40,7 @@ enum Level {
     Off,
     /// Denied requests and admin commands.
     Admin,
-    /// Writes as well.
+    /// Denied requests, admin commands and writes.
     Writes,
 }
 
@@ -120,7 +120,7 @@ impl Auditor {
         self.record_denial(&Caller::Anonymous.at(Origin::native(address)), event, failure);
     }
 
-    /// Writes a record, unless the request neither changes anything nor was denied.
+    /// Writes a record if the request changes something or was denied.
     pub fn record(&self, caller: &Caller, described: Described, failure: Option<&Failure>) {
         let Described { event, changes } = described;
         let denial = failure.filter(|failure| Self::is_denial(failure));
@@ -136,7 +136,7 @@ impl Auditor {
             door: remote.origin.front_end,
             event,
             outcome: failure.map_or("OK", |failure| failure.code.row().name),
-            // The messages of other errors may quote the request.
+            // Only a denial's message is recorded, because other error messages may quote the request.
             reason: denial.map(|failure| failure.message.clone()).unwrap_or_default(),
         });
     }

@@ -50,7 +50,7 @@ pub struct Authorizer {
     /// The configured admin token. `None`: everything is allowed, as with `insecure: true`.
     admin: Cell<Option<TokenDigest>>,
     tokens: RefCell<Access>,
-    /// The tokens before the last change, to name a client that has just revoked its own token.
+    /// The tokens before the last change. They identify a client that has just revoked its own token.
     previous_tokens: RefCell<Access>,
     /// The newest metadata. It has the roles and tokens that `tokens` was built from.
     state: RefCell<Option<Arc<MetaState>>>,
@@ -88,7 +88,7 @@ impl Authorizer {
         if !self.state.borrow().as_ref().is_some_and(is_same) {
             self.previous_tokens.replace(self.tokens.replace(Access::of(state)));
         }
-        // Even if the tokens are the same, so that the old state can be freed.
+        // Replace the state even if the tokens are unchanged, so that the old state can be freed.
         *self.state.borrow_mut() = Some(state.clone());
     }
 
@@ -132,7 +132,8 @@ impl Authorizer {
         }
     }
 
-    /// Rejects an encoded request with a receipt that this node has not attached. It could be another token's.
+    /// Rejects an encoded request that carries a receipt which this node did not attach. Such a receipt could belong to
+    /// another token.
     #[inline]
     pub fn authorize_receipt(&self, caller: &Caller, body: &[u8]) -> Result<(), Failure> {
         match receipt_of(body) {
@@ -174,7 +175,8 @@ impl Authorizer {
         self.authorize_everywhere(caller, Rights::READ).is_ok()
     }
 
-    /// Returns a test of whether the caller may see an index with a prefix: it must be able to read or administer it.
+    /// Returns a predicate that tells whether the caller may see an index, given the index's prefix. The caller needs
+    /// read or admin permission on that prefix.
     pub fn index_visibility(&self, caller: &Caller) -> Result<impl Fn(&[u8]) -> bool + use<>, Failure> {
         let permissions = self.permissions(caller)?;
         Ok(move |prefix: &[u8]| {
@@ -184,7 +186,7 @@ impl Authorizer {
         })
     }
 
-    /// Who the caller is. `None`: it has no valid token.
+    /// Returns the caller's identity, or `None` if it has no valid token.
     pub fn principal(&self, caller: &Caller) -> Option<Principal> {
         match caller {
             Caller::Node | Caller::Admin(_) if self.admin.get().is_none() => Some(Principal::Anyone),
@@ -279,7 +281,8 @@ impl Authorizer {
             }
             ShardOperation::MetaRead { .. } => restrict_meta_read(permissions, request),
             ShardOperation::MetaChange(change) => self.check_meta_change(permissions, change),
-            // The session ID cannot be guessed, so knowing it is enough for a client that may write.
+            // The session ID cannot be guessed, so any client that knows it and has some write permission may settle
+            // the write.
             ShardOperation::Settle(settle) if settle.key.is_empty() => {
                 check_somewhere(permissions, Rights::WRITE, "settle a write")
             }
@@ -316,7 +319,7 @@ impl Authorizer {
         }
     }
 
-    /// An unknown name is denied like another tenant's index.
+    /// Authorizes an index request. An unknown index name is denied in the same way as another tenant's index.
     fn check_index_request(&self, permissions: &Permissions, request: &IndexRequest) -> Result<(), Failure> {
         let IndexRequest::Verify { name, .. } = request else {
             return check_everywhere(permissions, Rights::ADMINISTER);
@@ -539,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn node_requests_require_the_permission_of_their_row() {
+    fn node_requests_require_the_permission_in_the_operation_table() {
         let authorizer = authorizer();
         let monitor = authorizer.authenticate("monitor").unwrap();
         let authorize = |caller, kind| code(authorizer.authorize_node_request(caller, kind));
@@ -656,7 +659,7 @@ mod tests {
     }
 
     #[test]
-    fn use_of_a_token_is_taken_once() {
+    fn take_used_returns_each_used_token_once() {
         let authorizer = authorizer();
         assert!(!authorizer.sees_all_keys(&authorizer.authenticate("reader").unwrap()));
         assert_eq!(authorizer.take_used(), BTreeSet::from(["reader".into()]));

@@ -18,7 +18,7 @@ pub enum Caller {
     Token(TokenDigest),
     /// A client without a token. It may only use the public HTTP routes.
     Anonymous,
-    /// One of the above, with its origin. Only such callers appear in the audit log.
+    /// Another kind of caller, together with its origin. Only remote callers appear in the audit log.
     Remote(Rc<RemoteCaller>),
 }
 
@@ -33,9 +33,9 @@ pub struct RemoteCaller {
 /// The idempotency key of a REST or gRPC request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Idempotency {
-    /// As the client sent it.
+    /// The key that the client sent, before it is claimed.
     Key(ReceiptId, TokenTag),
-    /// Bound to the request, whose writes carry this receipt.
+    /// The key has been bound to the request, whose writes carry this receipt.
     Claimed(Receipt),
 }
 
@@ -51,12 +51,12 @@ pub struct Origin {
 }
 
 impl Caller {
-    /// The same caller with its origin.
+    /// Returns this caller with its origin attached.
     pub fn at(self, origin: Origin) -> Self {
         Self::Remote(Rc::new(RemoteCaller { caller: self, origin, idempotency: None }))
     }
 
-    /// The same caller with an idempotency key. It must have its origin.
+    /// Returns this caller with an idempotency key attached. The caller must already have an origin.
     pub fn with_idempotency(&self, idempotency: Idempotency) -> Self {
         let Self::Remote(remote) = self else { unreachable!("only a client sends an idempotency key") };
         let (caller, idempotency) = (remote.caller.clone(), Some(Box::new(idempotency)));
@@ -69,7 +69,7 @@ impl Caller {
         if let Self::Remote(remote) = self { remote.idempotency.as_deref() } else { None }
     }
 
-    /// The tenant whose share the caller's requests use.
+    /// The tenant against whose quota the caller's requests count.
     pub fn tenant(&self) -> Tenant {
         match self {
             Self::Node | Self::Anonymous => Tenant::default(),

@@ -42,7 +42,7 @@ fn decode(kind: OperationKind, body: &Bytes, state: Option<&MetaState>) -> Resul
             true => changing("token export", ""),
             false => reading(changing("cluster settings, roles and jobs", "")),
         },
-        // The table describes the rest, so a new operation needs no arm here.
+        // The operation table describes all other requests, so a new operation needs no match arm here.
         _ => {
             let event =
                 kind.decode_key(&body)?.map_or_else(|| AuditEvent::new(name, ""), |key| of_key(kind, &key));
@@ -61,7 +61,7 @@ pub fn describe_batch(operations: &[v1::Operation]) -> Described {
     of_operations(OperationKind::Batch.event_name(), operations)
 }
 
-/// The event of an operation on one key, or on the range that starts there.
+/// Returns the event of an operation on one key, or on a range that starts at `key`.
 pub fn of_key(kind: OperationKind, key: &[u8]) -> AuditEvent {
     AuditEvent { keys: vec![(kind.event_name(), key.to_vec())], ..AuditEvent::new(kind.event_name(), "") }
 }
@@ -88,7 +88,8 @@ fn of_operations(what: &str, operations: &[v1::Operation]) -> Described {
     Described { event, changes }
 }
 
-/// Names all three bounds, so that a record shows what a single key would not: how far the range reaches.
+/// Describes a range delete. The event has the prefix, start and end, because a single key would not show the extent of
+/// the range.
 fn of_range_delete(what: &str, range: &v1::DeleteRange) -> Described {
     let bounds = [("prefix", &range.prefix), ("start", &range.start), ("end", &range.end)];
     let keys = bounds.map(|(name, key)| (name, key.to_vec())).into();

@@ -13,7 +13,8 @@ use krita_proto::sharding::ShardRing;
 
 use crate::request::ShardRequest;
 
-/// A cluster with these tokens: the name, which is also the secret, a key prefix, and the permissions on it.
+/// Returns the metadata of a cluster with these tokens. Each tuple has a name (also used as the secret), a key prefix,
+/// and the permissions on that prefix.
 pub fn state_with_tokens(tokens: &[(&str, &'static str, Rights)]) -> Arc<MetaState> {
     let mut state = formed(1, 1, 1);
     raise_feature(&mut state);

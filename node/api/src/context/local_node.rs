@@ -1,4 +1,4 @@
-//! What does not change while a node runs: its identity, its input and its start time. Each core has a copy.
+//! The facts that stay fixed while a node runs: its identity, its input and its start time. Each core has a copy.
 
 use std::sync::Arc;
 

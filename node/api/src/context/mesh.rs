@@ -16,7 +16,7 @@ use crate::responder::Responder;
 /// Up to 32,768 of them are waits and acquires.
 const TICKETS_MAX: usize = 48 * 1024;
 
-/// How often a message is offered again to a full queue.
+/// The interval between attempts to send a message to a full queue.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 type Message<R> = CoreMessage<<R as Network>::Handoff>;
@@ -27,7 +27,7 @@ pub struct CoreMesh<R: Runtime> {
     endpoint: R::Mesh<Message<R>>,
     lifecycle: Rc<Lifecycle>,
     last_ticket: Cell<u64>,
-    /// At most [`TICKETS_MAX`].
+    /// The responders of the requests that await a reply, by ticket; at most [`TICKETS_MAX`].
     tickets: RefCell<BTreeMap<u64, Responder>>,
 }
 

@@ -17,7 +17,7 @@ use crate::request::ShardRequest;
 use crate::topology::cluster::Cluster;
 use crate::topology::view::View;
 
-/// One message between cores. `H` is a connection on its way to the core that its client wants.
+/// One message between cores. `H` is a connection that is being handed over to the core that its client requested.
 #[derive(Debug)]
 pub enum CoreMessage<H> {
     /// The node's identity: the first message from core 0.
@@ -31,7 +31,7 @@ pub enum CoreMessage<H> {
     },
     /// A request on a shard of this core; answered by [`CoreMessage::Reply`] with the same ticket.
     Request(Box<RequestFromCore>),
-    /// A request on the node or on another core's part of it; answered by [`CoreMessage::Reply`].
+    /// A request that concerns the whole node or one of its cores; answered by [`CoreMessage::Reply`].
     NodeRequest {
         /// The requesting core.
         from: CoreId,
@@ -49,7 +49,7 @@ pub enum CoreMessage<H> {
         /// The response's body.
         body: Bytes,
     },
-    /// Raft messages for shards of this core that arrived at another.
+    /// Raft messages that arrived at another core, for shards of this core.
     Raft {
         /// The node that sent them.
         node_number: u32,
@@ -80,7 +80,7 @@ pub enum CoreMessage<H> {
     Meta(Arc<MetaState>),
     /// The configuration or the certificates have changed.
     Reload(Arc<Reload>),
-    /// The node ends before it ever served.
+    /// The node is shutting down before it has started to serve.
     Finish,
     /// The progress of the bootstrap, for this core's status responses.
     FormingStatus {
@@ -118,7 +118,7 @@ pub enum NodeRequest {
         /// The request.
         join: Box<v1::Join>,
     },
-    /// The node's state, all cores together. For core 0.
+    /// Requests the node's status, combined over all cores. For core 0.
     NodeStatus {
         /// What to include.
         request: v1::NodeStatus,
@@ -147,7 +147,7 @@ pub enum NodeRequest {
     CoreScrub,
     /// Starts or polls the manual compaction of one core's logs.
     CoreCompact(v1::NodeCompact),
-    /// Which node leads each shard of this core: (shard, node) pairs in a ClusterStatusReply.
+    /// Requests the leader of each shard of this core, as (shard, node) pairs in a ClusterStatusReply.
     CoreLeaders,
     /// Reads the history of shards that one core leads.
     ReadHistory(Box<v1::ReadHistory>),
@@ -159,6 +159,6 @@ pub enum NodeRequest {
 #[derive(Debug)]
 pub struct Serve {
     pub cluster: Cluster,
-    /// The longest election timeout of an earlier process of this node on which leases may still rely.
+    /// The longest election timeout that this node used before it restarted. Leases may still rely on it.
     pub promised: Duration,
 }

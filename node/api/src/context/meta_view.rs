@@ -16,10 +16,12 @@ use crate::topology::view::View;
 pub struct MetaView {
     state: RefCell<Option<Arc<MetaState>>>,
     gossip: RefCell<Arc<View>>,
-    /// These two are empty except on core 0 of the leader of shard 0.
+    /// The planner's measurements. This field and `splits_waiting` are set only on core 0 of the node that leads shard
+    /// 0.
     observed: RefCell<Rc<Observed>>,
     splits_waiting: RefCell<Vec<ShardNumber>>,
-    /// They are disconnected before a state that they cannot follow becomes visible.
+    /// The clients that know only slices. They are disconnected before a shard map that they cannot use becomes
+    /// visible.
     old_clients: Rc<OldClients>,
 }
 
@@ -40,7 +42,7 @@ impl MetaView {
         &self.old_clients
     }
 
-    /// The log index of shard 0 that the state reflects; 0 without a state.
+    /// The log index of shard 0 that the state reflects, or 0 if there is no state yet.
     pub fn applied_index(&self) -> u64 {
         self.state().as_ref().map_or(0, |state| state.applied_index())
     }
@@ -50,7 +52,7 @@ impl MetaView {
         self.state().as_ref().map_or(FEATURE_MIN, |state| state.feature().0)
     }
 
-    /// The value of a setting, or its default without a state.
+    /// The value of a setting, or its default if there is no state yet.
     pub fn setting(&self, setting: Setting) -> u64 {
         let (_, default, _) = setting.bounds();
         self.state().as_ref().map_or(default, |state| state.settings().get(setting))

@@ -1,8 +1,8 @@
 //! The native connections of one core whose clients know only slices, which is client level 1.
 //!
-//! Such a client cannot follow a shard that ends inside a slice. The metadata allows that only after the setting
-//! `client_level_min` has risen, so closing these connections as soon as the core learns of the setting precedes any
-//! request that the core would route by such a ring.
+//! Such a client cannot route to a shard that ends inside a slice. The metadata allows such a shard only after the
+//! setting `client_level_min` has risen. The core closes these connections as soon as it learns of that setting, so
+//! they are closed before it routes any request by such a ring.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -16,18 +16,18 @@ use krita_proto::error::ErrorCode;
 use krita_proto::frame::Flags;
 use krita_proto::v1;
 
-/// The most clients that a node's status lists.
+/// The maximum number of old clients that a node's status lists.
 const LISTED_MAX: usize = 16;
 
-/// The most characters of a client's name that are stored.
+/// The maximum stored length of a client's name, in characters.
 const NAME_CHARACTERS_MAX: usize = 64;
 
 /// Tracks old clients, and rejects them once the cluster requires a higher level.
 #[derive(Default)]
 pub struct OldClients {
-    /// `connections` is empty while this is true.
+    /// True if the cluster rejects old clients. `connections` is then empty.
     are_rejected: Cell<bool>,
-    /// Bounded by the node's connection limit.
+    /// The connections of old clients. The node's connection limit bounds their number.
     connections: RefCell<BTreeMap<u64, Connection>>,
     last_id: Cell<u64>,
 }
@@ -58,7 +58,7 @@ impl OldClients {
         sender: FrameSender,
     ) -> Registration {
         assert!(!self.are_rejected.get(), "the connection was admitted");
-        // The name ends up on an operator's terminal.
+        // Remove control characters, because the name is printed on an operator's terminal.
         let name =
             name.chars().filter(|character| !character.is_control()).take(NAME_CHARACTERS_MAX).collect();
         let id = self.last_id.get() + 1;
@@ -100,8 +100,8 @@ impl Drop for Registration {
     }
 }
 
-/// Adds up the entries with the same name and address, and returns the first few in that order. The summaries of
-/// several cores can be summarized again without losing connections of a listed client.
+/// Adds up the entries with the same name and address, and returns the first few, sorted by name and address. The
+/// summaries of several cores can be summarized again without losing connections of a listed client.
 pub fn summarize(clients: impl Iterator<Item = v1::OldClient>) -> Vec<v1::OldClient> {
     let mut counts: BTreeMap<(String, String), u32> = BTreeMap::new();
     for client in clients {
@@ -111,7 +111,7 @@ pub fn summarize(clients: impl Iterator<Item = v1::OldClient>) -> Vec<v1::OldCli
     first.map(|((name, address), connections)| v1::OldClient { name, address, connections }).collect()
 }
 
-/// Released clients treat this code as fatal, and print the message.
+/// Returns the error for a client that is too old. Released clients treat its code as fatal, and print the message.
 fn too_old() -> Failure {
     Failure::new(
         ErrorCode::WrongCluster,

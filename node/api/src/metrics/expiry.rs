@@ -11,7 +11,7 @@ use crate::metrics::table::Id;
 
 #[derive(Default)]
 pub struct ExpiryMetrics {
-    /// By [`Queue`].
+    /// The number of expirations, by [`Queue`].
     expired: [Cell<u64>; Queue::ALL.len()],
     postponed_reads: Cell<u64>,
     lag: Cell<Duration>,

@@ -17,11 +17,11 @@ use super::KEY_BYTES_KEPT;
 /// On average, one request in this many is sampled.
 const SAMPLING_INTERVAL: u32 = 16;
 
-/// How many keys are counted, and how many are reported.
+/// The maximum number of keys that are counted, and of keys that are reported.
 const COUNTERS_MAX: usize = 512;
 const REPORTED_MAX: usize = 16;
 
-/// For how long samples are counted together.
+/// The length of the window in which samples are counted together.
 const WINDOW: Duration = Duration::from_secs(10);
 
 /// No key is hot after this long without a sample.
@@ -30,14 +30,14 @@ const IDLE_AFTER: Duration = Duration::from_secs(5);
 /// Rates are computed over at least this long.
 const DURATION_MIN: Duration = Duration::from_secs(1);
 
-/// Fewer samples of a key prove nothing.
+/// The minimum number of samples of a hot key. Fewer are not statistically significant.
 const SAMPLES_MIN: u32 = 5;
 
 /// A key with this share of a core's requests is hot even if the few other keys are equally busy.
 const DOMINANT_SHARE: f64 = 0.2;
 
-/// Chooses the requests to sample. The gaps are random: with a fixed one, a client that cycles through its keys would
-/// show only some of them, at a multiple of their rate.
+/// Chooses the requests to sample. The gaps between samples are random. With a fixed gap, a client that cycles through
+/// its keys would have only some of them sampled, and their rates would be overestimated.
 #[derive(Default)]
 pub(super) struct RequestSampler {
     skip: Cell<u32>,
@@ -73,7 +73,7 @@ pub(super) struct HotKeys {
 struct Window {
     began: Instant,
     samples: u32,
-    /// At most [`COUNTERS_MAX`].
+    /// The sample count of each key; at most [`COUNTERS_MAX`] entries.
     counts: BTreeMap<Bytes, u32>,
     /// More keys were sampled than there are counters.
     has_overflowed: bool,
@@ -97,7 +97,7 @@ impl HotKeys {
             return Vec::new();
         }
         let mut hot = self.window.hot_keys(now);
-        // A young window has few samples.
+        // A window that has just begun has few samples, so the result of the previous window is used too.
         if now.since(self.window.began) < WINDOW / 2 {
             hot.retain(|young| self.previous.iter().all(|known| known.key != young.key));
             hot.extend(self.previous.iter().cloned());
@@ -135,10 +135,11 @@ impl Window {
         hottest(hot.collect())
     }
 
-    /// A count is about Poisson distributed, so its standard deviation is its square root.
+    /// Whether a key with this many samples is hot. A count is roughly Poisson distributed, so its standard deviation
+    /// is its square root.
     fn is_hot(&self, count: u32) -> bool {
         let others = if self.has_overflowed { COUNTERS_MAX } else { self.counts.len() - 1 };
-        // At least the true mean, because the keys that were never sampled are unknown.
+        // This never underestimates the true mean, because it ignores the keys that were never sampled.
         let mean_of_others = f64::from(self.samples - count) / others.max(1) as f64;
         let samples = f64::from(count);
         let stands_out = samples >= 2.0 * mean_of_others + 5.0 * mean_of_others.sqrt() + 2.0;

@@ -14,29 +14,29 @@ pub enum Claim {
     Repeated,
     /// The key is known, with another request.
     Reused,
-    /// The key or its outcome is new, and its token is at a limit or the disk is full.
+    /// The key or its outcome could not be recorded, because the token has reached a limit or the disk is full.
     Full,
 }
 
 const CLAIMS: [(Claim, &str); 4] =
     [(Claim::New, "new"), (Claim::Repeated, "repeated"), (Claim::Reused, "reused"), (Claim::Full, "full")];
 
-/// A measurement of a core's records.
+/// A measurement of the idempotency records on one core.
 #[derive(Clone, Copy, Default)]
 pub struct Stored {
-    /// On the shards that the core leads.
+    /// The number of records on the shards that the core leads.
     pub led_records: u64,
-    /// Of all its replicas.
+    /// The size of the records on all of the core's replicas.
     pub bytes: u64,
-    /// How near the fullest token is to `idempotency_records_max`, from 0 to 1.
+    /// The highest fraction of `idempotency_records_max` that any token uses, from 0 to 1.
     pub setting_fraction: f64,
-    /// The same for its share of the disk.
+    /// The highest fraction of its disk share that any token uses, from 0 to 1.
     pub disk_fraction: f64,
 }
 
 #[derive(Default)]
 pub struct IdempotencyMetrics {
-    /// By [`Claim`].
+    /// The number of claims, by [`Claim`].
     claims: [Cell<u64>; CLAIMS.len()],
     stored: Cell<Stored>,
     swept: Cell<u64>,

@@ -6,7 +6,7 @@
 
 use krita_proto::v1::MetricsInterval;
 
-/// The length of an interval. Each ends at a multiple of it in log time.
+/// The length of an interval. Intervals end at multiples of this length in log time.
 pub const INTERVAL_MS: u64 = 5_000;
 
 /// The value of `free_bytes` if it is unknown.
@@ -14,7 +14,7 @@ pub const UNKNOWN_BYTES: u64 = u64::MAX;
 
 const BUCKETS_PER_DOUBLING: f64 = 4.0;
 
-/// Adds `count` times of this length to a histogram. Counts wrap, so that running totals can be subtracted.
+/// Adds `count` samples of this duration to a histogram. Counts wrap, so that running totals can be subtracted.
 pub(super) fn record(histogram: &mut Vec<u32>, microseconds: u64, count: u64) {
     let bucket = ((microseconds.max(1) as f64).log2() * BUCKETS_PER_DOUBLING) as usize;
     histogram.resize(histogram.len().max(bucket + 1), 0);
@@ -73,7 +73,7 @@ pub fn add(sum: &mut MetricsInterval, other: &MetricsInterval) {
     }
 }
 
-/// The time in microseconds that `percent` of a histogram's times do not exceed. `None`: it is empty.
+/// Returns a percentile of a histogram in microseconds, or `None` if the histogram is empty.
 pub fn percentile_us(histogram: &[u32], percent: u8) -> Option<u64> {
     let total: f64 = histogram.iter().copied().map(f64::from).sum();
     let mut rank = total * f64::from(percent) / 100.0;

@@ -1,7 +1,7 @@
-//! The last sample of each core that a scrape has reported. It stands in for a core that does not respond, because
-//! Prometheus would treat a smaller sum as a restart, and count the whole value again.
+//! The last sample of each core that a scrape has reported. If a core does not respond, its last sample is used
+//! instead. Otherwise Prometheus would treat the smaller sum as a restart, and count the whole value again.
 //!
-//! Any core may serve the next scrape, so each has a copy, to which the others send the samples that they report.
+//! Any core may serve the next scrape, so each core has a copy, and sends the samples that it reports to the others.
 
 use std::sync::Arc;
 

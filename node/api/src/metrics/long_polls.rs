@@ -10,13 +10,13 @@ use crate::metrics::table::Id;
 use crate::metrics::{CODES, code_name, counter_index};
 use crate::operation::OperationKind;
 
-/// By the name of the operation.
+/// The counts of long polls, by operation name.
 pub struct LongPollMetrics(RefCell<BTreeMap<&'static str, Counts>>);
 
 #[derive(Default)]
 struct Counts {
     open: u64,
-    /// By code.
+    /// The number of finished polls, by result code.
     ended: [u64; CODES],
 }
 

@@ -67,7 +67,7 @@ pub enum FrontEnd {
     Native,
     /// gRPC and REST.
     Http,
-    /// Another node, on behalf of a client of its own.
+    /// Another node, which forwarded its client's request.
     Peer,
 }
 
@@ -190,7 +190,8 @@ impl Times {
         let mut buckets = vec![0; BUCKETS_US.len() + 1];
         for recorded in histogram.iter_recorded() {
             let time = recorded.value_iterated_to();
-            // A slot reports its highest value, which can be just above a bound that its times did not exceed.
+            // A histogram slot reports its highest value, which can be just above a bucket bound although no recorded
+            // time was. So use the slot's lowest value.
             let lowest = histogram.lowest_equivalent(time);
             let bucket = BUCKETS_US.partition_point(|bound| *bound < lowest);
             buckets[bucket] += recorded.count_at_value();
@@ -202,14 +203,14 @@ impl Times {
 /// One core's counters and histograms.
 pub struct CoreMetrics {
     now: Box<dyn Fn() -> Instant>,
-    /// By operation, front end and code.
+    /// The number of requests, by operation, front end and result code.
     requests: [[[Cell<u64>; CODES]; FrontEnd::ALL.len()]; OPERATIONS],
     times: [Times; OPERATIONS],
     write_stages: [Times; stages::OF_WRITES.len()],
     read_stages: [Times; stages::OF_READS.len()],
     noteworthy: RefCell<Noteworthy>,
     sampler: RequestSampler,
-    /// The responses to anything but queries.
+    /// The number of responses to requests other than queries.
     activity: Cell<u64>,
     in_flight: Cell<u64>,
     log_writes: Times,
@@ -284,7 +285,7 @@ impl CoreMetrics {
         )
     }
 
-    /// `request_keys` receives whether the request is sampled for hot keys.
+    /// Starts to measure a request. The argument of `request_keys` says whether the request is sampled for hot keys.
     #[inline]
     fn begin_request(
         self: &Rc<Self>,
@@ -301,8 +302,8 @@ impl CoreMetrics {
         measured
     }
 
-    /// Starts one attempt of a request that a [`RequestMeter`] counts, or of the node's own request. Only its stages are
-    /// recorded.
+    /// Starts to measure one attempt, and records only its stages. The attempt belongs to a request that a
+    /// [`RequestMeter`] counts, or to a request of the node itself.
     pub fn attempt(self: &Rc<Self>, kind: FrameKind) -> Option<Measured> {
         Some(Measured::new(self.clone(), Role::Attempt, measured_operation(kind)?, RequestKeys::Key(None)))
     }
@@ -337,8 +338,8 @@ impl CoreMetrics {
         self.log_writes.record((self.now)().since(began));
     }
 
-    /// The requests of this core's clients and its log writes since the start. Reads and writes are the requests that
-    /// were served, so clients that retry during an outage cause no throughput.
+    /// Returns the running totals of this core's client requests and log writes. Reads and writes count only if they
+    /// were served, so retries during an outage do not appear as throughput.
     pub fn totals(&self) -> v1::MetricsInterval {
         let mut totals = v1::MetricsInterval::default();
         for &operation in OperationKind::MEASURED {
@@ -368,7 +369,8 @@ impl CoreMetrics {
         for &operation in OperationKind::MEASURED {
             for front_end in FrontEnd::ALL {
                 for (code, cell) in self.requests[operation as usize][front_end as usize].iter().enumerate() {
-                    // The series for success always exists. One for an error appears when the error first occurs.
+                    // The series for success always exists. The series for an error code appears when that error first
+                    // occurs.
                     if cell.get() > 0 || code == 0 {
                         let labels = [operation_label(operation), front_end.name(), code_name(code)];
                         sample.add(Id::Requests, &labels, cell.get());
@@ -416,13 +418,13 @@ fn code_name(index: usize) -> &'static str {
     }
 }
 
-/// Whether a request with this error was served, as with a failed condition. Otherwise the cluster failed or redirected
-/// it.
+/// Whether a request with this error still counts as served, like one whose condition failed. Other errors mean that
+/// the cluster failed or redirected the request.
 pub fn is_served(code: ErrorCode) -> bool {
     code.row().http < 500 && code != ErrorCode::Overloaded
 }
 
-/// Native clients follow these routinely.
+/// Whether the error is a redirect, which native clients follow routinely.
 fn is_redirect(code: ErrorCode) -> bool {
     matches!(code, ErrorCode::NotLeader | ErrorCode::RangeMoved)
 }
@@ -435,11 +437,11 @@ fn counter_index(code: ErrorCode) -> usize {
 #[derive(Clone, Copy, Debug)]
 pub struct Milestones {
     pub proposed: Instant,
-    /// The log began to write it.
+    /// When the log began to write the entry.
     pub appended: Instant,
-    /// It was durable on this node.
+    /// When the entry became durable on this node.
     pub flushed: Instant,
-    /// It was durable on a quorum.
+    /// When the entry became durable on a quorum.
     pub replicated: Instant,
 }
 
@@ -449,7 +451,7 @@ pub struct Measured {
     role: Role,
     operation: OperationKind,
     request_keys: RequestKeys,
-    /// Its keys count towards the hot keys, if it is served.
+    /// True if the request's keys count towards the hot keys, provided that the request is served.
     is_sampled: bool,
     began: Instant,
     stages: v1::Stages,
@@ -549,7 +551,7 @@ impl Measured {
         self.traced_at = Some(core);
     }
 
-    /// Records the response, an encoded message of this kind. Returns this core's step if the request is traced.
+    /// Records the response, whose encoded message is `body`. Returns this core's trace step if the request is traced.
     pub fn end(self, kind: FrameKind, body: &Bytes) -> Option<v1::TraceStep> {
         let now = (self.metrics.now)();
         let took = now.since(self.began);
@@ -586,7 +588,7 @@ impl Measured {
         let metrics = &self.metrics;
         count(&metrics.requests[self.operation as usize][front_end as usize][error.map_or(0, counter_index)]);
         metrics.in_flight.set(metrics.in_flight.get().saturating_sub(1));
-        // The node that forwarded a request records it, with the latency that its client saw.
+        // Skip forwarded requests: the forwarding node records them, with the latency that its client saw.
         if front_end != FrontEnd::Peer {
             metrics.times[self.operation as usize].record(took);
             // A key that overloads its shard is hot, although its requests fail.

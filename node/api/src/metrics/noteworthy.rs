@@ -16,10 +16,10 @@ use crate::operation::OperationKind;
 const SLOW: Duration = Duration::from_millis(100);
 const SLOW_KEPT: usize = 32;
 
-/// A longer frame is not retained while its request is in progress.
+/// The maximum size of a frame that is retained while its request is in progress.
 const FRAME_BYTES_KEPT: usize = 1024;
 
-/// The keys of a larger batch are not sampled: each of them is a negligible part of its cost.
+/// The maximum number of keys in a sampled batch. In a larger batch, each key is a negligible part of the cost.
 const BATCH_KEYS_MAX: usize = 32;
 
 /// Recorded keys are truncated to this length.
@@ -42,12 +42,12 @@ pub(super) enum RequestKeys {
     Frame(OperationKind, Bytes),
     /// The key of a large frame.
     Key(Option<Bytes>),
-    /// At most [`BATCH_KEYS_MAX`].
+    /// The keys of a batch; at most [`BATCH_KEYS_MAX`].
     Keys(Vec<Bytes>),
 }
 
 impl RequestKeys {
-    /// A large batch is decoded only if it is sampled.
+    /// Retains what is needed to report a request's keys. A large batch is decoded only if it is sampled.
     pub(super) fn new(kind: OperationKind, body: &Bytes, is_sampled: bool) -> Self {
         if body.len() <= FRAME_BYTES_KEPT {
             Self::Frame(kind, body.clone())
@@ -134,7 +134,7 @@ fn key_of(kind: OperationKind, body: &Bytes) -> Option<Bytes> {
     kind.decode_key(body).ok()?.as_ref().map(truncated)
 }
 
-/// A copy, because the key may be part of a large frame.
+/// Returns a truncated copy of a key. It copies because the key may be part of a large frame.
 fn truncated(key: &Bytes) -> Bytes {
     Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_KEPT)])
 }

@@ -14,7 +14,7 @@ use super::noteworthy::RequestKeys;
 use super::{CoreMetrics, FrontEnd, Measured, measured_operation};
 use crate::operation::{Audit, OperationKind};
 
-/// A request in progress. It is counted when this is dropped, so also if its client disconnects or cancels.
+/// A request in progress. It is counted on drop, so it is counted even if its client disconnects or cancels.
 pub struct RequestMeter {
     /// `None`: requests of this kind are not measured.
     measured: Option<Measured>,

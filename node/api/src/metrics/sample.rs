@@ -30,12 +30,12 @@ pub struct CoreSample {
 }
 
 impl CoreSample {
-    /// An empty sample that is newer than those with a lower number.
+    /// Creates an empty sample with this sequence number. A higher number means a newer sample.
     pub fn numbered(sequence: u64) -> Self {
         Self { series: Vec::new(), sequence }
     }
 
-    /// A copy without the series of single replicas.
+    /// Returns a copy without the per-replica series.
     pub fn without_shards(&self) -> Self {
         let is_of_shard = |series: &Series| METRICS[series.metric as usize].labels.contains(&"shard");
         let series = self.series.iter().filter(|series| !is_of_shard(series)).cloned().collect();

@@ -14,7 +14,7 @@ pub enum AbortCause {
     Condition,
     /// It did not get a lock in time, or a shard was at a limit.
     Conflict,
-    /// An older transaction, or a participant that had waited too long, had it aborted.
+    /// The transaction was aborted by an older transaction, or by a participant that had waited too long.
     Wounded,
     /// A shard did not respond, or rejected the request.
     Unavailable,
@@ -39,7 +39,7 @@ pub struct TransactionMetrics {
     aborts: [Cell<u64>; AbortCause::ALL.len()],
     retries: Cell<u64>,
     waits_begun: Cell<u64>,
-    /// At most `waits_begun`.
+    /// The number of lock waits that have ended; at most `waits_begun`.
     waits_ended: Cell<u64>,
     waited: Cell<Duration>,
     oldest_lock: Cell<Duration>,

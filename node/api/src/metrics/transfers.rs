@@ -31,7 +31,7 @@ impl TransferMetrics {
         count(&self.backoffs);
     }
 
-    /// `pause` lasted from the seal to the take-over.
+    /// Counts the handover of a hash range. `pause` is the time from sealing the range until the new owner took over.
     pub fn count_handover(&self, pause: Duration) {
         count(&self.handovers);
         self.paused.update(|paused| paused + pause);

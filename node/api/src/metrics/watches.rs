@@ -10,7 +10,7 @@ pub struct WatchMetrics {
     pub changes: Cell<u64>,
     pub catch_up_reads: Cell<u64>,
     pub tails: Cell<u64>,
-    /// At most `tails`.
+    /// The number of paused tails; at most `tails`.
     pub paused_tails: Cell<u64>,
     pub buffered_bytes: Cell<u64>,
 }

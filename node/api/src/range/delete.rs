@@ -15,13 +15,13 @@ use crate::operation::{KeyAccess, OperationKind};
 use crate::range::query::key_range;
 use crate::request::malformed;
 
-/// Precedes the query's cursor in the client's. The tag alone means the start of the range, so a reply can always
-/// report the keys that were deleted and have the client repeat the page.
+/// The prefix of a range delete's cursor, followed by the query's cursor. The tag alone means the start of the range,
+/// so a reply can always report the deleted keys and make the client repeat the page.
 pub const CURSOR_TAG: &str = "d";
 
 /// An authorized request to delete one page of a range.
 pub struct RangeDelete {
-    /// May be empty.
+    /// The range to delete, which may be empty.
     pub range: KeyRange,
     /// The cursor of the query that lists the page.
     pub position: String,
@@ -45,7 +45,7 @@ impl RangeDelete {
             ));
         }
         let range = key_range(&start, &end, &prefix)?;
-        // The count and the cursor reveal keys, as those of a query do.
+        // Also require the permission for a query, because the count and the cursor reveal keys.
         for kind in [OperationKind::DeleteRange, OperationKind::Query] {
             authorizer.authorize_access(caller, KeyAccess::range(kind, &range.start, &range.end))?;
         }

@@ -34,7 +34,7 @@ pub enum Position {
 /// Encodes and decodes the cursors of one query.
 pub struct CursorCodec {
     direction: Direction,
-    /// The checksum of the query so far.
+    /// The checksum state after hashing the query. Each cursor adds its sort key to a copy.
     query: crc32fast::Hasher,
 }
 
@@ -46,7 +46,7 @@ impl Position {
         }
     }
 
-    /// `None` for an empty field, which stands for the start or the end.
+    /// Decodes a sort key. Returns `None` if it is empty, which stands for the start or the end.
     pub fn from_wire(direction: Direction, sort_key: Bytes) -> Option<Self> {
         (!sort_key.is_empty()).then(|| Self::after(direction, sort_key))
     }
@@ -67,7 +67,7 @@ impl CursorCodec {
         Self { direction, query }
     }
 
-    /// The end has the empty cursor.
+    /// Encodes a position as a cursor. The end of the range is the empty cursor.
     pub fn encode(&self, position: &Position) -> String {
         assert_ne!(*position, Position::Start, "every page advances");
         match position.to_wire() {
@@ -76,7 +76,8 @@ impl CursorCodec {
         }
     }
 
-    /// The empty cursor is the start. A forged cursor does no harm, because it can only narrow the query's range.
+    /// Decodes a cursor. The empty cursor is the start. A forged cursor does no harm, because it can only narrow the
+    /// query's range.
     pub fn decode(&self, text: &str) -> Result<Position, Failure> {
         if text.is_empty() {
             return Ok(Position::Start);

@@ -29,10 +29,10 @@ pub struct ClientQuery {
     pub query: Query,
     pub cursor: CursorCodec,
     pub start: Position,
-    /// 1 to [`SCAN_ITEMS_MAX`].
+    /// The maximum number of items in the page, from 1 to [`SCAN_ITEMS_MAX`].
     pub items_max: usize,
     pub snapshot: Option<v1::MomentReply>,
-    /// What the shards receive: without the cursor, the limit and the snapshot's lists.
+    /// The query that the shards receive. It omits the cursor, the limit and the snapshot's lists.
     pub for_shards: v1::Query,
     pub tenant: Tenant,
     timeout: Duration,
@@ -43,7 +43,7 @@ pub struct ClientQuery {
 
 /// The parts of a query that are the same for every page.
 pub struct Query {
-    /// May be empty.
+    /// The key range, which may be empty.
     pub range: KeyRange,
     pub filter: Option<Filter>,
     /// The encoded size of the filter, as a measure of the work to evaluate it.
@@ -149,7 +149,7 @@ impl ClientQuery {
         let ranked = usable.filter_map(|index| {
             let ranges = self.query.term_ranges(&index.definition)?;
             let has_range = !ranges.iter().all(TermRange::is_single_term);
-            // Equality before ranges, then fewer seeks, then fewer keys.
+            // Prefer an equality match to a range, then fewer seeks, then an index with fewer keys.
             Some(((has_range, ranges.len(), Reverse(index.definition.prefix.len())), index))
         });
         match (ranked.min_by_key(|(rank, _)| *rank), &self.query.order_by) {
@@ -182,7 +182,8 @@ impl Query {
         })
     }
 
-    /// The terms that the matches have in an index, ascending. `None`: the index cannot serve the query.
+    /// Returns the ranges of index terms that can match the query, in ascending order. `None`: the index cannot serve
+    /// the query.
     pub fn term_ranges(&self, index: &Definition) -> Option<Vec<TermRange>> {
         let is_covered =
             self.range.is_empty() || self.range.intersection(&index.keys()).as_ref() == Some(&self.range);
@@ -193,13 +194,13 @@ impl Query {
         of_filter.or_else(|| self.order_by.is_some().then(|| vec![TermRange::all()]))
     }
 
-    /// Whether a key's value decides if the key matches.
+    /// Whether matching a key requires its value.
     pub fn inspects_values(&self) -> bool {
         self.filter.is_some() || self.projection.is_some() || self.order_by.is_some()
     }
 }
 
-/// For fake backends, whose scripts write a cursor as the key that it follows.
+/// Conversions for fake backends. In their scripts, a cursor is simply the last key before it.
 impl ClientQuery {
     pub fn to_scripted(&self) -> v1::Query {
         let cursor = String::from_utf8_lossy(&self.start.to_wire()).into_owned();

@@ -7,7 +7,7 @@ use krita_proto::v1;
 /// No key ever has this version.
 pub const VERSION_NEVER: u64 = u64::MAX;
 
-/// The most versions in a condition.
+/// The maximum number of versions in a condition.
 const VERSIONS_MAX: usize = 1024;
 
 /// What must hold for the whole write to be applied.
@@ -17,7 +17,8 @@ pub enum Condition {
     Version(u64),
     /// The key's version is not this; 0 = present.
     NotVersion(u64),
-    /// The key is present with this value. Resolved before the write is proposed, like the two below.
+    /// The key is present with this value. The leader resolves this condition, and the version lists, before it
+    /// proposes the write.
     Value(Bytes),
     /// The key has one of these versions, none of which is 0.
     VersionIn(Box<[u64]>),
@@ -60,9 +61,10 @@ impl Condition {
         }
     }
 
-    /// Reduces a list to a condition on one version, given the version that a linearizable read has found, even if it
-    /// has expired. Versions are never reused, so from then on the key can only have that one, a version that the
-    /// client cannot know, or none. Concurrent writes therefore do not fail a condition that they leave true.
+    /// Reduces a version list to a condition on one version. `found` is the key's version from a linearizable read,
+    /// even if the key has expired. Versions are never reused, so afterwards the key can only have `found`, a version
+    /// that the client cannot know, or no version. A concurrent write therefore fails the reduced condition only if it
+    /// makes the original one false.
     pub fn resolve_list(self, found: u64) -> Self {
         match self {
             Self::VersionIn(versions) if versions.contains(&found) => Self::Version(found),
@@ -106,7 +108,8 @@ mod tests {
         v1::VersionList { versions: versions.to_vec() }
     }
 
-    /// The write may take effect at the read if it fails, and otherwise must meet its condition when it is applied.
+    /// A rejected write must violate its condition at the read or when it is applied. An accepted write must meet its
+    /// condition when it is applied.
     #[test]
     fn resolved_lists_are_linearizable_under_concurrent_writes() {
         const NEWER: u64 = 9;

@@ -30,7 +30,7 @@ impl ShardRequest {
         Self::decode(kind, &Bytes::new(), false, &ShardRing::plain(1), Duration::ZERO).is_some()
     }
 
-    /// Decodes a request, and routes it by `ring`. `None` if the kind is not one.
+    /// Decodes a request, and routes it by `ring`. Returns `None` if frames of this kind are not shard requests.
     pub fn decode(
         kind: FrameKind,
         body: &Bytes,
@@ -313,7 +313,8 @@ fn decode_settle(body: &Bytes, ring: &ShardRing) -> Decoded {
     Ok(Checked::new(route, operation, settle.timeout_ms))
 }
 
-/// The anchor of the write to settle. A guess would ask a shard that never saw the write, and report it as not applied.
+/// Returns the anchor of the write to settle. It never guesses, because a shard that never saw the write would report
+/// it as not applied.
 fn settle_position(settle: &v1::Settle, ring: &ShardRing) -> Result<u64, Failure> {
     let of_key = (!settle.key.is_empty()).then(|| ring_position(&settle.key));
     if let (0, Some(of_key)) = (settle.shard, of_key) {
@@ -334,7 +335,7 @@ fn decode_order(body: &Bytes) -> Decoded {
         }
         _ => ShardOperation::Order(Order::from_wire(&order)?),
     };
-    // The meta group's members change like any other's.
+    // Shard 0 is allowed here, because the meta group changes its members like any other Raft group.
     Ok(Checked::new(Route::to_group(ShardNumber(order.shard)), operation, order.timeout_ms))
 }
 

@@ -13,18 +13,18 @@ use krita_proto::v1;
 
 use crate::request::{Checked, Decoded, Route, ShardOperation, check_key, check_range};
 
-/// The lease of a request that names none, and the longest lease.
+/// The default and the maximum lease of a lock.
 const LEASE_DEFAULT: Duration = Duration::from_secs(1);
 const LEASE_MAX: Duration = Duration::from_secs(6);
 
 /// Takes or releases advisory locks on one shard.
 #[derive(Clone, Debug)]
 pub struct LockRequest {
-    /// The leader chooses the fields that are 0.
+    /// The owner of the locks. The leader fills in any of its fields that are 0.
     pub owner: v1::LockOwner,
     /// The part of the ring that the shard must own. It contains the keys.
     pub part: HashRange,
-    /// Distinct.
+    /// The keys to lock, without duplicates.
     pub keys: Vec<(Bytes, KeyLockMode)>,
     pub ranges: Vec<KeyRange>,
     pub lease: Duration,
@@ -40,7 +40,7 @@ pub enum KeyLockMode {
 }
 
 impl LockRequest {
-    /// The key at an index, or the start of a range. The index counts the keys first.
+    /// Returns the key at `index`, or the start of a range. The keys are numbered first, then the ranges.
     pub fn key_at(&self, index: usize) -> &[u8] {
         match self.keys.get(index) {
             Some((key, _)) => key,
@@ -69,7 +69,7 @@ pub(super) fn decode(batch: v1::Batch, lock: v1::LockRequest, ring: &ShardRing) 
         }
     }
     if request.ranges.is_empty() {
-        // The keys may all be on one side of a divided slice.
+        // Narrow the part to the keys, because they may all be on one side of a divided slice.
         let positions = request.keys.iter().map(|(key, _)| ring_position(key));
         let ends = positions.clone().min().zip(positions.max());
         request.part = ends.and_then(|(first, last)| HashRange::new(first, last)).unwrap_or(part);

@@ -27,7 +27,7 @@ use crate::request::{
 /// How many long polls one core accepts from its clients.
 pub const LONG_POLL_LIMITS: QuotaLimits = QuotaLimits { per_token: 16 * 1024, total: 32 * 1024 };
 
-/// The longest encoded long poll. The longest keys and a cursor fit.
+/// The maximum size of an encoded long poll. It is enough for the longest keys and a cursor.
 const BODY_BYTES_MAX: usize = 32 << 10;
 
 /// The length of the longest cursor of a watch, which holds a key and a zero byte.
@@ -167,7 +167,7 @@ pub(super) fn decode_round(
 }
 
 impl ShardRequest {
-    /// Whether the leader may hold it for seconds although nothing is wrong.
+    /// Whether the leader may hold the request for seconds in normal operation.
     pub fn may_park(&self) -> bool {
         matches!(&self.operation, ShardOperation::Round(round) if !matches!(**round, Round::Grant(..)))
     }
@@ -188,7 +188,7 @@ impl Write {
         }
     }
 
-    /// The key and the version, if this is only a delete on the condition of that version.
+    /// If the write is only a delete with a version condition, returns its key and that version.
     pub fn as_release(&self) -> Option<(Bytes, u64)> {
         match &self.operations[..] {
             [KeyOperation { key, condition: Some(Condition::Version(version)), action: Action::Delete }] => {
@@ -200,7 +200,7 @@ impl Write {
 }
 
 impl Scan {
-    /// The page that has one key without its value, or nothing.
+    /// Returns a scan that checks whether one key exists, without reading its value.
     pub fn of_key(key: &Bytes) -> Self {
         Self {
             part: HashRange::of_key(key),
@@ -218,7 +218,8 @@ pub fn to_milliseconds(duration: Duration) -> u32 {
     u32::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
 }
 
-/// Counts that a limit on long polls was reached, and returns the error. `which` completes "long polls that ...".
+/// Counts a rejection by a limit on long polls, and returns the error. `which` completes the phrase "long polls that
+/// ...".
 pub fn reject(metrics: &CoreMetrics, exceeded: QuotaExceeded, which: &str) -> Failure {
     let (limit, owner, count) = match exceeded {
         QuotaExceeded::PerToken(count) => (Limit::LongPollsPerToken, "this token has", count),

@@ -49,7 +49,7 @@ pub struct ShardRequest {
     pub shard: ShardNumber,
     /// The slice that the reply names, or [`SliceNumber::NONE`] if the request names its shard by number.
     pub slice: SliceNumber,
-    /// It is a batch whose keys belong to several shards, and `shard` owns its anchor.
+    /// True if the request is a batch whose keys belong to several shards. `shard` is then the owner of its anchor.
     pub spans_shards: bool,
     pub operation: ShardOperation,
     pub kind: FrameKind,
@@ -61,7 +61,7 @@ pub struct ShardRequest {
     pub consistency: v1::Consistency,
     /// Whether the response must include a trace of the request's latency.
     pub is_traced: bool,
-    /// The token whose share it uses.
+    /// The token against whose quota the request counts.
     pub tenant: Tenant,
 }
 
@@ -133,7 +133,8 @@ impl Write {
             .any(|operation| operation.action.value().is_some_and(|value| value.len() >= LARGE_BYTES))
     }
 
-    /// The position whose owner has the session: that of the first written key, because a command has no gets.
+    /// Returns the ring position whose owner stores the session. It is the position of the first written key, because
+    /// the logged command has no gets.
     pub fn anchor(&self) -> u64 {
         let first_write = self.operations.iter().find(|operation| !matches!(operation.action, Action::Get));
         ring_position(
@@ -166,7 +167,7 @@ pub struct ClientRequest {
     pub digest: u32,
     /// For a step: the hash range that the shard must own. Its first position selects the session's slice.
     pub scope: Option<HashRange>,
-    /// It is recorded at the first position of `scope`, which must be set.
+    /// The receipt of the idempotency key. It is recorded at the first position of `scope`, which must then be set.
     pub receipt: Option<Receipt>,
 }
 
@@ -188,7 +189,7 @@ impl ClientRequest {
         Self { scope: Some(scope), ..self }
     }
 
-    /// The same scope, for a step that no session records.
+    /// Returns a copy with only the scope, for a step that is not recorded in a session.
     pub fn without_session(self) -> Self {
         Self { scope: self.scope, ..Self::default() }
     }
@@ -224,10 +225,10 @@ pub const RESUMED: u64 = u64::MAX;
 pub struct Scan {
     /// Only keys at these positions are read. The shard, or the pinned view, must own all of them.
     pub part: HashRange,
-    /// The request named `part` as a hash range, so its sender can divide it.
+    /// True if the request specified `part` as a hash range, so its sender is able to split the request.
     pub names_part: bool,
     pub start: Bytes,
-    /// Exclusive; empty = to the last key.
+    /// The end of the range, exclusive. Empty means unbounded.
     pub end: Bytes,
     pub items_max: usize,
     pub keys_only: bool,
@@ -245,7 +246,7 @@ pub struct Scan {
     pub values_since: u64,
     /// The node that has the snapshot's view; 0 = unknown.
     pub held_by: u32,
-    /// How many cores of that node do not have the view.
+    /// The number of cores on the node `held_by` that were already searched for the view.
     pub cores_searched: u16,
     /// As [`ShardRequest::tenant`].
     pub tenant: Tenant,
@@ -263,7 +264,7 @@ impl Scan {
 }
 
 impl ShardRequest {
-    /// Takes the route of the same request, decoded again with a newer map.
+    /// Copies the route from `decoded`, which is the same request decoded with a newer map.
     pub fn reroute(&mut self, decoded: &Self) {
         (self.shard, self.slice, self.spans_shards) = (decoded.shard, decoded.slice, decoded.spans_shards);
     }

@@ -22,12 +22,12 @@ pub struct Route {
 impl Route {
     pub(super) const META: Self = Self::to_group(META_SHARD);
 
-    /// To a data shard or the meta group, by number. The router checks that it exists.
+    /// Routes to a data shard or the meta group, by number. The router checks that it exists.
     pub(super) const fn to_group(shard: ShardNumber) -> Self {
         Self { shard, slice: SliceNumber::NONE, spans_shards: false }
     }
 
-    /// To a data shard, by number.
+    /// Routes to a data shard, by number.
     pub(crate) fn to_shard(shard: ShardNumber) -> Result<Self, Failure> {
         match shard == META_SHARD {
             true => Err(Failure::invalid("there is no shard 0 for data: shards are numbered from 1")),
@@ -35,7 +35,7 @@ impl Route {
         }
     }
 
-    /// To the owner of a position.
+    /// Routes to the owner of a ring position.
     #[inline]
     pub fn at(ring: &ShardRing, position: u64) -> Self {
         let slice = SliceNumber::at(position, ring.slice_count());
@@ -43,13 +43,13 @@ impl Route {
         Self { shard, slice, spans_shards: false }
     }
 
-    /// To the owner of a key.
+    /// Routes to the owner of a key.
     #[inline]
     pub fn of_key(ring: &ShardRing, key: &[u8]) -> Self {
         Self::at(ring, ring_position(key))
     }
 
-    /// To the owner of a position in a slice, by default its first. Also returns that position.
+    /// Routes to the owner of a position in a slice, by default the slice's first position. Also returns that position.
     pub(crate) fn in_slice(
         ring: &ShardRing,
         slice: SliceNumber,
@@ -63,12 +63,12 @@ impl Route {
         }
     }
 
-    /// To the shard that owns all of a hash range.
+    /// Routes to the shard that owns all of a hash range.
     pub(crate) fn of_part(ring: &ShardRing, part: HashRange) -> Result<Self, Failure> {
         ring.owner_of(part).map(|_| Self::at(ring, part.first())).ok_or_else(|| Failure::range_moved(part))
     }
 
-    /// To the owner of the batch's anchor. All keys must be in the slice.
+    /// Routes to the owner of the batch's anchor. All keys must be in the slice.
     pub(super) fn of_batch(ring: &ShardRing, slice: SliceNumber, batch: &Write) -> Result<Self, Failure> {
         check_slice(ring, slice)?;
         let mut route = Self::at(ring, batch.anchor());

@@ -36,7 +36,8 @@ impl ShardRequest {
         match &self.operation {
             ShardOperation::Scan(_) | ShardOperation::Snapshot(_) | ShardOperation::Round(_) => true,
             ShardOperation::Transact(transaction) if !transaction.ranges.is_empty() => true,
-            // These only show that the token is active, which is not worth copying a large body for.
+            // For these requests, the tenant only shows that the token is active. That is not worth copying a large
+            // body.
             ShardOperation::Get { .. } | ShardOperation::Write(_) | ShardOperation::Transact(_) => {
                 self.body.len() <= UNMETERED_BYTES
             }

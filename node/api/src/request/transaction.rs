@@ -22,12 +22,12 @@ use crate::request::{
 /// Operations on the keys of any shards, which apply atomically.
 #[derive(Clone, Debug)]
 pub struct Transaction {
-    /// Each with its index in the request. Either all of them are gets, or none is.
+    /// The operations, each with its index in the request. Either all of them are gets, or none is.
     pub operations: Vec<(usize, KeyOperation)>,
     /// The ranges that it has scanned, each with its index in the request. Empty if the operations are gets.
     pub ranges: Vec<(usize, ScannedRange)>,
     pub request: ClientRequest,
-    /// Its anchor: the owner of this position coordinates, and has its session.
+    /// The transaction's anchor. The shard that owns this position is the coordinator, and stores the session.
     pub position: u64,
     /// The owner of the advisory locks that the transaction uses and releases.
     pub lock_owner: Option<v1::LockOwner>,
@@ -39,7 +39,7 @@ pub struct Transaction {
 #[derive(Clone, Debug)]
 pub struct ScannedRange {
     pub range: KeyRange,
-    /// The digest of the keys that the client saw. A subset of the shards must not have more keys than this.
+    /// The digest of the keys that the client saw. The check fails if any subset of the shards has more keys.
     pub seen: RangeDigest,
 }
 

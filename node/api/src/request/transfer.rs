@@ -8,7 +8,7 @@ use prost::Message as _;
 
 use crate::request::{Checked, Decoded, Route, ShardOperation, malformed};
 
-/// A request to a shard's leader about a transfer. `peer.proto` describes each.
+/// A request to a shard's leader about a transfer. `peer.proto` describes each variant.
 #[derive(Clone, Debug)]
 pub enum TransferRequest {
     Inspect,

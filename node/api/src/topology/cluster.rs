@@ -35,8 +35,8 @@ pub struct Cluster {
     pub state: Arc<MetaState>,
     /// The replicas that this node held or had removed when it started.
     pub noted: Arc<ReplicaRegistry>,
-    /// By shard number: the log of this node that owns the shard, or would if the node had a replica of it. It covers
-    /// every number in `state` and in `noted`, including those of removed shards.
+    /// The log of this node that owns each shard, indexed by shard number, even if the node has no replica of the
+    /// shard. It covers every number in `state` and in `noted`, including those of removed shards.
     pub shard_logs: Vec<Option<u16>>,
     /// Logs in the data directory; at least as many as cores.
     pub logs_total: u16,
@@ -67,7 +67,7 @@ impl Cluster {
         *self.shard_logs.get(shard.0 as usize)?
     }
 
-    /// The shards of one log of this node of which it held a replica when it started.
+    /// Returns the shards in `log` of which this node held a replica at startup.
     pub fn shards_of(&self, log: u16) -> impl Iterator<Item = ShardNumber> {
         let owned = (0..).zip(&self.shard_logs).filter(move |(_, owner)| **owner == Some(log));
         owned.map(|(shard, _)| ShardNumber(shard)).filter(|shard| self.noted.held(*shard).is_some())
@@ -92,7 +92,7 @@ impl Cluster {
         self.shard_logs.extend(new.map(|shard| Some(default_log(ShardNumber(shard), logs))));
     }
 
-    /// Grows with every change of the shard map.
+    /// The version of the shard map, which grows with every change.
     pub fn epoch(&self) -> u64 {
         self.state.map().epoch()
     }
@@ -116,8 +116,8 @@ impl Cluster {
         self.state.map().shard(shard).map(|of| of.preferred_leader)
     }
 
-    /// The preferred leader, unless a job is removing that replica: it must not get back the leadership that it hands
-    /// over.
+    /// The preferred leader, or `None` if a job is removing that replica. A replica that is being removed must not
+    /// regain the leadership that it hands over.
     pub fn leader_to_be(&self, shard: ShardNumber) -> Option<ReplicaId> {
         let of = self.state.map().shard(shard)?;
         let leaves = of.job.and_then(|job| self.state.job(job)).and_then(|job| match job.kind {
@@ -176,10 +176,11 @@ impl Cluster {
         self.members().filter(|member| member.number != self.node_number)
     }
 
-    /// For each shard the core of this node that owns it, in the form of `HelloReply.shard_cores`.
+    /// Returns the core of this node that owns each shard, in the form of `HelloReply.shard_cores`.
     pub fn shard_cores(&self) -> Vec<u32> {
         let is_default = |shard: ShardNumber| self.log_of(shard) == Some(default_log(shard, self.logs_total));
-        // Peers compute the cores of the later shards. Earlier releases cannot, but they know only founding shards.
+        // Omit trailing shards that are in their default log, because peers compute their cores. Always list the
+        // founding shards: earlier releases cannot compute cores, and know only those shards.
         let founding = self.record.founding_shards();
         let last =
             (founding + 1..self.shard_logs.len() as u32).rfind(|shard| !is_default(ShardNumber(*shard)));

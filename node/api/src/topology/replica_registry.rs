@@ -93,13 +93,14 @@ impl ReplicaRegistry {
         self.by_shard.keys().next_back().copied().unwrap_or(ShardNumber(0))
     }
 
-    /// Whether a replica that a leader addresses may be created: it must be newer than all that this node has had.
+    /// Whether this node may create a replica to which a leader sends messages. The replica must be newer than every
+    /// replica of that shard that this node has had.
     pub fn may_open(&self, replica: ReplicaId) -> bool {
         let known = self.by_shard.get(&shard_of(replica));
         known.is_none_or(|known| generation_of(known.replica) < generation_of(replica))
     }
 
-    /// Only the notes of the shards that match a predicate.
+    /// Returns a copy with only the notes of the shards that match a predicate.
     pub fn of(&self, is_selected: impl Fn(ShardNumber) -> bool) -> Self {
         let selected = self.by_shard.iter().filter(|(shard, _)| is_selected(**shard));
         Self { by_shard: selected.map(|(shard, note)| (*shard, *note)).collect() }

@@ -20,12 +20,12 @@ const UNREACHED_MIN: Duration = Duration::from_secs(5);
 pub enum Standing {
     /// It responds, and has not restarted since `since`.
     Up {
-        /// When this node learned that.
+        /// When this node learned that the node is up.
         since: Instant,
     },
     /// Some node cannot reach it. It has a few seconds to refute the suspicion.
     Suspect {
-        /// When this node learned that.
+        /// When this node learned of the suspicion.
         since: Instant,
     },
     /// It did not refute a suspicion, or has never responded.
@@ -75,7 +75,7 @@ pub struct Sighting {
     pub profile: Arc<Profile>,
     pub incarnation: u64,
     pub vitals: Vitals,
-    /// Since when other nodes have been able to reach it while this node has not.
+    /// The time since which other nodes can reach the node, but this node cannot.
     pub unreached_since: Option<Instant>,
 }
 

@@ -30,7 +30,7 @@ const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// How many bytes are decompressed before the task yields.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// The compression of those messages of a request whose compression flag is set.
+/// The compression algorithm of a request. It applies to the messages whose compression flag is set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Encoding {
     Identity,
@@ -216,7 +216,7 @@ async fn decompressed<R: Runtime>(
             reservation.shrink_to(0);
             let bytes = output.capacity().min(bytes_max);
             let lane = Lane::of_request(bytes);
-            // A message always fits if its own compressed form is all that the lane holds.
+            // If the lane holds only this message's compressed form, admit the message regardless of the budget.
             reservation = match memory.used_bytes(lane) <= PREFIX_BYTES + message.len() {
                 true => memory.charge(lane, bytes),
                 false => {

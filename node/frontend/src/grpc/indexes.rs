@@ -31,7 +31,7 @@ pub(super) async fn remove<R: Runtime>(
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let v1::IndexDrop { name, timeout_ms } = decode_request(call, body, BODY_BYTES_MAX).await?;
-    // The command names the prefix, by which it is authorized.
+    // Look up the index first, because the command must include the prefix, by which it is authorized.
     let request = v1::ListIndexes { name: name.clone(), timeout_ms };
     let listed = call.gateway.execute_within(&caller, &request, call.left()).await?.indexes;
     // An empty name lists all indexes.

@@ -43,7 +43,7 @@ const KRITA_SERVICE: &str = "krita.v1.Krita";
 /// The content type that identifies a gRPC request.
 pub(crate) const CONTENT_TYPE: &str = "application/grpc";
 
-/// The maximum time before a deadline that is reserved for the response to reach the client.
+/// The maximum margin before a deadline that is reserved for delivering the response to the client.
 const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(50);
 
 /// The context of one call: everything except its messages.

@@ -100,7 +100,8 @@ impl Status {
     }
 }
 
-/// Encodes `grpc-message` as specified: the percent sign and every byte that is not printable ASCII become `%XX`.
+/// Encodes `grpc-message` as the gRPC specification requires: the percent sign and every byte that is not printable
+/// ASCII become `%XX`.
 fn percent_encoded(message: &str) -> String {
     const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
     let mut encoded = String::new();

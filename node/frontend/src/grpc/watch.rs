@@ -10,7 +10,7 @@ use super::framing::{self, decode_request, framed};
 use super::status::Status;
 use crate::watching::{End, WatchStream};
 
-/// Large enough for the longest bounds and the longest cursor.
+/// The maximum size of a request. It is enough for the longest bounds and the longest cursor.
 const REQUEST_BYTES_MAX: usize = 32 << 10;
 
 pub(super) async fn watch<R: Runtime>(

@@ -28,7 +28,7 @@ use crate::gateway::Gateway;
 #[cfg(test)]
 mod tests;
 
-/// The header, or the gRPC metadata.
+/// The name of the HTTP header or gRPC metadata that carries the idempotency key.
 pub(super) const KEY_HEADER: &str = "idempotency-key";
 
 /// The longest idempotency key, in bytes.
@@ -43,13 +43,13 @@ pub(super) struct Prepared {
 
 /// The fields of a write that its receipt and its claim depend on.
 struct Summary {
-    /// Covers everything that a retry must repeat.
+    /// A digest of all fields that must be identical in a retry.
     digest: u64,
     request_id: Option<v1::RequestId>,
     timeout_ms: u32,
 }
 
-/// The caller with the idempotency key in `headers`, if there is one.
+/// Returns the caller with the idempotency key from `headers` attached, if there is one.
 #[inline]
 pub(super) fn attach_key<R: Runtime>(
     gateway: &Gateway<R>,
@@ -81,7 +81,7 @@ pub(super) async fn prepare<R: Runtime>(
     let (began, deadline) = (gateway.runtime().now(), gateway.deadline(summary.timeout_ms, limit));
     let receipt = receipt_for(gateway, id, token, &summary)?;
     let (caller, body) = (caller.with_idempotency(Idempotency::Claimed(receipt)), prepend(&receipt, &body));
-    // An invalid or forbidden request must not use up its key, or the capacity for keys.
+    // Check the request first, so that an invalid or forbidden one uses up neither its key nor the capacity for keys.
     let claimed = match check(gateway, &caller, kind, &body) {
         Ok(()) => claim(gateway, &receipt, deadline).await,
         Err(failure) => Err(failure),
@@ -106,7 +106,7 @@ pub(super) async fn claim_batch<R: Runtime>(
     let Some(Idempotency::Key(id, token)) = caller.idempotency().filter(|_| has_writes(operations)) else {
         return Ok(caller.clone());
     };
-    // Unlike any of its parts, this batch names no slice.
+    // The digested batch names no slice, so its digest differs from the digests of its parts.
     let digest =
         digest_of(FrameKind::Batch, &v1::Batch { operations: operations.to_vec(), ..Default::default() });
     let receipt = receipt_for(gateway, *id, *token, &Summary { digest, request_id, timeout_ms: 0 })?;
@@ -114,8 +114,8 @@ pub(super) async fn claim_batch<R: Runtime>(
     Ok(caller.with_idempotency(Idempotency::Claimed(receipt)))
 }
 
-/// The caller for the write to `key` of a claimed batch, where each write of a slice is sent alone. Receipts are
-/// stored, so the derivation must never change.
+/// Returns the caller for one write of a claimed batch whose writes are sent separately. The write's receipt is derived
+/// from `key`. Receipts are stored, so the derivation must never change.
 pub(super) fn for_one_write(caller: &Caller, key: &[u8]) -> Caller {
     let Some(Idempotency::Claimed(receipt)) = caller.idempotency() else {
         unreachable!("a batch is claimed before its parts are sent")
@@ -145,7 +145,8 @@ fn key_of(headers: &HeaderMap) -> Result<&str, Failure> {
     }
 }
 
-/// The hash is cryptographic, so that no client can choose a key that collides with another token's.
+/// Derives the receipt id of a token's key. The hash is cryptographic, so that no client can choose a key that collides
+/// with another token's key.
 fn id_of(token_name: &str, key: &str) -> ReceiptId {
     hash_to_id(format!("{token_name}\n{key}").as_bytes())
 }
@@ -155,7 +156,7 @@ fn hash_to_id(bytes: &[u8]) -> ReceiptId {
     ReceiptId(*hash.as_ref().first_chunk().expect("SHA-256 is longer than an id"))
 }
 
-/// `None` unless the request is a write.
+/// Returns the summary of a write, or `None` if the request is not a write.
 fn summarize(kind: FrameKind, body: &Bytes) -> Result<Option<Summary>, Failure> {
     let body = body.clone();
     let (timeout_ms, request_id, digest) = match kind {
@@ -198,7 +199,7 @@ fn has_writes(operations: &[v1::Operation]) -> bool {
     !operations.iter().filter_map(|operation| operation.operation.as_ref()).all(is_read)
 }
 
-/// Digests are stored, so this function must never change.
+/// Computes the digest of a request. Digests are stored, so this function must never change.
 fn digest_of(kind: FrameKind, message: &impl Message) -> u64 {
     XxHash3_64::oneshot_with_seed(kind as u64, &message.encode_to_vec())
 }

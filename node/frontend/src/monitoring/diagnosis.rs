@@ -95,7 +95,7 @@ pub(crate) fn diagnose(overview: &Overview) -> Diagnosis {
 }
 
 impl FindingKind {
-    /// The severity, the advice and the command.
+    /// Returns the severity of a finding, the advice for it, and the command to run, if any.
     fn guidance(self) -> (Severity, &'static str, Option<&'static str>) {
         use Severity::{Degraded, Unavailable, Warning};
         let (severity, advice, command) = match self {
@@ -183,7 +183,7 @@ impl Subject {
     }
 }
 
-/// A message as the second half of a sentence. The name of a node keeps its case.
+/// Lowercases the first letter of a message, so that it can continue a sentence. The name of a node keeps its case.
 fn continued(message: &str, overview: &Overview) -> String {
     let first_word = message.split([' ', ',']).next();
     let is_name = overview.members.iter().any(|member| Some(&*member.node_id) == first_word);
@@ -203,7 +203,7 @@ fn reporting(overview: &Overview, property: impl Fn(&v1::NodeStatusReply) -> boo
     names(overview, |member| member.current_status().is_some_and(&property))
 }
 
-/// A retired member is expected to be down.
+/// Returns the names of the unreachable members. It omits retired members, which are expected to be down.
 fn unreachable(overview: &Overview) -> Vec<String> {
     names(overview, |member| member.is_unreachable() && member.membership != MemberState::Retired)
 }
@@ -279,7 +279,7 @@ fn warnings(overview: &Overview) -> impl Iterator<Item = Finding> {
         let message = format!("The nodes run different versions: {}.", Vec::from_iter(versions).join(", "));
         FindingKind::MixedVersions.finding(Vec::new(), message)
     });
-    // A cluster of one node has no alternative.
+    // A cluster of one node cannot replicate, so it gets no warning.
     let is_unreplicated = overview.members.len() > 1
         && !reporting(overview, |status| status.replication_factor_target == 1).is_empty();
     let unreplicated = is_unreplicated.then(|| {

@@ -35,7 +35,7 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct MemberSurvey {
     pub(crate) reports: Vec<(Member, v1::NodeStatusReply)>,
-    /// The names of the other members.
+    /// The names of the members that did not respond.
     pub missing: Vec<String>,
 }
 
@@ -55,7 +55,7 @@ pub(super) async fn overview<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Overview {
     Overview::new(&cluster, observations, &management.sightings(), management.log_time_ms())
 }
 
-/// Sends a request to these members at once. It skips those that have just failed a probe.
+/// Sends a request to these members concurrently. Skips members that have just failed a probe.
 pub(super) async fn survey<R: Runtime>(
     gateway: &Gateway<R>,
     members: impl Iterator<Item = Member>,

@@ -41,10 +41,10 @@ pub(crate) struct MemberView {
     pub zone: String,
     pub capacity: u32,
     pub membership: MemberState,
-    /// The data shards of which it has a replica.
+    /// The number of data shards of which the member has a replica.
     pub replicas: u32,
     pub(crate) liveness: Liveness,
-    /// From gossip, if the member is unreachable.
+    /// How long the member has been down according to gossip, if it is unreachable.
     pub(crate) down_for_ms: Option<u64>,
     pub version: Option<String>,
     /// Its current problems, or why it is unreachable.
@@ -105,7 +105,7 @@ impl Overview {
         Self { node_id: cluster.identity.node_id.clone(), time_ms, metadata: Some(metadata), members, shards }
     }
 
-    /// The view of a node that knows no cluster: only itself.
+    /// Returns the overview of a node that has not joined a cluster. It contains only that node.
     pub(super) fn before_forming(
         node: v1::NodeIdentity,
         status: Result<v1::NodeStatusReply, String>,
@@ -132,7 +132,7 @@ impl MemberView {
         self.report.as_ref().filter(|_| self.liveness == Liveness::Up).map(|report| &*report.status)
     }
 
-    /// By the rule of `kritactl status`.
+    /// Whether the member is healthy, by the same rule as `kritactl status`.
     pub(crate) fn is_healthy(&self) -> bool {
         self.current_status().is_some_and(condition::is_serving) && self.problems.is_empty()
     }
@@ -177,7 +177,7 @@ fn assign_problems(members: &mut [MemberView]) {
     }
 }
 
-/// What follows from the shard map and from which members are unreachable.
+/// The counts that are derived from the shard map and the set of unreachable members.
 struct Placement {
     /// The number of data replicas, by node number.
     replicas: BTreeMap<u32, u32>,

@@ -50,7 +50,7 @@ pub(crate) struct Report {
 
 pub(crate) struct Probes<R: Runtime> {
     runtime: R,
-    /// By node number. Only the members of the last request.
+    /// The probe state by node number. It contains only the members that the last request asked for.
     members: RefCell<BTreeMap<u32, Probed>>,
 }
 
@@ -82,7 +82,7 @@ impl<R: Runtime> Probes<R> {
         let mut awaited = Vec::new();
         for &number in numbers {
             let probe = self.probe(number, &request);
-            // It will probably fail again.
+            // Do not wait for a member that is already unreachable, because its probe will probably fail again.
             awaited.extend(probe.filter(|_| !self.is_unreachable(number)));
         }
         // Members that are late keep their previous result.
@@ -133,7 +133,7 @@ impl Probed {
     fn record(&mut self, now: Instant, reply: Result<v1::NodeStatusReply, String>) {
         let liveness = match reply {
             Ok(status) => {
-                // The overview does not use them, and they are most of a large cluster's report.
+                // Drop the sightings: the overview does not use them, and they are most of a large cluster's report.
                 let status = v1::NodeStatusReply { sightings: Vec::new(), ..status };
                 self.report = Some((now, Rc::new(status)));
                 Liveness::Up

@@ -31,7 +31,7 @@ impl Member {
         Self { runtime, probes, is_hung: Cell::new(false), requests: Cell::new(0) }
     }
 
-    /// Observes it after a pause. Also returns how long that took.
+    /// Observes the member after a pause. Also returns how long the observation took.
     async fn observe_after(&self, pause: Duration) -> (Observation, Duration) {
         self.runtime.sleep(pause).await;
         let request = |_| {
@@ -143,7 +143,7 @@ fn member_that_has_not_responded_yet_is_not_presumed_healthy() {
 }
 
 #[test]
-fn leadership_in_transit_is_healthy() {
+fn cluster_is_healthy_during_a_leadership_transfer() {
     check([1, 0, 0].map(|led| Some(serving(led))), Severity::Healthy, "The cluster is healthy.", &[]);
 }
 

@@ -27,7 +27,7 @@ pub(crate) async fn batch<R: Runtime>(
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
-    // 415 takes precedence over errors in the other headers and the query.
+    // Check the content type first, because a 415 takes precedence over errors in the other headers and the query.
     require_json(call.headers)?;
     let request = v1::KeyBatch {
         request_id: conditions::request_id(call.headers)?,

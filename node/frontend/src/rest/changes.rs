@@ -155,7 +155,7 @@ pub(crate) async fn set<R: Runtime>(
         SettingValue::Text(text) => row.parse(&text).map_err(RestError::invalid)?,
     };
     let warnings = match state(gateway, call).await {
-        // The change is denied too, and the audit log must name it.
+        // Continue without warnings. The change itself will be denied too, and the audit log must record that denial.
         Err(error) if error.failure.code == ErrorCode::PermissionDenied => Vec::new(),
         state => row.warnings(value, &state?),
     };

@@ -20,13 +20,15 @@ pub(crate) fn write_condition(headers: &HeaderMap) -> Result<Option<v1::Conditio
         return Ok(None);
     }
     for name in ["if-match", "if-none-match"] {
-        // Most likely a variable that was not set. An empty If-None-Match would make the write unconditional.
+        // An empty header most likely comes from an unset variable. An empty If-None-Match would make the write
+        // unconditional.
         let has_tag =
             headers.get_all(name).iter().any(|line| line.as_bytes().iter().any(|byte| b"*\"".contains(byte)));
         if headers.contains_key(name) && !has_tag {
             return Err(RestError::invalid(format!("the {name} header of a write must not be empty")));
         }
-        // A valid tag that no key has. In If-None-Match, it would overwrite the key that it is meant to protect.
+        // A quoted `*` is a valid tag that matches no key. In If-None-Match, it would let the write overwrite the key
+        // that it is meant to protect.
         if headers.get_all(name).iter().any(|line| line == "\"*\"") {
             return Err(RestError::invalid(format!("the * in the {name} header must not be in quotes")));
         }
@@ -81,7 +83,7 @@ pub(crate) struct ReadConditions {
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Tags {
     Any,
-    /// Sorted and distinct, so that equal lists have the same digest under an idempotency key.
+    /// The versions, sorted and distinct, so that equal lists have the same digest under an idempotency key.
     Versions(Vec<u64>),
 }
 

@@ -46,7 +46,7 @@ impl Console {
         Self { running, files: files.collect() }
     }
 
-    /// Responds to a request for a result of [`file_path`].
+    /// Serves a file whose path [`file_path`] has returned.
     pub(super) fn serve(
         &self,
         method: &Method,
@@ -77,7 +77,7 @@ pub(super) fn file_path(url_path: &str) -> Option<&str> {
 struct File {
     path: &'static str,
     content: &'static [u8],
-    /// Compressed at the first request, so that a node whose console is unused pays nothing.
+    /// The compressed content. It is computed at the first request, so an unused console costs nothing.
     gzip: OnceCell<Bytes>,
 }
 

@@ -17,8 +17,8 @@ use crate::host_check::{requested_authority, web_authority};
 /// How long a browser may reuse the response to a preflight request.
 const PREFLIGHT_TTL_SECONDS: u32 = 600;
 
-/// The longest value that the response to a preflight request repeats. No budget covers the headers of responses, and
-/// an HTTP/2 client without a token can leave thousands of them unread.
+/// The maximum size of a header value that a preflight response echoes. No memory budget covers response headers, and
+/// an HTTP/2 client without a token can leave thousands of responses unread.
 const PREFLIGHT_VALUE_BYTES_MAX: usize = 1024;
 
 /// The longest origin that an error message repeats, in characters.
@@ -32,7 +32,7 @@ pub(crate) struct Cors {
 /// The web page that has sent a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Page<'a> {
-    /// There is none, or it is the node's own console.
+    /// No web page sent the request, or the node's own console did.
     Own,
     /// Its origin is in `cors_origins`.
     Allowed(&'a HeaderValue),
@@ -66,7 +66,7 @@ impl Cors {
             headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, names);
             headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
         }
-        // Also without an `Origin`, or a cache could serve that response to a page.
+        // Add `Vary` even if the request has no `Origin`. Otherwise a cache could serve this response to a web page.
         if self.running.has_cors_origins() {
             headers.append(header::VARY, HeaderValue::from_static("Origin"));
         }
@@ -74,7 +74,7 @@ impl Cors {
 }
 
 impl<'a> Page<'a> {
-    /// The allowed page for which a response has its CORS headers, if any.
+    /// Returns the allowed page that a response's CORS headers name, if any.
     pub(crate) fn of_response(headers: &'a HeaderMap) -> Self {
         headers.get(header::ACCESS_CONTROL_ALLOW_ORIGIN).map_or(Self::Own, Self::Allowed)
     }

@@ -87,7 +87,7 @@ pub(super) async fn get<R: Runtime>(
     kv::read(gateway, call, Form::Document).await
 }
 
-/// The response that has a stored value as a JSON document.
+/// Returns a response with a stored value as its JSON document.
 pub(super) fn response(value: Bytes) -> Result<Response<OutgoingBody>, RestError> {
     if value.len() > JSON_BODY_BYTES_MAX {
         let message = format!("a value of {} bytes is too large for JSON: read it from /v1/kv", value.len());
@@ -118,7 +118,8 @@ pub(super) async fn patch<R: Runtime>(
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
-    // A JSON Patch (RFC 6902) has a type of its own. Taken for a merge patch, it would replace the document.
+    // A JSON Patch (RFC 6902) has its own media type, which is rejected. Applied as a merge patch, it would replace the
+    // document.
     if !conditions::has_type(call.headers, MERGE_PATCH) && !conditions::is_json(call.headers) {
         let message = format!("the body must be a JSON merge patch, with Content-Type: {MERGE_PATCH}");
         return Err(RestError::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));

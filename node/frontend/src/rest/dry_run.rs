@@ -213,7 +213,8 @@ mod tests {
         });
     }
 
-    /// Rows inherit from each other, and a handler that ignored the parameter would make the change.
+    /// A route can inherit the parameter from another row of the table. If its handler ignored it, a dry run would make
+    /// the change.
     #[test]
     fn only_operations_that_support_a_dry_run_accept_the_parameter() {
         let operations = routes().flat_map(|route| route.operations);

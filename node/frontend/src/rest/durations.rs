@@ -10,7 +10,7 @@ use krita_proto::v1::expiry::Expiry;
 use super::error::RestError;
 use super::query::Query;
 
-/// What the OpenAPI document states as the form of a duration.
+/// The regular expression for a duration in the OpenAPI document.
 pub(super) const DURATION_PATTERN: &str = r"^[0-9]+(\.[0-9]+)?((ms|s|m|h|d)([0-9]+(ms|s|m|h|d))*)?$";
 
 impl Query {

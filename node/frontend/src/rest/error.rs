@@ -26,7 +26,7 @@ pub(crate) struct RestError {
     status: Option<StatusCode>,
     /// The supported alternatives: the methods for a 405 (`Allow`), or the encodings for a 415 (`Accept-Encoding`).
     supported: Option<&'static str>,
-    /// What the caller should do, where the advice of the table's row would mislead.
+    /// The advice for the caller, if the default advice in the error table would mislead.
     action: Option<&'static str>,
     is_absent_key: bool,
     /// The log index of a read that no quorum confirmed, and otherwise 0.

@@ -203,7 +203,8 @@ pub(super) struct PutOptions {
 impl PutOptions {
     pub(super) fn of(call: &Call<'_>) -> Result<Self, RestError> {
         if call.headers.contains_key(header::CONTENT_RANGE) {
-            // The last part of a resumed upload would otherwise replace the whole value (RFC 9110, section 14.5).
+            // Reject partial uploads, because the last part of a resumed upload would replace the whole value (RFC
+            // 9110, section 14.5).
             return Err(RestError::invalid(
                 "Content-Range is not supported: send the complete value in one request",
             ));

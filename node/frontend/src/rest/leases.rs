@@ -33,7 +33,7 @@ pub(crate) async fn acquire<R: Runtime>(
     let reply = gateway.execute(&call.caller, &request).await.map_err(|failure| call.key_error(failure))?;
     let v1::AcquireReply { acquired, version, ticket, .. } = reply;
     if !acquired {
-        // Not a success, so that a script that checks only the status does not proceed.
+        // Respond with an error status, so that a script that checks only the status does not proceed.
         return Ok(response::json(StatusCode::CONFLICT, &LeaseBusy { acquired, ticket }));
     }
     let mut response = response::json(StatusCode::OK, &LeaseGranted { acquired, version: Version(version) });

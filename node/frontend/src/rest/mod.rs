@@ -124,7 +124,8 @@ const DRAINED_BYTES_MAX: u64 = BODY_BYTES_MAX as u64;
 /// How long an unused HTTP/2 body is drained. That costs no memory and delays no other request.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Replaces [`DRAINED_BYTES_MAX`] for a client without a valid token.
+/// The maximum size of an unused body that is drained for a client without a valid token, instead of
+/// [`DRAINED_BYTES_MAX`].
 const DRAINED_UNAUTHENTICATED_BYTES_MAX: u64 = 64 * 1024;
 
 /// Serves one request that is not gRPC.
@@ -143,7 +144,7 @@ pub(crate) async fn serve<R: Runtime>(
     };
     gateway.cors().add_headers(page, response.headers_mut());
     if head.method == Method::HEAD {
-        // Over HTTP/2, the server does not omit the body by itself.
+        // The response to HEAD must have no body, and the HTTP/2 server does not remove it by itself.
         *response.body_mut() = OutgoingBody::empty();
     }
     let is_read = match body {

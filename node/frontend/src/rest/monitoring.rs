@@ -50,7 +50,7 @@ async fn metrics<R: Runtime>(
     let only =
         call.query.text("node")?.map(|named| number_of(&cluster.state.to_summary(), named)).transpose()?;
     let members = cluster.members().filter(|member| only.is_none_or(|number| number == member.number));
-    // Read before the members are, so that they all have every point that is returned.
+    // Read the time before querying the members, so that every member already has each point that is returned.
     let time_ms = gateway.management().log_time_ms();
     let request = v1::NodeStatus { metrics_since_ms: since_ms.max(1), ..Default::default() };
     Ok(response::json(StatusCode::OK, &RecentMetrics::new(survey(gateway, members, request).await, time_ms)))
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_name_missing_members_and_omit_the_interval_being_collected() {
+    fn metrics_list_missing_members_and_omit_the_incomplete_interval() {
         run("", async |server| {
             server.form_cluster(2);
             let interval = |at_ms| v1::MetricsInterval { at_ms, reads: 12, ..Default::default() };
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn shard_without_a_leader_has_the_size_of_a_follower() {
+    fn leaderless_shard_reports_the_size_from_a_follower() {
         run("", async |server| {
             server.form_cluster(1);
             let follower = v1::ShardStatus { shard: 1, data_bytes: 9, ..Default::default() };

@@ -97,7 +97,7 @@ fn camel_case(name: &str) -> String {
     name.split('_').map(|word| word[..1].to_ascii_uppercase() + &word[1..]).collect()
 }
 
-/// schemars names Rust's integer types, but code generators know only `int32` and `int64`.
+/// Replaces an integer's format. schemars uses Rust's type names, but code generators know only `int32` and `int64`.
 fn use_openapi_integer_format(schema: &mut Schema) {
     if schema.as_object().is_some_and(is_integer) {
         let format = integer_format(schema.get("maximum").and_then(Value::as_u64).unwrap_or(u64::MAX));
@@ -123,7 +123,7 @@ fn unwrap_description(schema: &mut Schema) {
     }
 }
 
-/// Some code generators make a field with a `default` mandatory in the client's types.
+/// Removes `default` from a schema, because some code generators make such a field mandatory in the client's types.
 fn remove_default(schema: &mut Schema) {
     schema.remove("default");
 }

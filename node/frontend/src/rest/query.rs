@@ -30,7 +30,7 @@ pub(crate) const BASE64_URL: GeneralPurpose = GeneralPurpose::new(
 pub(crate) enum KeyEncoding {
     /// The key's own bytes, percent-encoded where necessary.
     Plain,
-    /// Base64 for URLs, so that no proxy, shell or library can change them.
+    /// Base64 for URLs, so that no proxy, shell or library can alter the key's bytes.
     Base64Url,
 }
 
@@ -137,7 +137,7 @@ impl Query {
         self.bytes(name).map(|bytes| encoding.decode(bytes.to_vec(), name)).transpose()
     }
 
-    /// The start and the end of the keys that `prefix`, `start` and `end` all allow. An empty end means unbounded.
+    /// Returns the start and end of the intersection of `prefix`, `start` and `end`. An empty end means unbounded.
     pub(crate) fn range(&self) -> Result<(Bytes, Bytes), RestError> {
         let bound = |name| match self.key(name)?.unwrap_or_default() {
             // A bound may be one byte longer than a key, because a key's successor is the key plus a zero byte.

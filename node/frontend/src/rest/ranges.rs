@@ -15,7 +15,7 @@ use super::{Call, response, snapshots};
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 
-/// Large enough for the longest filter, in either form.
+/// The maximum size of a query body. It is enough for the longest filter, in either form.
 const QUERY_BYTES_MAX: usize = 1 << 20;
 
 /// `POST /v1/query`.
@@ -84,7 +84,8 @@ trait Stepwise: RequestMessage {
     /// Where the range starts.
     fn start(&self) -> &Bytes;
 
-    /// Moves the request past the steps that `total` sums up. Returns whether the range has more.
+    /// Advances the request past the completed steps, whose combined reply is `total`. Returns whether more of the
+    /// range remains.
     fn advance(&mut self, total: &Self::Reply) -> bool;
 
     /// The sum of two consecutive replies.
@@ -128,10 +129,11 @@ impl Stepwise for v1::DeleteRange {
     }
 }
 
-/// Executes steps until the range ends or half of the timeout has passed, and returns their sum.
+/// Executes steps until the range ends or half of the timeout has passed, and returns their combined reply.
 ///
 /// # Errors
-/// Only the first step's. A later error would lose the progress; if it persists, the caller's next request reports it.
+/// Only an error of the first step is returned, because returning a later one would lose the progress. If a later error
+/// persists, the caller's next request reports it.
 async fn execute_steps<R: Runtime, M: Stepwise>(
     gateway: &Gateway<R>,
     call: &Call<'_>,

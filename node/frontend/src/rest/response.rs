@@ -24,8 +24,8 @@ pub(crate) fn json<T: Serialize>(status: StatusCode, body: &T) -> Response<Outgo
     bytes(status, JSON, Bytes::from(text))
 }
 
-/// A page as JSON: `envelope`, whose first field is an empty `items`, with these items. A large page is written in
-/// chunks, and the task yields between them.
+/// Builds a JSON page by inserting the items into `envelope`, whose first field must be an empty `items`. A large page
+/// is written in chunks, and the task yields between them.
 pub(crate) async fn page<R: Runtime>(
     runtime: &R,
     envelope: &impl Serialize,

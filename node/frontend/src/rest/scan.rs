@@ -148,7 +148,7 @@ pub(crate) async fn scan<R: Runtime>(
     let limit = call.query.number("limit", 1, SCAN_ITEMS_MAX as u32)?;
     let (mut range, snapshot) = (Range::of(&call.query)?, snapshots::named(gateway, call)?);
     if let Some(snapshot) = &snapshot {
-        // The page's `check_range` must cover only what was read.
+        // Narrow the range to the snapshot's, because the page's `check_range` must cover only what was read.
         let narrowed = snapshot.narrow(&KeyRange { start: range.start.clone(), end: range.end.clone() });
         (range.start, range.end) = (narrowed.start, narrowed.end);
     }

@@ -31,7 +31,7 @@ pub(super) fn check(ring: &ShardRing, call: &Call<'_>, shard: ShardNumber) -> Re
     )))
 }
 
-/// Whether there is a slice with this number that the shard with this number does not own completely.
+/// Whether a slice has this number, and the shard with the same number does not own all of that slice.
 fn is_ambiguous(ring: &ShardRing, shard: ShardNumber) -> bool {
     shard
         .plain_slice()

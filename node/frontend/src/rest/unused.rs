@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn supported_headers_and_reads_pass() {
+    fn supported_headers_and_headers_on_reads_are_accepted() {
         assert!(is_accepted(Endpoint::PutKey, "if-none-match"));
         for endpoint in [Endpoint::DeleteKey, Endpoint::PatchKey, Endpoint::Add, Endpoint::Touch] {
             assert!(is_accepted(endpoint, "if-match") && is_accepted(endpoint, "if-none-match"));

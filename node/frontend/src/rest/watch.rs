@@ -41,17 +41,17 @@ pub(super) async fn watch<R: Runtime>(
     let (sender, body) = OutgoingBody::channel();
     gateway.runtime().spawn(TaskClass::Foreground, "rest-watch", forward(stream, sender));
     let mut response = response::with_body(StatusCode::OK, EVENT_STREAM, body);
-    // Otherwise nginx holds the events back.
+    // Without this header, nginx buffers the events.
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(response)
 }
 
-/// The response to a retryable error, at any stage of the request, if the client is an `EventSource`. That would close
-/// permanently on any status but 200, so the error becomes a stream of one event.
+/// Returns the response to a retryable error, at any stage of the request, if the client is an `EventSource`. Such a
+/// client stops permanently on any status but 200, so the error becomes a stream of one event.
 pub(super) fn reconnect_later(request: RequestHead<'_>, error: &RestError) -> Option<Response<OutgoingBody>> {
     let RequestHead { method, uri, headers, .. } = request;
     let last_id = last_event_id(headers);
-    // Until it has received an ID, only this header identifies an `EventSource`.
+    // An `EventSource` that has not received an ID yet can be recognized only by its `Accept` header.
     let accepts_only_events = headers
         .get(header::ACCEPT)
         .is_some_and(|types| types.as_bytes().eq_ignore_ascii_case(EVENT_STREAM.as_bytes()));
@@ -61,7 +61,7 @@ pub(super) fn reconnect_later(request: RequestHead<'_>, error: &RestError) -> Op
         return None;
     }
     let mut text = format!("retry: {}\n", error.failure.retry_after_ms.max(RECONNECT_MS_MIN)).into_bytes();
-    // By the standard, the first event of a stream clears the client's last ID unless it has one.
+    // Repeat the last ID, because the standard makes the client clear it if the first event of a stream has no ID.
     write_error(&mut text, last_id.and_then(|id| id.to_str().ok()), error);
     Some(response::bytes(StatusCode::OK, EVENT_STREAM, text.into()))
 }

@@ -76,7 +76,8 @@ pub(crate) struct ScanIdentity {
     pub id: u64,
     /// An earlier request started the scan, possibly on another node.
     pub(crate) is_resumed: bool,
-    /// Finished shards keep their views too, because the client may stop at any key and resume with a cursor.
+    /// True if shards that have returned all their keys keep their views, because the client may stop at any key and
+    /// resume with a cursor.
     pub(crate) retains_views: bool,
 }
 
@@ -117,7 +118,8 @@ type Fetching = Pin<Box<dyn Future<Output = (u32, Result<Fetched, Failure>)>>>;
 /// The result of a request for a part's next page.
 enum Fetched {
     Page(v1::ScanReply),
-    /// The part's hash range has moved. It is planned again by this ring, and if necessary again until the deadline.
+    /// The part's hash range has moved. The scan replans the part with this ring, and may keep replanning until the
+    /// deadline.
     Moved(Arc<ShardRing>, Deadline),
 }
 
@@ -128,12 +130,13 @@ pub(crate) struct Scanner<R: Runtime> {
     range: ScanRange,
     slice_count: u32,
     merge: Merge,
-    /// Since the last page, a part has failed because its hash range is moving. The scan plans again until this time.
+    /// The deadline for replanning. It is set if a part has failed since the last page because its hash range is
+    /// moving.
     replans_until: Option<Deadline>,
     fetching: FuturesUnordered<Fetching>,
     /// An item that did not fit into the previous page.
     next: Option<v1::ScanItem>,
-    /// As of the last page. While memory is exhausted, one page is fetched at a time.
+    /// The state of the memory budget at the last page. While memory is exhausted, one page is fetched at a time.
     memory: ScanMemory,
     /// Counts the request that owns the scanner, however many pages it takes.
     meter: RequestMeter,

@@ -47,7 +47,7 @@ impl<R: Runtime> QueryScanner<R> {
         Self { gateway: gateway.clone(), caller, query, is_stale: false, meter }
     }
 
-    /// The next items. A page that has more after it is never empty. Must not be called after the last page.
+    /// Returns the next page. Only the last page can be empty. Must not be called after the last page.
     pub(crate) async fn next_page(&mut self, size: PageSize) -> Result<Page, Failure> {
         self.meter.resume();
         let page = self.read_page(size).await;
@@ -81,7 +81,7 @@ impl<R: Runtime> QueryScanner<R> {
         Ok(page)
     }
 
-    /// Whether no quorum confirmed some of the pages so far.
+    /// True if at least one page so far was read without confirmation by a quorum.
     pub(crate) fn is_stale(&self) -> bool {
         self.is_stale
     }

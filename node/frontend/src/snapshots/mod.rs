@@ -39,7 +39,7 @@ pub(crate) struct Snapshot {
     scan_id: u64,
     range: KeyRange,
     slice_count: u32,
-    /// They cover the ring exactly, in its order.
+    /// The views in ring order. They cover the ring exactly.
     views: Vec<View>,
 }
 
@@ -203,7 +203,7 @@ impl Snapshot {
         }))
     }
 
-    /// A request for a part of a view. Its caller's deadline limits it.
+    /// Returns the request for a part of a view. The caller's deadline limits its duration.
     fn request(&self, view: &View, part: HashRange) -> v1::Scan {
         v1::Scan {
             shard: SliceNumber::at(part.first(), self.slice_count).0,

@@ -20,7 +20,8 @@ const VERSION: u8 = 1;
 /// The longest token that is decoded, in characters.
 pub(crate) const TOKEN_CHARS_MAX: usize = 256 * 1024;
 
-/// The lists have one entry per view, in the order of the ring. They are packed, because a token is part of URLs.
+/// The contents of a token. Each list has one entry per view, in ring order. The lists are packed, because tokens
+/// appear in URLs.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Fields {
     #[prost(bytes = "bytes", tag = "1")]
@@ -104,7 +105,7 @@ fn unseal(token: &str) -> Option<Fields> {
     (crc32fast::hash(message).to_le_bytes() == *checksum).then(|| Fields::decode(message).ok())?
 }
 
-/// `None` unless the views cover the ring exactly, in its order.
+/// Decodes the views. Returns `None` unless they are in ring order and cover the ring exactly.
 fn views(fields: &Fields, slice_count: u32) -> Option<Vec<View>> {
     let Fields { first_positions, shards, applied_indexes, holders, .. } = fields;
     let lengths = [shards.len(), applied_indexes.len(), holders.len()];

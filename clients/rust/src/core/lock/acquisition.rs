@@ -13,16 +13,17 @@ use crate::core::wait_limit::{PAUSE_MS, WaitLimit};
 use crate::error::{Error, Result};
 use crate::expiry::rounded_up_ms;
 
-/// A poll waits for a third of the TTL, so that a grant at its end is usable without a renewal. The lower bound limits
-/// the rate of polls, and the upper bound the time to notice a leader that has gone silent.
+/// The minimum wait of one long poll. A poll waits for a third of the TTL, so that a grant at its end is usable without
+/// a renewal. The minimum limits the rate of polls. The maximum limits the time to notice an unresponsive leader.
 const POLL_MS_MIN: u64 = 1_000;
 const POLL_MS_MAX: u64 = 10_000;
 
-/// A waiter that has not had to queue reports that the TTL is too short after this many slow renewals. An outage can
-/// cause one or two.
+/// After this many slow renewals, a waiter that never had to queue reports that the TTL is too short. An outage can
+/// cause one or two slow renewals.
 const SLOW_RENEWALS_MAX: u32 = 3;
 
-/// How many acquires with an unknown outcome are remembered. Only the first ones of an outage reach a shard.
+/// The maximum number of remembered acquires with an unknown outcome. During an outage, only the first few acquires
+/// reach a shard.
 const UNRESOLVED_MAX: usize = 4;
 
 /// What the waiter's driver does next.
@@ -44,9 +45,9 @@ enum Phase {
     Queuing,
     /// An acquire has an unknown outcome.
     Unknown(Error),
-    /// The lock is taken, perhaps by this earlier acquire that could not be resolved during an outage.
+    /// The lock is held, perhaps by the earlier acquire with this error, which could not be resolved during an outage.
     Recovering(Error),
-    /// The lease with this version was granted too long ago to rely on it without a renewal.
+    /// The lease with this version was granted so long ago that it must be renewed before use.
     Confirming(u64),
     /// The lease with this version was granted, but cannot be used. The error ends the wait after the release.
     Releasing(u64, Error),
@@ -159,8 +160,8 @@ impl Acquisition {
         self.resolved(outcome, now);
     }
 
-    /// The time by which the caller must have its result, shortly after [`LockOptions::wait`]. The steps after it only
-    /// clean up.
+    /// The time by which the caller must have its result, shortly after [`LockOptions::wait`]. Later steps only clean
+    /// up.
     pub fn end(&self) -> Timestamp {
         self.limit.end()
     }
@@ -213,7 +214,8 @@ impl Acquisition {
             Ok(_) => self.failed(Error::new(ErrorCode::Internal, "unexpected response to an acquire"), now),
             Err(error @ Error::UnknownOutcome(_)) if self.limit.allows_request(now) => Phase::Unknown(error),
             Err(error @ Error::UnknownOutcome(_)) => self.left_unresolved(error, now),
-            // The request was validated here, so the node does not know its kind.
+            // The client has already validated the request, so this error means that the node does not support
+            // acquires.
             Err(Error::InvalidRequest(detail)) => self.failed(
                 Error::invalid(format!(
                     "cannot acquire a lock: the node may be too old for locks, so upgrade the cluster ({})",

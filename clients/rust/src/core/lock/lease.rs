@@ -17,8 +17,8 @@ const DRIFT_DIVISOR: u64 = 10;
 /// The number of renewals per TTL. With a TTL of 5 s, a lease then outlasts an outage of 3 s, such as an election.
 const RENEWALS_PER_TTL: u64 = 4;
 
-/// The minimum timeout of a renewal. Above this, a renewal times out when the next is due, which leaves time to try
-/// another node.
+/// The minimum timeout of a renewal. With a longer TTL, a renewal times out when the next one is due, which leaves time
+/// to try another node.
 const RENEWAL_TIMEOUT_MS_MIN: u64 = 500;
 
 /// The longest pause after a failed renewal.
@@ -57,11 +57,11 @@ pub struct Lease {
 /// Whether a lease was released while it was valid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Release {
-    /// It is valid, or was lost.
+    /// The lease is still valid, or was lost.
     None,
-    /// It seemed valid when it was released. The response may show otherwise.
+    /// The lease seemed valid when it was released. The response may show otherwise.
     Requested,
-    /// A fenced commit has checked and deleted its key.
+    /// A fenced commit has checked and deleted the lease's key.
     Committed,
 }
 
@@ -91,9 +91,9 @@ impl Lease {
         self.version
     }
 
-    /// Until this time, exclusive, the shard does not expire the lease.
+    /// The earliest time at which the shard may expire the lease.
     pub fn valid_until(&self) -> Timestamp {
-        // One more millisecond, because both sides truncate their times.
+        // Subtract one more millisecond, because both the client and the shard truncate their times.
         self.confirmed_at.after(self.ttl_ms - self.ttl_ms / DRIFT_DIVISOR - 1)
     }
 
@@ -150,7 +150,8 @@ impl Lease {
         self.ended.get_or_insert(error);
     }
 
-    /// Records that a fenced commit has deleted the key. That is a release, even if a renewal has noticed it first.
+    /// Records that a fenced commit has deleted the key. This counts as a release, even if a renewal noticed the
+    /// deletion first.
     pub fn deleted_by_holder(&mut self) {
         (self.ended, self.release) =
             (Some(Error::lock_lost(&self.key, "it was released")), Release::Committed);

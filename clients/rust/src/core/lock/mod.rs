@@ -37,8 +37,8 @@ use crate::core::message::Request;
 pub struct LockOptions {
     /// How long the lock outlives a holder that has stopped renewing it: 100 ms to 24 hours.
     pub ttl: Duration,
-    /// How long to wait for the lock. `None` means no limit, and zero means one try. In an outage the wait fails at
-    /// most about 500 ms after this limit, but it always has a second to reach the cluster.
+    /// How long to wait for the lock. `None` means no limit, and zero means one try. In an outage, the wait fails at
+    /// most about 500 ms after this limit. However short the limit is, the client gets one second to reach the cluster.
     pub wait: Option<Duration>,
     /// The value of the lock's key, which describes the holder to readers. At most 512 bytes.
     pub value: Bytes,

@@ -1,4 +1,4 @@
-//! Scenarios for a waiter and a holder. Each plays the cluster's responses.
+//! Scenarios for a waiter and a holder. Each test scripts the cluster's responses.
 
 use krita_proto::error::ErrorCode;
 use proptest::prelude::*;
@@ -134,7 +134,7 @@ fn wait_ends_at_its_limit() {
 }
 
 #[test]
-fn limit_bounds_the_requests_of_an_outage() {
+fn wait_limit_bounds_request_timeouts_during_an_outage() {
     for (mut waiter, timeout_ms) in
         [(waiter(Some(0)), 1_500), (waiter(Some(1_000)), 1_000), (queued(Some(1_000)), 500)]
     {
@@ -198,7 +198,7 @@ fn canceled_waiter_still_returns_a_grant_to_release() {
 }
 
 #[test]
-fn renewal_counts_from_when_it_was_sent() {
+fn renewed_ttl_starts_when_the_renewal_was_sent() {
     let mut lease = holder();
     assert_eq!(lease.step(Timestamp(500)), LeaseStep::Sleep(1_000));
     renew(&mut lease, 2_000, 3_900, renewed());

@@ -16,7 +16,7 @@ use crate::types::{Add, BatchOperation, Condition, Patch, ScanOptions, ScannedRa
 pub enum Source {
     /// The attempt's snapshot or its one atomic read. All such results show the same state.
     Atomic,
-    /// A request of its own.
+    /// A separate request, which may have seen a different state.
     Separate,
 }
 
@@ -25,7 +25,7 @@ pub enum Source {
 struct Stored {
     entry: Option<Record>,
     source: Source,
-    /// Whether the attempt depends on it. A prefetched key that the function never reads is not validated.
+    /// Whether the attempt depends on the key. A prefetched key that the function never reads is not validated.
     is_read: bool,
 }
 
@@ -233,7 +233,8 @@ impl Attempt {
         }
     }
 
-    /// Returns how a put keeps the deadline that the key has after the writes so far.
+    /// Returns the expiry with which a put preserves the key's deadline, taking the attempt's earlier writes into
+    /// account.
     fn kept_expiry(&mut self, key: &Bytes) -> Result<Expiry> {
         let Some(earlier) = self.writes.get(key).cloned() else { return Ok(Expiry::Keep) };
         let expiry = earlier.expiry(None).or_else(|| earlier.expiry(Some(self.read(key)?.as_ref())));

@@ -24,7 +24,8 @@ use crate::types::{BatchOperation, ScannedRange};
 pub(super) enum Subject {
     /// A key that was read, and perhaps written. A failure is a conflict.
     Read(Bytes),
-    /// A key that was written without being read. A failure is that of the caller's own bound or condition.
+    /// A key that was written without being read. A failure means that the caller's own bound or condition did not
+    /// hold.
     Write(Bytes),
     /// A range that was scanned. A failure is a conflict.
     Range(KeyRange),
@@ -63,7 +64,7 @@ pub(super) struct Failure {
 pub struct Commit {
     /// The writes, then the checks of other keys in key order, then the ranges. Empty once the request is built.
     operations: Vec<v1::Operation>,
-    /// One per operation; the first `write_count` are writes.
+    /// The subject of each operation. The first `write_count` operations are writes.
     subjects: Vec<Subject>,
     write_count: usize,
 }
@@ -125,8 +126,8 @@ impl Commit {
         Ok(())
     }
 
-    /// Builds the request. The coordinator applies its own writes without locking them, and before the other shards do,
-    /// so it should be the shard of the most contended key.
+    /// Builds the request, and prefers the shard of the most contended key as the coordinator. The coordinator applies
+    /// its own writes without locking them, and earlier than the other shards.
     pub(super) fn exchange(&mut self, locks: &Locks, hot_keys: &HotKeys) -> Exchange {
         let locked = self.written_keys().filter(|key| locks.is_exclusive(key));
         let coordinator = locked

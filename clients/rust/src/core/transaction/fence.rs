@@ -43,7 +43,7 @@ impl Fence {
         Commit::new(checks, ranges, writes)
     }
 
-    /// Returns the failure unchanged, unless it is that of the lock's check.
+    /// Returns an error if the check of the lock failed. Returns any other failure unchanged.
     pub(super) fn check(&self, failure: Failure) -> Result<Failure> {
         match (&self.0, &failure.subject) {
             (Some((key, _)), Subject::Read(failed)) if failed == key => Err(Error::lock_lost(key, REASON)),

@@ -9,14 +9,14 @@ use crate::core::Timestamp;
 /// The maximum number of keys. The key that was contended least recently is evicted first.
 const KEYS_MAX: usize = 256;
 
-/// How long after a conflict or a lock wait transactions lock the key from their first attempt.
+/// After a conflict or a lock wait on a key, transactions lock that key in their first attempt for this long.
 const LOCK_FOR_MS: u64 = 2_000;
 
 /// The keys that recently conflicted or waited for a lock. It affects only performance, never correctness.
 #[derive(Debug, Default)]
 pub struct HotKeys {
     keys: BTreeMap<Bytes, HotKey>,
-    /// The number of reports so far, which orders them.
+    /// The number of contention reports so far. It serves as a logical clock.
     reports: u64,
 }
 

@@ -20,7 +20,7 @@ use crate::core::message::Response;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 
-/// The first attempt's lease, and the longest that a node grants.
+/// The lock lease of the first attempt, and the longest lease that a node grants.
 const LEASE_MS_MIN: u64 = 1_000;
 const LEASE_MS_MAX: u64 = 6_000;
 
@@ -35,16 +35,18 @@ pub(super) enum LockMode {
 enum Scope {
     #[default]
     All,
-    /// A lock needs write permission, which the token lacks on something that the transaction only reads.
+    /// Lock only written keys. A lock needs write permission, and the token lacks it on a key or range that the
+    /// transaction only reads.
     WrittenKeys,
-    /// The token may not lock, or the cluster has no locks.
+    /// Lock nothing, because the token may not lock or the cluster does not support locks.
     Nothing,
 }
 
 /// The lock requests that one read or one attempt still needs.
 #[derive(Debug)]
 pub struct LockPlan {
-    /// The keys by their shard's range. The first entry is the request in flight, or the next one.
+    /// The keys to lock, grouped by their shard's hash range. The first entry is the request in flight, or the next
+    /// one.
     shards: BTreeMap<HashRange, Vec<(Bytes, LockMode)>>,
     /// The ranges to lock on every shard.
     ranges: Vec<KeyRange>,
@@ -219,7 +221,8 @@ impl Locks {
         }
     }
 
-    /// Releases the attempt's remaining locks. The next attempt has a new owner id, which a late release cannot hit.
+    /// Releases the attempt's remaining locks. The next attempt has a new owner id, so a late release cannot free its
+    /// locks.
     pub(super) fn release(&mut self) {
         let owner = self.current_owner();
         for shard in std::mem::take(&mut self.held).shards {
@@ -236,7 +239,7 @@ impl Locks {
         v1::LockOwner { began_ms: self.began_ms.unwrap_or(0), id: self.held.id }
     }
 
-    /// Removes the locks outside the scope from a plan, and then its empty requests.
+    /// Removes the locks that are outside the scope from a plan, and drops the requests that become empty.
     fn narrow(&self, plan: &mut LockPlan) {
         match (plan.intent, self.scope) {
             (Intent::Update, _) | (Intent::Read, Scope::All) => {}

@@ -64,8 +64,8 @@ use crate::error::{Error, Result};
 /// The maximum backoff between attempts that cannot lock. It starts at 2 ms, doubles, and is randomized by ±50 %.
 const BACKOFF_MS_MAX: u64 = 100;
 
-/// A snapshot briefly blocks all writers, so a function that only reads keys gets one after this many conflicts, or
-/// after a third of its time.
+/// The number of conflicts after which a function that only reads keys gets a snapshot. It also gets one after a third
+/// of its time. The delay exists because a snapshot briefly blocks all writers.
 const CONFLICTS_BEFORE_SNAPSHOT: u32 = 4;
 
 /// A first attempt locks hot keys only in reads of at most this many keys. A larger read is probably a report, which
@@ -129,7 +129,7 @@ pub enum Step {
 enum Phase {
     Running,
     Committing(Commit),
-    /// The validation of the reads, and the transaction's result if it succeeds.
+    /// The reads are being validated. The second field is the transaction's result if the validation succeeds.
     Validating(Commit, Result<()>),
     BackingOff(Strategy),
     Locking(LockPlan),
@@ -138,7 +138,7 @@ enum Phase {
     Done,
 }
 
-/// How an attempt after a conflict avoids another. The table in the module documentation explains the choice.
+/// How the next attempt avoids repeating a conflict. The table in the module documentation explains the choice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Strategy {
     Lock,
@@ -146,7 +146,7 @@ enum Strategy {
     Snapshot,
 }
 
-/// The widest snapshot that the token has not been denied. It only narrows.
+/// The widest range that a snapshot may cover. It narrows each time the token is denied a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SnapshotScope {
     AllKeys,
@@ -216,7 +216,7 @@ pub struct Transaction {
     footprint: Footprint,
     locks: Locks,
     fence: Fence,
-    /// The latest attempt that has ended deletes the key of the fence.
+    /// True if the last finished attempt deletes the key of the fence.
     deletes_fence: bool,
 }
 
@@ -369,7 +369,7 @@ impl Transaction {
         error
     }
 
-    /// Whether the transaction, once it has committed, has released the lock of its fence by deleting the key.
+    /// Whether the commit deletes the key of the fence, and so releases that lock.
     pub fn deletes_fence(&self) -> bool {
         self.deletes_fence
     }
@@ -446,7 +446,7 @@ impl Transaction {
         if !matches!(error, Error::Denied(_)) {
             return self.prefetch(context.now);
         }
-        // A token that may not read all keys may still read those around the function's reads.
+        // A token that may not read all keys may still be allowed to read the range that covers the function's reads.
         self.snapshot_scope = match self.footprint.span() == Some(range) {
             true => SnapshotScope::Nothing,
             false => SnapshotScope::Footprint,
@@ -465,7 +465,7 @@ impl Transaction {
         self.locks.take_releases()
     }
 
-    /// Marks the keys that the function updated after waiting for them, and unmarks those that it only read.
+    /// Marks keys as hot if the function waited for them and then updated them. Unmarks the keys that it only read.
     fn update_hot_keys(&self, context: &mut Context<'_>) {
         for key in self.locks.exclusive_keys() {
             match self.attempt.is_written(key) {
@@ -552,8 +552,9 @@ impl Transaction {
             true => 0,
             false => backoff_ms / 2 + context.random % (backoff_ms + 1),
         };
-        // A commit that the deadline interrupts has an unknown outcome, so an attempt starts only if it has as much
-        // time as the previous function took. Waits for locks and for the commit do not predict the next attempt's.
+        // Start another attempt only if as much time remains as the function's previous run took, because a commit that
+        // the deadline interrupts has an unknown outcome. Waits for locks and for the commit are not counted, because
+        // they do not predict the next attempt's waits.
         if now.after(backoff_ms + self.function_time.elapsed_ms) >= self.deadline {
             return self.done(Err(self.timed_out(now)));
         }

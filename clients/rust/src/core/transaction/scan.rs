@@ -74,7 +74,8 @@ impl RangeRead {
         Self { options, direction, writes, found: Vec::new() }
     }
 
-    /// The scan to run. Its limit makes up for the keys that the transaction has deleted.
+    /// Returns the options of the scan to run. The limit is raised to compensate for keys that the transaction has
+    /// deleted.
     pub fn options(&self) -> ScanOptions {
         let deleted = self.writes.values().filter(|write| **write == Write::Delete).count() as u64;
         ScanOptions {
@@ -102,7 +103,8 @@ impl RangeRead {
         Ok(())
     }
 
-    /// Returns the items that the function sees, and what to validate unless the scan covered no key.
+    /// Returns the items that the function sees, and the data to validate at commit (`None` if the scan covered no
+    /// key).
     pub(super) fn finish(self) -> (Result<Vec<(Bytes, Record)>>, Option<ScannedItems>) {
         let Self { options, direction, writes, mut found } = self;
         let requested = KeyRange::of_scan(&options);
@@ -149,7 +151,7 @@ pub(super) struct ScannedItems {
     /// The range before the limit shortened it.
     requested: KeyRange,
     summary: ScannedRange,
-    /// In key order.
+    /// The items, in key order.
     items: Vec<(Bytes, Record)>,
     has_values: bool,
 }

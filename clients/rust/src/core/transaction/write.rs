@@ -44,8 +44,8 @@ impl Write {
         }
     }
 
-    /// Returns how a put must set the deadline to leave it as this write would. `stored` is the key's state, or `None`
-    /// if that is unknown; the result is `None` if it is needed.
+    /// Returns the expiry with which a put leaves the same deadline as this write. `stored` is the key's state, or
+    /// `None` if that is unknown. Returns `None` if the result depends on the unknown state.
     pub(super) fn expiry(&self, stored: Option<Option<&Record>>) -> Option<Expiry> {
         match (self, stored) {
             (Self::Put(_, expiry), _) => Some(*expiry),
@@ -75,7 +75,8 @@ impl Write {
         }
     }
 
-    /// Returns the operation to send. An add never has a condition, because it turns a conditional write into a put.
+    /// Returns the operation to send. A buffered add never has a condition, because an add after a conditional write
+    /// becomes a put.
     pub(super) fn operation(&self, key: &Bytes, condition: Condition) -> Result<BatchOperation> {
         Ok(match self {
             Self::Put(value, expiry) => {

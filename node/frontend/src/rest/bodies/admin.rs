@@ -196,7 +196,8 @@ impl From<TransferAim> for Transfer {
 }
 
 impl<'a> Job<'a> {
-    /// `waiting_jobs` are the transfers whose targets lack replicas, which `state` does not show.
+    /// Converts a job. `waiting_jobs` lists the transfers whose targets lack replicas, because `state` does not show
+    /// that.
     pub(crate) fn from_wire(state: &v1::MetaSnapshot, waiting_jobs: &[u64], job: &'a v1::MetaJob) -> Self {
         let mut transfer = TransferAim::of(job).map(Transfer::from);
         if let Some(transfer) = transfer.as_mut().filter(|_| waiting_jobs.contains(&job.job)) {

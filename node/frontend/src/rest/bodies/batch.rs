@@ -287,7 +287,7 @@ fn visit_flat_form<'de, A: MapAccess<'de>>(first: String, mut map: A) -> Result<
     Ok(operation)
 }
 
-/// Adds `{"op": NAME, ...}` to the schema for each `{NAME: {...}}` that was derived.
+/// Adds the flat form `{"op": NAME, ...}` to the schema for each derived form `{NAME: {...}}`.
 fn add_flat_forms(schema: &mut Schema) {
     let forms = schema.get_mut("oneOf").and_then(Value::as_array_mut).expect("an enum's schema is a oneOf");
     let nested = forms.iter().filter_map(|form| form["properties"].as_object()).flatten();

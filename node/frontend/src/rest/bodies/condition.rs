@@ -28,9 +28,10 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Field<T> {
 /// How a condition field that is null is treated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Nulls {
-    /// Like an omitted field.
+    /// A null is treated like an omitted field.
     Ignore,
-    /// As an error. In an atomic batch, a program that has lost a version would otherwise overwrite blindly.
+    /// A null is an error. Otherwise, a program that has lost a version would make an atomic batch overwrite the key
+    /// unconditionally.
     Reject,
 }
 

@@ -89,7 +89,8 @@ pub(crate) struct Added {
     pub version: Version,
 }
 
-/// The text of a sum that a parser with double-precision numbers may round (RFC 8259, section 6).
+/// Returns the sum as text if it is so large that a parser with double-precision numbers may round it (RFC 8259,
+/// section 6).
 pub(crate) fn sum_text(sum: i64) -> Option<String> {
     (sum.unsigned_abs() >= 1 << f64::MANTISSA_DIGITS).then(|| sum.to_string())
 }

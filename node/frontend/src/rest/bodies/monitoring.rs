@@ -135,7 +135,7 @@ impl ShardReports {
             let replicas = replicas.get(&shard).map_or(&[][..], Vec::as_slice);
             let statuses = || replicas.iter().map(|(_, replica)| *replica);
             let leaders = replicas.iter().filter(|(node, replica)| replica.leader_node == *node);
-            // A deposed leader may not know it yet.
+            // Choose the leader with the highest term, because a deposed leader may still report that it leads.
             let leader = leaders.map(|(_, replica)| *replica).max_by_key(|replica| replica.term);
             let newest = leader.or_else(|| statuses().max_by_key(|replica| replica.applied_index));
             ShardReport {

@@ -13,9 +13,9 @@ use super::kv::Item;
 use super::rules;
 use crate::rest::error::RestError;
 
-/// The deepest value, and the longest number, that a page embeds. Parsers limit both (RFC 8259, section 9), and would
-/// reject the whole page because of one value. These suit the parsers of Python and JavaScript. Lower limits would
-/// take `json` from programs that can read it.
+/// The maximum nesting depth and number length of a value that a page embeds as JSON. Parsers limit both (RFC 8259,
+/// section 9), and would reject the whole page because of one value. These limits suit the parsers of Python and
+/// JavaScript. Lower limits would withhold the `json` field from programs that can read it.
 const EMBEDDED_DEPTH_MAX: usize = 500;
 const EMBEDDED_DIGITS_MAX: usize = 4_300;
 

@@ -1,7 +1,7 @@
-//! Schema transforms for the rules that span several fields of a request, which a Rust type cannot express.
-//! `encoding` and `condition` enforce these rules. A field that is null counts as omitted.
+//! Schema transforms for the rules that span several fields of a request, which a Rust type cannot express. `encoding`
+//! and `condition` enforce these rules. A field that is null counts as omitted.
 //!
-//! The rules are stated as `not`, which code generators ignore. They would take an `allOf` for inheritance.
+//! The rules use the keyword `not`, which code generators ignore. They would misread `allOf` as inheritance.
 
 use krita_proto::routing::KEY_BYTES_MAX;
 use schemars::Schema;
@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 /// Exactly one of `key` and `key_base64` is set, and the key has a valid length.
 pub(super) fn key(schema: &mut Schema) {
     exactly_one(schema, "key");
-    // Lengths are in characters, so a key with multi-byte characters can be too long without exceeding the limit here.
+    // Schema lengths count characters, not bytes. So a key with multi-byte characters can pass this limit and still be
+    // too long.
     for (name, min, max) in [("key", 1, KEY_BYTES_MAX), ("key_base64", 4, KEY_BYTES_MAX.div_ceil(3) * 4)] {
         let field = &mut schema.ensure_object()["properties"][name];
         field["minLength"] = min.into();

@@ -1,4 +1,5 @@
-//! Scenarios for the state machine. Each plays the cluster's responses and checks the requests, rendered as text.
+//! Scenarios for the state machine. Each test scripts the cluster's responses and checks the requests, rendered as
+//! text.
 
 mod expiry;
 mod json;
@@ -651,7 +652,7 @@ fn failed_condition_of_the_caller_is_not_retried() {
 }
 
 #[test]
-fn bound_that_failed_on_stale_reads_is_evaluated_again_under_locks() {
+fn bound_is_rechecked_under_locks_after_stale_reads() {
     let mut driver = Driver::new();
     let pay = |driver: &mut Driver| {
         driver.get("price");
