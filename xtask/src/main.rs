@@ -121,5 +121,5 @@ fn proto(root: &Path) -> bool {
 /// clones that share a target directory also share this binary.
 fn root() -> PathBuf {
     let here = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or(env!("CARGO_MANIFEST_DIR").into());
-    Path::new(&here).parent().expect("this crate stands in the workspace").to_owned()
+    Path::new(&here).parent().expect("this crate is in the workspace").to_owned()
 }

@@ -32,7 +32,7 @@ const TIME_MAX: Duration = Duration::from_secs(1_200);
 const SAYS_WHY_WITHIN: Duration = Duration::from_secs(5);
 
 /// Crates that are built without optimization. They compile much faster that way, and their tests are barely slower.
-const NOT_OPTIMISED: [&str; 4] = ["krita-net", "krita-node", "krita-node-frontend", "krita-raft"];
+const UNOPTIMIZED: [&str; 4] = ["krita-net", "krita-node", "krita-node-frontend", "krita-raft"];
 
 /// What to run.
 #[derive(Clone, Default, Debug)]
@@ -132,7 +132,7 @@ fn run_all(root: &Path, options: &Options) -> Result<Vec<Row>, String> {
     if paths.is_empty() {
         match &options.only {
             Some(only) => return Err(format!("no patch's name contains {only:?}")),
-            None => println!("no patch is meant"),
+            None => println!("no patch matches"),
         }
     }
     for path in paths {
@@ -318,7 +318,7 @@ impl Workbench {
         }
         match self.apply(patch, &["--reverse"])? {
             true => Ok(found),
-            false => Err(format!("{name} cannot be taken out of the copy again")),
+            false => Err(format!("cannot revert {name} in the copy")),
         }
     }
 
@@ -326,7 +326,7 @@ impl Workbench {
         let mut command = Command::new("git");
         command.args(["apply", "--whitespace=nowarn"]).args(how).arg(patch).current_dir(&self.tree);
         // The copy is not a repository. Keep git from finding the repository that contains it.
-        command.env("GIT_CEILING_DIRECTORIES", self.tree.parent().expect("the copy stands in a folder"));
+        command.env("GIT_CEILING_DIRECTORIES", self.tree.parent().expect("the copy has a parent folder"));
         command.status().map(|status| status.success()).map_err(|error| format!("git: {error}"))
     }
 
@@ -372,7 +372,7 @@ impl Workbench {
         let output = File::create(log).map_err(|error| format!("{}: {error}", log.display()))?;
         let errors = output.try_clone().map_err(|error| error.to_string())?;
         let mut process = cargo(&self.tree, &[]);
-        for package in NOT_OPTIMISED {
+        for package in UNOPTIMIZED {
             process.arg("--config").arg(format!("profile.dev.package.{package}.opt-level=0"));
         }
         process.args(arguments).env("CARGO_TARGET_DIR", &self.target).env("CARGO_INCREMENTAL", "1");
