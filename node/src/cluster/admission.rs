@@ -27,7 +27,7 @@ const CLOCK_DIFFERENCE_MAX_MS: u64 = 30_000;
 /// How long the leader of shard 0 has to decide.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long this member waits until it has applied the leader's decision, and how often it checks.
+/// How long this member waits to apply the leader's decision locally, and how often it checks.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -91,8 +91,8 @@ impl<R: Runtime> Admission<R> {
     }
 }
 
-/// The response to a current or former member. It must not need the leader of shard 0: the sender's outdated membership
-/// may be the reason why there is none.
+/// Builds the response to a current or former member. This must not need the leader of shard 0, because the sender's
+/// outdated membership may be the reason why there is no leader.
 fn reply_to_known_node(
     cluster: &Cluster,
     sender: &v1::NodeIdentity,
@@ -128,7 +128,7 @@ fn validate(join: &v1::Join, sender: &v1::NodeIdentity, now_ms: u64) -> Result<(
     Ok(())
 }
 
-/// Returns a member's number, with the metadata unless that predates its admission.
+/// Builds a response with the member's number. It includes the metadata unless the local copy predates the admission.
 fn accept(cluster: &Cluster, number: u32) -> v1::JoinReply {
     let mut reply = metadata_reply(cluster);
     if !cluster.has_member(number) {

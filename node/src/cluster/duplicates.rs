@@ -58,7 +58,8 @@ impl<R: Runtime> DuplicateDetector<R> {
         }
     }
 
-    /// Checks in the background whether a node that has connected belongs to the cluster that this node has lost.
+    /// Checks in the background whether a connecting node belongs to the cluster that this node founded before it lost
+    /// its disk.
     pub(crate) fn check_peer(self: &Rc<Self>, peer: &v1::NodeIdentity) {
         if !self.is_on_probation() || self.is_querying.get() {
             return;

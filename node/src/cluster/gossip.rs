@@ -41,13 +41,14 @@ const QUEUE_BYTES_MAX: usize = 256 << 10;
 const TICK_INTERVAL_MAX: Duration = Duration::from_millis(100);
 const TICK_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
-/// How often vitals are published, which change constantly. Other changes are published immediately.
+/// How often the view is published if only the vitals have changed, which they do constantly. Other changes are
+/// published immediately.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a stopping node announces that it is leaving.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// Every core has one. On other cores than core 0, only [`Self::set_view`] has an effect.
+/// The gossip service of one core. Except on core 0, only [`Self::set_view`] has an effect.
 pub(crate) struct GossipService<R: Runtime> {
     runtime: R,
     node: Rc<LocalNode>,
@@ -65,9 +66,9 @@ struct Active<R: Runtime> {
     gossip: Gossip,
     /// The addresses at which the protocol searches for other nodes.
     seeds: Vec<String>,
-    /// By address; at most [`LINKS_MAX`].
+    /// The connections by address; at most [`LINKS_MAX`].
     links: BTreeMap<String, Link<R>>,
-    /// For handshakes.
+    /// This node's identity, for handshakes.
     identity: v1::NodeIdentity,
     started_at: Instant,
     /// By node: its state and boot ID, and when either last changed.
@@ -86,7 +87,7 @@ struct Link<R: Runtime> {
 /// Measures how busy the logs are between two samples.
 struct LoadMeter {
     sampled_at: Instant,
-    /// The total time of log writes until then.
+    /// The total duration of log writes at the previous sample.
     log_writes_ms: u64,
 }
 
@@ -299,7 +300,7 @@ impl<R: Runtime> Active<R> {
         self.is_view_outdated |= changes_view;
     }
 
-    /// A connection to a node that is down could otherwise hang until long after the node is back.
+    /// Closes the connection to a node that is down. It could otherwise hang until long after the node is back.
     fn close_link(&mut self, uuid: GossipUuid) {
         let member = self.gossip.member(uuid);
         if let Some(closed) = member.and_then(|member| self.links.remove(&member.profile.address)) {

@@ -1,10 +1,10 @@
 //! Makes the Raft groups of one core follow the shard map: it creates the first replica of a shard that a split has
 //! added, and deletes the replicas of removed shards. Every core runs it.
 //!
-//! A first replica is its group's only voter, so a second incarnation of it would be a second group. Two rules prevent
-//! that. The node records the replica durably before it runs (`replica_registry`), and never opens a recorded id again.
-//! In case the data directory was replaced by an older copy, it also acts only on a map that the leader of shard 0 has
-//! confirmed to be no older than this process, and in which the group has never changed.
+//! A first replica is its group's only voter, so creating it twice would create two groups. Two rules prevent that. The
+//! node records the replica durably before it runs (`replica_registry`), and never opens a recorded id again. The data
+//! directory may also have been replaced by an older copy. So the node acts only if the leader of shard 0 has confirmed
+//! that the map is no older than this process, and the map shows that the group has never changed.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -85,11 +85,12 @@ impl<R: Runtime, H: ShardRequests> ShardGroups<R, H> {
     }
 }
 
-/// The first replicas on a node of those targets of splits whose groups have never changed.
+/// Returns the first replicas that `node` must have: one for each split target that starts on it and whose group has
+/// never changed.
 fn unchanged_groups(state: &MetaState, node: NodeNumber) -> impl Iterator<Item = ReplicaId> + '_ {
     state.transfers().filter_map(move |(_, transfer)| {
         let target = state.map().shard(transfer.target)?;
-        // A shard with a range has served, and may be the target of a later transfer.
+        // A shard that has a hash range is not new: it has already served, and may be the target of a later transfer.
         let is_new = target.configuration_index == 0 && target.arc_start.is_none();
         (is_new && target.first_node == Some(node)).then(|| replica_id(transfer.target, node, 0))
     })

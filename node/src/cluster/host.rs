@@ -20,7 +20,7 @@ pub(crate) trait MetaGroup {
     /// The term and the applied state, if the replica is the leader.
     fn leader_state(&self) -> Option<(Term, Arc<MetaState>)>;
 
-    /// The applied state in any role, and how responses identify the replica.
+    /// The replica's applied state, whether or not it leads, and the `ServedBy` for its responses.
     fn local_state(&self) -> Option<(Arc<MetaState>, v1::ServedBy)>;
 
     /// Waits until the replica has applied every command that was acknowledged before this call.

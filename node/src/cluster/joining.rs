@@ -24,7 +24,7 @@ pub(super) struct Admitted {
     pub(super) state: Option<Arc<MetaState>>,
 }
 
-/// Sends single requests. Errors are texts for the operator.
+/// Sends one join request at a time, without retries. Errors are messages for the operator.
 pub(super) struct JoinClient<R: Runtime> {
     runtime: R,
     replicas: Rc<ReplicaSet<R>>,

@@ -10,7 +10,7 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_meta::{META_BYTES_MAX, MetaState};
 use krita_runtime::Disk;
 
-/// In the data directory: a CRC-32, then the encoded state.
+/// The name of the file in the data directory. It holds a CRC-32, then the encoded state.
 const FILE: &str = "members";
 const CHECKSUM_BYTES: usize = 4;
 

@@ -31,7 +31,7 @@ use crate::cluster::meta_leader::planning::Rebalancer;
 use crate::cluster::version_floor;
 use crate::context::{Handles, LogClock};
 
-/// How many version conflicts end a change.
+/// A change fails after this many version conflicts.
 const ATTEMPTS_MAX: u32 = 5;
 
 /// A new cluster raises its feature version only once all members have described themselves. A change that needs a
@@ -50,7 +50,8 @@ pub(crate) struct MetaService<R: Runtime> {
     clock: Rc<LogClock<R>>,
     meta: Rc<MetaView>,
     rebalancer: Rebalancer<R>,
-    /// Nodes join one at a time, because the checks of each must see the effect of the previous one.
+    /// Set while a node is being admitted. Nodes join one at a time, because the checks for each must see the previous
+    /// admission.
     is_admitting: Cell<bool>,
 }
 
@@ -169,8 +170,8 @@ impl<R: Runtime> MetaService<R> {
         Err(last)
     }
 
-    /// Fails the dry run of a split or a merge whose job would fail for lack of disk space. Such a job waits for an
-    /// unavailable shard, so that is no error here.
+    /// Fails the dry run of a split or merge whose job would fail for lack of disk space. An unavailable shard is not
+    /// an error here, because the job would wait for it.
     async fn check_disk_space(
         &self,
         host: &(impl MetaGroup + ShardRequests),
@@ -275,9 +276,9 @@ fn refused(refusal: &Refusal) -> Failure {
     Failure::new(code, refusal.to_string())
 }
 
-/// A node with a member's name and address but a different data directory is taken to be that member after a wipe, and
-/// its old identity is retired. While the old identity still responds, two nodes share one configuration, and the wrong
-/// one would be retired.
+/// Rejects a join while the member that it would replace still responds. A node with a member's name and address but a
+/// different data directory is taken to be that member after a wipe, and the old identity is retired. If the old
+/// identity still responds, two nodes share one configuration, and the wrong one would be retired.
 fn check_no_live_duplicate(state: &MetaState, node: &NodeDescription, view: &View) -> Result<(), Failure> {
     let is_duplicate = |member: &&Member| {
         let standing = view.standing(member.node.node_uuid);
@@ -296,16 +297,16 @@ fn check_no_live_duplicate(state: &MetaState, node: &NodeDescription, view: &Vie
     }
 }
 
-/// Admitting a wiped node retires its old identity permanently. If that would cost a shard its quorum, the old disk
-/// must stay usable until an operator confirms the loss: it may only be unmounted.
+/// Rejects a wiped node if retiring its old identity, which is permanent, would cost a shard its quorum. The old disk
+/// may only be unmounted, so it must stay usable until an operator confirms the loss.
 fn check_no_quorum_loss(state: &MetaState, node: &NodeDescription) -> Result<(), Failure> {
     let is_itself = |number: NodeNumber| {
         state.member(number).is_none_or(|member| member.node.node_uuid == node.node_uuid)
     };
     let old = match state.replaced_member(node) {
         Ok(Some(old)) if !is_itself(old) => old,
-        // Rejected here, not when the command is applied: by then the holder of the name may have been reported as
-        // down, and would be mistaken for the old identity.
+        // Reject the duplicate here. By the time the command is applied, the member with that name may have been
+        // reported as down, and would be mistaken for the old identity.
         Err(ref refusal @ Refusal::DuplicateNodeId { holder, .. }) if !is_itself(holder) => {
             return Err(refused(refusal));
         }

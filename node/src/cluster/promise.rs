@@ -26,7 +26,7 @@ pub(crate) struct Promises<R: Runtime> {
     path: PathBuf,
     /// The longest election timeout that this process has used.
     longest: Cell<Duration>,
-    /// At most the value in the file; `None` until the file has been read. Locked while the file is written.
+    /// A lower bound on the timeout in the file; `None` until the file has been read. Locked while the file is written.
     persisted: Mutex<Option<Duration>>,
 }
 

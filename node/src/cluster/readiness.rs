@@ -28,10 +28,10 @@ pub(crate) struct CoreReport {
     is_running: bool,
     #[prost(bool, tag = "2")]
     is_initializing: bool,
-    /// Includes the meta group, whose state holds the tokens.
+    /// The number of shards that are replaying their logs. Includes the meta group, whose state holds the tokens.
     #[prost(uint32, tag = "3")]
     replaying: u32,
-    /// Data shards: `available + electing <= total`.
+    /// The number of data shards; `available + electing <= total`.
     #[prost(uint32, tag = "4")]
     total: u32,
     #[prost(uint32, tag = "5")]
@@ -40,7 +40,7 @@ pub(crate) struct CoreReport {
     electing: u32,
 }
 
-/// Decides on the reports of all cores of a node.
+/// Derives the node's readiness from the reports of all its cores.
 fn decide(cores: &[CoreReport]) -> Readiness {
     let sum = |count: fn(&CoreReport) -> u32| cores.iter().map(count).sum::<u32>();
     let (replaying, electing) = (sum(|core| core.replaying), sum(|core| core.electing));
@@ -61,11 +61,12 @@ fn decide(cores: &[CoreReport]) -> Readiness {
     }
 }
 
-/// Whether a new cluster is still to raise its feature version. `supported` has the highest version of each member, as
+/// Whether a new cluster has yet to raise its feature version. `supported` has the highest version of each member, as
 /// far as it is known.
 ///
 /// A cluster starts at the lowest version and raises it in one step, once all members have registered. A later raise is
-/// part of an upgrade, during which nodes must stay ready. So must a cluster that a member holds at the lowest version.
+/// part of an upgrade, during which nodes must stay ready. Nodes must also stay ready if a member supports only the
+/// lowest version.
 fn is_initializing(active: u32, mut supported: impl Iterator<Item = u32>) -> bool {
     active == FEATURE_MIN && supported.all(|version| version > FEATURE_MIN)
 }
@@ -155,7 +156,8 @@ impl<R: Runtime> ReadinessCheck<R> {
     }
 
     fn is_cluster_initializing(&self, serving: &Serving<R>) -> bool {
-        // The cluster's state cannot tell an unregistered member from one that is held back; gossip can.
+        // Use gossip, because the cluster's state cannot distinguish an unregistered member from one that supports only
+        // the lowest version.
         let view = self.meta.gossip_view();
         // A member that is down cannot register, and the others serve everything but transactions without it.
         let is_down = |node| view.standing(node).is_some_and(|standing| standing.down_since().is_some());

@@ -23,7 +23,8 @@ use crate::context::{Handles, LogClock, ReplicaSet};
 /// One hour. An interval takes at most 1.4 KB.
 const INTERVALS_MAX: usize = (3_600_000 / INTERVAL_MS) as usize;
 
-/// The log clock may be adjusted during a sleep. An interval that ends this soon has just been recorded.
+/// The tolerance for an interval's end. The log clock may be adjusted during a sleep, so an interval that would end
+/// this soon has just been recorded.
 const EARLY_MS_MAX: u64 = 500;
 
 pub(crate) struct RecentMetrics<R: Runtime> {
@@ -36,9 +37,9 @@ pub(crate) struct RecentMetrics<R: Runtime> {
     status: Rc<StatusReporter<R>>,
     /// This core's running totals at the end of the previous interval.
     totals: RefCell<MetricsInterval>,
-    /// When that interval ended.
+    /// When the previous interval ended.
     ended_at: Cell<Option<Instant>>,
-    /// Only on core 0. Sorted by time; at most [`INTERVALS_MAX`].
+    /// The recorded intervals, sorted by time; at most [`INTERVALS_MAX`]. Used only on core 0.
     intervals: RefCell<VecDeque<MetricsInterval>>,
 }
 
@@ -106,7 +107,7 @@ impl<R: Runtime> RecentMetrics<R> {
         if parts.contains(&None)
             && let Some(last) = self.intervals.borrow().back()
         {
-            // The status would lack the logs of the core that does not respond.
+            // Repeat the last sizes, because the status would lack the logs of the unresponsive core.
             return MetricsInterval { stored_bytes: last.stored_bytes, free_bytes: last.free_bytes, ..sum };
         }
         let storage = self.status.node_status(cores, false).await.storage;
@@ -117,7 +118,7 @@ impl<R: Runtime> RecentMetrics<R> {
 
     fn store(&self, interval: MetricsInterval) {
         let mut intervals = self.intervals.borrow_mut();
-        // Keeps the order if the clock has jumped back.
+        // Keep the intervals sorted if the clock has jumped back.
         let earlier = intervals.partition_point(|stored| stored.at_ms < interval.at_ms);
         intervals.truncate(earlier);
         if intervals.len() == INTERVALS_MAX {

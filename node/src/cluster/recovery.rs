@@ -26,8 +26,8 @@ use crate::replica::{Replica, raft_time};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// This many entries may have been acknowledged without the surviving replica. Their indexes are skipped, so that a
-/// version that a client remembers never refers to a different value.
+/// Recovery assumes that up to this many entries were acknowledged without the surviving replica. It skips their
+/// indexes, so that a version that a client remembers never refers to a different value.
 const LOST_ENTRIES: u64 = 1_000;
 
 pub(crate) struct ShardRecovery<R: Runtime> {
@@ -94,7 +94,8 @@ impl<R: Runtime> ShardRecovery<R> {
         Ok(view)
     }
 
-    /// Only a member that is down can be retired, and the recovered shard 0 has not recorded that yet.
+    /// Marks a member as down, then retires it. Only a member that is down can be retired, and the recovered shard 0
+    /// has not recorded that yet.
     async fn retire(&self, group: &impl MetaGroup, number: NodeNumber) -> Result<(), Failure> {
         let (_, state) = group
             .leader_state()
@@ -136,7 +137,7 @@ fn force_group<R: Runtime>(
     }
     // The leader of a quiesced group has not noticed that it lost its quorum.
     replica.raft_mut().step_down(raft_time(now));
-    // The map orders configurations by their index, so the new one must follow the one that it knows.
+    // The map orders configurations by index, so the new configuration's index must exceed the one in the map.
     let in_map = state.map().shard(shard).map_or(0, |shard| shard.configuration_index);
     let beyond = Index(in_map.max(last.0 + LOST_ENTRIES));
     replica

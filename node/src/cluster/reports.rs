@@ -25,7 +25,7 @@ const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often token uses are reported.
 const TOKEN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Owned by one task, which calls one of its methods.
+/// Reports to shard 0. Each task owns one reporter and calls one of its methods.
 pub(crate) struct Reporter<R: Runtime, H> {
     runtime: R,
     lifecycle: Rc<Lifecycle>,

@@ -100,7 +100,7 @@ impl<R: Runtime> Scraper<R> {
             total.merge(response.unwrap_or_else(|| last_samples.of(core)));
         }
         for core in (0..self.cores).map(CoreId).filter(|core| *core != self.runtime.core()) {
-            // A full queue belongs to a stalled core, which the next scrape updates.
+            // A full queue means that the core is stalled. The next scrape updates it.
             drop(self.mesh.try_send(core, CoreMessage::Scraped(last_samples.clone())));
         }
         total
@@ -154,7 +154,8 @@ impl<R: Runtime> Scraper<R> {
             sample.add(Id::PeerConnections, &[&member.node_id], totals.connections);
             sample.add(Id::PeerBurstsDropped, &[&member.node_id], totals.bursts_dropped);
         }
-        // The cores start at slightly different times, and a change of this value means a restart.
+        // Only core 0 reports the start time: the cores start at slightly different times, and a change of this value
+        // means a restart.
         if self.node.is_first_core() {
             sample.add_fraction(Id::ProcessStart, &[], self.node.started_wall().0 as f64 / 1e3);
         }

@@ -323,7 +323,7 @@ fn places(
     (SliceNumber::all(ring.slice_count()).map(of_slice).collect(), ranges)
 }
 
-/// The fewest voters that a shard with a hash range has.
+/// The smallest number of voters among the shards that own a hash range.
 fn replication_factor(state: &MetaState) -> u32 {
     let owners =
         state.map().shards().filter(|(number, shard)| *number != META_SHARD && shard.arc_start.is_some());

@@ -32,7 +32,8 @@ pub(super) async fn advance(host: &(impl MetaGroup + ShardRequests), floor: u64)
     }
 }
 
-/// A retryable error while the feature version is about to rise, and a permanent one if a node holds it back.
+/// Checks the feature version. Fails with a retryable error if it is about to rise, and with a permanent error if a
+/// node prevents that.
 fn check_feature(state: &MetaState) -> Result<(), Failure> {
     let needed = Feature::ClockVersions.version();
     if state.feature().0 >= needed {

@@ -70,7 +70,7 @@ impl ManualCompaction {
         self.waiting.is_empty()
     }
 
-    /// The report for this log, which takes `usage` now.
+    /// The compaction report for this log, whose current disk usage is `usage`.
     pub(crate) fn status(&self, usage: DiskUsage) -> v1::CompactionStatus {
         let (before, after) = match self.state {
             State::NeverStarted => (usage, usage),

@@ -46,7 +46,7 @@ pub(crate) struct Destination {
 /// The shards of one request, which one core of the node owns.
 pub(crate) struct Batch<P> {
     pub(crate) node: u32,
-    /// 1 to [`BATCH_SHARDS_MAX`].
+    /// The request's part for each shard; 1 to [`BATCH_SHARDS_MAX`] of them.
     pub(crate) positions: Vec<P>,
 }
 
@@ -130,8 +130,8 @@ pub(crate) fn results<T: ShardResponse>(
     })
 }
 
-/// The part of the ring that a request reads from a shard; `None` if it is not valid. A node of an earlier release
-/// names none, and means the shard's slice.
+/// The part of the ring that a request reads from a shard; `None` if it is not valid. A request from an earlier release
+/// names no part, and reads the shard's slice.
 pub(crate) fn requested_part(
     shard: ShardNumber,
     named: Option<&v1::HashRange>,

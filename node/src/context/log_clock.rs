@@ -34,7 +34,7 @@ impl<R: Runtime> LogClock<R> {
         self.clock.get().is_due(now)
     }
 
-    /// Adjusts the clock by how far the peers' wall clocks are ahead of this node's. `latest_logged_ms` returns the
+    /// Adjusts the clock, given how far the peers' wall clocks are ahead of this node's. `latest_logged_ms` returns the
     /// latest time in this core's logs; it is called only shortly after the start.
     pub(crate) fn adjust(
         &self,
@@ -59,7 +59,7 @@ mod tests {
     use crate::peers::PeerCore;
 
     #[test]
-    fn step_of_the_own_wall_clock_between_bursts_does_not_move_log_time() {
+    fn local_wall_clock_jump_between_bursts_does_not_move_log_time() {
         run(async |context| {
             let burst = v1::RaftBurst { wall_clock_ms: context.runtime.wall_clock().0, ..Default::default() };
             for node_number in [2, 3] {

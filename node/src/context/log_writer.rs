@@ -18,15 +18,15 @@ pub(crate) struct LogWriter<R: Runtime> {
     pub(crate) store: Store<R>,
     /// The number of the log.
     pub(crate) number: u16,
-    /// How far it was durable when it was opened.
+    /// The position up to which the log was durable when it was opened.
     pub(crate) found: LogMark,
-    /// Its files were corrupt or missing, and were recreated at this start.
+    /// True if the log's files were corrupt or missing, and were recreated at this start.
     pub(crate) was_replaced: bool,
     pub(crate) compaction: Rc<RefCell<ManualCompaction>>,
     /// The records of the next write.
     batch: Batch,
     contents: BatchContents,
-    /// The readies that become durable with the next write.
+    /// The Raft outputs (readies) that become durable with the next write.
     readies: Vec<PendingReady>,
     /// Set while a write is in flight.
     writing_since: Option<Instant>,
@@ -51,7 +51,7 @@ pub(crate) struct OpenedLog<R: Runtime> {
     pub(crate) was_replaced: bool,
 }
 
-/// A ready whose records are in the batch.
+/// A Raft output (ready) whose records are in the batch.
 pub(crate) struct PendingReady {
     pub(crate) shard: ShardNumber,
     pub(crate) number: ReadyNumber,

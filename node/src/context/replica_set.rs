@@ -25,7 +25,7 @@ use crate::context::log_writer::LogWriter;
 use crate::replica::Replica;
 use crate::replica::reads::{AsOf, PendingRead, Read};
 
-/// Gives access to a core's replicas once it serves, and reports why it does not serve otherwise.
+/// Gives access to a core's replicas once it serves. Until then, reports why it does not serve.
 pub(crate) struct ReplicaSet<R: Runtime> {
     /// `None` until the cluster is formed and this core's logs are open.
     serving: RefCell<Option<Serving<R>>>,
@@ -50,7 +50,7 @@ pub(crate) struct Serving<R: Runtime> {
 
 /// The state of the node as operators and clients see it.
 pub(crate) struct ServingStatus {
-    /// One line.
+    /// A one-line summary.
     pub(crate) state: String,
     /// Which peers the node cannot reach while it bootstraps, and why.
     pub(crate) problems: Vec<String>,
@@ -94,7 +94,7 @@ impl<R: Runtime> ReplicaSet<R> {
         self.serving.borrow()
     }
 
-    /// Borrows them mutably. The caller must [`Self::mark_dirty`] each replica that it changes.
+    /// Borrows the logs and replicas mutably. The caller must [`Self::mark_dirty`] each replica that it changes.
     pub(crate) fn serving_mut(&self) -> RefMut<'_, Option<Serving<R>>> {
         self.serving.borrow_mut()
     }

@@ -27,7 +27,7 @@ pub(crate) struct HistoryComponents<R: Runtime> {
 }
 
 impl<R: Runtime> HistoryComponents<R> {
-    /// Returns a function that builds them once the core's address is known.
+    /// Returns a function that builds the components once a reference to the core exists.
     pub(super) fn prepare(handles: &Handles<'_, R>) -> impl FnOnce(Weak<Core<R>>) -> Self + use<R> {
         let (service, upkeep) = (Rc::new(HistoryService::new(handles)), Rc::new(HistoryUpkeep::new(handles)));
         let (runtime, metrics) = (handles.runtime.clone(), handles.metrics.clone());

@@ -1,4 +1,4 @@
-//! Passes new cluster metadata to the components of a core that replication does not know.
+//! Passes new cluster metadata to those components of a core that `replication` cannot call directly.
 
 use std::sync::Arc;
 

@@ -99,7 +99,8 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) opener: Rc<ReplicaOpener<R>>,
     /// Bounds the bytes of requests and responses in flight.
     pub(crate) memory: MemoryBudget,
-    /// For the shutdown. It is weak because the front ends own their backend, which is this core.
+    /// The HTTP front end, which the shutdown needs. The reference is weak because the front ends own this core as
+    /// their backend.
     pub(crate) http: RefCell<Weak<HttpFrontEnd<R>>>,
     pub(crate) transactions: TransactionService<TransactionHost<R>>,
     pub(crate) waiters: Waiters<WaiterHost<R>>,
@@ -248,7 +249,7 @@ impl<R: Runtime> Core<R> {
         }))
     }
 
-    /// For the constructors of the components that run as tasks.
+    /// Returns the handles for constructing the components that run as tasks.
     pub(crate) fn handles(&self) -> Handles<'_, R> {
         let Self {
             runtime,

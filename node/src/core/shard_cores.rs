@@ -1,5 +1,5 @@
-//! Sends a request for several shards to the core that owns them, through the mesh or to another node. The readers of
-//! the history and the queries of a core use it.
+//! Sends a request for several shards to the core that owns them, through the mesh or to another node. History readers
+//! and queries use it.
 
 use std::pin::pin;
 use std::rc::{Rc, Weak};
@@ -34,7 +34,7 @@ pub(crate) struct ShardCores<R: Runtime> {
 }
 
 impl<R: Runtime> ShardCores<R> {
-    /// Returns a function that builds it once the core's address is known.
+    /// Returns a function that builds this component once a reference to the core exists.
     pub(super) fn prepare(handles: &Handles<'_, R>) -> impl FnOnce(Weak<Core<R>>) -> Self + use<R> {
         let (runtime, replicas) = (handles.runtime.clone(), handles.replicas.clone());
         let (meta, peers) = (handles.meta.clone(), handles.peers.clone());
@@ -45,7 +45,7 @@ impl<R: Runtime> ShardCores<R> {
         self.core.upgrade().ok_or_else(|| Failure::not_ready("the node is shutting down"))
     }
 
-    /// Sends a request to the core of a node that owns a shard. `local` wraps it for a core of this node.
+    /// Sends a request to the node's core that owns the shard. `local` wraps the request if that core is on this node.
     pub(crate) async fn request<Q: RequestMessage>(
         &self,
         Destination { node, shard }: Destination,

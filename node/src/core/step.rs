@@ -34,7 +34,7 @@ impl<R: Runtime> Core<R> {
         }
         drop(guard);
         for (core, messages) in elsewhere {
-            // A full queue drops them, which Raft tolerates.
+            // If the queue is full, the messages are dropped, which Raft tolerates.
             let _ = self.mesh.try_send(core, CoreMessage::Raft { node_number, messages });
         }
     }
@@ -86,12 +86,12 @@ fn verify_commands(message: &Message<Payload>) -> Result<(), meta::CommandError>
     commands.try_for_each(|entry| command_bytes(&entry.payload.0).map(|_| ()))
 }
 
-/// Verifies each value, before it is written, against the checksum from where it entered the cluster. A command from
-/// a newer version passes; the state machine stops when it reaches it.
+/// Verifies each value, before it is written, against the checksum that was computed when it entered the cluster. A
+/// command from a newer version passes this check, and stops the state machine when it is applied.
 fn verify_values(message: &Message<Payload>) -> Result<(), CommandError> {
     let Body::Append { entries, .. } = &message.body else { return Ok(()) };
     let commands = entries.iter().filter(|entry| entry.kind == EntryKind::Command);
-    // Most are simple puts, which need not be decoded.
+    // Most commands are simple puts, which need not be decoded.
     for entry in commands.filter(|entry| !is_sound_put(&entry.payload.0)) {
         match WriteCommand::decode(&entry.payload.0) {
             Ok(command) => command.verify_values()?,

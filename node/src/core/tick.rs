@@ -111,8 +111,8 @@ impl<R: Runtime> Core<R> {
         self.replication.snapshot_receiver.abort_shards(&orphaned);
     }
 
-    /// Calls `report` for each replica whose group has a member on a peer's core, with that member. If it is unknown
-    /// which of the peer's cores owns a shard, the shard is included.
+    /// Calls `report` for each replica whose group has a member on the peer's core, and passes that member. A shard is
+    /// also included if it is unknown which of the peer's cores owns it.
     fn for_each_member_on(
         &self,
         serving: &mut Serving<R>,

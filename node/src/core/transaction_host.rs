@@ -35,7 +35,7 @@ use crate::replica::transfer::NewLocks;
 use crate::requests::ask::decode_failure;
 use crate::transaction::{Host, Proposal, Shard, part_moved};
 
-/// For a request that names no timeout; those of the transaction components all do.
+/// The timeout of a request that sets none. The transaction components always set one.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
 
 /// The [`Host`] of a real core. Cheap to clone.
@@ -241,7 +241,7 @@ impl<R: Runtime> Shard for DataShard<'_, R> {
 
     fn cached_version(&self, key: &[u8]) -> Option<u64> {
         match self.replica.store().state_now(self.replica.engine_shard(), key) {
-            // It may have expired.
+            // The key may have expired.
             StateNow::Known(Some(state)) if Queue::of(state.deadline) == Some(Queue::Ttls) => None,
             StateNow::Known(state) => Some(state.map_or(0, |state| state.version.0)),
             StateNow::Unknown => None,

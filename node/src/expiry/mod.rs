@@ -1,6 +1,6 @@
 //! The tasks of one core that act on deadlines. `docs/internals/expiry.md` describes the design.
 //!
-//! The [`Sweeper`] deletes expired keys and ends leases. [`return_postponed_reads`] hands reads that have met an
+//! The [`Sweeper`] deletes expired keys and ends leases. [`return_postponed_reads`] hands the reads that stopped at an
 //! expiring key back to their replicas.
 
 use std::rc::Rc;

@@ -6,11 +6,11 @@ use std::time::Duration;
 use krita_node_machine::expiry::Queue;
 use krita_runtime::Instant;
 
-/// Items per second without lag. Leases are faster, because clients wait for them to end.
+/// The items swept per second while there is no backlog. Leases are swept faster, because clients wait for them to end.
 const TTLS_PER_SECOND: u64 = 2_000;
 const LEASES_PER_SECOND: u64 = 5_000;
 
-/// The rate doubles with each such interval of lag, up to this many times.
+/// The rate doubles for each interval of this length by which the sweeper lags, up to a limited number of doublings.
 const DOUBLING_INTERVAL_MS: u64 = 60_000;
 const DOUBLINGS_MAX: u64 = 6;
 
@@ -21,7 +21,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct Pace {
     period_start: Instant,
-    /// The items inserted in the current period, and per second in the one before.
+    /// The number of items inserted in the current period, and the inserts per second in the previous period.
     inserted: u64,
     inserted_per_second: u64,
 }
@@ -38,14 +38,14 @@ impl Pace {
         }
     }
 
-    /// The pause after a sweep of so many items, the first of which has been due for `lag_ms`.
+    /// The pause after a sweep of `items` items, the first of which has been due for `lag_ms`.
     pub(super) fn pause_after(&self, queue: Queue, items: usize, lag_ms: u64) -> Duration {
         let initial = match queue {
             Queue::Ttls => TTLS_PER_SECOND,
             Queue::Leases => LEASES_PER_SECOND,
         };
         let doublings = (lag_ms / DOUBLING_INTERVAL_MS).min(DOUBLINGS_MAX);
-        // Twice the inserts, because the sweeps take time too.
+        // Add twice the insert rate, because the sweeps take time too.
         let per_second = (initial << doublings) + 2 * self.inserted_per_second;
         Duration::from_micros(items as u64 * 1_000_000 / per_second)
     }

@@ -34,8 +34,8 @@ const ITEM_BYTES_MAX: usize = 64 << 10;
 
 const _: () = assert!(ITEMS_MAX <= SWEEP_KEYS_MAX);
 
-/// How long a shard rests after a sweep that removed all due items, so that the next one has more to do; and after a
-/// failure.
+/// How long to pause after a failure, or after a sweep that removed all of a shard's due items, so that the next sweep
+/// has more to do.
 const REST: Duration = Duration::from_millis(50);
 
 /// How long a shard rests after a read error. The store has reported any corruption.
@@ -49,7 +49,7 @@ pub(crate) struct Sweeper<R: Runtime> {
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
     pace: RefCell<Pace>,
-    /// By [`Queue`].
+    /// Wakes the task of each queue; indexed by [`Queue`].
     wake: [Notify; Queue::ALL.len()],
     /// The queues that must not be swept now, by shard.
     unavailable: RefCell<BTreeMap<(ShardNumber, Queue), Unavailable>>,
@@ -67,9 +67,9 @@ struct Front {
     first_ms: Option<u64>,
     /// The number of items that are due in applied log time.
     items: usize,
-    /// Just above the last of those; empty if there is none.
+    /// The exclusive upper bound of the due items; empty if none is due.
     below: Bytes,
-    /// Their keys that are still due, in order.
+    /// The keys of the due items that are themselves still due, in order.
     keys: Vec<(Bytes, Deadline)>,
     /// Whether more items may be due.
     is_truncated: bool,

@@ -1,9 +1,9 @@
 //! Removes stale index entries, and the entries of dropped indexes.
 //!
 //! There are two ways to find stale entries. [`clean`] examines the keys that were just written, so its work is in
-//! proportion to the writes. [`sweep`] walks all entries slowly; it runs only if writes have escaped the former, as
-//! after an election. Both only name suspects: [`remove_if_stale`] checks each against its key's value, and the state
-//! machine keeps any that a put has inserted again since that check.
+//! proportion to the writes. [`sweep`] walks all entries slowly; it runs only if `clean` has missed writes, as after an
+//! election. Both only find suspects: [`remove_if_stale`] checks each against its key's value, and the state machine
+//! keeps any entry that a put has inserted again since that check.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +33,7 @@ const SWEEP_BYTE_RATE: Rate = Rate::per_second(10_000_000);
 /// A page in which at least one entry in this many was stale does not count against the sweep's rate limit.
 const WORTHWHILE_SHARE: usize = 8;
 
-/// About the most suspects that are collected before they are checked.
+/// The approximate limit on the suspect entries that are collected before they are checked.
 const SUSPECTS_MAX: usize = 4 * PAGE_ITEMS_MAX;
 
 /// The task yields after sorting this many events.
@@ -106,7 +106,8 @@ pub(super) async fn purge<R: Runtime>(worker: &Worker<R>, id: IndexId) -> Result
     Ok(())
 }
 
-/// Suspects every entry that a key had before the window or got during it, except those of its last write.
+/// Removes the stale entries of a window. It checks every entry that a key had before the window or got during it,
+/// except those of the key's last write.
 async fn clean_window<R: Runtime>(worker: &Worker<R>, window: Window<R>) -> Result<(), Failure> {
     let Window { before, events, .. } = window;
     let before = worker.view()?.with_keys(before);
@@ -140,7 +141,7 @@ async fn clean_window<R: Runtime>(worker: &Worker<R>, window: Window<R>) -> Resu
     remove_if_stale(worker, suspects).await.map(drop)
 }
 
-/// Removes those of the entries that their keys' current values do not need.
+/// Removes those of the given entries that no longer match the current value of their key.
 async fn remove_if_stale<R: Runtime>(
     worker: &Worker<R>,
     mut suspects: Vec<Bytes>,

@@ -128,8 +128,8 @@ async fn verify_page<R: Runtime>(
     Ok(())
 }
 
-/// The estimate compares the keys that are done with those after the position, so it ends at 100 % whatever the size of
-/// the prefix and the distribution of its keys.
+/// Estimates a build's progress by comparing the indexed keys with the remaining ones. The estimate thus ends at 100 %
+/// whatever the size of the prefix and the distribution of its keys.
 fn progress_of<R: Runtime>(replica: &Replica<R>, index: &ShardIndex) -> v1::ShardIndex {
     let ShardIndex { definition, keys_built, phase } = index;
     let (ready, per_mille) = match phase {

@@ -42,7 +42,7 @@ mod worker;
 /// The most bytes of values that all tasks of a core read at a time.
 const READING_BYTES_MAX: u64 = 16 << 20;
 
-/// Starts the tasks that maintain indexes, and holds what they share.
+/// Starts the tasks that maintain indexes, and holds their shared state.
 pub(crate) struct Indexer<R: Runtime> {
     runtime: R,
     lifecycle: Rc<Lifecycle>,
@@ -54,7 +54,7 @@ pub(crate) struct Indexer<R: Runtime> {
     reading: Rc<Budget>,
     /// The shards that have a task.
     working: RefCell<BTreeSet<ShardNumber>>,
-    /// Builds and the removal of dropped indexes share one rate, and sweeps have another.
+    /// Limits the rate of builds and of the removal of dropped indexes. Sweeps have their own limiter.
     bulk_limiter: RateLimiter,
     sweep_limiter: RateLimiter,
 }

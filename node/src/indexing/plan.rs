@@ -32,7 +32,7 @@ pub(super) struct Conditions {
     pub(super) now: Instant,
     /// Puts to the shard are being rejected.
     pub(super) is_disk_full: bool,
-    /// The core's sweeps are within their rate.
+    /// True if the core's sweeps are within their rate limit.
     pub(super) may_sweep: bool,
 }
 

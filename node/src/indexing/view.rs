@@ -20,14 +20,14 @@ use crate::replica::Replica;
 use crate::replica::reads::read_failure;
 use crate::replica::source::ReadSource;
 
-/// The most keys or entries of one page, and about the most bytes of its keys and values.
+/// The limits of one page: the number of keys or entries, and the approximate bytes of keys and values.
 pub(super) const PAGE_ITEMS_MAX: usize = 512;
 const PAGE_BYTES_MAX: u64 = 1 << 20;
 
 /// The most values that are read concurrently.
 const READS_AT_ONCE: usize = 16;
 
-/// The task yields after parsing this many bytes. Each value counts for [`VALUE_OVERHEAD_BYTES`] more.
+/// The task yields after parsing this many bytes. Each value counts as its length plus [`VALUE_OVERHEAD_BYTES`].
 const SLICE_BYTES: u64 = 32 << 10;
 const VALUE_OVERHEAD_BYTES: u64 = 256;
 
@@ -62,12 +62,12 @@ impl<R: Runtime> IndexedView<R> {
         Ok(Self { source, keys, indexes, reading, bytes_read: Cell::new(0) })
     }
 
-    /// The same indexes over the keys of an earlier view.
+    /// Combines the indexes of this view with the keys of an earlier view.
     pub(super) fn with_keys(self, keys: PinnedView<R>) -> Self {
         Self { keys, ..self }
     }
 
-    /// The same view with only one index; `None` if it does not have that index.
+    /// Restricts the view to one index. Returns `None` if the view does not have that index.
     pub(super) fn only(mut self, id: IndexId) -> Option<(Self, ShardIndex)> {
         self.indexes.retain(|index| index.definition.id == id);
         let index = self.indexes.first()?.clone();
@@ -87,7 +87,7 @@ impl<R: Runtime> IndexedView<R> {
         self.keys.applied().0
     }
 
-    /// Sorted by id.
+    /// The index definitions, sorted by id.
     pub(super) fn definitions(&self) -> impl Iterator<Item = &Definition> {
         self.indexes.iter().map(|index| &index.definition)
     }
@@ -97,7 +97,7 @@ impl<R: Runtime> IndexedView<R> {
         self.bytes_read.get()
     }
 
-    /// The first stored keys of a range, expired ones included, each as the entries that it needs.
+    /// Reads the first stored keys of a range, including expired ones, and returns the index entries that each needs.
     pub(super) async fn page_of_keys(&self, range: &KeyRange) -> Result<Page<Entries>, Failure> {
         let mut page = self.keys.page(forward(range), PAGE_ITEMS_MAX).await.map_err(failure)?;
         let count =
@@ -126,7 +126,8 @@ impl<R: Runtime> IndexedView<R> {
         Ok(!self.page_of_entries(&range, 1).await?.items.is_empty())
     }
 
-    /// The entries that each of the first keys needs; none if a key is absent. It reads one page, and at least one key.
+    /// Reads one page of `keys`, at least one key, and returns the index entries that each needs. An absent key needs
+    /// none.
     pub(super) async fn entries_of(&self, keys: &[&[u8]]) -> Result<Vec<Entries>, Failure> {
         let mut slots = self.keys.get_many(&keys[..keys.len().min(PAGE_ITEMS_MAX)]).await.map_err(failure)?;
         slots.truncate(count_within_page(

@@ -25,7 +25,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a shard rests after a failed round. The store has reported any corruption.
 const REST_AFTER_FAILURE: Duration = Duration::from_secs(1);
 
-/// Every method fails once the term has ended.
+/// The indexing task of one shard. Every method fails once the term has ended.
 pub(super) struct Worker<R: Runtime> {
     pub(super) indexer: Rc<Indexer<R>>,
     leader: LeaderTerm<R>,
@@ -83,7 +83,7 @@ impl<R: Runtime> Worker<R> {
         self.leader.commit(Step::Index(step), Vec::new(), self.indexer.runtime.now() + PROPOSAL_TIMEOUT).await
     }
 
-    /// Waits until the core may do more bulk work, after work that is worth `cost`.
+    /// Charges `cost` to the rate limit for bulk work, and waits until the core may do more.
     pub(super) async fn pace_bulk(&self, cost: Duration) {
         let Indexer { runtime, bulk_limiter, .. } = &*self.indexer;
         runtime.sleep(bulk_limiter.charge(runtime.now(), cost)).await;

@@ -20,7 +20,7 @@ use krita_runtime::{Runtime, TaskClass};
 use crate::core::Core;
 use crate::requests::ask::CoreBackend;
 
-/// Descriptors of one core that do not depend on the data: its rings, manifests, and files being written.
+/// The file descriptors that one core needs regardless of its data: for its rings, manifests, and files being written.
 const DESCRIPTORS_PER_CORE: u64 = 16;
 
 /// Connections between a core and one core of another node: a regular and an express link in each direction.
@@ -29,7 +29,7 @@ const DESCRIPTORS_PER_PEER_CORE: u64 = 4;
 /// The front ends with a core as their backend.
 pub(super) type FrontEnds<R> = Rc<Listener<R, CoreBackend<R>>>;
 
-/// Builds the front ends, and starts the task that withholds file descriptors from their clients.
+/// Builds the front ends, and starts the task that reserves file descriptors so that clients cannot use them up.
 pub(super) fn start<R: Runtime>(core: &Rc<Core<R>>) -> FrontEnds<R> {
     let long_polls = LongPolls::new(
         core.runtime.clone(),

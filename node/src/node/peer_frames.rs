@@ -52,7 +52,8 @@ impl<R: Runtime> PeerHandler for CoreBackend<R> {
             node: Some(cluster.map_or_else(|| self.node.bare_identity(), |cluster| cluster.identity())),
             core: u32::from(self.runtime.core().0),
             cores: u32::from(self.mesh.cores()),
-            // No shard of this core is past this time. A client derives its session's registration deadline from it.
+            // An upper bound on the log time of this core's shards. A client derives its session's registration
+            // deadline from it.
             log_time_ms: latest_logged_ms.max(self.clock.now_ms()),
             shard_cores: cluster
                 .filter(|_| peer.is_some())

@@ -24,7 +24,8 @@ const TICK_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a stopping node tries to transfer its leaderships.
 const TRANSFER_MAX: Duration = Duration::from_secs(3);
 
-/// The same limit after a fatal error: the other replicas will soon elect new leaders anyway.
+/// How long a node tries to transfer its leaderships after a fatal error. The other replicas will soon elect new
+/// leaders anyway.
 const TRANSFER_AFTER_FAILURE_MAX: Duration = Duration::from_millis(500);
 
 impl<R: Runtime> Core<R> {
@@ -75,9 +76,10 @@ impl<R: Runtime> Core<R> {
         select(pin!(self.replication.checkpointer.before_shutdown()), pin!(tick)).await;
     }
 
-    /// Starts every possible leadership transfer. Returns how many shards are being transferred, or have responses
-    /// pending that their next leader will resolve. `transferred` holds the term of each shard's first transfer: a
-    /// leadership that returns is not transferred again, or nodes that stop together would pass it around forever.
+    /// Starts every possible leadership transfer. Returns the number of shards that are being transferred, or whose
+    /// pending responses depend on the next leader. `transferred` holds the term of each shard's first transfer. A
+    /// leadership that returns is not transferred again; otherwise nodes that stop together would pass it around
+    /// forever.
     fn transfer_leaderships(&self, now: Instant, transferred: &mut BTreeMap<ShardNumber, Term>) -> usize {
         let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return 0 };

@@ -4,10 +4,11 @@ use krita_node_api::topology::cluster::default_log;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 
-/// It stays valid until the node restarts, also for shards that are created meanwhile.
+/// One peer's assignment of shards to cores. It stays valid until that node restarts, also for shards that are created
+/// meanwhile.
 pub(super) struct Directory {
     cores: u16,
-    /// 0 if the node does not serve yet, or runs a release that cannot split shards.
+    /// The node's number of logs; 0 if it does not serve yet, or runs a release that cannot split shards.
     logs: u16,
     /// The owning core of each shard, starting with shard 1. `u32::MAX` means that the node has no replica.
     shard_cores: Vec<u32>,

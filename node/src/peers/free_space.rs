@@ -25,9 +25,9 @@ impl FreeSpace {
         self.headroom == Headroom::Ample
     }
 
-    /// Classifies a new measurement by how many segments the log can still write: its spare ones, and those that fit
-    /// outside the reserve. A full disk stays full until two fit, or writes would alternate between accepted and
-    /// rejected.
+    /// Classifies a new measurement by how many segments the log can still write: its spare segments, and those that
+    /// fit outside the reserve. A full disk counts as full until two segments fit; otherwise writes would alternate
+    /// between accepted and rejected.
     pub(crate) fn measured(
         self,
         free_bytes: u64,

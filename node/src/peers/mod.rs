@@ -57,8 +57,8 @@ const PEER_QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The time limit for connecting to a peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// After a peer reports an election timeout, a longer one is ignored for this long. Bursts can be reordered, so the
-/// longer value may be the outdated one.
+/// After a peer reports an election timeout, its reports of a longer timeout are ignored for this long. Bursts can be
+/// reordered, so the longer timeout may be the outdated one.
 const REORDER_WINDOW: Duration = Duration::from_secs(300);
 
 /// The election timeout that is assumed for a node or a data directory that does not state its own. It is the default
@@ -74,9 +74,9 @@ pub(crate) struct PeerCore {
 
 /// The peer cores that have failed since the last tick.
 pub(crate) struct PeerFailures {
-    /// Their connections were lost, and messages in flight may be lost too.
+    /// The cores whose connections were lost. Messages in flight to them may be lost too.
     pub(crate) lost: Vec<PeerCore>,
-    /// They have sent nothing for an election timeout, or have left the cluster.
+    /// The cores that have sent nothing for an election timeout, or have left the cluster.
     pub(crate) silent: Vec<PeerCore>,
 }
 
@@ -447,7 +447,7 @@ impl<R: Runtime> Peers<R> {
         self.state.borrow_mut().memory = memory;
     }
 
-    /// The free space that the core which owns a shard on another node last reported.
+    /// The free space last reported by the core that owns the shard on another node.
     pub(crate) fn space_of(&self, node_number: u32, shard: ShardNumber) -> FreeSpace {
         let state = self.state.borrow();
         let core = state.core_of_shard(node_number, shard).unwrap_or(0);
@@ -651,7 +651,7 @@ impl<R: Runtime> State<R> {
         Some(self.moved_to.get(&node_number).cloned().unwrap_or(member.address))
     }
 
-    /// Applies a change, and removes and returns the links whose address it has changed.
+    /// Applies a change, then removes and returns the links to nodes whose address it changed.
     fn take_stale_links(&mut self, change: impl FnOnce(&mut Self)) -> Vec<PeerLink<R>> {
         let nodes: BTreeSet<u32> = self.links.keys().map(|peer| peer.node_number).collect();
         let before: BTreeMap<u32, Option<String>> =

@@ -1,6 +1,7 @@
-//! Serves the pages of queries on the client's core. A page runs in rounds: one `QueryShards` to each core that leads
-//! a shard that [`Merge`] wants more of. A shard that fails is retried alone, on another node if that may help.
-//! If the ring has changed by then, the page starts again with the new one, so no key is counted twice or missed.
+//! Serves the pages of queries on the client's core. A page is built in rounds. Each round sends one `QueryShards` to
+//! every core that leads a shard from which [`Merge`] needs more keys. A shard that fails is retried alone, on another
+//! node if that may help. If the ring has changed by then, the page starts again with the new ring, so no key is
+//! counted twice or missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -32,7 +33,7 @@ use crate::query::merge::{EXAMINED_MAX, Merge, Round};
 use crate::query::plan::{self, Part};
 use crate::replica::reads::snapshot_ended;
 
-/// A page starts no further round after this time, or after a third of its timeout, unless it has not advanced.
+/// Once a page has advanced, it starts no further round after this time or after a third of its timeout.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// What the coordinator needs from its core.
@@ -40,7 +41,7 @@ pub(crate) trait Host: Topology {
     /// Which shard owns which hash range, as far as the core knows. Only called once the core serves.
     fn ring(&self) -> Arc<ShardRing>;
 
-    /// Sends a request to the core of a node, which may be this one, that owns the request's first shard.
+    /// Sends a request to the core that owns the request's first shard on the given node, which may be this node.
     async fn send(
         &self,
         to: Destination,
@@ -76,9 +77,9 @@ struct Page<'a, R: Runtime, H> {
     coordinator: &'a Coordinator<R, H>,
     request: &'a ClientQuery,
     node_number: u32,
-    /// The merge numbers them from 1.
+    /// The parts of the page's plan. The merge numbers them from 1.
     parts: Vec<Part>,
-    /// 0 = none.
+    /// The ID of the index to use; 0 if there is none.
     index_id: u64,
     times: Times,
     /// The shards that have failed in this page.
@@ -98,13 +99,13 @@ enum Failed {
 struct Times {
     /// See [`PAGE_TIME_MAX`].
     close_at: Instant,
-    /// A shard that fails from then on is read without a quorum.
+    /// A shard that fails after this time is read without a quorum.
     fall_back_at: Option<Instant>,
     /// The deadline of confirmed reads, which leaves time to fall back.
     confirm_by: Instant,
-    /// The shards respond by then.
+    /// The deadline by which the shards must respond.
     deadline: Instant,
-    /// How long their responses may take to arrive. The client's timeout is as much later again.
+    /// How long after `deadline` the shards' responses may arrive. The client's timeout ends one more `grace` later.
     grace: Duration,
 }
 
@@ -116,7 +117,7 @@ struct PartResult {
 }
 
 impl<R: Runtime, H: Host> Coordinator<R, H> {
-    /// Returns a function that builds it once its host exists.
+    /// Returns a function that builds the coordinator once its host exists.
     pub(crate) fn prepare(
         handles: &Handles<'_, R>,
         memory: MemoryBudget,
@@ -266,7 +267,8 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         &self.parts[number as usize - 1]
     }
 
-    /// Whether all shards have preferred a scan although the round allowed the most work. They need not try again.
+    /// True if every shard chose a scan over the index although the round allowed the most work. The shards then need
+    /// not try the index again.
     fn is_index_useless(&self, round: &Round) -> bool {
         let is_optional = self.request.query.order_by.is_none();
         is_optional
@@ -274,7 +276,7 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
             && !self.used_index.values().any(|used| *used)
     }
 
-    /// Sends the requests of a round. While shards are failing, the others wait for them.
+    /// Sends the requests of a round. While some shards are failing, only those are retried.
     async fn send(&self, round: &Round) -> Vec<PartResult> {
         let is_failing =
             |number: &u32| self.failures.get(&self.part(*number).shard) == Some(&Failed::InLastRound);
@@ -321,7 +323,8 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
             until: round.until.to_wire(),
         };
         let reply = self.coordinator.host.send(shards[0], request, left + self.times.grace).await;
-        // Only a shard's own NOT_READY concerns its index.
+        // NOT_READY must mean that a shard's index is not ready, so a transient failure of the whole request becomes
+        // UNAVAILABLE.
         let pages = reply.map(|reply| reply.shards).map_err(|failure| {
             if failure.is_transient() { Failure::unavailable(failure.message) } else { failure }
         });
@@ -329,7 +332,7 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         results.map(|(number, (from, result))| PartResult { number, from, result }).collect()
     }
 
-    /// Returns the failure, as an error if a retry cannot help.
+    /// Prepares the retry of a failed shard. Returns the failure in `Ok`, or in `Err` if a retry cannot help.
     fn prepare_retry(
         &mut self,
         number: u32,
@@ -355,7 +358,7 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
             self.failures.remove(&from.shard);
         }
         Ok(match failure.code {
-            // The client has no use for the leader of one shard.
+            // The client cannot act on a redirect to the leader of a single shard.
             ErrorCode::NotLeader => Failure::unavailable(format!("shard {} has no leader", from.shard)),
             ErrorCode::RangeMoved => {
                 Failure::unavailable(format!("a hash range of shard {} is moving", from.shard))
@@ -364,7 +367,7 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         })
     }
 
-    /// The level that the shard is asked for, which is never `Available`.
+    /// The consistency level to request from the shard. It is never `Available`.
     fn consistency(&self, shard: ShardNumber) -> Consistency {
         match self.request.query.consistency == Consistency::Any || self.fallen_back.contains(&shard) {
             true => Consistency::Any,

@@ -19,8 +19,8 @@ use krita_node_base::failure::Failure;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::v1::{self, QueryOutput};
 
-/// The keys that a shard examines in one round: at least enough to be worth the request, and so few that the shards
-/// stay close to the frontier.
+/// The bounds on the keys that a shard examines in one round: enough to be worth the request, but few enough that the
+/// shards stay close to the frontier.
 const EXAMINED_MIN: usize = 64;
 pub(super) const EXAMINED_MAX: usize = 4_096;
 
@@ -30,7 +30,8 @@ const ROUND_EXAMINED_MAX: usize = 256 * 1_024;
 /// A shard's share of a page is at least this many bytes.
 const SHARD_BYTES_MIN: usize = 4 << 10;
 
-/// A share is less than a whole page, so that larger values are omitted: the largest fits a frame only if it is alone.
+/// The largest share of one shard. It is less than a whole page, so that larger values are omitted: the largest value
+/// fits into a frame only on its own.
 const SHARD_BYTES_MAX: usize = PAGE_BYTES_MAX - 1;
 
 /// How many counts of a shard may wait for the frontier.
@@ -41,10 +42,10 @@ pub(super) struct Merge {
     direction: Direction,
     output: QueryOutput,
     items_max: usize,
-    /// By shard, starting at shard 1: every match up to here is in the page or in the buffer. None is before
-    /// `position`, except while a shard counts again.
+    /// For each shard, starting at shard 1: the position up to which every match is in the page or in the buffer. No
+    /// entry is before `position`, except while a shard counts again.
     examined_to: Vec<Position>,
-    /// By the position of the item or of the end of the count, and by shard.
+    /// The buffered items and counts, keyed by position (for a count, its end) and by shard.
     buffer: BTreeMap<(Position, u32), Buffered>,
     phase: Phase,
     start: Position,
@@ -68,7 +69,7 @@ pub(super) struct Round {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     pub(super) items_max: usize,
-    /// The part ends with the item that reaches this. A larger value is omitted, unless this is a whole page.
+    /// The part ends with the item that reaches this size. A larger value is omitted, unless the limit is a whole page.
     pub(super) bytes_max: usize,
     pub(super) examined_max: usize,
 }
@@ -115,7 +116,7 @@ impl Merge {
         }
     }
 
-    /// `None`: the page is complete.
+    /// Plans the next round. Returns `None` if the page is complete.
     pub(super) fn next_round(&self) -> Option<Round> {
         let (until, limits) = match &self.phase {
             Phase::Reading => (Position::End, self.limits()),
@@ -259,7 +260,8 @@ impl Merge {
             return Limits { items_max: COUNTS_MAX, bytes_max, examined_max };
         }
         let missing = self.items_max - self.page.items.len();
-        // Keys are hashed, so a shard's number of the next matches is binomial: add two standard deviations.
+        // Keys are hashed, so each shard's share of the next matches is binomially distributed. Add two standard
+        // deviations.
         let share = missing.div_ceil(shard_count);
         let items_max = (share + 2 * share.isqrt()).min(missing);
         let examined_per_match = (self.page.examined / self.matches.max(1)).min(ROUND_EXAMINED_MAX as u64);

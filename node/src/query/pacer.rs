@@ -1,9 +1,9 @@
 //! Shares one core between its queries and its other requests.
 //!
 //! A request does its first slice of work at once, so a small query never waits. Each further slice needs the core's
-//! single turn, which ends with a pause. However many shards and queries are being read, another request thus waits for
-//! one slice at most. While other requests are arriving, the pause lasts longer than a slice: the threads of the cores
-//! may share their CPUs with other processes, and the kernel runs a thread that sleeps sooner.
+//! single turn, which ends with a pause. So another request waits for at most one slice, regardless of how many shards
+//! and queries are being read. While other requests are arriving, the pause lasts longer than a slice: the core's
+//! thread may share its CPU with other processes, and the kernel favors threads that sleep.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -13,21 +13,23 @@ use krita_node_api::metrics::CoreMetrics;
 use krita_node_base::budget::Budget;
 use krita_runtime::{Instant, Runtime};
 
-/// The work of about 100 microseconds. A unit is the reading and parsing of [`UNIT_BYTES`], or the reading of a key.
+/// The units of work in one slice, which takes about 100 microseconds. A unit is reading and parsing [`UNIT_BYTES`], or
+/// reading a key.
 const SLICE_UNITS: usize = 256;
 const UNIT_BYTES: usize = 256;
 const SEEK_UNITS: usize = 4;
 
-/// The pause between slices while the core serves other requests, and for how long after the last of them.
+/// The pause between slices while the core serves other requests, and how long the pauses continue after the last such
+/// request.
 const REST: Duration = Duration::from_micros(500);
 const CONTENDED_FOR: Duration = Duration::from_millis(100);
 
-/// The turn of one core.
+/// Lets the queries of one core take turns.
 pub(super) struct Pacer<R: Runtime> {
     runtime: R,
     metrics: Rc<CoreMetrics>,
     turn: Rc<Budget>,
-    /// The last value of [`CoreMetrics::activity_besides_queries`], and until when its change counts.
+    /// The last value of [`CoreMetrics::activity_besides_queries`], and the time until which the core counts as busy.
     activity: Cell<(u64, Instant)>,
 }
 
@@ -67,7 +69,7 @@ impl<R: Runtime> Slice<'_, R> {
         }
         // The turn is not held during the slice, which may wait for the disk.
         let _turn = self.pacer.turn.take(1).await;
-        // Another shard of the request may have left most of a slice meanwhile.
+        // Check again: another shard of the request may have started a new slice meanwhile.
         if self.units.get() >= SLICE_UNITS {
             self.pacer.rest().await;
             self.units.set(0);

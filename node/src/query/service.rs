@@ -261,10 +261,10 @@ impl<R: Runtime> QueryService<R> {
         }
     }
 
-    /// The request's index, if the view has all of its entries.
+    /// Returns the request's index if the view has all of its entries.
     ///
     /// # Errors
-    /// It does not, and the query needs its order.
+    /// The index is not complete in the view, and the query is ordered by it.
     fn index_access<'a>(
         &self,
         request: &'a Request,

@@ -35,14 +35,14 @@ use crate::replica::source::{ReadSource, ShardView};
 const CHUNK_MAX: usize = 256;
 const FILTERED_CHUNK_MIN: usize = 32;
 
-/// What the few thousand tombstones that cut a read of the view short count as, in keys.
+/// The cost, in keys, of the few thousand tombstones that end a read of the view early.
 const TOMBSTONE_RUN_KEYS: usize = 1_024;
 
 /// The most keys that are looked up together.
 const LOOKUPS_MAX: usize = 32;
 
-/// How many index entries are collected before the shard scans instead: at least so many, and so many for each key
-/// that it may examine. A failed attempt thus costs about as much as the scan that follows it.
+/// How many index entries a shard collects before it scans instead: a minimum, and a number per key that it may
+/// examine. A failed attempt thus costs about as much as the scan that follows it.
 const COLLECTED_MIN: usize = 512;
 const COLLECTED_PER_KEY: usize = 2;
 
@@ -53,7 +53,7 @@ const COLLECTED_BYTES_MAX: usize = 512 << 10;
 #[derive(Clone, Copy)]
 pub(super) struct IndexAccess<'a> {
     pub(super) id: IndexId,
-    /// Ascending and disjoint.
+    /// The ranges of terms to read, ascending and disjoint.
     pub(super) terms: &'a [TermRange],
 }
 
@@ -62,14 +62,14 @@ pub(super) struct ShardRead<'a, R: Runtime> {
     query: &'a Query,
     source: &'a Rc<ReadSource<R>>,
     view: &'a ShardView<R>,
-    /// The hash range to read, unless the view has no other keys.
+    /// The hash range to read; `None` if the view has no keys outside it.
     filter: Option<HashRange>,
     slice: &'a Slice<'a, R>,
     limits: Limits,
     stop_at: Instant,
     part: v1::ShardPage,
     bytes: usize,
-    /// What counts against `limits.examined_max`.
+    /// The work done so far, which counts against `limits.examined_max`.
     examined: usize,
 }
 
@@ -147,7 +147,8 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
             let fewest = if self.query.inspects_values() { FILTERED_CHUNK_MIN } else { 1 };
             let wanted = self.chunk_size(fewest);
             self.slice.proceed().await;
-            // In advance: otherwise all shards of the request would start their reads in one slice, and end together.
+            // Charge before the read. Otherwise all shards of the request would start their reads in one slice, and
+            // finish together.
             self.slice.charge_keys(wanted);
             let chunk = self.view.keys.page(self.scan_range(&keys), wanted).await;
             let chunk = chunk.map_err(|error| index_failure(&error))?;
@@ -351,7 +352,7 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
         self.source.runtime.now() >= self.stop_at
     }
 
-    /// How many keys to read next: as many as the part lacks, and twice as many each time that was not enough.
+    /// How many keys to read next: as many as the part still needs, doubled after each read that found too few.
     fn chunk_size(&self, fewest: usize) -> usize {
         let missing = match self.query.output {
             QueryOutput::Count => CHUNK_MAX,
@@ -361,7 +362,7 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
         missing.max(rejected).max(fewest).min(self.limits.examined_max - self.examined).min(CHUNK_MAX)
     }
 
-    /// Returns the next entries, and the work that tombstones took.
+    /// Returns the next entries, and the work spent on skipping tombstones.
     async fn read_entries(
         &self,
         entries: &KeyRange,
@@ -410,7 +411,8 @@ impl AsRef<[u8]> for Candidate {
     }
 }
 
-/// The terms followed by a key. Only the entries of a single term are ordered by key, and can be narrowed to `keys`.
+/// The range of (term, key) pairs to read for these terms. Only the entries of a single term are ordered by key, so
+/// only they can be narrowed to `keys`.
 fn term_keys(terms: &TermRange, keys: &KeyRange) -> KeyRange {
     let with_key = |key: &[u8]| Bytes::from([&terms.start[..], key].concat());
     let is_single = terms.is_single_term();

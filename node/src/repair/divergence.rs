@@ -255,7 +255,8 @@ impl<R: Runtime> DivergenceChecker<R> {
         responder.result(self.compare_current_state(shard, deadline).await);
     }
 
-    /// Of the recent enough indexes, chooses the one for which most replicas have a hash.
+    /// Compares the replicas at the log index for which the most replicas have a hash, among the indexes that are
+    /// recent enough.
     async fn compare_current_state(
         &self,
         shard: ShardNumber,

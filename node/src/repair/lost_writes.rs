@@ -146,7 +146,7 @@ impl<R: Runtime> LostWriteDetector<R> {
         let reason = format!("log {} has lost its latest writes, according to node {from}: {what}", mark.log);
         let of_this_log =
             serving.replicas.values_mut().filter(|replica| replica.log().position() == position);
-        // Each peer reports at every connection. One repair per process is enough.
+        // Each peer repeats its report on every connection, but one repair per process is enough.
         for replica in of_this_log.filter(|replica| !replica.lifecycle().has_been_suspect()) {
             self.suspects.suspect_replica(replica, Suspicion::LostWrites, &reason);
         }

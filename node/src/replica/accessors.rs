@@ -45,7 +45,8 @@ impl<R: Runtime> Replica<R> {
         self.group.raft()
     }
 
-    /// For input to Raft. The caller must mark the replica dirty; output is taken only through [`Self::ready`].
+    /// Gives access to Raft, for passing it input. The caller must mark the replica dirty, and take output only through
+    /// [`Self::ready`].
     pub(crate) fn raft_mut(&mut self) -> &mut Raft<Payload> {
         self.group.raft_mut()
     }

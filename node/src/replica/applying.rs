@@ -154,7 +154,7 @@ impl<R: Runtime> Replica<R> {
             self.state.hashes.record(entry.index.0, self.state.machine.state_hash());
             self.applier.read_ahead.entry_applied();
         }
-        // With no entry applied, the counters may be for entries that have yet to be loaded from the log.
+        // If no entry was applied, keep the counters: they may be for entries that have yet to be loaded from the log.
         if self.state.applied > applied_before {
             if waits_for.is_none() {
                 self.applier.read_ahead.release_counters();
@@ -228,7 +228,8 @@ impl<R: Runtime> Replica<R> {
                     if entry.term == self.group.raft().term() {
                         role.cleaning.record(source, machine.indexes(), &applied.changes);
                     } else {
-                        // An earlier leader may have built an index between its writes, which a window would not show.
+                        // An earlier leader may have built an index between its writes, and a cleaning window would not
+                        // include those entries.
                         role.cleaning.miss(machine.indexes());
                     }
                 }

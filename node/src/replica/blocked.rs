@@ -33,7 +33,7 @@ pub(crate) enum Blocked {
     Read { read: PendingRead, since: Instant },
     /// The gets of a batch whose writes are applied.
     Gets { gets: BatchGets, deadline: Instant },
-    /// A `Read` or `Gets` that has met an expiring key.
+    /// A `Read` or `Gets` that has stopped at an expiring key.
     Postponed { read: Box<Blocked>, postponed: Postponed },
 }
 

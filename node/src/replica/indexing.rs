@@ -26,11 +26,11 @@ const EVENT_BYTES: usize = size_of::<Event>() + 16;
 
 /// The writes to covered keys that the cleaner has yet to examine.
 pub(crate) struct Window<R: Runtime> {
-    /// The shard before the first of them. It has the values that they replaced.
+    /// A view of the shard before the window's first write. It has the values that the writes replaced.
     pub(crate) before: PinnedView<R>,
-    /// In the order in which they were applied.
+    /// The window's events, in the order in which they were applied.
     pub(crate) events: Vec<Event>,
-    /// The newest index when the window was opened. Its events may lack the entries of any later one.
+    /// The newest index when the window was opened. The window's events may lack the entries of later indexes.
     newest_index: Option<IndexId>,
     due_at: Instant,
     bytes: usize,
@@ -60,7 +60,7 @@ pub(crate) struct Cleaning<R: Runtime> {
 }
 
 impl<R: Runtime> Cleaning<R> {
-    /// For a replica that has not seen the writes that `machine` has applied.
+    /// Creates the state for a new leader, which has not recorded the writes that `machine` has already applied.
     pub(super) fn new(machine: Option<&Machine>, now: Instant) -> Self {
         let missed_through = machine.map_or(0, |machine| machine.indexes().last_write());
         Self { window: None, missed_through, active_at: now, sweep_from: None, purge_from: Bytes::new() }

@@ -1,8 +1,8 @@
 //! Estimates how many keys a shard owns. Owned by the replica.
 //!
 //! The storage engine counts all stored keys, so the keys of a moving range would count on both of its shards. While a
-//! shard stores keys that it does not own, its estimate is therefore capped at what it owned when that began. A restart
-//! loses the cap, and the estimate then includes those keys.
+//! shard stores keys that it does not own, its estimate is therefore capped at the number that it owned when it began
+//! to store them. A restart loses the cap, and the estimate then includes those keys.
 
 use krita_node_machine::ownership::{Ownership, Stage};
 use krita_proto::ring::HashRange;

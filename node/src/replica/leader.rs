@@ -77,7 +77,7 @@ impl<R: Runtime> Replica<R> {
     /// The shard's change history, under the conditions of [`Self::led_machine`].
     ///
     /// # Errors
-    /// Which of those conditions does not hold.
+    /// One of those conditions does not hold; the error says which.
     pub(crate) fn led_history(&mut self) -> Result<LedHistory<'_>, Failure> {
         let is_ready = self.is_current() && self.lifecycle.may_serve();
         let Self { group, state, lifecycle, role, .. } = self;

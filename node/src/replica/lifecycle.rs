@@ -35,11 +35,11 @@ pub(crate) struct ReplicaLifecycle {
 #[derive(Debug)]
 enum Phase {
     Active,
-    /// It could diverge if it continued, for example after a command from a newer version.
+    /// The replica has stopped because it could otherwise diverge, for example after a command from a newer version.
     Stopped {
         reason: String,
     },
-    /// It is no longer a member of its group, and its data is being deleted.
+    /// The replica is no longer a member of its group, and its data is being deleted.
     Removing {
         stop_reason: Option<String>,
     },
@@ -135,7 +135,7 @@ impl ReplicaLifecycle {
         self.suspect_mark().is_some()
     }
 
-    /// Whether it has been suspect at any time since it was opened, so that earlier losses are already handled.
+    /// Whether the replica has been suspect at any time since it was opened. If so, earlier losses are already handled.
     pub(crate) fn has_been_suspect(&self) -> bool {
         self.suspect.has_been_suspect()
     }
@@ -204,7 +204,7 @@ impl ReplicaLifecycle {
         match &mut self.install {
             Install::Idle => {}
             Install::Receiving(sender) | Install::Replacing(sender) => {
-                // No known leader may only mean that the sender was briefly silent.
+                // An unknown leader does not depose the sender, which may only have been briefly silent.
                 sender.is_deposed = leader.is_some_and(|leader| leader != sender.id);
             }
         }

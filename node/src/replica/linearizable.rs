@@ -20,9 +20,9 @@ const CONFIRMED_MAX: usize = 16 * 1024;
 /// The reads of one replica that wait for a quorum, or for entries to be applied.
 #[derive(Default)]
 pub(super) struct PendingReads {
-    /// By Raft's [`ReadToken`].
+    /// The reads that wait for a quorum, keyed by Raft's [`ReadToken`].
     unconfirmed: BTreeMap<u64, PendingRead>,
-    /// Each with the index that must be applied first.
+    /// The confirmed reads, each with the index that must be applied first.
     confirmed: VecDeque<(Index, PendingRead)>,
     last_token: u64,
 }
@@ -106,7 +106,7 @@ impl PendingReads {
         }
     }
 
-    /// Queues a read until `index` is applied. Returns the read if that is already so.
+    /// Queues a read until `index` is applied. Returns the read if `index` is already applied.
     fn wait_for(&mut self, index: Index, applied: Index, read: PendingRead) -> Option<PendingRead> {
         if index <= applied {
             return Some(read);
@@ -132,7 +132,7 @@ impl<R: Runtime> Replica<R> {
         }
     }
 
-    /// Has Raft confirm a read, and serves the read once its index is applied.
+    /// Asks Raft to confirm a read, and serves the read once its index is applied.
     pub(crate) fn read(&mut self, now: Instant, read: PendingRead) {
         match self.lifecycle.stopped_failure() {
             Some(failure) => read.fail(failure),

@@ -14,7 +14,8 @@ use krita_runtime::Instant;
 /// The time constant with which the rate of requests for keys is smoothed.
 const SMOOTHING_MS: u64 = 20_000;
 
-/// Writes are derived from the applied index, so only reads cost a counter. A batch is one log entry, hence one write.
+/// The load of one replica. Only reads need a counter, because writes are derived from the applied index. A batch is
+/// one log entry, so it counts as one write.
 #[derive(Default)]
 pub(crate) struct Load {
     /// Reads since the last sample.
@@ -69,7 +70,8 @@ impl Load {
     #[cold]
     fn sample_key(&self, key: &[u8]) {
         let mut keys = self.keys.borrow_mut();
-        // The gap varies, or a client that cycles through a few keys could show only one of them.
+        // Vary the gap between samples. Otherwise a client that cycles through a few keys could always be sampled at
+        // the same key.
         keys.samples_taken = keys.samples_taken.wrapping_add(1);
         let skip = 8 + keys.samples_taken % 15;
         self.skip.set(skip);

@@ -11,12 +11,12 @@ use krita_proto::sharding::ShardNumber;
 
 /// Which keys of a replica's store may be read.
 pub(crate) struct Owned {
-    /// Always has an explicit range, even while the state machine is plain.
+    /// The current ownership. It always has an explicit range, even while the state machine is plain.
     current: RefCell<Rc<Ownership>>,
     /// The machine is plain: it has never taken part in a transfer. A confirmed read then needs no check, because no
     /// shard map names a new range before the leader has applied it.
     is_plain: Cell<bool>,
-    /// What the shard owns while it is plain.
+    /// What the shard owns until its first transfer.
     slice: Rc<Ownership>,
     nothing: Rc<Ownership>,
 }

@@ -101,8 +101,8 @@ pub(super) async fn read_page<R: Runtime>(
     Ok(page)
 }
 
-/// One page of a view. It ends before it would hold more than [`PAGE_BYTES_MAX`] bytes, and once it has taken
-/// [`PAGE_TIME_MAX`], but not before its first live key.
+/// Reads one page of a view. The page ends before it exceeds [`PAGE_BYTES_MAX`] bytes, or after [`PAGE_TIME_MAX`].
+/// Neither limit ends it before its first live key.
 async fn page_of<R: Runtime>(
     source: &Rc<ReadSource<R>>,
     view: &ShardView<R>,

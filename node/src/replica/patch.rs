@@ -46,7 +46,7 @@ impl Proposer<'_> {
     ) -> oneshot::Receiver<Retry> {
         let (retry, receiver) = oneshot::channel();
         let waiter = Waiter::Patch(Box::new(PatchWaiter { responder, shape: ReplyShape::of(write), retry }));
-        // The digest is that of the patches. Their results differ between attempts.
+        // The digest covers the patches and not their results, which differ between attempts.
         self.propose_step_for(waiter, stamp, write.request(), operations, Step::Patch(step), deadline);
         receiver
     }

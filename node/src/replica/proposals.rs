@@ -178,7 +178,7 @@ impl Proposals {
         deadline: Instant,
         waiter: Waiter,
     ) {
-        // These are from an earlier term. This log has lost them, but another replica may still commit them.
+        // These proposals are from an earlier term. This log has lost them, but another replica may still commit them.
         while self.waiting.back().is_some_and(|last| last.index >= index) {
             let Some(lost) = self.waiting.pop_back() else { break };
             lost.waiter.fail(Failure::unknown_outcome("leadership was lost before the write was replicated"));

@@ -167,7 +167,7 @@ impl Proposer<'_> {
     fn append(&mut self, now: Instant, command: Payload) -> Result<(Term, Index), ProposeError> {
         match &mut self.history {
             Some(history) => history.propose(self.group.raft_mut(), now, command),
-            // Raft rejects this, unless it has won an election that it has not reported yet.
+            // Raft rejects the proposal unless it has won an election that it has not reported yet.
             None => self.group.raft_mut().propose(raft_time(now), command),
         }
     }

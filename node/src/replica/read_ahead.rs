@@ -4,13 +4,14 @@
 //! Usually that is inline and in memory. Otherwise it is read here, and tagged with its version: an earlier entry of
 //! the same window may overwrite the key, and the tag then no longer matches.
 //!
-//! The idempotency record of a receipt is read here unless it is in memory. Those of sweeps and imports always are,
-//! which bounds the work between two pauses. An entry drops the records that it names, because it may change them.
+//! The idempotency record of a receipt is read here unless it is in memory. The records for sweeps and imports are
+//! always read here, which bounds the work between two pauses. Applying an entry drops the records that it names,
+//! because it may change them.
 //!
 //! A touch or a renewal copies the key's slot, so the store holds the slots of those keys for the window.
 //!
-//! Every replica must see the same state, so a read error is returned and never replaced by a default. The replica
-//! then needs a snapshot. It cannot fetch the value from a peer, which has applied the add and so overwritten it.
+//! Every replica must see the same state, so a read error is returned and never replaced by a default. The replica then
+//! needs a snapshot. It cannot fetch the value from a peer, which has applied the add and so overwritten it.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,14 +79,14 @@ pub(crate) struct Wanted {
     versions: Vec<Bytes>,
     counters: Vec<Bytes>,
     slots: Vec<Bytes>,
-    /// Each with the length of the longest value to read.
+    /// The touched keys, each with the length of the longest value to read.
     touched: ByKey<u64>,
     records: BTreeSet<RecordKey>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Scope {
-    /// What is not in memory, for a window of entries.
+    /// Read the state that is not in memory, for a window of entries.
     Window,
     /// Everything that the next entry needs.
     NextEntry,
@@ -102,10 +103,10 @@ pub(crate) struct Fetched {
 /// The state of one command's keys, in the order in which the machine asks for it.
 pub(crate) struct KeyState<'a> {
     versions: Vec<(&'a [u8], Stored)>,
-    /// By position in `versions`. The machine skips those of keys that have expired.
+    /// The counter values, each with its key's position in `versions`. The machine skips the counters of expired keys.
     counters: Vec<(usize, Option<i64>)>,
     touched: ByKey<Bytes>,
-    /// Those that exist, by rising key.
+    /// The idempotency records that exist, in ascending key order.
     records: Vec<Record>,
     next_version: Cell<usize>,
 }
@@ -144,8 +145,8 @@ impl ReadAhead {
         Some(KeyState { versions, counters, touched: Vec::new(), records, next_version: Cell::new(0) })
     }
 
-    /// Plans a read for the next commands: for a whole window, which needs one round of I/O, or for the first command
-    /// alone if that has been tried before.
+    /// Plans a read for the next commands. It covers a whole window in one round of I/O, or only the first command if a
+    /// window read has already been tried.
     pub(crate) fn plan<'a, R: Runtime>(
         &mut self,
         store: &Store<R>,
@@ -201,7 +202,7 @@ impl ReadAhead {
         Wanted { scope, versions, counters, slots, touched: Vec::new(), records }
     }
 
-    /// Stores the result of the last plan, unless a snapshot has reset this since.
+    /// Stores the result of the last planned read, unless a snapshot has reset the read-ahead since.
     pub(crate) fn set_fetched(&mut self, fetched: Fetched) {
         if self.attempts > 0 {
             (self.versions, self.counters) = (fetched.versions, Some(fetched.counters));
@@ -224,7 +225,7 @@ impl ReadAhead {
         (self.attempts, self.versions) = (0, None);
     }
 
-    /// Called when the window has been applied: the keys pin their entries in memory.
+    /// Drops the counters once the window has been applied, because their keys pin log entries in memory.
     pub(crate) fn release_counters(&mut self) {
         if self.counters.take().is_some() {
             (self.touched, self.records) = (Vec::new(), Records::new());

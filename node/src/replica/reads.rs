@@ -92,7 +92,7 @@ impl PendingRead {
 pub(crate) struct AsOf(Option<Index>);
 
 impl AsOf {
-    /// For a read that is confirmed now.
+    /// Captures the applied index for a read that is confirmed now.
     pub(crate) fn now<R: Runtime>(source: &ReadSource<R>) -> Self {
         Self(source.store.applied(source.shard))
     }
@@ -118,7 +118,7 @@ pub(crate) struct BatchGets {
 }
 
 impl BatchGets {
-    /// For a batch that has only gets.
+    /// Creates the pending gets of a batch that has no writes.
     pub(super) fn of(write: &Write, responder: Responder) -> Self {
         let gets = write.operations.iter().map(|operation| operation.key.clone()).enumerate().collect();
         Self { results: vec![v1::OperationResult::default(); write.operations.len()], gets, responder }
@@ -335,7 +335,7 @@ impl From<PageError> for Stopped {
 }
 
 impl Stopped {
-    /// For a caller that cannot be postponed, and retries instead.
+    /// Converts the reason to an error, for a caller that retries instead of being postponed.
     pub(super) fn into_failure(self) -> Failure {
         match self {
             Self::Failed(failure) => failure,
@@ -379,8 +379,8 @@ async fn value_for<R: Runtime>(
 }
 
 /// Reads the keys atomically, from the state at the first poll. A caller with several keys must pin a view meanwhile. A
-/// single key is looked up again if it was overwritten before its value was read. Several keys are not: a later state
-/// might show a write but not an earlier transaction, which has locked another of the keys by then.
+/// single key is looked up again if it was overwritten before its value was read. Several keys are never looked up
+/// again: a later state might show a write but miss an earlier transaction that still has another of the keys locked.
 async fn values_of<R: Runtime>(
     source: &Rc<ReadSource<R>>,
     as_of: AsOf,

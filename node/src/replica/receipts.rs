@@ -35,8 +35,8 @@ pub(super) fn record_in_memory<R: Runtime>(
     }
 }
 
-/// The approximate size of a replica's records. Those of a range that has left do not count, because the shard would
-/// be split again before they are swept.
+/// The approximate size of a replica's records. Records of a range that has moved away are excluded; otherwise the
+/// shard would be split again before they are swept.
 pub(crate) fn record_bytes<R: Runtime>(state: &ShardState<R>) -> u64 {
     let Some(machine) = state.machine.data().filter(|machine| machine.ledger().records() > 0) else {
         return 0;

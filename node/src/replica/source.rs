@@ -31,7 +31,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before a read retries a corrupt value that no peer could send.
 const FETCH_PAUSE: Duration = Duration::from_millis(50);
 
-/// A read reports a lease's deadline as stored, unless the lease lasts longer by more than this.
+/// A read reports a lease's stored deadline, unless the lease will outlast it by more than this.
 const LEASE_DELAY_IGNORED_MS: u64 = 100;
 
 /// The most losses that the node's status lists. All of them are logged.
@@ -42,7 +42,7 @@ const LOSSES_MAX: usize = 16;
 pub(crate) struct Counters {
     pub(crate) values_repaired: Cell<u64>,
     pub(crate) divergences: Cell<u64>,
-    /// How often history was dropped because it exceeded its share of the disk.
+    /// How many times history was dropped because it exceeded its share of the disk.
     pub(crate) history_trims_for_space: Cell<u64>,
     /// How many logs are being scrubbed now.
     pub(crate) scrubs_running: Cell<u32>,
@@ -104,12 +104,12 @@ impl<R: Runtime> ShardView<R> {
         self.ownership.owns(part)
     }
 
-    /// The range by which a read of `part` must filter keys; `None` if the view has no others.
+    /// The hash range by which a read of `part` must filter keys; `None` if the view has no keys outside `part`.
     pub(crate) fn filter(&self, part: HashRange) -> Option<HashRange> {
         self.ownership.filter(part)
     }
 
-    /// Approximately how many of the view's keys there are for each that is in `part`; at least 1.
+    /// The approximate ratio of all keys in the view to the keys in `part`; at least 1.
     pub(crate) fn keys_per_match(&self, part: HashRange) -> usize {
         let width = self.ownership.range().map_or(0, HashRange::width);
         usize::try_from(width / part.width()).unwrap_or(usize::MAX).max(1)
@@ -117,8 +117,8 @@ impl<R: Runtime> ShardView<R> {
 }
 
 impl<R: Runtime> ReadSource<R> {
-    /// The shard's version, if it is applied through `applied`: no key has a higher one, and it grows with every
-    /// change. The protocol calls it `applied_index`, which it equals until the version clock starts.
+    /// The shard's version at applied index `applied`. No key has a higher version, and it grows with every change. The
+    /// protocol calls it `applied_index`, because the two are equal until the version clock starts.
     pub(crate) fn version_at(&self, applied: u64) -> u64 {
         self.machine_version.get().max(applied)
     }
@@ -165,7 +165,7 @@ impl<R: Runtime> ReadSource<R> {
             Fetched::Value(value) => value,
             Fetched::Nowhere => return Err(error),
             Fetched::NotNow => {
-                // By then a peer may be reachable or have applied more, or the key may have a newer value.
+                // After the pause, a peer may be reachable or have applied more, or the key may have a newer value.
                 self.runtime.sleep(FETCH_PAUSE).await;
                 return Err(ReadError::Stale);
             }

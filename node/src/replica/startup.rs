@@ -24,9 +24,10 @@ impl Startup {
         Self { log_end: Position { index: status.last, term: status.last_term }, opened_at }
     }
 
-    /// When the replica was opened, if the entry was certainly proposed before that.
+    /// Returns when the replica was opened, if the entry was certainly proposed before that; otherwise `None`.
     pub(super) fn opened_after(&self, entry: Position) -> Option<Instant> {
-        // The leader of an earlier term may have appended entries since, which replaced those in this log.
+        // Only the log's last term is certain: the leader of an earlier term may since have appended entries that
+        // replaced those in this log.
         (entry.term == self.log_end.term && entry.index <= self.log_end.index).then_some(self.opened_at)
     }
 
@@ -84,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_term_on_disk_certainly_precedes_the_start() {
+    fn only_entries_of_the_last_stored_term_are_known_to_predate_startup() {
         let entries = [at(3, 100), at(3, 101), at(2, 90), at(4, 90)];
         assert_eq!(entries.map(|entry| startup().opened_after(entry).is_some()), [true, false, false, false]);
     }

@@ -10,17 +10,17 @@ use bytes::Bytes;
 use krita_engine::Change;
 use krita_runtime::Notify;
 
-/// By key, then by the number of the subscription. No inner map is empty.
+/// The subscribers, by key and then by subscription number. No inner map is empty.
 type ByKey = BTreeMap<Bytes, BTreeMap<u64, Notify>>;
 
-/// The subscriptions to the keys of one replica. Their owners bound their number.
+/// The subscriptions to the keys of one replica. The limits on the subscribing tasks bound their number.
 #[derive(Default)]
 pub(crate) struct Subscriptions {
     by_key: Rc<RefCell<ByKey>>,
     last_number: Cell<u64>,
 }
 
-/// Ends when it is dropped.
+/// A subscription to one key. Dropping it unsubscribes.
 pub(crate) struct Subscription {
     by_key: Rc<RefCell<ByKey>>,
     key: Bytes,

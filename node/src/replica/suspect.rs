@@ -95,7 +95,7 @@ impl SuspectState {
         self.has_been_suspect
     }
 
-    /// Also true if there is no mark.
+    /// Whether the mark is durable. Also true if there is no mark.
     pub(super) fn is_mark_durable(&self) -> bool {
         self.mark.as_ref().is_none_or(|mark| mark.is_durable)
     }
@@ -109,13 +109,14 @@ impl SuspectState {
         self.has_been_suspect = true;
     }
 
-    /// The leader has repaired the replica.
+    /// Clears the mark after the leader has repaired the replica.
     pub(super) fn clear(&mut self) {
         self.mark = None;
         self.needs_save = true;
     }
 
-    /// A snapshot has replaced the corrupt state. The replica stays suspect until its leader has repaired it.
+    /// Ends the quarantine after a snapshot has replaced the corrupt state. The replica stays suspect until its leader
+    /// has repaired it.
     pub(super) fn end_quarantine(&mut self) {
         self.mark.as_mut().expect("a quarantined replica is suspect").suspicion = Suspicion::LostWrites;
         self.needs_save = true;
@@ -173,7 +174,8 @@ impl<R: Runtime> Replica<R> {
         tracing::error!(shard = self.shard().0, reason, "this replica is suspect: {suspicion}");
         self.raft_mut().become_suspect(now, suspicion);
         self.lifecycle.suspect.set(SuspectMark::new(suspicion, reason));
-        // Another replica must serve these: a snapshot may replace the state with one that is older than they must see.
+        // Another replica must serve the waiting requests, because a snapshot may replace this state with an older one
+        // than they must see.
         let failure =
             Failure::unavailable("this replica may have lost data and is stepping down as leader: retry");
         self.reads.fail_confirmed(&failure);

@@ -6,7 +6,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
-/// The locks that a leader rejects, so that the existing ones end.
+/// The kinds of new locks that a leader rejects, so that the shard becomes free of them as the existing ones end.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Drain {
     /// Locks on the keys of this range. Range locks and freezes are always rejected.
@@ -59,7 +59,7 @@ impl TransferState {
         self.progress = progress.map(Box::new);
     }
 
-    /// Why the shard does not own its range in the map, for the node's status.
+    /// Explains, for the node's status, why the shard does not own the range that the map assigns to it.
     pub(crate) fn ownership_problem(&self) -> Option<String> {
         self.ownership_problem.as_deref().map(str::to_owned)
     }

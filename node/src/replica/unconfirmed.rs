@@ -24,13 +24,13 @@ use crate::replica::views::ViewKind;
 
 /// How a request can be served without contacting a quorum.
 pub(crate) enum Unconfirmed {
-    /// It needs a quorum.
+    /// The request needs a quorum.
     No(ShardRequest),
-    /// From the scan's pinned view.
+    /// The request is served from the scan's pinned view.
     Pinned(Box<Scan>),
-    /// It only released a pinned view.
+    /// The request only released a pinned view, and is complete.
     Released,
-    /// From this replica's applied state.
+    /// The request is served from this replica's applied state.
     Any(ShardOperation),
     /// The pinned view no longer exists.
     Ended,

@@ -15,7 +15,8 @@ const IDLE_MIN: Duration = Duration::from_secs(10);
 pub(super) struct Usage<K> {
     pub(super) key: K,
     pub(super) tenant: Tenant,
-    /// Dropping it ends a snapshot. A scan merely continues from a later state.
+    /// True if the view belongs to a snapshot, which ends if the view is dropped. A scan merely continues from a later
+    /// state.
     pub(super) of_snapshot: bool,
     pub(super) used_at: Instant,
 }
@@ -47,7 +48,8 @@ pub(super) fn to_replace<K: Copy + Ord>(views: &[Usage<K>], tenant: Tenant, now:
     victim.map(|view| view.key)
 }
 
-/// The views to drop so that the rest pin at most `bytes_max`: each time, the oldest of the tenant that pins the most.
+/// Chooses the views to drop so that the rest pin at most `bytes_max`. It repeatedly picks the oldest view of the
+/// tenant that pins the most memory.
 pub(super) fn to_evict<K: Copy + Ord, M: Copy + Ord>(mut pins: Vec<Pin<K, M>>, bytes_max: usize) -> Vec<K> {
     let mut total = Pinned::default();
     pins.iter().for_each(|pin| total.add(pin.memory, pin.bytes));

@@ -38,8 +38,8 @@ const AGE_MAX_SHORT: Duration = Duration::from_secs(2);
 const PRESSURE_TIGHT: f64 = 1.0;
 const PRESSURE_SHORT: f64 = 2.0;
 
-/// A core's views may pin as much memory as its memtables may use, since a view pins the memtables of its time. That
-/// limit is never below this.
+/// The lower bound on the memory that a core's views may pin. Above it, the limit equals that of the core's memtables,
+/// since a view pins the memtables that existed when it was taken.
 const PINNED_BYTES_MIN: usize = 64 << 20;
 
 /// When a token that has used up its share of views should retry a snapshot. Each attempt briefly blocks all writes.
@@ -206,7 +206,7 @@ impl<R: Runtime> Views<R> {
         Ok(())
     }
 
-    /// Releases a part that the scan has finished. A view is dropped with the last of its hash range.
+    /// Releases a part that the scan has finished. A view is dropped once all of its hash range is released.
     pub(crate) fn release(&self, shard: ShardNumber, scan: &Scan) {
         subtract(&mut self.pinned.borrow_mut(), Part { scan_id: scan.scan_id, shard, range: scan.part });
     }
@@ -277,7 +277,8 @@ fn covering<'a, R: Runtime>(
     parts_of(pinned, scan.scan_id).find(|(part, _)| part.shard == shard && part.range.covers(scan.part))
 }
 
-/// Removes a hash range from the parts of its scan and shard. On a full core, only one side of a part remains.
+/// Removes a hash range from the parts of its scan and shard. If that splits a part while the core is at its limit of
+/// views, only one side is kept.
 fn subtract<R: Runtime>(pinned: &mut PinnedParts<R>, removed: Part) {
     let overlaps =
         |part: &Part| part.shard == removed.shard && part.range.intersection(removed.range).is_some();

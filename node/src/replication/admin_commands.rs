@@ -30,7 +30,7 @@ const RUNNING_MAX: u32 = 256;
 pub(crate) struct AdminCommands<R: Runtime> {
     runtime: R,
     replicas: Rc<ReplicaSet<R>>,
-    /// At most [`RUNNING_MAX`].
+    /// The number of commands in progress; at most [`RUNNING_MAX`].
     running: Cell<u32>,
 }
 

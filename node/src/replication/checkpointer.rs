@@ -173,8 +173,9 @@ impl<R: Runtime> Checkpointer<R> {
         Ok(())
     }
 
-    /// After a restart, the entries that a checkpoint covers are gone. A replica that is down now would then need a
-    /// snapshot of the whole shard instead of the entries that it has missed, which costs far more than replaying them.
+    /// Whether all other replicas of the shard are connected. After a restart, the entries that a checkpoint covers are
+    /// gone. A replica that is down now would then need a snapshot of the whole shard instead of the entries that it
+    /// has missed, which costs far more than replaying them.
     fn are_all_replicas_connected(&self, shard: ShardId) -> bool {
         let are_connected = self.replicas.inspect(ShardNumber(shard.0), |replica| {
             let mut others =

@@ -15,7 +15,7 @@ use crate::replica::Replica;
 /// A follower that lacks fewer entries than this is up to date, since some entries are always in flight.
 const BEHIND_MAX: u64 = 1_000;
 
-/// The same in bytes of payload, since 1,000 entries may hold gigabytes.
+/// The most bytes of payload that an up-to-date follower may lack, since 1,000 entries may hold gigabytes.
 const BEHIND_BYTES_MAX: u64 = 4 << 20;
 
 /// Whether a follower whose log matches up to `matched` is close to the commit index. `bytes_of` gives the size of an
@@ -74,7 +74,7 @@ pub(crate) fn copies<R: Runtime>(
     let status = replica.raft().status();
     let bytes_of = |index: u64| match index <= status.durable.0 {
         true => replica.store().entry_bytes(replica.engine_shard(), krita_engine::Index(index)),
-        // Followers committed it before the leader's own flush.
+        // The followers committed this entry before the leader flushed it.
         false => Some(0),
     };
     let is_current = |follower: &FollowerStatus| {

@@ -136,7 +136,8 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         }
     }
 
-    /// The space of the log that has the least. A log knows its spare segments, but not what else uses the disk.
+    /// Measures the free space of each log, and returns the smallest. A log knows its spare segments, but not what else
+    /// uses the disk.
     async fn measure(&self) -> FreeSpace {
         let config = self.node.config();
         let Ok(free_bytes) = self.runtime.available_bytes(&config.data_directory).await else {
@@ -145,7 +146,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         let (mut spare_min, mut unwritten, mut merge) = (None, 0, 0);
         self.for_each_log(|store| {
             store.set_available_bytes(free_bytes);
-            // Inline values soon move from the log to a run, so spare segments are no capacity for them.
+            // Inline values soon move from the log to a run, so spare segments do not count as space for them.
             let has_inline_values = store.inlines_values();
             let spare = if has_inline_values { 0 } else { store.statistics().segments_spare };
             spare_min = Some(spare_min.map_or(spare, |least: u64| least.min(spare)));
@@ -227,8 +228,8 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
     }
 }
 
-/// The most free space that every voter of some quorum has. `None` if the voters for which `free_bytes` has a value are
-/// no quorum.
+/// The largest amount of space that is free on every voter of some quorum. `None` if the voters for which `free_bytes`
+/// has a value do not form a quorum.
 pub(crate) fn quorum_free_bytes(
     configuration: &Configuration,
     free_bytes: impl Fn(ReplicaId) -> Option<u64>,
@@ -275,10 +276,10 @@ fn disk_full(nodes: &BTreeMap<u32, FreeSpace>, reserve_bytes: u64) -> Failure {
     )
 }
 
-/// The free bytes that already accepted values need before they may be written, after waiting this long. Half of the
-/// reserve is kept for work that frees space. That share shrinks to an eighth, because the values block later deletes
-/// and votes, and leaders have stopped accepting values by then. One segment is added, which the write may allocate,
-/// but at most a quarter of the reserve.
+/// How many bytes must be free before already accepted values may be written, after they have waited for `waited`. Half
+/// of the reserve is kept for work that frees space. That share shrinks to an eighth during the wait, because the
+/// values block later deletes and votes, and leaders have stopped accepting values by then. The write may allocate a
+/// segment, so one segment is added, but at most a quarter of the reserve.
 fn needed_for_values(reserve_bytes: u64, segment_bytes: u64, waited: Duration) -> u64 {
     let kept = reserve_bytes >> (1 + waited.as_secs().min(2));
     kept + segment_bytes.min(reserve_bytes / 4)
@@ -330,7 +331,7 @@ mod tests {
     fn waiting_values_get_more_of_the_reserve() {
         let needed = |segment, waited| needed_for_values(64, segment, Duration::from_millis(waited));
         assert_eq!([0, 999, 1000, 2000, 600_000].map(|waited| needed(0, waited)), [32, 32, 16, 8, 8]);
-        // The segment that they take must be free in addition.
+        // The segment that the values need must also be free.
         assert_eq!([0, 2000].map(|waited| needed(16, waited)), [48, 24]);
         assert_eq!(needed(64, 2000), 24, "a small reserve can be used, too");
     }

@@ -80,7 +80,7 @@ impl<R: Runtime> GroupCommit<R> {
             // A crash can preserve a batch's hard state without its truncation and entries. The commit index must
             // not cover entries that are not durable yet, or recovery would treat the log's old tail as committed.
             let commit = hard_state.commit.min(ready.apply_through);
-            // Without entries, it is a vote or a new term.
+            // A hard state without entries records a vote or a new term.
             let contents = BatchContents { has_values: false, is_urgent: ready.entries.is_empty() };
             log.add_hard_state(shard, krita_raft::HardState { commit, ..hard_state }, contents);
         }

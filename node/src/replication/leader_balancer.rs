@@ -69,7 +69,7 @@ impl<R: Runtime> LeaderBalancer<R> {
             let Some(to) = cluster.leader_to_be(replica.shard()) else { continue };
             let preferred = node_of(to).0;
             if replica.role_mut().is_some_and(LeaderRole::take_newly_elected) {
-                // An operator may have moved it here as the first of several steps.
+                // An operator may have moved the leadership here as the first of several steps.
                 replica.group_mut().delay_transfer_until(now + NEW_LEADER_GRACE);
             }
             if to == replica.id() || transfers == TRANSFERS_MAX || now < replica.group().next_transfer_at() {

@@ -65,7 +65,7 @@ const RETAINED_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often replicas without contact to a leader ask whether they were removed.
 const QUERY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// In one of this many rounds, the followers of quiescent groups ask too.
+/// The followers of quiescent groups also ask, but only once in this many rounds.
 const QUIESCENT_EVERY: u64 = 6;
 
 /// How many nodes are asked in addition to the group's known members.
@@ -347,7 +347,7 @@ impl<R: Runtime> ReplicaMembership<R> {
                 continue;
             };
             let mut nodes: BTreeSet<u32> = replica.source().others.borrow().iter().copied().collect();
-            // The members that it knows may have left the group too.
+            // Ask other nodes too, because the members that the replica knows may also have left the group.
             let start = self.runtime.random_u64() as usize;
             let extra = members.iter().cycle().skip(start % members.len().max(1)).take(members.len());
             nodes.extend(extra.copied().filter(|node| self.peers.is_connected(*node)).take(EXTRA_NODES));
@@ -363,7 +363,7 @@ impl<R: Runtime> ReplicaMembership<R> {
         requests
     }
 
-    /// Answers another node's queries whether its replicas were removed.
+    /// Answers another node that asks whether its replicas were removed.
     pub(crate) fn on_query(&self, request: v1::AskMembership, responder: Responder) {
         let (mut removed, mut with_empty_member) = (Vec::new(), Vec::new());
         if let Some(serving) = self.replicas.serving().as_ref() {

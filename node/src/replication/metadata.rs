@@ -75,7 +75,8 @@ impl<R: Runtime> MetadataPublisher<R> {
         Some((replica.raft().term(), replica.machine().meta_state()?.clone()))
     }
 
-    /// Sends the state of shard 0 to every core, if this core has the replica and it has applied more.
+    /// Sends the state of shard 0 to every core, if this core has the replica and the state has advanced since it was
+    /// last sent.
     pub(crate) fn publish(&self, observer: &impl MetadataObserver) {
         let state = {
             let guard = self.replicas.serving();

@@ -37,7 +37,8 @@ const WRITTEN_POLL: Duration = Duration::from_millis(20);
 pub(crate) struct SnapshotReceiver<R: Runtime> {
     runtime: R,
     replicas: Rc<ReplicaSet<R>>,
-    /// By the sender's ID for the snapshot. The replica of each entry is in the receiving state.
+    /// The snapshots in progress, keyed by the sender's snapshot ID. The replica of each entry is in the receiving
+    /// state.
     incoming: RefCell<BTreeMap<u64, Incoming<R>>>,
 }
 
@@ -86,7 +87,8 @@ impl<R: Runtime> SnapshotReceiver<R> {
         self.abort_where(|incoming| shards.contains(&incoming.shard));
     }
 
-    /// Like [`Self::abort_shards`] for `superseded`, and also aborts the snapshots whose senders have gone silent.
+    /// Aborts the snapshots of the `superseded` shards and those whose senders have gone silent, unless a chunk is
+    /// being written.
     pub(crate) fn abort_stale(&self, now: Instant, superseded: &[ShardNumber]) {
         self.abort_where(|incoming| {
             incoming.active_at <= now - IDLE_MAX || superseded.contains(&incoming.shard)
@@ -239,7 +241,8 @@ impl<R: Runtime> SnapshotReceiver<R> {
                 return Err(undecodable_machine(error));
             }
         };
-        // Nothing may be written to the shard while its state is replaced: stop new writes, and wait for the others.
+        // Nothing may be written to the shard while its state is replaced: stop new writes, and wait for those in
+        // flight.
         let closed = || Failure::not_ready("the shard was closed");
         let flushed = self.replicas.with_replica(shard, |replica| {
             replica.begin_replacing_state();

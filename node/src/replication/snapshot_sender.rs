@@ -32,15 +32,16 @@ use crate::replica::{Replica, raft_time};
 /// The time limit for one chunk and its reply.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// For how long, and how often, a chunk is resent after connection errors. The receiver waits slightly longer.
+/// For how long, and at what interval, a chunk is resent after connection errors. The receiver waits slightly longer.
 const RESUME_WITHIN: Duration = Duration::from_millis(23_500);
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 
-/// How often a follower's progress is checked after its snapshot, and for how long it may make none.
+/// How often a follower's progress is checked after its snapshot, and how long it may go without progress.
 const CATCH_UP_POLL: Duration = Duration::from_millis(100);
 const CATCH_UP_STALL_MAX: Duration = Duration::from_secs(20);
 
-/// A follower that lacks fewer entries finds them in the log, which retains several thousand before each checkpoint.
+/// A follower that lacks fewer entries than this can catch up from the log, which retains several thousand entries
+/// before each checkpoint.
 const CAUGHT_UP_LAG_MAX: u64 = 2_000;
 
 /// The longest pause before a chunk, so that the receiver does not abort the snapshot as idle.
@@ -117,7 +118,7 @@ impl<R: Runtime> SnapshotSender<R> {
         });
     }
 
-    /// Holds the snapshot, and with it the log after it, until the follower needs neither.
+    /// Keeps the snapshot open, which retains the log after it, until the follower no longer needs that log.
     async fn retain_log(&self, source: SnapshotSource<R>, transfer: Transfer) {
         let mut progress = (Index(0), self.runtime.now());
         while !self.lifecycle.is_ending() {
@@ -276,7 +277,7 @@ struct Transfers {
 
 struct Newest {
     number: u64,
-    /// A transfer that replaces this one is urgent.
+    /// True if the next transfer to this follower must be urgent.
     is_next_urgent: bool,
 }
 

@@ -24,7 +24,7 @@ pub(crate) struct RaftTiming<R: Runtime> {
     replicas: Rc<ReplicaSet<R>>,
     mesh: Rc<CoreMesh<R>>,
     peers: Rc<Peers<R>>,
-    /// What the replicas use now.
+    /// The timeouts that the replicas currently use.
     applied: Cell<Option<Timing>>,
 }
 

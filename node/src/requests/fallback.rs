@@ -53,7 +53,7 @@ impl<R: Runtime> Core<R> {
     async fn confirmed_or_any(self: &Rc<Self>, request: ShardRequest) -> Result<(FrameKind, Bytes), Failure> {
         let began = self.runtime.now();
         let (deadline, until) = (began + request.timeout, began + request.timeout * 3 / 4);
-        // A slow leader gets all of that time. Only the search for a leader may be shorter.
+        // A slow leader may use the whole time until `until`. Only the search for a leader may end earlier.
         let search_until = until.min(began + self.leader_search_max());
         let mut confirmed = request.with_consistency(v1::Consistency::Linearizable)?;
         let failure = loop {

@@ -154,7 +154,7 @@ fn serve<R: Runtime>(core: &Rc<Core<R>>, request: NodeRequest, responder: Respon
     }
 }
 
-/// Responds with a message that is not part of the protocol. Between cores, any frame kind but an error will do.
+/// Responds with a message that is not part of the protocol. Between cores, any frame kind other than an error works.
 fn respond_to_core(responder: Responder, message: &impl Message) {
     responder.body(FrameKind::NodeStatusReply, message.encode_to_vec().into());
 }

@@ -400,7 +400,7 @@ impl<R: Runtime> Core<R> {
         }
         let voters =
             self.replicas.cluster().map(|cluster| cluster.voting_nodes(request.shard)).unwrap_or_default();
-        // A shard with one replica has no follower that would name its leader.
+        // Do not rely on hints alone: a shard with one replica has no follower that would name its leader.
         let all_refused = !voters.is_empty() && voters.iter().all(|node| refused.contains(node));
         if all_refused && request.slice != SliceNumber::NONE && failure.code != ErrorCode::UnknownOutcome {
             failure = Failure::not_owner();

@@ -1,4 +1,4 @@
-//! Connects this core's hub to the front ends, and lets it scan the shards through the router.
+//! Connects this core's watch hub to the front ends, and lets it scan the shards through the router.
 
 use std::pin::pin;
 use std::rc::Rc;

@@ -30,7 +30,7 @@ use crate::storage::open::{log_directory, log_options};
 /// The largest suspect file that is read.
 const SUSPECT_FILE_BYTES_MAX: usize = 64 << 10;
 
-/// How often opening a log is attempted after read errors, and the pause between attempts.
+/// How many times opening a log is attempted after read errors, and the pause between attempts.
 const READ_ATTEMPTS: u32 = 5;
 const READ_RETRY: Duration = Duration::from_millis(200);
 
@@ -167,8 +167,9 @@ fn describe(corruption: &Corruption) -> String {
     format!("{corruption}{}", range.unwrap_or_default())
 }
 
-/// Whether this replica may be its shard's only copy. The newest membership in its log decides, or else that of its
-/// checkpoint; `None` if the checkpoint's is unreadable. Learners do not count, because they may still be empty.
+/// Whether this replica may be its shard's only copy, according to the newest membership in its log, or else in its
+/// checkpoint. Returns `None` if the checkpoint's membership is needed but unreadable. Learners do not count, because
+/// they may still be empty.
 fn is_only_copy(state: &CorruptState) -> Option<bool> {
     let is_sole = |members: &Configuration| members.is_sole_voter(ReplicaId(state.replica.0));
     if let Some(newest) = state.newest_after_checkpoint.get(&wire::kind_number(EntryKind::Configuration)) {
@@ -241,7 +242,7 @@ async fn unused_aside_path<R: Runtime>(runtime: &R, config: &Config, log: u16) -
     Ok(config.data_directory.join(name))
 }
 
-/// The reason for suspecting a log in which shards that were once created are missing.
+/// Builds the suspect reason for a log that has lost shards which were once created in it.
 pub(crate) fn missing_reason(log: u16, missing: &[ShardNumber]) -> String {
     format!("{} shards are missing from log {log}: its files were deleted or replaced", missing.len())
 }

@@ -85,7 +85,7 @@ pub(crate) fn log_directory(config: &Config, log: u16) -> PathBuf {
 /// A shard of a log that was opened.
 pub(crate) struct Opened {
     pub(crate) shard: RecoveredShard,
-    /// This process has created it, so it has never sent a message.
+    /// True if this process created the replica, so it has never sent a message.
     pub(crate) is_new: bool,
 }
 
@@ -198,7 +198,8 @@ impl<R: Runtime> ReplicaOpener<R> {
             self.create_shards(cluster, log, &store, missing, &mut owned).await?;
         }
         if !is_marked {
-            // Even if no shard was missing: an earlier process may have crashed after it created them.
+            // Write the marker even if no shard was missing: an earlier process may have crashed after it created the
+            // shards.
             ownership::mark_created(&self.runtime, &marker).await?;
         }
         if gains_meta {
@@ -375,8 +376,8 @@ pub(crate) fn new_shard(cluster: &Cluster, replica: ReplicaId, members: &Members
     })
 }
 
-/// The initial membership: complete for a replica with which the cluster was formed, and empty for any other. That
-/// includes the first replica of a split's target: if it was lost, it must not become the only voter again.
+/// The initial membership: complete for a founding replica, and empty for any other. It is empty even for the first
+/// replica of a split's target, which must not become the only voter again if it was lost.
 fn first_membership(cluster: &Cluster, replica: ReplicaId) -> Membership {
     let founders = cluster.first_configuration(shard_of(replica));
     match founders.filter(|founders| founders.is_member(replica)) {

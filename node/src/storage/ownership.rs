@@ -228,7 +228,7 @@ pub(crate) async fn prepare<R: Runtime>(
     {
         return Err(bad(&"the file does not match this node's shards"));
     }
-    // The default depends on the number of logs, so it must be fixed before a handoff changes that.
+    // A shard's default log depends on the number of logs, so record it before a handoff changes that number.
     let (later, logs_total) = (listed as u32 + 1..=has_replica.len() as u32, ownership.logs_total);
     ownership.shard_logs.extend(later.map(|shard| Some(default_log(ShardNumber(shard), logs_total))));
     if ownership.fill(has_replica) {
@@ -442,7 +442,7 @@ async fn fill_log<R: Runtime>(
     to: u16,
     (target, leftovers): (&Store<R>, Vec<RecoveredShard>),
 ) -> Result<bool, String> {
-    // An earlier attempt left these, and deleting its files has failed.
+    // An earlier attempt left these shards behind, and its files could not be deleted.
     for leftover in leftovers {
         let removed = target.remove_shard(leftover.shard).await;
         removed.map_err(|error| format!("cannot remove {} from log {to}: {error}", leftover.shard))?;
@@ -470,7 +470,7 @@ async fn fill_log<R: Runtime>(
     Ok(is_complete)
 }
 
-/// Which of the logs that the ownership file does not list are deleted.
+/// Selects which logs to delete, among those that the ownership file does not list.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Copies {
     /// Only logs without a marker. A marked log may hold the only current data, if an operator has restored an older

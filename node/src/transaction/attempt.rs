@@ -35,7 +35,7 @@ pub(super) struct Attempt<'a, H: Host> {
     pub(super) finisher: &'a Rc<Finisher<H>>,
     pub(super) request: &'a Request,
     pub(super) id: TransactionId,
-    /// The plan of this attempt. The shards check it.
+    /// The ring by which this attempt is planned. Each shard checks that it owns its part.
     pub(super) ring: &'a ShardRing,
 }
 
@@ -61,7 +61,7 @@ impl<H: Host> Attempt<'_, H> {
         if let Some(outcome) = remembered {
             return result_of(self.host, self.request, &outcome);
         }
-        // Only the owner of the session may coordinate. The client retries there.
+        // Only the shard that owns the session may coordinate. The client retries on that shard.
         self.host.check_owns(shard, HashRange::at(anchor))?;
         if self.ring.shard_at(anchor) != shard {
             return Err(Failure::not_owner().into());
@@ -141,7 +141,8 @@ impl<H: Host> Attempt<'_, H> {
         }
     }
 
-    /// The usual way: the coordinator takes no replicated lock, and checks its operations in the deciding entry.
+    /// Prepares only the other shards, which is the usual case. The coordinator takes no replicated lock, and checks
+    /// its own operations in the deciding entry.
     async fn prepare_others(
         &self,
         parts: &BTreeMap<ShardNumber, Part>,
@@ -199,8 +200,9 @@ impl<H: Host> Attempt<'_, H> {
         Ok(guard)
     }
 
-    /// For ranges and for reads, the coordinator's shard prepares like a participant. All keys are then locked at once,
-    /// and the decision only proves that the transaction was not aborted, so that no lock was released early.
+    /// Prepares the coordinator's shard like a participant, for transactions with ranges or reads. All keys are then
+    /// locked at the same time. The decision only proves that the transaction was not aborted, and so that no lock was
+    /// released early.
     async fn prepare_everywhere(
         &self,
         parts: &BTreeMap<ShardNumber, Part>,

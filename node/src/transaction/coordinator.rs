@@ -38,11 +38,11 @@ use crate::transaction::wire::send;
 /// The pause between two attempts, before jitter.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(200));
 
-/// A retry starts only if four times its pause, or this much, is then left before the deadline.
+/// A retry starts only if enough time remains after its pause: four times the pause, but at most this long.
 const RETRY_MARGIN_MAX: Duration = Duration::from_millis(100);
 
-/// The bits of a transaction's number that come from its lock owner, so that advisory and replicated locks order two
-/// transactions of the same millisecond alike.
+/// The bits of a transaction's number that come from its lock owner. They make advisory and replicated locks agree on
+/// the order of two transactions from the same millisecond.
 const OWNER_BITS: u64 = u64::MAX << 32;
 
 /// The results of the gets, if the transaction committed.
@@ -80,7 +80,7 @@ impl<H: Host> Coordinator<H> {
             Err(failure) => return responder.fail(&failure),
         };
         if !transaction.changes_data() && !self.accepts_session(shard, &transaction) {
-            // A rejected session would make the outcome unknown, and a read can be repeated without one.
+            // A read can be repeated without a session, and a rejected session would make its outcome unknown.
             transaction.request = transaction.request.without_session();
         }
         let request = Request { shard, transaction, deadline, slice_count, contended: RefCell::default() };
@@ -122,8 +122,8 @@ impl<H: Host> Coordinator<H> {
         }
     }
 
-    /// Runs a range transaction after the conflicting ones that this core coordinates. One with advisory locks has
-    /// already waited for its turn, and the others may be waiting for it.
+    /// Runs a range transaction after the conflicting ones that this core coordinates. A transaction with advisory
+    /// locks skips this order: it has already waited for its turn, and the others may be waiting for it.
     async fn run_in_order(&self, request: &Request) -> TransactResult {
         if request.transaction.lock_owner.is_some() {
             return self.retry(request).await;

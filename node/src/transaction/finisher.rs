@@ -18,7 +18,7 @@ use crate::transaction::freezes::Freezes;
 use crate::transaction::host::{Host, HostExt as _, shard_left};
 use crate::transaction::wire::{STEP_TIMEOUT, send_step, step_message};
 
-/// How often a decision is sent before it is left to the resolver, and the pause after each attempt.
+/// How many times a decision is sent before it is left to the resolver, and the pause after each attempt.
 const ATTEMPTS_MAX: u32 = 5;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(512)).with_factor(4);
 

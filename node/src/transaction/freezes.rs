@@ -1,4 +1,4 @@
-//! Tracks the freezes of cluster-wide snapshots on one core, and leaves writers time between two of them.
+//! Tracks the freezes of cluster-wide snapshots on one core, and leaves time for writers between two freezes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -7,7 +7,7 @@ use krita_node_machine::command::step::TransactionId;
 use krita_proto::ring::HashRange;
 use krita_runtime::Instant;
 
-/// Whether every snapshot freezes the owner of this range first, so that snapshots start one at a time.
+/// True if every snapshot freezes this range's owner first. That makes snapshots start one at a time.
 pub(super) fn is_frozen_first(part: HashRange) -> bool {
     part.contains(0)
 }
@@ -32,7 +32,7 @@ impl Freezes {
         may_begin
     }
 
-    /// If this transaction is the current freeze, ends it. Writers then get as much time as it took.
+    /// Ends the current freeze if it belongs to this transaction. Writers then get as much time as the freeze took.
     pub(super) fn end(&self, transaction: TransactionId, now: Instant) {
         if let Some((snapshot, since)) = self.current.get()
             && snapshot == transaction

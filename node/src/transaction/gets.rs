@@ -1,4 +1,5 @@
-//! Reads a transaction's locked keys. A batch must stay within one slice and one shard, so this can take several.
+//! Reads a transaction's locked keys. A batch must stay within one slice and one shard, so this can take several
+//! batches.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +39,7 @@ pub(super) async fn get_all<F: Future<Output = Result<v1::BatchReply, Failure>>>
         results.extend(indexes.iter().copied().zip(std::mem::take(&mut reply.results)));
         merged = v1::BatchReply { stale: merged.stale || reply.stale, ..reply };
     }
-    // Each batch has checked its own size.
+    // Each batch has checked only its own size, so check the total.
     if batches.len() > 1
         && results.values().map(v1::OperationResult::encoded_len).sum::<usize>() > ENTRY_BYTES_MAX
     {

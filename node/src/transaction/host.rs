@@ -31,10 +31,10 @@ pub(crate) trait Shard {
 
     fn is_leader(&self) -> bool;
 
-    /// Whether it has applied everything that earlier leaders committed.
+    /// Whether the replica has applied everything that earlier leaders committed.
     fn is_current(&self) -> bool;
 
-    /// A key's applied version (0 = absent), unless that takes a disk read or the key has a TTL.
+    /// A key's applied version, or 0 if it is absent. Returns `None` if that needs a disk read or the key has a TTL.
     fn cached_version(&self, key: &[u8]) -> Option<u64>;
 
     /// The applied state.
@@ -52,10 +52,12 @@ pub(crate) trait Shard {
     /// Whether a scan over one of these keys has waited for so long that no new lock may be granted there.
     fn has_starving_scan(&self, operations: &[KeyOperation], now: Instant) -> bool;
 
-    /// Whether an overdue lease among these keys or ranges waits for its sweep, so that it may get no new lock.
+    /// Whether these keys or ranges include an overdue lease that waits for its sweep. Such a lease must not be locked
+    /// again.
     fn has_ending_lease(&self, operations: &[KeyOperation], ranges: &[KeyRange], now: Instant) -> bool;
 
-    /// Whether a split or a merge waits for the existing locks of this kind to end, so that no new one may be granted.
+    /// Whether a split or a merge is waiting for the existing locks of this kind to end. If so, no new one may be
+    /// granted.
     fn is_draining(&self, locks: NewLocks<'_>, now: Instant) -> bool;
 }
 
@@ -76,8 +78,8 @@ pub(crate) trait Host: Clone + 'static {
     /// Which shard owns which hash range, as far as this node knows.
     fn ring(&self) -> Result<Arc<ShardRing>, Failure>;
 
-    /// Whether the shard existed and was removed, so that it had no lock and no decision left. A shard that this node
-    /// does not know yet is not removed.
+    /// Whether the shard existed and was removed, which implies that it had no lock and no decision left. Returns false
+    /// for a shard that this node does not know yet.
     fn is_removed(&self, shard: ShardNumber) -> bool;
 
     /// The longest that a snapshot lasts.
@@ -152,7 +154,7 @@ pub(super) trait HostExt: Host {
         krita_runtime::Clock::now(self.runtime())
     }
 
-    /// Like [`Host::inspect`], with an error if the shard has left.
+    /// Like [`Host::inspect`], but fails if the shard has no replica on this core.
     fn with_shard<T>(&self, shard: ShardNumber, inspect: impl FnOnce(&dyn Shard) -> T) -> Result<T, Failure> {
         self.inspect(shard, inspect).ok_or_else(shard_left)
     }
@@ -233,8 +235,8 @@ pub(super) fn shard_left() -> Failure {
     Failure::unavailable("the shard is no longer on this core")
 }
 
-/// A shard that was addressed by its number does not own the keys or the hash range of a step. Another replica would
-/// not either, so this is no redirect: the sender must plan again.
+/// The error for a step whose shard, addressed by number, does not own the step's keys or hash range. It is not a
+/// redirect, because no other replica of the shard owns them either. The sender must plan again.
 pub(crate) fn part_moved() -> Failure {
     Failure::new(ErrorCode::RangeMoved, "a hash range is moving to another shard; nothing was applied")
 }

@@ -69,7 +69,7 @@ fn row(shard: ShardNumber, kind: LockKind, transaction: u64, age: Duration) -> v
     }
 }
 
-/// The strongest kind of lock that a prepare command holds, and all that it has locked.
+/// Returns the strongest kind of lock that a prepare command holds, and the keys and ranges that it has locked.
 fn describe(command: &WriteCommand) -> (LockKind, Claims) {
     let mode = |action: &Action| if *action == Action::Check { Mode::Read } else { Mode::Write };
     let keys: Vec<_> = command

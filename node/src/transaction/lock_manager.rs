@@ -3,7 +3,7 @@
 //! A request first waits for the older requests in the shard's [`LockQueue`], and then for the replicated locks. It
 //! aborts a younger transaction that holds such a lock, and waits for an older one. This is wound-wait (Rosenkrantz,
 //! Stearns and Lewis, ACM TODS 1978): the oldest request never waits for one that can wait for it, so there is no
-//! deadlock, and every request becomes the oldest in time.
+//! deadlock, and every request eventually becomes the oldest.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -28,15 +28,16 @@ use crate::transaction::seniority::{Retried, Seniority};
 /// How often a waiter checks for changes that do not wake it: a lost leadership, a freeze, or a new key version.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A wait ends by this much before the request's deadline, so that the client receives the reason.
+/// A wait ends this long before the request's deadline, so that the client receives the reason.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
 
 /// How long a transaction waits on one shard while it holds locks on others. It then aborts, and retries with the same
 /// priority.
 const HOLDING_WAIT_MAX: Duration = Duration::from_millis(800);
 
-/// The limit instead of [`HOLDING_WAIT_MAX`] when waiting for an advisory lock. That lock's owner may be doing a plain
-/// read of a key that this transaction has locked, and a plain read wounds no transaction.
+/// How long a transaction that holds locks on other shards waits for an advisory lock, instead of [`HOLDING_WAIT_MAX`].
+/// The advisory lock's owner may be blocked in a plain read of a key that this transaction has locked, and a plain read
+/// never aborts a transaction.
 const HOLDING_LEASE_WAIT_MAX: Duration = Duration::from_millis(30);
 
 /// A request for keys of one shard.
@@ -54,7 +55,8 @@ pub(super) struct Request<'a> {
 /// Why a request did not get its keys.
 #[derive(Clone, Debug)]
 pub(super) enum WaitError {
-    /// The wait for the claim with this index ended. `holder` has the replicated lock, if that was the obstacle.
+    /// The request stopped waiting for the claim with this index. If a replicated lock was the obstacle, `holder` is
+    /// its transaction.
     Blocked {
         index: usize,
         holder: Option<TransactionId>,
@@ -88,7 +90,7 @@ enum Obstacle {
 pub(crate) struct LockManager<H: Host> {
     host: H,
     resolver: Rc<Resolver<H>>,
-    /// By shard. No queue is empty.
+    /// The lock queue of each shard. No queue is empty.
     queues: RefCell<BTreeMap<ShardNumber, LockQueue>>,
     seniority: Seniority,
 }
@@ -180,7 +182,7 @@ impl<H: Host> LockManager<H> {
             {
                 until = until.min(self.host.now() + HOLDING_LEASE_WAIT_MAX);
             }
-            // Waiting for a transaction in doubt would make this one's other keys unavailable too.
+            // Do not wait for a transaction in doubt while holding locks: that would make those keys unavailable too.
             let time_left = until.since(self.host.now());
             if time_left.is_zero() || (holding.is_some() && state == State::Parked) {
                 return Err(WaitError::Blocked { index, holder });
@@ -240,7 +242,7 @@ impl<H: Host> LockManager<H> {
         }
         let (machine, locks) = (shard.machine(), shard.machine().transactions().locks());
         if holding.is_some_and(|id| machine.transactions().is_prepared(&id)) {
-            // A duplicate of a prepare: the locks are its own.
+            // This is a duplicate of a prepare, so the transaction already holds the locks.
             return Ok(None);
         }
         let queued = self.with_queue(guard.shard, |queue| queue.blocked_claim(guard.ticket)).flatten();
@@ -248,7 +250,7 @@ impl<H: Host> LockManager<H> {
         let Some(Obstacle::Queue { index } | Obstacle::Locks { index, .. }) = obstacle else {
             return Ok(None);
         };
-        // The range has moved, so the obstacle's owner would release it on the other shard.
+        // The range has moved, so the blocking lock would be released on the new shard and not here.
         if claims.keys.get(index).is_some_and(|(key, _)| !machine.ownership().owns_key(key)) {
             return Err(Failure::not_owner().into());
         }
@@ -265,7 +267,8 @@ impl<H: Host> LockManager<H> {
         }
     }
 
-    /// Aborts the younger holders, and asks about slow older ones. Returns the longest holder and the waiter's state.
+    /// Aborts the younger lock holders, and asks the coordinators of slow older ones for their decision. Returns the
+    /// transaction that has held its lock longest, and the waiter's state.
     fn wound_or_wait(
         &self,
         shard: ShardNumber,
@@ -296,7 +299,7 @@ impl<H: Host> Guard<H> {
         self.waited_for
     }
 
-    /// Turns the entry into an advisory lock. The owner's other advisory locks on the shard get the same end.
+    /// Turns the entry into an advisory lock. The owner's other advisory locks on the shard get the same expiry time.
     pub(super) fn lease(&self, duration: Duration) {
         let now = self.manager.host.now();
         self.set_state(State::Leased { since: now, until: now + duration });
@@ -386,7 +389,7 @@ pub(super) fn claims_of(operations: &[KeyOperation], ranges: impl IntoIterator<I
     }
 }
 
-/// The index of an operation that expects another version than the shard has in memory.
+/// Returns the index of an operation whose expected version differs from the one that the shard has in memory.
 pub(super) fn stale_condition<'a>(
     shard: &dyn Shard,
     operations: impl IntoIterator<Item = &'a KeyOperation>,

@@ -15,11 +15,12 @@ use krita_node_machine::command::step::KeyRange;
 use krita_runtime::{Instant, Notify};
 
 /// The most requests that wait on one shard, and the most advisory locks. A request that need not wait is never
-/// rejected, so one busy key does not affect the others.
+/// rejected, so one busy key does not affect other keys.
 const WAITERS_MAX: usize = 4_096;
 const LEASES_MAX: usize = 4_096;
 
-/// The most ranges of advisory locks, and separately of prepares. Every write checks all of them.
+/// The most ranges that advisory locks may claim, and separately the most that prepares may claim. Every write checks
+/// all of these ranges.
 const RANGES_MAX: usize = 1_024;
 
 /// The age of a transaction. The lower value is older and goes first. Entries with equal priority belong to one
@@ -55,7 +56,7 @@ impl Ticket {
 /// What a request does with a key or a range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Mode {
-    /// Validates or reads it, under a replicated shared lock if necessary.
+    /// Validates or reads the key or range, under a replicated shared lock if necessary.
     Read,
     Write,
     /// An advisory lock that excludes writers.
@@ -79,7 +80,7 @@ impl Mode {
 /// advisory, or none is.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Claims {
-    /// Distinct.
+    /// The keys, without duplicates, each with its mode.
     pub(super) keys: Vec<(Bytes, Mode)>,
     pub(super) ranges: Vec<(KeyRange, Mode)>,
 }
@@ -133,7 +134,7 @@ impl KeyIndex {
         }
     }
 
-    /// Oldest first.
+    /// The entries that claim a key, oldest first.
     fn claims_on(&self, key: &Bytes) -> impl Iterator<Item = (Ticket, Mode)> {
         let claims = self.0.range((key.clone(), Ticket::FIRST)..=(key.clone(), Ticket::LAST));
         claims.map(|((_, ticket), mode)| (*ticket, *mode))
@@ -153,7 +154,8 @@ impl KeyIndex {
 #[derive(Default)]
 pub(super) struct LockQueue {
     entries: BTreeMap<Ticket, Entry>,
-    /// The key claims of `entries`. Those of parked entries are separate, so that no other entry scans them.
+    /// The key claims of `entries`. The claims of parked entries are indexed separately, so that no other entry scans
+    /// them.
     by_key: KeyIndex,
     parked_by_key: KeyIndex,
     /// The entries that claim ranges.
@@ -183,7 +185,7 @@ impl LockQueue {
             && (claims.ranges.is_empty() || ranges() + claims.ranges.len() <= RANGES_MAX)
     }
 
-    /// Whether more entries wait than may, so that the newest must leave.
+    /// Whether the number of waiting entries exceeds the limit, so that the newest must leave.
     pub(super) fn has_too_many_waiters(&self) -> bool {
         self.waiting > WAITERS_MAX
     }
@@ -202,7 +204,7 @@ impl LockQueue {
         ticket
     }
 
-    /// Removes an entry, and wakes the entries that it was the last to block.
+    /// Removes an entry, and wakes the entries that no other entry blocks now.
     pub(super) fn remove(&mut self, ticket: Ticket) {
         let Some(Entry { claims, state, .. }) = self.entries.remove(&ticket) else { return };
         self.waiting -= usize::from(state.is_waiting());
@@ -271,7 +273,7 @@ impl LockQueue {
         awaiting.for_each(|entry| entry.wake.notify());
     }
 
-    /// Moves the end of all advisory locks of an owner. An end that is not in the future releases them.
+    /// Sets the expiry time of all advisory locks of an owner. A time that is not in the future releases them.
     pub(super) fn set_lease_end(&mut self, owner: Priority, end: Instant) {
         let owned = Ticket { priority: owner, arrival: 0 }..=Ticket { priority: owner, arrival: u64::MAX };
         for (_, entry) in self.entries.range_mut(owned) {
@@ -310,7 +312,7 @@ impl LockQueue {
                 if state == State::Queued && claimed.conflicts_with(*mode) {
                     candidates.insert(ticket);
                 }
-                // It blocks everything after it, so a long queue drains in linear time.
+                // A write blocks every later entry on the key. Stopping here lets a long queue drain in linear time.
                 if claimed == Mode::Write {
                     break;
                 }

@@ -62,7 +62,7 @@ impl Request {
         holder_coordinator: Option<ShardNumber>,
     ) -> AttemptError {
         let (position, key) = self.record_wait(part, index);
-        // Released clients retry this code, as they did for conflicts.
+        // Use the error code of a conflict, which released clients retry.
         let Failure { code, retry_after_ms, .. } = conflict();
         AttemptError::Retry(Failure {
             code,
@@ -90,8 +90,8 @@ impl AttemptIds {
         self.reported_ms = self.reported_ms.max(failure.log_time_ms);
     }
 
-    /// Each shard compares the deadline with its own log time. That can be far ahead of the clocks, for example after
-    /// a fast clock was corrected.
+    /// Issues the id of the next attempt. Each shard compares the id's deadline with its own log time, which can be far
+    /// ahead of the wall clocks, for example after a fast clock was corrected.
     pub(super) fn next(&self, host: &impl Host, coordinator: ShardNumber) -> TransactionId {
         let number = host.runtime().random_u64();
         let deadline_ms = host.log_time_ms(coordinator).max(self.reported_ms) + ATTEMPT_TTL_MS;

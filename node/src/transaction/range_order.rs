@@ -1,7 +1,8 @@
-//! Orders the range transactions that one core coordinates, where one writes into a range that another has scanned.
+//! Orders the range transactions that one core coordinates, if one of them writes into a range that another has
+//! scanned.
 //!
-//! Each locks every shard, so a conflict is cheaper to resolve here. This is only an optimization: transactions that
-//! other cores coordinate meet in the shards' lock tables.
+//! A range transaction locks every shard, so a conflict is cheaper to resolve here. This is only an optimization:
+//! conflicts with transactions that other cores coordinate are resolved in the shards' lock tables.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -16,7 +17,7 @@ pub(super) struct RangeOrder(Rc<RefCell<Vec<Rc<Entry>>>>);
 
 struct Entry {
     ranges: Vec<KeyRange>,
-    /// Sorted.
+    /// The keys that the transaction writes, sorted.
     writes: Vec<Bytes>,
     has_committed: Cell<bool>,
     /// Each receives `has_committed` when the transaction ends.

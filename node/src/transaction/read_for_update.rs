@@ -30,7 +30,7 @@ const CLAIM_OVERHEAD_BYTES: usize = 192;
 pub(crate) struct ReadForUpdate<H: Host> {
     host: H,
     locks: Rc<LockManager<H>>,
-    /// At most [`LOCK_BYTES_MAX`].
+    /// The memory that advisory locks use now; at most [`LOCK_BYTES_MAX`].
     lock_bytes: Cell<usize>,
 }
 

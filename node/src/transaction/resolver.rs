@@ -36,7 +36,8 @@ pub(super) const IN_DOUBT_AFTER: Duration = Duration::from_secs(2);
 /// The longest time from the first lock of a snapshot or a read-only transaction until its last read.
 pub(super) const READ_WITHIN: Duration = Duration::from_secs(5);
 
-/// The age at which those locks expire. The rest is a margin for clocks that run at different rates.
+/// The age at which the locks of a snapshot or a read-only transaction expire. The time beyond [`READ_WITHIN`] is a
+/// margin for clocks that run at different rates.
 const EXPIRE_AFTER: Duration = Duration::from_secs(10);
 
 const _: () = assert!(EXPIRE_AFTER.as_millis() >= 2 * READ_WITHIN.as_millis());
@@ -127,7 +128,7 @@ impl<H: Host> Resolver<H> {
         });
     }
 
-    /// `None` while the transaction is undecided or in doubt.
+    /// Asks the coordinator for its decision. Returns `None` while the transaction is undecided or in doubt.
     async fn decision_on(
         &self,
         shard: ShardNumber,

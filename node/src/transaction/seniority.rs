@@ -1,5 +1,5 @@
 //! Remembers when a request first arrived, if it timed out waiting for a lock. A client limits the time of each
-//! attempt, and without this its retry would go to the end of the queue.
+//! attempt, and without this record its retry would go to the end of the queue.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -40,7 +40,7 @@ use crate::transaction::resolver::READ_WITHIN;
 use crate::transaction::wire::{send, send_step, step_message_for_part};
 
 /// The shortest pause after a failed attempt, and the pause as a multiple of the attempt's duration. Writers were
-/// blocked during the attempt, and a shard without a leader must not stall all others.
+/// blocked during the attempt, and a shard without a leader must not stall the writers of all other shards.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_FACTOR: u32 = 4;
 
@@ -66,8 +66,8 @@ pub(crate) struct SnapshotCoordinator<H: Host> {
 struct Attempt<'a> {
     id: TransactionId,
     ring: &'a ShardRing,
-    /// A position that the coordinator must still own when it decides. A shard that owns nothing can be removed, and
-    /// the others then end their freezes without asking it.
+    /// A ring position that the coordinator must still own when it decides. A shard that owns nothing can be removed,
+    /// and the other shards then end their freezes without asking it.
     anchor: HashRange,
     tenant: Tenant,
     step_timeout: Duration,
@@ -256,7 +256,8 @@ fn describe_views(ring: &ShardRing, pages: &[v1::ScanReply]) -> v1::MomentReply 
     reply
 }
 
-/// A node of an earlier release reads only `shard`, which is right because its ring is plain.
+/// Builds the scan of one part. A node of an earlier release reads only the `shard` field, which is correct because its
+/// ring is plain.
 fn scan_of_part(ring: &ShardRing, scan_id: u64, part: HashRange) -> v1::Scan {
     let slice = SliceNumber::at(part.first(), ring.slice_count());
     v1::Scan { shard: slice.0, hash_range: Some(part.to_wire()), scan_id, ..v1::Scan::default() }

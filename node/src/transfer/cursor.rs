@@ -31,7 +31,7 @@ const RECORDS: u8 = 6;
 pub(super) struct Cursor {
     /// The term of the source's leader that sent the last import. It only rises.
     pub(super) term: Term,
-    /// The changes from here on have yet to be sent.
+    /// The position of the first journal entry that has not been sent.
     pub(super) journal: JournalPosition,
     pub(super) keys: u64,
     pub(super) bytes: u64,
@@ -49,7 +49,7 @@ pub(super) enum Part {
     History(Bytes),
     /// The idempotency records from this one on.
     Records(RecordKey),
-    /// What the journal names, until the source has sealed and nothing is left.
+    /// The changes that the journal lists, until the source has sealed and all are sent.
     Journal,
     Sessions(SessionCursor),
     /// The target may take over.
@@ -57,7 +57,8 @@ pub(super) enum Part {
 }
 
 impl Cursor {
-    /// The start of a copy, for a leader that has applied its log through `applied`. The copy contains those changes.
+    /// The cursor at the start of a copy, for a leader that has applied its log through `applied`. The copy includes
+    /// all changes up to that index.
     pub(super) fn start(term: Term, applied: Index) -> Self {
         let journal = JournalPosition { index: applied.next().0, ordinal: 0 };
         Self { term, journal, keys: 0, bytes: 0, is_sealed: false, part: Part::Keys(Bytes::new()) }

@@ -1,7 +1,7 @@
 //! Executes the jobs that split and merge shards, and removes emptied shards. It acts only on the leader of shard 0.
 //!
 //! Each job has its own task, so that no other work delays the change of the map. [`super::plan`] derives every step
-//! from replicated state. A new leader loses only for how long a target has been unavailable.
+//! from replicated state. The only thing that a new leader does not know is how long a target has been unavailable.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -102,7 +102,8 @@ impl<R: Runtime> TransferDriver<R> {
         self.tasks.borrow_mut().remove(&task);
     }
 
-    /// Participants treat a removed coordinator's transactions as aborted, so its commit decisions must have ended.
+    /// Removes an emptied shard once it has no commit decisions left, because participants treat a removed
+    /// coordinator's transactions as aborted.
     async fn try_to_remove(&self, host: &(impl MetaGroup + ShardRequests), shard: ShardNumber) {
         let Some(state) = self.leader_state(host) else { return };
         let Some(expected) = state.map().shard(shard).map(|shard| shard.version) else { return };

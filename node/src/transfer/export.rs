@@ -81,7 +81,7 @@ impl<R: Runtime> Exporter<R> {
         (self.batch, self.keys)
     }
 
-    /// Adds the range's next keys, expired ones included, and returns what follows them.
+    /// Adds the range's next keys, including expired ones, and returns the part to send next.
     pub(super) async fn keys(&mut self, start: &[u8]) -> Result<Part, Failure> {
         let page = page_from(&self.view, start).await?;
         let mut next = page.examined_to.as_deref().map(successor);
@@ -97,7 +97,7 @@ impl<R: Runtime> Exporter<R> {
         Ok(next.map_or_else(|| Part::History(Bytes::new()), Part::Keys))
     }
 
-    /// Adds the range's next history records, and returns what follows them.
+    /// Adds the range's next history records, and returns the part to send next.
     pub(super) async fn history(&mut self, start: &[u8]) -> Result<Part, Failure> {
         let exported = history::scan(&self.view, self.range, start, PAGE_BYTES_MAX).await?;
         exported.records.into_iter().for_each(|record| self.batch.history(record));
@@ -107,7 +107,7 @@ impl<R: Runtime> Exporter<R> {
         }
     }
 
-    /// Adds the range's next idempotency records, and returns what follows them.
+    /// Adds the range's next idempotency records, and returns the part to send next.
     pub(super) async fn records(&mut self, start: RecordKey) -> Result<Part, Failure> {
         let end = self.range.last().checked_add(1).map(RecordKey::first_at);
         let page = record_page(&self.view, start, end.as_ref().map(RecordKey::as_bytes)).await?;
@@ -115,7 +115,8 @@ impl<R: Runtime> Exporter<R> {
         Ok(page.next.map_or(Part::Journal, Part::Records))
     }
 
-    /// Adds the current state of what the next pages of the journal name. A key is sent once, however often it changed.
+    /// Adds the current state of the items that the next pages of the journal list. A key is sent once, however often
+    /// it changed.
     pub(super) async fn journal(
         &mut self,
         start: JournalPosition,
@@ -186,7 +187,8 @@ impl<R: Runtime> Exporter<R> {
         Ok(())
     }
 
-    /// A later renewal is in the journal, so a later import replaces the remaining TTL of a lease.
+    /// Converts a deadline for an import. A later renewal of a lease is in the journal, so a later import replaces the
+    /// lease's remaining TTL.
     fn exported(&self, deadline: Deadline) -> Deadline {
         if !deadline.is_lease() || self.lease_ttls == LeaseTtls::Full {
             return deadline;

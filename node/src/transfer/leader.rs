@@ -18,7 +18,7 @@ use crate::replica::Replica;
 use crate::replica::reads::read_failure;
 use crate::transfer::Transfers;
 
-/// How long a step of the leader's own may take.
+/// The timeout of a step that the leader proposes to its own shard.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A [`LeaderTerm`] whose methods also fail while the replica cannot serve as the leader, and once the core ends.

@@ -55,7 +55,7 @@ pub(crate) use driver::TransferDriver;
 /// How long a task rests after a failure, or while it waits for another shard.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Does the part of transfers that belongs to the shards which one core leads.
+/// Runs the transfer tasks of the shards that one core leads.
 pub(crate) struct Transfers<R: Runtime> {
     runtime: R,
     node: Rc<LocalNode>,
@@ -103,8 +103,8 @@ impl<R: Runtime> Transfers<R> {
                 tasks.push((Leader::new(self.clone(), replica), work));
             }
         }
-        // A task may start at once, so the replicas must not be borrowed. The tasks pace themselves: at a low priority,
-        // a busy core would never catch up with its journal.
+        // A task may start at once, so the replicas must not be borrowed. The tasks pace themselves instead of running
+        // at a low priority, at which a busy core would never catch up with its journal.
         for (leader, work) in tasks {
             self.runtime.spawn(
                 TaskClass::Foreground,

@@ -9,13 +9,13 @@ use crate::transfer::export::JOURNAL_PAGES_MAX;
 /// Bulk work moves at most 32 MB per second.
 const BYTE_RATE: Rate = Rate::one_per(Duration::from_nanos(31));
 
-/// A slow round is followed by a rest of at most this, so that a transfer also finishes in an overloaded cluster.
+/// The longest pause after a slow round, so that a transfer also finishes in an overloaded cluster.
 const REST_MAX: Duration = Duration::from_millis(50);
 
 /// When garbage collection is furthest behind, a purge deletes 1 MB of the log per second.
 const GARBAGE_COST_PER_BYTE: Duration = Duration::from_micros(1);
 
-/// The longest rest for garbage collection.
+/// The longest pause that lets garbage collection catch up.
 const GARBAGE_REST_MAX: Duration = Duration::from_secs(1);
 
 /// How long a sender may try to reach the end of the journal.
@@ -33,27 +33,27 @@ pub(super) fn rest_after(round: Duration, bytes: u64) -> Duration {
     round.min(REST_MAX).max(BYTE_RATE.cost(bytes).saturating_sub(round))
 }
 
-/// How long to rest after a purge has deleted `bytes` of the log, at the store's garbage `pressure`. A purge that
-/// outruns garbage collection makes it work without rests, which delays all writes.
+/// How long to pause after a purge has deleted `bytes` of the log, at the store's garbage `pressure`. If a purge
+/// outruns garbage collection, the collector runs without pauses, which delays all writes.
 pub(super) fn rest_for_garbage(bytes: u64, pressure: f64) -> Duration {
     GARBAGE_COST_PER_BYTE.mul_f64(bytes as f64 * pressure.clamp(0.0, 1.0)).min(GARBAGE_REST_MAX)
 }
 
-/// Follows a sender that has not reached the end of the journal.
+/// Tracks the progress of a sender that has not reached the end of the journal.
 #[derive(Default)]
 pub(super) struct CatchUp {
     /// When it fell behind.
     since: Option<Instant>,
     behind_for: Duration,
-    /// The log indexes after the last import: of the cursor, and of the last applied entry.
+    /// The cursor's log index and the applied index, both as of the last import.
     last: Option<(u64, u64)>,
-    /// The next import reads two to this power of pages.
+    /// The next import reads `2^growth` pages.
     growth: u32,
 }
 
 impl CatchUp {
-    /// Records an import. Returns whether it passed twice as many entries as were applied since the previous one, so
-    /// that the sender can afford to rest. Otherwise the next import is larger.
+    /// Records an import. Returns true if it advanced the cursor by twice as many entries as were applied since the
+    /// previous import, so that the sender can afford to pause. Otherwise the next import is larger.
     pub(super) fn record(&mut self, now: Instant, sent: u64, applied: u64) -> bool {
         self.behind_for = now.since(*self.since.get_or_insert(now));
         let is_gaining = self.last.replace((sent, applied)).is_some_and(|(sent_before, applied_before)| {
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_rests_only_while_it_gains_and_stops_after_ten_minutes() {
+    fn a_sender_pauses_only_while_catching_up_and_stops_after_ten_minutes() {
         let (at, mut catch_up) = (|time| Instant::default() + ms(time), CatchUp::default());
         assert!(!catch_up.record(at(0), 500, 9_000));
         assert!(catch_up.record(at(10), 1_000, 9_100));

@@ -15,8 +15,8 @@ use krita_node_meta::{
 use crate::transfer::recovery::is_erased;
 use crate::transfer::remote::Report;
 
-/// A split is cancelled if its new shard has not responded for this long. While that has fewer than three voters, one
-/// corrupt replica costs it its quorum permanently, although every node is up.
+/// A split is cancelled if its new shard has not responded for this long. While the new shard has fewer than three
+/// voters, one corrupt replica costs it its quorum permanently, although every node is up.
 pub(super) const NEW_SHARD_TIMEOUT: Duration = Duration::from_secs(30);
 
 const TARGET_LOST: &str = "the new shard has no quorum: its replicas are down or corrupt";
@@ -52,12 +52,12 @@ pub(super) struct Situation<'a> {
 enum Side {
     Unavailable,
     NotStarted,
-    /// It has offered or accepted.
+    /// The shard has offered or accepted the range.
     Started,
     Sealed,
     Released,
     Cancelled,
-    /// It was reset, or is a target that has taken over or abandoned.
+    /// The shard was reset, or is a target that has taken over the range or abandoned the transfer.
     Ended,
 }
 
@@ -77,7 +77,7 @@ impl Situation<'_> {
             Side::Unavailable => Next::Wait,
             Side::NotStarted | Side::Started if is_cancelling => self.order_source(TransferAction::Cancel),
             Side::NotStarted | Side::Started => self.start(source, target),
-            // Only the source's log decides, so a cancellation comes too late.
+            // The seal in the source's log is final, so a cancellation comes too late.
             Side::Sealed => self.await_take_over(target),
             // A forced recovery of shard 0 has discarded the switch.
             Side::Released if !self.source_owns_range() => Next::Switch,
@@ -139,14 +139,14 @@ impl Situation<'_> {
             // The source has lost its seal, and serves the range too.
             Side::NotStarted | Side::Started | Side::Cancelled => self.reset(self.transfer.source),
             Side::Released | Side::Ended if self.source_owns_range() => self.reset(self.transfer.source),
-            // Until then the planner would overestimate the source's size.
+            // Wait for the purge to finish. Until then, the planner would overestimate the source's size.
             Side::Released | Side::Ended if self.source.is_some_and(Report::is_purging) => Next::Wait,
             Side::Released | Side::Ended => Next::Finish,
         }
     }
 
-    /// The map has changed, but the target is unavailable or has lost its take-over. The job cannot be cancelled, so
-    /// the range is copied again if the source still has it.
+    /// Decides the next step if the map has changed, but the target is unavailable or has lost its take-over. The job
+    /// cannot be cancelled, so the range is copied again if the source still has it.
     fn repeat(&self, source: Side, target: Side) -> Next {
         let Transfer { range, target: number, .. } = self.transfer;
         match (source, target) {

@@ -28,23 +28,23 @@ pub(super) const RESET_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Why a shard must not be reset to its range in the map.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Conflict {
-    /// This shard would have to confirm what it owns.
+    /// The check needs to know what this shard owns, but the shard is unavailable.
     Unavailable(ShardNumber),
-    /// The reset would add a range whose keys this shard has.
+    /// The reset would add a range whose keys are on this other shard.
     HeldBy(ShardNumber, HashRange),
-    /// The reset would delete a range that this shard, its owner in the map, does not have.
+    /// The reset would delete a range that is missing from this other shard, which owns it in the map.
     MissingOn(ShardNumber, HashRange),
 }
 
 /// The ranges of which a shard has all keys.
 struct Holding {
     owned: Option<HashRange>,
-    /// Also includes a sealed range.
+    /// The range of which the shard has all keys, including a sealed range.
     held: Option<HashRange>,
 }
 
 impl<R: Runtime> Transfers<R> {
-    /// Whether a shard has been recovered, and differs from the map.
+    /// Whether a shard has had a forced recovery, and its ownership state disagrees with the shard map.
     pub(super) fn needs_reset(&self, replica: &Replica<R>, ownership: &Ownership) -> bool {
         let shard = replica.shard();
         replica.raft().term().follows_recovery(Term(0))
@@ -76,7 +76,7 @@ pub(super) async fn follow_map<R: Runtime>(leader: &Leader<R>, host: &impl Shard
             report(conflict);
             reported = conflict;
         }
-        // A shard that has seen a later transfer than this map knows ignores the reset.
+        // A shard ignores the reset if it has seen a transfer that is newer than this map.
         let (id, owned) = (TransferId(state.jobs_numbered), state.map().range_of(shard));
         if conflict.is_none()
             && matches!(leader.commit(id, TransferAction::Reset(owned)).await, Ok(Outcome::Finished))
@@ -126,8 +126,9 @@ pub(super) fn is_erased(state: &MetaState, shard: ShardNumber) -> bool {
         .is_some_and(|shard| shard.replicas.iter().all(|replica| is_retired(replica.node())))
 }
 
-/// Compares a shard with any version of the metadata, however old. In that version, each of the shard's transfers has
-/// ended, is running, or has a higher id than every job; only the first case allows a comparison.
+/// Whether a shard's ownership state disagrees with the metadata, which may be arbitrarily old. In that metadata, each
+/// of the shard's transfers has ended, is running, or has a higher id than every job. Only the first case allows a
+/// comparison.
 fn differs(state: &MetaState, shard: ShardNumber, ownership: &Ownership) -> bool {
     let (map, id) = (state.map(), TransferId(state.jobs_numbered));
     let is_idle = map.shard(shard).is_some_and(|shard| shard.transfer.is_none());

@@ -14,7 +14,7 @@ use krita_proto::v1::transfer::Action;
 use crate::cluster::host::ShardRequests;
 use crate::transfer::upkeep::must_purge;
 
-/// The timeout of a request, which grows with its size so that a large value passes a slow link.
+/// The base timeout of a request. It grows with the request's size, so that a large value can cross a slow link.
 const TIMEOUT_MS: u32 = 2_000;
 const BYTES_PER_MS: usize = 256;
 
@@ -80,7 +80,8 @@ impl<H: ShardRequests> Remote<'_, H> {
 }
 
 impl Report {
-    /// The shard's stage in this transfer. A later transfer has ended it, like a reset.
+    /// The shard's stage in transfer `id`. If the shard has started a later transfer, this one counts as ended by a
+    /// reset.
     pub(super) fn stage(&self, id: TransferId) -> &Stage {
         match self.ownership.last_transfer().cmp(&id) {
             std::cmp::Ordering::Less => &Stage::None,

@@ -35,13 +35,13 @@ const JOURNAL_BYTES_MAX: u64 = 1 << 30;
 /// The journal is trimmed after this many imports from it.
 const IMPORTS_PER_TRIM: u32 = 16;
 
-/// The rest while the range is paused or the leader drains.
+/// The pause between rounds while the range is unavailable or the leader drains its locks.
 const URGENT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Only every so many consecutive failures are logged.
+/// Only one in this many consecutive failures is logged.
 const FAILURES_PER_WARNING: u32 = 100;
 
-/// What the operator sees.
+/// The phase of a transfer, as reported to the operator.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     Copying,
@@ -147,7 +147,8 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         stage.ok().flatten()
     }
 
-    /// Sends at most one import, and returns how long to rest. `stage` is older than every view of the round.
+    /// Sends at most one import, and returns how long to pause. `stage` was read before any view of this round was
+    /// pinned.
     async fn round(&mut self, stage: SourceStage) -> Result<Duration, Failure> {
         let (journal_bytes, journal_floor) = self.leader.inspect(|replica, _| {
             let (store, shard) = (replica.store(), replica.engine_shard());
@@ -195,7 +196,8 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         }
     }
 
-    /// Where the target's state allows this leader to continue; `None` after a forced recovery.
+    /// Returns the cursor from which this leader continues, based on the target's state; `None` after a forced
+    /// recovery.
     fn resume(&self, incoming: &Incoming, journal_floor: &Bytes) -> Result<Option<Cursor>, Failure> {
         if incoming.imports == 0 {
             return self.start().map(Some);
@@ -319,7 +321,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         Ok(Duration::ZERO)
     }
 
-    /// Adds the next chunk of sessions, and returns what follows it.
+    /// Adds the next chunk of sessions, and returns the part to send next.
     fn add_sessions(&self, batch: &mut ImportBatch, from: SessionCursor) -> Result<Part, Failure> {
         let slices = SliceNumber::touched_by(self.range, self.leader.slice_count()?);
         let (chunk, next) = self
@@ -342,7 +344,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         Ok(RETRY_INTERVAL)
     }
 
-    /// Commits an import with so many keys on the target, and returns its size.
+    /// Commits an import on the target, and returns its size.
     async fn import(
         &mut self,
         sequence: u64,

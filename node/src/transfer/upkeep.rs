@@ -17,8 +17,8 @@ use crate::transfer::leader::{Leader, pin};
 use crate::transfer::pacing::{rest_after, rest_for_garbage};
 use crate::transfer::sender::Phase;
 
-/// Whether the shard has leftovers to delete. One that owns nothing is removed instead, unless it has reopened
-/// its transfer.
+/// Whether the shard has leftovers to delete. A shard that owns nothing is removed instead, unless it has reopened its
+/// transfer.
 pub(super) fn must_purge(ownership: &Ownership) -> bool {
     ownership.leftovers().is_some() && (ownership.range().is_some() || *ownership.stage() == Stage::None)
 }

@@ -12,7 +12,7 @@ use krita_runtime::Instant;
 pub(crate) const RANGES_MAX: usize = RECORD_RANGES_MAX;
 
 /// The change history of the cluster, as one core sees it. Each call concerns only the keys in `part` of the ring, and
-/// depends only on the shards that own it, wherever it moves.
+/// depends only on the shards that currently own that part.
 pub(crate) trait History {
     type Reader: ChangeReader;
 
@@ -26,7 +26,8 @@ pub(crate) trait History {
         deadline: Instant,
     ) -> Result<u64, HistoryError>;
 
-    /// The highest clock of all shards, or the first one that is at least `enough`. It advances no clock.
+    /// Returns the highest version clock of all shards, or the first clock found that is at least `enough`. Advances no
+    /// clock.
     async fn latest_version(&self, enough: u64, deadline: Instant) -> Result<u64, HistoryError>;
 
     /// Makes every later write in `part` get a greater version. This advances the shards' clocks, so the version must
@@ -59,7 +60,7 @@ pub(crate) trait ChangeReader {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct RangeAfter {
     pub(crate) range: KeyRange,
-    /// May come from a client.
+    /// A version that may come from a client.
     pub(crate) after: u64,
 }
 
@@ -74,8 +75,8 @@ pub(crate) struct PageLimits {
 /// The next changes of a reader.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub(crate) struct Page {
-    /// Without `cursor` and `initial`. `ends_transaction` refers to all of the reader's ranges together. A transaction
-    /// may continue in the next page.
+    /// The changes, with `cursor` and `initial` unset. `ends_transaction` refers to all of the reader's ranges
+    /// together. A transaction may continue in the next page.
     pub(crate) changes: Vec<v1::Change>,
     /// Every change up to this version has been returned. It never decreases. It is 0 until every shard has confirmed
     /// that it has the history, and from then on at least the lowest `after`.

@@ -103,7 +103,7 @@ impl<H: Host> History for HistoryClient<H> {
     }
 
     async fn latest_version(&self, enough: u64, deadline: Instant) -> Result<u64, HistoryError> {
-        // Without ranges, it starts no recording.
+        // A start request without ranges starts no recording.
         let start = request(HistoryMode::Start);
         Ok(highest(&self.send_to_all(vec![HashRange::ALL], start, enough, deadline).await?))
     }

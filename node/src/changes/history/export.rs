@@ -12,7 +12,7 @@ use krita_runtime::Runtime;
 use crate::changes::history::page::corruption;
 use crate::replica::reads::index_failure;
 
-/// The most items in one read of the store. It exceeds the chunks of one record.
+/// The most items in one read of the store. It exceeds the number of chunks in one record.
 const ITEMS_MAX: usize = 2_048;
 
 /// One step of a scan.

@@ -1,9 +1,9 @@
 //! Merges the pages of several parts of the ring into one stream, ordered by version, transaction and key. There is no
 //! I/O here.
 //!
-//! A shard stores the changes that it has imported apart from its own, and may have some twice. So a transaction's
-//! changes are sorted once a part has returned all of them, and the order does not depend on how the ring is divided.
-//! A change leaves the merge once no part can still return an earlier one.
+//! A shard stores imported changes separately from its own, and may store a change twice. So a transaction's changes
+//! are sorted once a part has returned all of them, and the order does not depend on how the ring is divided. A change
+//! leaves the merge once no part can still return an earlier one.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -14,7 +14,7 @@ use krita_proto::v1;
 
 use crate::changes::history::page::size_of_change;
 
-/// Parts are identified by their index.
+/// The state of a merge. Parts are identified by their index.
 pub(super) struct Merge {
     parts: Vec<Part>,
     /// The front of each part.
@@ -25,11 +25,11 @@ struct Part {
     hash_range: HashRange,
     /// Every change before this position has been received.
     next: Position,
-    /// The changes of the transactions before that of `next`, in order.
+    /// The changes of the completely received transactions, which precede `next`, in order.
     complete: VecDeque<v1::Change>,
     /// The size of `complete`.
     bytes: usize,
-    /// The changes of the transaction of `next`. The limits of a transaction bound them.
+    /// The changes received so far of the transaction at `next`. The size limits of a transaction bound this list.
     incomplete: Vec<v1::Change>,
 }
 
@@ -68,13 +68,14 @@ impl Part {
 }
 
 impl Merge {
-    /// A merge of the changes after a version, of at least one part.
+    /// Creates a merge of the changes after version `after`. `hash_ranges` must not be empty.
     pub(super) fn new(hash_ranges: impl Iterator<Item = HashRange>, after: u64) -> Self {
         Self::of(hash_ranges.map(|hash_range| Part::new(hash_range, Position::after(after))).collect())
     }
 
-    /// Divides the same positions differently. `kept` is the index of a part that the same shard continues to serve.
-    /// Any other part starts at the earliest transaction that is not complete in it.
+    /// Replaces the parts with a new division of the same ring positions. Each new part comes with its old index if the
+    /// same shard continues to serve it. Any other part starts at the earliest transaction that is incomplete in its
+    /// hash range.
     pub(super) fn replan(&mut self, parts: impl Iterator<Item = (HashRange, Option<usize>)>) {
         let mut old = std::mem::take(&mut self.parts);
         let parts = parts.map(|(hash_range, kept)| {
@@ -129,7 +130,7 @@ impl Merge {
         });
     }
 
-    /// The next change and its part, if it is certain.
+    /// Returns the next change and its part, or `None` while an earlier change could still arrive.
     pub(super) fn pop(&mut self) -> Option<(usize, v1::Change)> {
         let (front, part) = self.first();
         let part = front.key.is_some().then_some(*part)?;

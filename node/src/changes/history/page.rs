@@ -17,10 +17,10 @@ use crate::replica::reads::index_failure;
 const SLICE_ITEMS_MAX: usize = 512;
 const SLICE_BYTES_MAX: usize = 64 << 10;
 
-/// A page ends after so many slices, even if few of their changes are in its ranges.
+/// A page ends after this many reads of the store, even if few of the changes read are in its ranges.
 const SLICES_MAX: usize = 32;
 
-/// The approximate size of a change beside its key and value.
+/// The approximate size of a change without its key and value.
 const CHANGE_BYTES: usize = 32;
 
 /// The changes of one shard for one response.
@@ -30,7 +30,7 @@ pub(super) struct ShardPage {
     changes: Vec<v1::Change>,
     bytes_left: usize,
     is_full: bool,
-    /// The part of the ring that is read, unless the shard has never stored the history of any other.
+    /// The part of the ring to read. `None` if the shard has never stored the history of another part.
     filter: Option<HashRange>,
 }
 
@@ -90,7 +90,8 @@ impl ShardPage {
         Ok(())
     }
 
-    /// Moves past a resolved version up to which the history has no further change.
+    /// Advances the page's position past version `resolved`. The history must have no further change up to that
+    /// version.
     pub(super) fn skip_through(&mut self, resolved: u64) {
         self.next = self.next.max(Position::after(resolved));
     }
@@ -148,7 +149,7 @@ impl ShardPage {
     }
 }
 
-/// What a change counts towards the size of a page or a buffer.
+/// The bytes that a change adds to the size of a page or a buffer.
 pub(super) fn size_of_change(change: &v1::Change) -> usize {
     CHANGE_BYTES + change.key.len() + change.value.len()
 }
@@ -174,7 +175,7 @@ pub(super) fn part_from_wire(wire: &v1::HistoryPosition) -> Option<HashRange> {
     wire.hash_range.as_ref().and_then(HashRange::from_wire)
 }
 
-/// `None` if no history has such a position.
+/// Decodes a position. Returns `None` if it is invalid.
 pub(super) fn position_from_wire(wire: &v1::HistoryPosition) -> Option<Position> {
     let ordinal = wire.ordinal.try_into().ok()?;
     (wire.version != 0).then_some(Position {

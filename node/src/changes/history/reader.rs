@@ -36,13 +36,14 @@ const FETCH_WAIT: Duration = Duration::from_millis(500);
 /// A shard that holds the reader up for this long is reported as unavailable.
 const STALL_MAX: Duration = Duration::from_secs(2);
 
-/// How often the target follows writes outside the ranges. It is shorter than a long poll, whose response reports them.
+/// How often the target is raised to cover writes outside the ranges. The interval is shorter than a long poll, whose
+/// response reports those writes.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(4);
 
 /// How often the recording is extended on a shard that is not read because its buffer is full.
 const EXTEND_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The reader fetches this many of its caller's pages at a time, and at least so many bytes from each shard.
+/// The reader fetches this many of its caller's pages at a time, and at least the minimum size below from each shard.
 const PAGES_AHEAD: usize = 4;
 const SHARD_PAGE_BYTES_MIN: usize = 4 << 10;
 
@@ -52,7 +53,7 @@ pub(crate) struct Reader<H> {
     hash_range: HashRange,
     /// The ring that divides `hash_range` into `shards`.
     ring: Arc<ShardRing>,
-    /// Counts the changes of `ring`.
+    /// How many times `ring` has changed.
     plan: u64,
     /// In the order of the ring, like the parts of `merge`.
     shards: Vec<Shard>,
@@ -63,7 +64,7 @@ pub(crate) struct Reader<H> {
     requests: FuturesUnordered<LocalBoxFuture<'static, Response>>,
     /// Every shard is asked to resolve this version. It never comes from a client.
     target: u64,
-    /// It waits for changes beyond the target.
+    /// True if the reader waits for changes beyond the target.
     is_following: bool,
     /// The highest version that any shard has given to a write.
     latest: u64,
@@ -78,7 +79,8 @@ pub(crate) struct Reader<H> {
 struct Shard {
     number: ShardNumber,
     part: HashRange,
-    /// The plan that created it. A response to an earlier request may not continue where the part starts.
+    /// The value of the reader's `plan` when this part was created. A response from an earlier plan may leave a gap
+    /// before the part's position.
     plan: u64,
     state: State,
     is_fetching: bool,
@@ -87,9 +89,9 @@ struct Shard {
     sent_at: Instant,
     /// Since when the shard has failed or stayed below the target.
     stalled_since: Option<Instant>,
-    /// The coordinator of a transaction that keeps it below the target.
+    /// The coordinator of a transaction that keeps this shard below the target.
     blocking_shard: Option<ShardNumber>,
-    /// It has confirmed that its history reaches back far enough.
+    /// True once the shard has confirmed that its history reaches back far enough.
     has_answered: bool,
 }
 
@@ -188,7 +190,7 @@ impl<H: Host> Reader<H> {
         changes
     }
 
-    /// Follows the core's ring if a request has failed. The shards that keep their parts are not disturbed.
+    /// Adopts the core's current ring if a request has failed. Shards whose parts are unchanged keep their state.
     fn replan(&mut self) {
         if !self.shards.iter().any(|shard| matches!(shard.state, State::Failing { .. })) {
             return;
@@ -299,7 +301,7 @@ impl<H: Host> Reader<H> {
                 }
                 *value = Value::Final;
             }
-            // It only extended the recordings.
+            // This request only extended the recordings.
             Response::History { mode: HistoryMode::Resolve, .. } => {}
             Response::History { mode, target, plan, results } => {
                 for (requested, result) in results {
@@ -325,7 +327,7 @@ impl<H: Host> Reader<H> {
         }
     }
 
-    /// `target` is that of a fetch.
+    /// Handles one shard's page. `target` is the requested version if the request was a fetch.
     fn receive_page(&mut self, index: usize, target: Option<u64>, part: v1::ShardHistory) {
         let Some(next) = part.next.as_ref().and_then(position_from_wire) else { return };
         let shard = &mut self.shards[index];
@@ -343,8 +345,9 @@ impl<H: Host> Reader<H> {
     }
 
     fn receive_failure(&mut self, index: usize, requested: &v1::HistoryPosition, failure: Failure) {
-        // A concurrent request may have read the changes before they were dropped. If it is still open, the shard is
-        // retried: no new long poll starts meanwhile, so a real gap is reported once that request has returned.
+        // A concurrent request may have read the changes before they were dropped. While that request is open, the
+        // shard is retried. No new long poll starts meanwhile, so a real gap is reported once that request has
+        // returned.
         if failure.code == ErrorCode::HistoryGone
             && !self.shards[index].is_waiting
             && !self.shards[index].is_fetching

@@ -26,7 +26,7 @@ pub(crate) trait Host: Topology + 'static {
     /// Which shard owns which hash range, as far as the core knows. Only called once the core serves.
     fn ring(&self) -> Arc<ShardRing>;
 
-    /// Sends a request to the core of a node, which may be this one, that owns the request's first shard.
+    /// Sends a request to the core that owns the request's first shard on the given node, which may be this node.
     async fn send(
         &self,
         node: u32,

@@ -32,7 +32,7 @@ use crate::replica::history::{LedHistory, Resolved, WakeOn};
 use crate::replica::proposals::Stamp;
 use crate::replica::reads::index_failure;
 
-/// The pages of one response end at this size in total, plus one change for each shard.
+/// The limit on the total size of the pages in one response. Each shard may exceed it by one change.
 pub(super) const REPLY_BYTES_MAX: usize = 4 << 20;
 
 /// The longest wait of a request.
@@ -41,8 +41,9 @@ pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long a quorum has to confirm the leader.
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Every recorded change wakes every long poll on its shard. A poll that has been woken this often without a change in
-/// its own ranges pauses after each inspection, so that a busy range does not pay for the readers of quiet ones.
+/// Every recorded change wakes every long poll on its shard. After this many wakeups without a change in its own
+/// ranges, a poll pauses after each inspection, so that the readers of quiet ranges do not slow down writes to a busy
+/// range.
 const IDLE_ROUNDS_MAX: u32 = 8;
 const IDLE_PAUSE: Duration = Duration::from_millis(20);
 
@@ -177,7 +178,7 @@ impl<R: Runtime> HistoryService<R> {
         v1::ReadHistoryReply { shards: shards.into_iter().map(ShardRead::into_wire).collect() }
     }
 
-    /// Handles the end of the request's time.
+    /// Finishes a request whose wait has timed out.
     async fn end_waiting(&self, request: &Request, shards: &mut [ShardRead]) {
         for shard in shards.iter_mut().filter(|shard| !shard.is_ready(request)) {
             shard.failure = match request.mode {
@@ -205,7 +206,7 @@ impl<R: Runtime> HistoryService<R> {
             }
             inspected => inspected?,
         };
-        // The view is as old as the check, so a trim during the scan does not affect it.
+        // The view was pinned together with the check, so a trim during the scan does not affect it.
         let Some(view) = view else { return Ok(()) };
         shard.page.fill(&self.runtime, &view, &request.ranges, shard.resolved.version).await
     }
@@ -271,7 +272,7 @@ impl ShardRead {
         stamp: Stamp,
     ) -> Result<Option<PinnedView<R>>, Failure> {
         let mut history = replica.led_history()?;
-        // On every inspection, because the promise below would not hold for a range that has been sealed.
+        // Check ownership on every inspection, because the promise below would not hold for a sealed range.
         self.page.set_filter(history.filter(self.part)?);
         match request.mode {
             Mode::Start => self.start_recording(request, &mut history, stamp)?,

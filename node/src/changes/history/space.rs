@@ -17,7 +17,7 @@ use crate::peers::Peers;
 use crate::replica::Replica;
 use crate::replication::disk_space::quorum_free_bytes;
 
-/// A silent voter counts with its last report for this long, so that a restart drops no history.
+/// A silent voter's last report of its free space stays valid for this long, so that a restart drops no history.
 const SILENCE_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Computes the size limits of one core's shards.
@@ -49,7 +49,7 @@ impl<R: Runtime> SpaceLimit<R> {
         Self { node: handles.node.clone(), peers: handles.peers.clone() }
     }
 
-    /// The most bytes that the histogram of a shard's history may count.
+    /// The size limit of a shard's history, in bytes as the history's histogram counts them.
     pub(super) fn bytes_max(&self, replica: &Replica<R>, share: Share, now: Instant) -> u64 {
         let free_bytes =
             of_quorum(replica.raft().configuration(), |voter| self.free_bytes(replica, voter, now));
@@ -63,7 +63,7 @@ impl<R: Runtime> SpaceLimit<R> {
         u64::try_from(u128::from(bytes_max) * u128::from(counted) / u128::from(stored)).unwrap_or(u64::MAX)
     }
 
-    /// A voter's free space beyond the reserve; `None` if the shard has to do without that voter.
+    /// A voter's free space beyond the reserve; `None` if the voter is considered unavailable.
     fn free_bytes(&self, leader: &Replica<R>, voter: ReplicaId, now: Instant) -> Option<u64> {
         let node = node_of(voter).0;
         let silent_since = || self.peers.last_contact_at(node).unwrap_or(self.node.started_at());
@@ -77,8 +77,8 @@ impl<R: Runtime> SpaceLimit<R> {
     }
 }
 
-/// Without a quorum there is no limit: nothing is written, and an entry that drops changes could commit after the
-/// outage.
+/// Returns the free space that a quorum of voters has. Without a quorum there is no limit: nothing is written, and an
+/// entry that drops changes could commit after the outage.
 fn of_quorum(configuration: &Configuration, free_bytes: impl Fn(ReplicaId) -> Option<u64>) -> u64 {
     quorum_free_bytes(configuration, free_bytes).unwrap_or(u64::MAX)
 }

@@ -41,7 +41,7 @@ pub(super) const LIMITS: PageLimits = PageLimits { changes_max: 1_000, bytes_max
 pub(super) struct Node {
     pub(super) context: TestContext,
     service: Rc<HistoryService<SimRuntime>>,
-    /// What the readers believe.
+    /// The ring as the readers know it.
     pub(super) ring: RefCell<Arc<ShardRing>>,
     pub(super) unreachable: Cell<Option<u32>>,
     pub(super) requests: Cell<u32>,
@@ -133,7 +133,7 @@ impl Fixture {
         }
     }
 
-    /// Commits a step whose leader's clock is ahead by so much.
+    /// Commits a step as if the leader's clock were `ahead_ms` ahead.
     pub(super) async fn step_ahead(
         &self,
         shard: u32,

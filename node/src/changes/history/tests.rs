@@ -98,7 +98,7 @@ fn long_poll_beside_a_busy_range_still_delivers_promptly() {
 }
 
 #[test]
-fn no_reader_passes_a_transaction_that_finishes_late() {
+fn no_reader_skips_a_transaction_that_finishes_late() {
     run(async |fixture| {
         let mut reader = fixture.reader("a/", fixture.start("a/").await);
         assert_eq!(fixture.shown(&mut reader).await.unwrap(), "");
@@ -142,7 +142,7 @@ fn a_prepared_transaction_holds_up_only_the_readers_of_its_writes() {
 }
 
 #[test]
-fn a_write_to_a_shard_with_a_slow_clock_follows_the_start() {
+fn a_write_on_a_slow_clock_is_ordered_after_the_start_version() {
     run(async |fixture| {
         let earlier = fixture.write_ahead(1, HOUR_MS, vec![put("a/1", "x")]).await;
         let start = fixture.start("a/").await;
@@ -187,7 +187,7 @@ fn a_future_version_from_a_client_advances_no_clock() {
 }
 
 #[test]
-fn resolving_costs_no_entry_for_each_change() {
+fn resolving_versions_needs_no_log_entry_per_change() {
     run(async |fixture| {
         let mut reader = fixture.reader("a/", fixture.start("a/").await);
         fixture.shown(&mut reader).await;
@@ -283,7 +283,7 @@ fn a_recording_stops_after_its_last_reader_and_leaves_no_silent_gap() {
 }
 
 #[test]
-fn at_the_floor_a_reader_gets_the_delete_or_an_error() {
+fn a_reader_at_the_history_floor_never_misses_a_delete_silently() {
     run(async |fixture| {
         retain_for(&fixture, 20_000);
         fixture.start("a/").await;

@@ -67,7 +67,7 @@ impl Fixture {
 }
 
 #[test]
-fn a_reader_sleeps_through_a_merge_a_split_and_an_election() {
+fn a_paused_reader_resumes_after_a_merge_a_split_and_an_election() {
     run(async |fixture| {
         let start = fixture.start("a/").await;
         let (mut sleeping, mut following) = (fixture.reader("a/", start), fixture.reader("a/", start));
@@ -88,7 +88,7 @@ fn a_reader_sleeps_through_a_merge_a_split_and_an_election() {
             all.append(&mut written);
             all.push(fixture.put(&key_in(range, "a/"), "after").await);
             assert_eq!(fixture.shown(&mut following).await.as_ref(), all.last());
-            // Until time has passed the ceilings, the shards' versions are not in the order of the writes.
+            // Until log time has passed the version ceilings, versions from different shards are not in write order.
             fixture.sleep(5 * SECOND).await;
         }
         assert_eq!(fixture.shown(&mut sleeping).await.unwrap(), all.join(" "));
@@ -108,7 +108,7 @@ fn every_cursor_survives_many_splits_and_merges() {
             let position = (cycle + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let (low, high) = HashRange::ALL.split_at(position).unwrap();
             fixture.transfer(owner, high).await;
-            // The two shards then differ in their recordings.
+            // This gives the two shards different recordings.
             fixture
                 .client
                 .start(high, &[prefix(["b/", "c/", "d/"][cycle as usize % 3])], fixture.now() + SECOND)
@@ -163,7 +163,7 @@ fn a_merge_into_a_shard_whose_recordings_have_just_stopped_keeps_the_history() {
 }
 
 #[test]
-fn a_take_over_in_the_released_form_keeps_the_history() {
+fn a_take_over_in_the_previous_format_keeps_the_history() {
     run(async |fixture| {
         let start = fixture.start("a/").await;
         let change = fixture.put(&key_in(second_quarter(), "a/"), "x").await;

@@ -45,7 +45,7 @@ pub(crate) struct HistoryUpkeep<R: Runtime> {
 /// What the cluster's metadata asks for.
 struct Policy {
     feeds: Vec<KeyRange>,
-    /// The longest of the default and all feeds.
+    /// The longest retention of the default and of all feeds.
     retain_ms: u64,
     /// How long a recording continues after its last poll: the default retention. Feeds do not depend on polls.
     record_ms: u64,
@@ -142,7 +142,7 @@ impl Policy {
         }
     }
 
-    /// The entry that a shard needs most.
+    /// Chooses the most urgent history entry for a shard.
     fn next_step(
         &self,
         machine: &Machine,
@@ -163,7 +163,8 @@ impl Policy {
         {
             return Some(stop);
         }
-        // This also holds without recordings: a higher floor would discard the records that a later merge imports.
+        // The retention also applies to a shard without recordings: a higher floor would discard the records that a
+        // later merge imports.
         let retain_ms = if has_led(TRIM_GRACE) { self.retain_ms } else { u64::MAX };
         history.buckets().excess(Retention { retain_ms, bytes_max }, now_ms).map(HistoryStep::Trim)
     }

@@ -52,7 +52,7 @@ mod tests;
 use parking::Parking;
 use relay::Relay;
 
-/// Both halves of one core.
+/// The relay and the parking of one core.
 pub(crate) struct Waiters<H> {
     pub(crate) relay: Rc<Relay<H>>,
     pub(crate) parking: Rc<Parking<H>>,
@@ -103,7 +103,7 @@ struct Exchange {
 struct ExchangeSink {
     sender: RefCell<Option<oneshot::Sender<(FrameKind, Bytes)>>>,
     abandonment: Notify,
-    /// The request on whose behalf it was sent.
+    /// The responder of the request that caused this exchange.
     cause: Weak<Responder>,
     /// Held until the response arrives, also if the request is abandoned.
     _slot: Option<QuotaSlot>,
@@ -164,7 +164,7 @@ impl ReplySink for ExchangeSink {
     }
 }
 
-/// Responds through a responder that exchanges have referred to.
+/// Sends a response through a responder that was shared with exchanges.
 fn respond<M: FrameMessage>(responder: Rc<Responder>, result: Result<M, Failure>) {
     Rc::into_inner(responder).expect("exchanges hold only weak references").result(result);
 }

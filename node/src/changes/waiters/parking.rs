@@ -28,7 +28,7 @@ use crate::changes::waiters::{Exchange, Host, abandoned, respond};
 /// How long the first waiter keeps its turn, so that its relay can request the grant.
 pub(super) const TURN_MAX: Duration = Duration::from_millis(250);
 
-/// How long a waiter pauses after it has found a key whose deadline has come, but that is still present.
+/// How long a waiter pauses after it finds a key that is past its deadline but still present.
 const OVERDUE_PAUSE: Duration = Duration::from_millis(50);
 
 /// The waiters on the shards that one core leads.
@@ -44,7 +44,7 @@ struct Waiter {
     shard: ShardNumber,
     tenant: Tenant,
     key: Bytes,
-    /// When it stops waiting.
+    /// When the round stops waiting.
     until: Instant,
     /// The timeout of each read and write.
     timeout: Duration,
@@ -56,7 +56,7 @@ struct Waiter {
 struct KeyState {
     /// 0 = absent.
     version: u64,
-    /// When it will be absent, if no log entry is needed for that.
+    /// When the key expires. `None` if it does not expire, or if its removal needs a log entry.
     expires_at: Option<Instant>,
     served_by: Option<v1::ServedBy>,
 }
@@ -127,7 +127,7 @@ impl<H: Host> Parking<H> {
 
     async fn await_change(&self, waiter: &Waiter, version: u64) -> Result<v1::GetReply, Failure> {
         let _slot = self.take_slot(waiter)?;
-        // Before the read, so that no change after it is missed.
+        // Subscribe before the read, so that no later change is missed.
         let _subscription = self.host.subscribe(waiter.shard, &waiter.key, &waiter.wake);
         loop {
             let state = self.read(waiter).await?;

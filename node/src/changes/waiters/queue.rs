@@ -10,10 +10,10 @@ use krita_runtime::Notify;
 /// A ticket, and a number that distinguishes copies of a request.
 type Position = (u64, u64);
 
-/// No queue is empty.
+/// The queue of each key. No queue is empty.
 type ByKey = BTreeMap<Bytes, BTreeMap<Position, Entry>>;
 
-/// The queues of all keys. The owners of the places bound their number.
+/// The queues of all keys. Their size is bounded by the number of waiters that hold a [`Place`].
 #[derive(Default)]
 pub(super) struct Queues {
     by_key: Rc<RefCell<ByKey>>,
@@ -21,7 +21,7 @@ pub(super) struct Queues {
     last_number: Cell<u64>,
 }
 
-/// A place in a queue, until it is dropped.
+/// A waiter's place in a queue. Dropping it leaves the queue.
 pub(super) struct QueueEntry {
     by_key: Rc<RefCell<ByKey>>,
     key: Bytes,
@@ -32,11 +32,11 @@ pub(super) struct QueueEntry {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Standing {
     Waiting,
-    /// It is first, and has found the key at this version.
+    /// The waiter is first in the queue, and has found the key at this version.
     Behind(u64),
     /// The key is free, or its release has arrived.
     HasTurn,
-    /// Its round has ended. The place keeps the turn for the next request with its ticket.
+    /// The waiter's round has ended. The place keeps the turn for the next request with the same ticket.
     Reserved,
 }
 
@@ -47,7 +47,7 @@ struct Entry {
 }
 
 impl Queues {
-    /// A ticket that is later than all that this core has issued, and than older ones of other nodes.
+    /// Issues a ticket that sorts after all tickets of this core, and after those that other nodes issued earlier.
     pub(super) fn issue_ticket(&self, clock_ms: u64) -> u64 {
         self.last_ticket.update(|last| (last + 1).max(clock_ms.saturating_mul(1_000)));
         self.last_ticket.get()
@@ -67,7 +67,8 @@ impl Queues {
         QueueEntry { by_key: self.by_key.clone(), key: key.clone(), position }
     }
 
-    /// Gives the turn to the first waiter, if it waits for the end of this version. Returns whether it does.
+    /// Gives the turn to the first waiter if it is waiting for the release of this version. Returns true if it got the
+    /// turn.
     pub(super) fn announce_release(&self, key: &[u8], version: u64) -> bool {
         let mut by_key = self.by_key.borrow_mut();
         let first = by_key.get_mut(key).and_then(|queue| queue.values_mut().next());

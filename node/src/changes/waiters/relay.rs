@@ -24,7 +24,7 @@ use crate::changes::waiters::{Exchange, Host, abandoned, respond};
 /// The longest wait of one round.
 pub(super) const ROUND_MAX: Duration = Duration::from_secs(5);
 
-/// How long, and how often, a round is repeated while its shard has no leader.
+/// How long, and at what interval, a round is retried while its shard has no leader.
 pub(super) const RETRY_DURATION_MAX: Duration = Duration::from_millis(1_500);
 const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -35,7 +35,7 @@ const COUNTED_ROUND_LIMITS: QuotaLimits = QuotaLimits { per_token: 1024, total: 
 /// The polls of one core's clients.
 pub(crate) struct Relay<H> {
     host: H,
-    /// The rounds that wait on other cores, and on other nodes. They can outlast the polls that started them.
+    /// Quotas for the rounds that wait on other cores and on other nodes. A round can outlast the poll that started it.
     on_other_cores: Quota,
     forwarded: Quota,
     /// Replaces `forwarded` before [`Feature::UncountedWaits`].
@@ -45,7 +45,7 @@ pub(crate) struct Relay<H> {
 /// One poll in progress.
 struct Poll {
     tenant: Tenant,
-    /// When it stops waiting.
+    /// When the poll stops waiting.
     until: Instant,
     client: Rc<Responder>,
     /// The receipt of an `Acquire` with an idempotency key.

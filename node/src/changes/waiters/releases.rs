@@ -42,7 +42,7 @@ impl<H: Host> Releases<H> {
         });
     }
 
-    /// Passes on the release of a key, if one is held.
+    /// Dispatches the delayed release of a key, if there is one.
     pub(super) fn dispatch(&self, key: &[u8]) {
         let held = self.by_key.borrow_mut().remove(key);
         if let Some((request, responder)) = held {

@@ -1,4 +1,4 @@
-//! Both halves of the waiters against a fake shard.
+//! Tests the relay and the parking against a fake shard.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
@@ -33,7 +33,7 @@ struct FakeShard {
     version: Cell<u64>,
     last_version: Cell<u64>,
     expires_at: Cell<Option<Instant>>,
-    /// The version that each request id was granted, by its sequence.
+    /// The version granted to each request ID, keyed by the ID's sequence number.
     sessions: RefCell<BTreeMap<u64, u64>>,
     log: RefCell<VecDeque<(Write, Responder)>>,
     is_leader: Cell<bool>,
@@ -309,7 +309,7 @@ fn wait_returns_when_the_key_expires_before_it_is_swept() {
 fn leader_that_is_cut_off_fails_its_waiters() {
     run(async |shard| {
         let clients = [shard.wait(1).await, shard.acquire(with_id(1)).await, shard.acquire(with_id(2)).await];
-        // A quiescent leader does not notice by itself.
+        // A quiescent leader does not notice by itself that it is cut off.
         shard.is_leader.set(false);
         shard.runtime.sleep(ROUND_MAX + RETRY_DURATION_MAX).await;
         for client in clients {
@@ -383,7 +383,7 @@ fn simultaneous_requests_for_a_free_key_propose_once() {
 }
 
 #[test]
-fn request_that_does_not_wait_neither_overtakes_nor_keeps_a_place() {
+fn acquire_without_waiting_neither_jumps_nor_joins_the_queue() {
     run(async |shard| {
         assert_eq!(shard.acquire(waiting(0)).await.granted(), None);
         let waiter = shard.acquire(waiting(60_000)).await;

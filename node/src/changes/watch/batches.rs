@@ -12,7 +12,8 @@ use crate::changes::history::api::{ChangeReader, History, HistoryError, PageLimi
 
 const PAGE_LIMITS: PageLimits = PageLimits { changes_max: 4_096, bytes_max: PAGE_BYTES_MAX };
 
-/// Beyond this many bytes of values, a batch omits the large ones. A small request can touch gigabytes of them.
+/// Once a batch has this many bytes of values, it omits further large values. A small request can touch gigabytes of
+/// values.
 const VALUE_BYTES_MAX: usize = 8 << 20;
 
 /// A reader that holds back the changes of a version until it has all of them.

@@ -14,7 +14,7 @@ use super::cursor::Position;
 use super::range::WatchRange;
 use super::reply::EncodedChange;
 
-/// The memory of a buffered change apart from its key and value.
+/// The memory that a buffered change uses, without its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 384;
 
 /// A key or value is held once as it was read, and once encoded.
@@ -35,7 +35,7 @@ pub(super) struct Buffer {
 /// One buffered change.
 pub(super) struct Event {
     change: v1::Change,
-    /// The change as it was last encoded, for other watchers of that range.
+    /// The latest encoding of the change and the range that it was encoded for. Other watchers of that range reuse it.
     shared: RefCell<Option<(Rc<WatchRange>, EncodedChange)>>,
 }
 
@@ -76,7 +76,7 @@ impl Buffer {
         self.bytes
     }
 
-    /// Whether no change after this position is missing from the front of the buffer.
+    /// Whether the buffer starts early enough to hold every change after this position.
     pub(super) fn reaches_back_to(&self, position: Position) -> bool {
         self.start <= position.after
     }

@@ -53,7 +53,7 @@ impl<H: History> CatchUp<H> {
         Self { kept: RefCell::default() }
     }
 
-    /// Returns a page that ends after `wanted.from`. It may be empty.
+    /// Returns the next page, whose end position is beyond `wanted.from`. It may have no changes.
     pub(super) async fn page(
         &self,
         clock: &impl Clock,

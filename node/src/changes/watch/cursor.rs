@@ -37,7 +37,8 @@ pub(super) struct Position {
 /// How far a watch has come.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Phase {
-    /// The initial state: the keys from `next_key` on whose version is at most `version` remain.
+    /// The watch is scanning the initial state. It has yet to deliver the keys from `next_key` on whose version is at
+    /// most `version`.
     Scanning { version: u64, next_key: Bytes },
     /// The rest of the initial state: the changes made during the scan, which ended at version `until`.
     Completing { position: Position, until: u64 },
@@ -48,12 +49,12 @@ pub(super) enum Phase {
 /// Encodes and decodes the cursors of one range in one cluster.
 pub(super) struct CursorCodec {
     cluster: u32,
-    /// The checksum of the range so far.
+    /// A checksum state that already includes the range.
     range: crc32fast::Hasher,
 }
 
 impl Position {
-    /// After all changes up to this version.
+    /// The position after all changes up to this version.
     pub(super) fn after(version: u64) -> Self {
         Self { after: version, skip: 0 }
     }
@@ -101,7 +102,8 @@ impl CursorCodec {
     }
 
     /// # Errors
-    /// `InvalidArgument` if the text is no cursor of this range, and `HistoryGone` if it is of another cluster.
+    /// `InvalidArgument` if the text is not a cursor for this range, and `HistoryGone` if it comes from another
+    /// cluster.
     pub(super) fn decode(&self, text: &str) -> Result<Phase, Failure> {
         let (cluster, phase) = self.parse(text).ok_or_else(invalid_cursor)?;
         if cluster != self.cluster {

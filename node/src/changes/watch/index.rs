@@ -12,7 +12,7 @@ use super::range::WatchRange;
 
 /// A multimap from ranges to values.
 pub(super) struct RangeIndex<T> {
-    /// By the length of the common prefix, then by that prefix. No inner map is empty.
+    /// The entries, grouped by the length of their common prefix and then by that prefix. No inner map is empty.
     groups: BTreeMap<usize, BTreeMap<Bytes, Group<T>>>,
     next_id: u64,
 }

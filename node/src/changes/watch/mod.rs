@@ -85,11 +85,12 @@ impl<R: Runtime, H: History + 'static> Hub<R, H> {
         Rc::new(Self { runtime, history, metrics, tails, catch_up, reads })
     }
 
-    /// Serves an authorized request, and returns the encoded `WatchReply`. The caller enforces the request's timeout,
-    /// by dropping the future.
+    /// Serves an authorized request, and returns the encoded `WatchReply`. The caller enforces the request's timeout by
+    /// dropping the future.
     ///
     /// # Errors
-    /// `InvalidArgument`, `HistoryGone`, or `Unavailable` if a watch cannot start. A watch that has a cursor pauses.
+    /// `InvalidArgument`, `HistoryGone`, or `Unavailable` if a watch cannot start. A watch that already has a cursor
+    /// pauses instead of failing with `Unavailable`.
     pub(crate) async fn poll(
         self: &Rc<Self>,
         scanner: &impl ShardScanner,
@@ -147,7 +148,7 @@ impl<R: Runtime, H: History + 'static> Hub<R, H> {
         self.catch_up.page(&self.runtime, &self.history, tail, wanted).await
     }
 
-    /// Waits until a watcher may read from the shards. A paused watch gets no turn, which it would only occupy.
+    /// Waits until a watcher may read from the shards. A paused watch gets no turn, because it could not use it.
     async fn turn_to_read(&self, tail: &Tail) -> Result<Share, Interrupt> {
         let turn = self.reads.take(1).await;
         if tail.is_retired() {

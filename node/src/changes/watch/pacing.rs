@@ -12,7 +12,8 @@ const WATCHERS_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// The rate of changes is measured over this period.
 const PERIOD: Duration = Duration::from_millis(100);
 
-/// Each change of the last period beyond this number, which is 2,000 per second, lengthens the pause.
+/// The pause grows with each change beyond this number in the last period. The number corresponds to 2,000 changes per
+/// second.
 const UNPACED_CHANGES_MAX: usize = 200;
 const EXCESS_CHANGE_RATE: Rate = Rate::one_per(Duration::from_micros(20));
 const CHANGES_PAUSE_MAX: Duration = Duration::from_millis(10);
@@ -56,7 +57,7 @@ impl Pacing {
 mod tests {
     use super::*;
 
-    /// The last pause of a second in which each millisecond has a read with so many changes.
+    /// Simulates one second with a read of `changes` changes per millisecond, and returns the last pause.
     fn steady(pacing: &mut Pacing, changes: usize, watchers_woken: usize) -> Option<Duration> {
         let at = |ms| Instant::default() + Duration::from_millis(ms);
         let pauses = (0..1_000).map(|ms| pacing.pause_after(at(ms), Published { changes, watchers_woken }));

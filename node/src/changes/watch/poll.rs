@@ -28,7 +28,7 @@ use super::tail::{Tail, VERSION_TIMEOUT};
 use super::{ClusterInfo, Hub, Interrupt};
 use crate::changes::history::api::{History, HistoryError};
 
-/// The changes in a reply if the request has no limit, and the highest limit.
+/// The default and the maximum number of changes in a reply.
 const CHANGES_DEFAULT: usize = 1_000;
 const CHANGES_MAX: usize = 10_000;
 
@@ -38,7 +38,7 @@ const REPLY_BYTES_MAX: usize = 512 << 10;
 /// How long a request to a paused watch waits before it reports the unavailable shards.
 const NOTICE_DELAY: Duration = Duration::from_secs(3);
 
-/// How long and how often a request retries a read of its own, so that an election is not reported as a pause.
+/// How long and at what interval a request retries its own reads, so that an election is not reported as a pause.
 const RETRY_DURATION_MAX: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -57,11 +57,12 @@ pub(super) struct Poll<'a, R: Runtime, H: History, S> {
     began: Instant,
     /// The log time at `began`, as a version. A lower version is not in the future, even if no shard has issued it.
     present: u64,
-    /// When the request stops waiting for changes. If this is `began`, it returns what has been acknowledged.
+    /// When the request stops waiting for changes. If this equals `began`, the request returns the writes that are
+    /// already acknowledged.
     wait_until: Instant,
     /// How long the request may work beyond `wait_until`.
     grace: Duration,
-    /// Replaces a shared tail that other keys have paused.
+    /// A tail for this request alone, used when other keys have paused the shared tail.
     private_tail: RefCell<Option<PrivateTail>>,
 }
 
@@ -110,7 +111,7 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
         began: now,
         present: version_at(cluster.log_time_ms),
         wait_until: now + Duration::from_millis(wait_ms.min(WAIT_MS_MAX).into()),
-        // The other half is left for the step in progress, and for the reply to reach the client.
+        // The other half of the timeout is left for the step in progress, and for the reply to reach the client.
         grace: Duration::from_millis(request.timeout_ms.into()) / 2,
         private_tail: RefCell::new(None),
     };
@@ -155,15 +156,15 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
         }
     }
 
-    /// Makes the watched shards, which are at `current`, promise a version from a client. If that version is in the
-    /// future, it returns the cluster's latest one instead.
+    /// Makes the watched shards, whose version is `current`, promise that later writes exceed a client's `version`. If
+    /// `version` is in the future, returns the cluster's latest version instead.
     async fn promise_unless_future(&self, version: u64, current: u64) -> Result<Option<u64>, HistoryError> {
         if version <= current {
             return Ok(None);
         }
         let (history, deadline) = (&self.hub.history, || self.hub.runtime.now() + VERSION_TIMEOUT);
         if version >= self.present {
-            // Another shard may be ahead of time, for example after an election.
+            // Another shard's version may be ahead of log time, for example after an election.
             let latest = history.latest_version(version, deadline()).await?;
             if latest < version {
                 return Ok(Some(latest));
@@ -174,7 +175,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
         Ok(None)
     }
 
-    /// Rejects the version of a cursor that the cluster has not reached, because the watch would skip changes.
+    /// Rejects a cursor whose version the cluster has not reached, because the watch would skip changes.
     async fn check_cursor(&self, tail: &Tail, version: u64) -> Result<(), Interrupt> {
         if tail.reach(0).await? >= version {
             return Ok(());
@@ -218,7 +219,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
         }
     }
 
-    /// Waits for a reason to try again after a pause. Returns false if it is time to report the pause instead.
+    /// Waits until a paused request should retry. Returns false if it is time to report the pause instead.
     async fn await_retry(&self, tail: &Tail) -> bool {
         let runtime = &self.hub.runtime;
         if tail.is_paused() {
@@ -404,7 +405,8 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
         }
     }
 
-    /// Marks the changes as one transaction, which ends if `next` is beyond the initial state.
+    /// Builds a reply that marks the changes as one transaction. The transaction ends if `next` is past the initial
+    /// state.
     fn initial_reply(&self, mut changes: Vec<v1::Change>, next: &Phase) -> Reply {
         for change in &mut changes {
             (change.initial, change.transaction, change.ends_transaction) = (true, 0, false);

@@ -75,7 +75,8 @@ impl WatchRange {
         }
     }
 
-    /// A prefix of every key in the range. For the range of a prefix, it is that prefix without trailing 0xff bytes.
+    /// Returns a prefix that all keys in the range share. If the range was made from a prefix, this is that prefix
+    /// without trailing 0xff bytes.
     pub(super) fn common_prefix(&self) -> Bytes {
         let shared = self.start.iter().zip(&self.end).take_while(|(start, end)| start == end).count();
         let ends_a_prefix = self.end.len() == shared + 1
@@ -83,8 +84,9 @@ impl WatchRange {
         self.start.slice(..shared + usize::from(ends_a_prefix))
     }
 
-    /// A range that covers both, rounded outward to their common prefix or else to whole first bytes. Rounding makes a
-    /// series of watches such as `job/1`, `job/2`, ... widen a tail a few times instead of once each.
+    /// Returns a range that covers both ranges, rounded outward to their common prefix or else to whole first bytes.
+    /// With rounding, a series of watches such as `job/1`, `job/2`, ... widens a tail only a few times, not once per
+    /// watch.
     pub(super) fn widened(&self, other: &Self) -> Self {
         let end = match self.end.is_empty() || other.end.is_empty() {
             true => Bytes::new(),
@@ -128,7 +130,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn one_key_depends_on_one_position() {
+    fn single_key_watch_depends_on_one_ring_position() {
         let range = WatchRange::new(b"a", &successor(b"a")).unwrap();
         assert_eq!(range.part(range.scope(64)), HashRange::of_key(b"a"));
         assert_eq!(prefix("a").part(range.scope(64)), SliceNumber::of_key(b"a", 64).range(64));

@@ -33,7 +33,7 @@ pub(super) struct ScanRequest<'a> {
     pub(super) range: &'a WatchRange,
     pub(super) next_key: &'a Bytes,
     pub(super) limit: PageLimit,
-    /// For each shard's page.
+    /// The timeout of each shard's page.
     pub(super) timeout_ms: u32,
 }
 
@@ -94,7 +94,8 @@ pub(super) async fn page(
     }
 }
 
-/// The poll repeats a page that has paused, with the ring of that time.
+/// Converts a shard's failure into an interrupt. The poll retries a paused page with the ring that is current at the
+/// retry.
 fn interrupt(shard: ShardNumber, failure: Failure) -> Interrupt {
     match failure.is_transient()
         || matches!(failure.code, ErrorCode::DeadlineExceeded | ErrorCode::RangeMoved)

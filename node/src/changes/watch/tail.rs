@@ -39,7 +39,8 @@ pub(super) struct Tail {
     state: RefCell<State>,
     /// The shards that hold the tail back.
     unavailable: RefCell<Vec<ShardNumber>>,
-    /// Watchers that have all of the buffer's changes. Each receives a version up to which its range has none.
+    /// The watchers that have received all buffered changes. When woken, each receives a version up to which its range
+    /// has no further change.
     parked: RefCell<RangeIndex<oneshot::Sender<u64>>>,
     /// Tasks that wait for any change of the tail.
     observers: RefCell<Vec<oneshot::Sender<()>>>,
@@ -118,8 +119,8 @@ impl Tail {
         !self.unavailable.borrow().is_empty()
     }
 
-    /// Whether a watch of one key may be paused only because of another key of this tail: one that a transaction has
-    /// prepared, or that is on another shard. `owner` is the shard of the key, and `None` for a watch of a range.
+    /// True if a watch of one key may be paused only because of another key in this tail, which is locked by a prepared
+    /// transaction or is on another shard. `owner` is the shard of the watched key, or `None` for a watch of a range.
     pub(super) fn is_paused_by_other_keys(&self, range: &WatchRange, owner: Option<ShardNumber>) -> bool {
         owner.is_some_and(|owner| self.unavailable.borrow().iter().any(|shard| *shard != owner))
             && self.range != *range
@@ -191,7 +192,7 @@ impl Tail {
         }
     }
 
-    /// Records the tail's range, and returns a version between all acknowledged and all future writes.
+    /// Starts recording the tail's range, and returns a version between all acknowledged and all future writes.
     pub(super) async fn current_version(
         &self,
         clock: &impl Clock,
@@ -201,7 +202,7 @@ impl Tail {
         self.request_version(clock, history, self.versions.begun.get()).await
     }
 
-    /// Returns the result of a request for the current version, other than the first `begun_before` requests.
+    /// Returns the current version, ignoring the results of the first `begun_before` requests for it.
     async fn request_version(
         &self,
         clock: &impl Clock,
@@ -256,7 +257,7 @@ impl Tail {
 
     /// Follows the range until the tail is retired, idle, or has lost its history. `on_step` runs after each read.
     pub(super) async fn run(&self, clock: &impl Clock, history: &impl History, on_step: impl Fn()) {
-        // The first watcher's version will do, and then that watcher is not behind the buffer.
+        // Reuse the version that the first watcher requested, so that this watcher does not start behind the buffer.
         let mut begun_before = 0;
         while self.is_needed(clock.now()) {
             match self.request_version(clock, history, begun_before).await {

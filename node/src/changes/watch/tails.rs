@@ -9,11 +9,12 @@ use krita_runtime::Instant;
 use super::range::{Scope, WatchRange};
 use super::tail::Tail;
 
-/// The most tails over all shards, and the most for the single keys of one slice. Beyond that, tails are widened.
+/// The most tails for range watches, and the most for the single-key watches of one slice. Beyond these limits, tails
+/// are widened.
 const TAILS_MAX: usize = 16;
 const TAILS_PER_SLICE_MAX: usize = 4;
 
-/// The memory of all buffers of a core.
+/// The memory limit for all buffers of a core.
 pub(super) const BUFFERED_BYTES_MAX: usize = 16 << 20;
 
 /// The tails of one core, by scope.
@@ -25,7 +26,7 @@ pub(super) struct Tails {
 
 struct Entry {
     tail: Rc<Tail>,
-    /// It resulted from the limit on tails, so more watches near its range are likely.
+    /// True if the tail was widened because of the limit on tails, so more watches near its range are likely.
     is_widened: bool,
 }
 

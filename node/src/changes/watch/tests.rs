@@ -44,7 +44,7 @@ struct Fake(Rc<FakeShards>);
 struct FakeShards {
     runtime: SimRuntime,
     clock: Cell<u64>,
-    /// The clock of a shard that no watch of one key depends on, if it is higher.
+    /// The version clock of another shard, on which no single-key watch depends. It matters only if it is the highest.
     other_clock: Cell<u64>,
     floor: Cell<u64>,
     log: RefCell<Vec<v1::Change>>,

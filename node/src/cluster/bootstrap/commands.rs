@@ -21,9 +21,9 @@ const WAITING: &str =
 /// The cluster that an empty node is to be part of.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Target {
-    /// A new one, with the peers at these addresses.
+    /// A new cluster, formed with the peers at these addresses.
     Create(Vec<String>),
-    /// An existing one, which has members at these addresses.
+    /// An existing cluster, which has members at these addresses.
     Join(Vec<String>),
 }
 

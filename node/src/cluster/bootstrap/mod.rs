@@ -40,8 +40,8 @@ mod commands;
 mod forming;
 mod phase;
 
-/// The slices of a cluster that is formed without `shards`. Earlier releases have as many shards by default, so they
-/// can form a cluster with this one.
+/// The number of slices of a cluster that is formed without the `shards` setting. Earlier releases default to the same
+/// number of shards, so they can form a cluster with this release.
 const SLICES_DEFAULT: u32 = 64;
 
 /// The pause between two rounds of join requests.
@@ -155,7 +155,8 @@ impl<R: Runtime> Bootstrap<R> {
         self.lifecycle.finish();
     }
 
-    /// Enters the phase in which an empty node pursues `target`. An error leaves the phase unchanged.
+    /// Enters the phase in which an empty node creates or joins the `target` cluster. An error leaves the phase
+    /// unchanged.
     fn prepare(&self, target: Target) -> Result<Plan, NodeFailure> {
         match target {
             Target::Create(peers) => self.prepare_forming(peers, None),

@@ -35,7 +35,7 @@ pub(super) enum Phase {
 }
 
 impl Phase {
-    /// Stops forming, if the node was, in order to join an existing cluster.
+    /// Stops any forming that is in progress, in order to join an existing cluster.
     pub(super) fn start_joining(&mut self) {
         let abandoned = match std::mem::take(self) {
             Self::Starting | Self::AwaitingCommand => None,
@@ -50,7 +50,7 @@ impl Phase {
         *self = Self::Joined { joined: Box::new(joined), was_forming: self.has_begun_forming() };
     }
 
-    /// Whether the node forms a cluster, or did before it started to join.
+    /// True if the node is forming a cluster, or was forming one before it started to join.
     pub(super) fn has_begun_forming(&self) -> bool {
         match self {
             Self::Starting | Self::AwaitingCommand => false,

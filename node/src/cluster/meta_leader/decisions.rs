@@ -1,5 +1,5 @@
-//! Describes the planner's steps: for a dry run, and for the log and the audit log. `state` is always the one for which
-//! the step was planned.
+//! Describes the planner's steps for a dry run, the log and the audit log. `state` is always the state for which the
+//! step was planned.
 
 use krita_node_base::audit::AuditEvent;
 use krita_node_meta::planner::sharding::shards_wanted;

@@ -14,7 +14,8 @@ use krita_runtime::{Instant, Runtime};
 use crate::context::{Handles, ReplicaSet};
 use crate::peers::Peers;
 
-/// A node that gossip does not know is down after this much silence. A new leader reports no node as down before then.
+/// A node that is unknown to gossip counts as down after it has been silent for this long. A new leader also waits this
+/// long before it reports any node as down.
 pub(crate) const DOWN_AFTER: Duration = Duration::from_secs(4);
 
 /// A replica of shard 0 keeps up if it lags by fewer entries than this.
@@ -128,7 +129,7 @@ fn is_up(standing: Option<Standing>, is_in_contact: bool) -> bool {
 fn keeps_up(follower: &FollowerStatus, commit: Index) -> bool {
     let is_close =
         follower.mode == ReplicationMode::Pipeline && follower.matched.0 + LAG_ENTRIES_MAX > commit.0;
-    // A suspect replica may have to wait for a voter that is gone.
+    // A suspect replica does not count, because it may have to wait for a voter that is gone.
     (follower.is_caught_up || is_close) && !follower.suspect
 }
 

@@ -26,7 +26,8 @@ use crate::context::Handles;
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The limits of one round: shards that are compared with the map, jobs, and steps of each job.
+/// The limits of one round: how many shards are compared with the map, how many jobs advance, and how many steps each
+/// job takes.
 const RECONCILED_MAX: usize = 16;
 const JOBS_MAX: usize = 64;
 const STEPS_MAX: usize = 8;
@@ -55,8 +56,8 @@ impl JobDriver {
         Self { meta: handles.meta.clone() }
     }
 
-    /// Copies the configurations of a few shards without a job into the map, which finds changes that did not come from
-    /// this leader. Returns whether the map changed.
+    /// Copies the Raft configurations of a few shards that have no job into the map. This picks up changes that this
+    /// leader did not make. Returns whether the map changed.
     pub(super) async fn reconcile_map(
         &self,
         host: &(impl MetaGroup + ShardRequests),
@@ -180,8 +181,8 @@ async fn execute(shards: &impl ShardRequests, job: JobNumber, order: &ShardOrder
     }
 }
 
-/// The node of a new replica that cannot catch up because its disk is full. Such a job would block every other change
-/// of its shard, including the replacement of a lost replica.
+/// Returns the job's destination node if the new replica cannot catch up because that node's disk is full. Such a job
+/// would block every other change of its shard, including the replacement of a lost replica.
 fn full_destination(next: &Next, job: &Job, health: &Health) -> Option<NodeNumber> {
     let (Next::Wait(Waiting::ForCatchUp), JobKind::Change(change)) = (next, job.kind) else { return None };
     let destination = node_of(change.enters?);

@@ -47,7 +47,7 @@ pub(crate) struct MetaLeader<R: Runtime, H> {
 /// What a leader remembers between rounds. Losing it costs only time.
 #[derive(Default)]
 struct Memory {
-    /// The term in which this node leads, and its first round in that term.
+    /// The term in which this node leads, and the time of its first round in that term.
     leading: Option<(Term, Instant)>,
     stalled: StalledDisks,
     cursor: JobCursor,
@@ -102,7 +102,7 @@ impl<R: Runtime, H: MetaGroup + ShardRequests + AuditTrail> MetaLeader<R, H> {
         for command in &commands {
             is_busy |= self.host.try_command(command).await;
         }
-        // Both may wait for the same leaderless shard.
+        // Run both concurrently, because they may wait for the same leaderless shard.
         let reconcile = self.jobs.reconcile_map(&self.host, state, &mut memory.cursor);
         is_busy |= join(reconcile, self.observer.poll(&self.host, state, &mut memory.polls)).await.0;
         let progress = self.jobs.drive_all(&self.host, state, &health, &mut memory.cursor).await;

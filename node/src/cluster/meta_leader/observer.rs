@@ -85,7 +85,8 @@ impl<R: Runtime> Observer<R> {
         });
     }
 
-    /// Nodes do not report their reserves, so this node's stands in for them.
+    /// A node's free disk space beyond the reserve. Nodes do not report their reserves, so this node's reserve is used
+    /// for all.
     fn free_bytes(&self, node: NodeNumber) -> u64 {
         let is_own = self.replicas.cluster().is_some_and(|cluster| cluster.node_number == node.0);
         let space = if is_own { self.peers.own_space() } else { self.peers.space_of(node.0, META_SHARD) };

@@ -179,8 +179,9 @@ async fn start(group: &impl MetaGroup, state: &MetaState, steps: &[Step]) -> Vec
     started
 }
 
-/// Whether a step starts without a request. With the `balance` setting, all do. Without it, an operator may be placing
-/// replicas manually, so steps that only optimize or remove replicas of data shards wait for a rebalance.
+/// Whether a step starts automatically. With the `balance` setting, all steps do. Without it, an operator may be
+/// placing replicas manually, so steps that only optimize or remove replicas of data shards wait until the operator
+/// requests a rebalance.
 fn is_automatic(step: &Step, balances: bool) -> bool {
     match step {
         Step::Change(start) => match start.reason {

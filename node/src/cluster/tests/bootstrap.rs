@@ -43,7 +43,7 @@ fn addresses(addresses: &[&str]) -> v1::NodeAddresses {
     v1::NodeAddresses { addresses: addresses.iter().map(|address| (*address).to_owned()).collect() }
 }
 
-/// Records that this node joined, as number 4, a cluster with this name.
+/// Records that this node joined the cluster `cluster_name` as node 4.
 async fn store_admission(fixture: &Fixture, cluster_name: &str) {
     let mut record =
         ClusterRecord { cluster_name: cluster_name.to_owned(), ..fixture.cluster(3).record.clone() };

@@ -30,7 +30,7 @@ async fn read_tokens(fixture: &Fixture, read: v1::ClusterRead) -> Vec<(String, b
     tokens.into_iter().map(|token| (token.name, !token.digest.is_empty())).collect()
 }
 
-/// A token that may read the prefix of its name, and whose secret the node generates.
+/// Creates a token that may read the keys whose prefix is the token's name. The node generates the secret.
 fn create_token(name: &'static str) -> MetaChange {
     let grants = vec![Grant { key_prefix: name.into(), rights: Rights::READ }];
     MetaChange::Access(AccessChange::CreateToken(

@@ -120,7 +120,7 @@ fn join(node: NodeDescription) -> Join {
 struct FakeHost {
     /// The state of shard 0 while this node is its leader.
     led: RefCell<Option<Arc<MetaState>>>,
-    /// Each proposal is overtaken by one of these, which is applied just before it.
+    /// Competing commands. One of them is applied just before each proposal.
     competing: RefCell<Vec<Command>>,
     proposals: Cell<u32>,
     barriers: Cell<u32>,

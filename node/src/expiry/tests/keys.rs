@@ -118,7 +118,7 @@ fn touch_of_keys_on_disk_keeps_values_and_changes_versions() {
 }
 
 #[test]
-fn duplicate_put_extends_nothing_and_another_ttl_is_another_request() {
+fn duplicate_put_keeps_the_deadline_and_must_have_the_same_ttl() {
     run(async |shard| {
         let register_until_ms = shard.now_ms() + 10_000;
         let id = v1::RequestId {

@@ -320,7 +320,7 @@ impl Fixture {
         self.context.store().checkpoint(ShardId(SHARD.0), meta).await.unwrap();
     }
 
-    /// Writes `count` keys "k00000", "k00001" and so on, with one deadline.
+    /// Writes `count` keys "k00000", "k00001" and so on, all with the same deadline.
     async fn fill(&self, count: usize, expiry: Expiry) {
         let puts: Vec<_> = (0..count).map(|number| put_with(format!("k{number:05}"), expiry)).collect();
         for batch in puts.chunks(5_000) {

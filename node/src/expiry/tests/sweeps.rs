@@ -36,7 +36,7 @@ fn past_deadline_is_swept_although_the_queue_is_trimmed_beyond_it() {
 }
 
 #[test]
-fn mass_expiry_is_paced_and_passes_a_locked_key() {
+fn mass_expiry_is_paced_and_skips_a_locked_key() {
     run(async |shard| {
         shard.fill(10_000, Expiry::At { at_ms: shard.now_ms() + 2_000 }).await;
         shard.checkpoint().await;

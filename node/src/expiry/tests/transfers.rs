@@ -70,7 +70,7 @@ fn overdue_lease(shard: &Fixture) -> [(&'static str, Bytes, KeyState); 1] {
 #[test]
 fn imported_lease_gets_its_full_ttl_from_the_take_over() {
     run(async |shard| {
-        // The timers and the lease clock cover the log time of the imported lease, and have run out by the take-over.
+        // The timers and the lease clock cover the log time of the imported lease, and have expired by the take-over.
         let lease = overdue_lease(&shard);
         shard.write(put_with("earlier", Expiry::Lease { ttl_ms: 100 })).await;
         import(&shard, &lease, LeaseTtls::Full).await;

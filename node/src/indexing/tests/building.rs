@@ -92,7 +92,7 @@ fn a_build_waits_while_the_disk_is_full_but_a_drop_does_not() {
 fn an_index_that_is_dropped_and_created_again_is_rebuilt_and_leaves_nothing_behind() {
     run(async |fixture| {
         load(&fixture).await;
-        // With an older index below it, its entries cannot be trimmed.
+        // Create an older index first, so that the entries of the dropped index cannot be trimmed.
         fixture.create_and_build("g").await;
         let first = fixture.create_and_build("f").await;
         fixture.drop_index(first);

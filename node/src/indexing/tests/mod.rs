@@ -167,7 +167,7 @@ impl Fixture {
         assert!(matches!(outcome, Outcome::Applied(_)));
     }
 
-    /// Makes the only replica start a new term, which forgets all that the leader had in memory.
+    /// Makes the only replica start a new term, which discards the leader's in-memory state.
     async fn elect(&self) {
         self.replica(|replica| replica.raft_mut().step_down(raft_time(self.now())));
         let is_led =

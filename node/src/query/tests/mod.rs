@@ -64,7 +64,7 @@ struct Fixture {
 struct Network {
     runtime: SimRuntime,
     service: Rc<QueryService<SimRuntime>>,
-    /// What the coordinator believes.
+    /// The ring as the coordinator knows it.
     ring: RefCell<Arc<ShardRing>>,
     latency: Cell<Duration>,
     /// Whether each of the next requests fails.
@@ -72,7 +72,7 @@ struct Network {
     /// This shard serves only stale reads.
     without_quorum: Cell<Option<u32>>,
     fallbacks: Cell<u32>,
-    /// What shard 0 has.
+    /// The indexes that shard 0 lists.
     indexes: RefCell<Vec<NamedIndex>>,
 }
 

@@ -98,7 +98,7 @@ fn pages_advance_through_deleted_keys() {
 }
 
 #[test]
-fn last_keys_cost_as_little_as_the_first() {
+fn reading_the_last_keys_costs_no_more_than_reading_the_first() {
     run(async |fixture| {
         fixture.fill(1_000, |_| String::new()).await;
         let first = fixture.page(&v1::Query { items_max: 10, ..all() }).await.unwrap();

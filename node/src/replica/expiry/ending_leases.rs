@@ -11,10 +11,10 @@ use krita_runtime::Instant;
 
 use crate::replica::expiry::SWEEP_TIMEOUT;
 
-/// The most leases at a time. Further ones get their turn when these have ended.
+/// The most leases that are tracked at a time. Further leases are tracked once these have ended.
 const LEASES_MAX: usize = 1_024;
 
-/// Maps each key to the time at which its entry expires, unless another sweep lists the key.
+/// Maps each key to the time at which it is removed from this map. Another sweep that lists the key extends that time.
 #[derive(Default)]
 pub(super) struct EndingLeases(BTreeMap<Bytes, Instant>);
 

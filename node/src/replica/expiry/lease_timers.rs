@@ -7,7 +7,8 @@
 use krita_engine::Deadline;
 use krita_runtime::Instant;
 
-/// The offsets within a segment differ by at most this many milliseconds, so a segment extends a lease by no more.
+/// The clock offsets within a segment differ by at most this many milliseconds, so a segment extends a lease by at most
+/// this much.
 const TOLERANCE_MS: i128 = 25;
 
 const SEGMENTS_MAX: usize = 256;
@@ -19,19 +20,21 @@ pub(super) struct LeaseTimers {
     segments: Vec<Segment>,
 }
 
-/// The renewals after the previous segment's, up to a log time. Other times are monotonic, in milliseconds.
+/// The renewals from the end of the previous segment up to a log time. All other times are milliseconds on the
+/// monotonic clock.
 #[derive(Clone, Copy, Debug)]
 struct Segment {
     through_log_ms: u64,
     /// An upper bound on when the renewals were applied.
     applied_by_ms: i128,
-    /// The bounds of the time of applying minus the log time.
+    /// The bounds on the offset, which is the monotonic time at which a renewal was applied minus its log time.
     offset_min_ms: i128,
     offset_max_ms: i128,
 }
 
 impl LeaseTimers {
-    /// For a replica that has restored a state with this log time. The timers of its leases start now.
+    /// Creates the timers of a replica that has restored a state with this log time. The timers of its leases start
+    /// now.
     pub(super) fn new(log_time_ms: u64, now: Instant) -> Self {
         let unknown = i128::from(u64::MAX);
         let restored =
@@ -102,7 +105,7 @@ pub(super) fn renewed_ms(lease: Deadline) -> u64 {
     lease.at_ms.saturating_sub(lease.lease_ms.into())
 }
 
-/// Rounded down.
+/// Converts an instant to milliseconds, rounding down.
 fn milliseconds(instant: Instant) -> i128 {
     (instant.as_nanoseconds() / 1_000_000).into()
 }

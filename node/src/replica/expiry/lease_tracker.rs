@@ -20,8 +20,8 @@ use super::lease_timers::{LeaseTimers, renewed_ms};
 /// The shortest interval between checkpoints.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
 
-/// Above that, the interval is this fraction of the time until the first lease is due, or of the leader's tenure if
-/// that is shorter. A restart loses at most one interval.
+/// The interval between checkpoints is the time until the first lease is due, or the leader's tenure if that is
+/// shorter, divided by this number. It is at least `INTERVAL_MIN`. A restart loses at most one interval.
 const INTERVAL_DIVISOR: u32 = 20;
 
 /// A checkpoint that is not applied within this time is proposed again.
@@ -31,7 +31,7 @@ pub(super) const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct LeaseTracker {
     timers: LeaseTimers,
-    /// A copy of the state machine's.
+    /// A copy of the state machine's lease clock.
     clock: LeaseClock,
     /// An upper bound on when the clock's last checkpoint was proposed.
     checkpointed_by: Instant,
@@ -50,7 +50,8 @@ struct Proposed {
 }
 
 impl LeaseTracker {
-    /// For a state that was just restored from disk or from a Raft snapshot; `None` for shard 0.
+    /// Creates the tracker for a state that was just restored from disk or from a Raft snapshot. `machine` is `None`
+    /// for shard 0.
     pub(crate) fn new(machine: Option<&Machine>, now: Instant) -> Self {
         Self {
             timers: LeaseTimers::new(machine.map_or(0, Machine::log_time_ms), now),
@@ -104,7 +105,7 @@ impl LeaseTracker {
         self.clock.clone_from(machine.lease_clock());
     }
 
-    /// Records that a checkpoint of this term was applied, which had been proposed by `proposed_by`.
+    /// Records that a checkpoint of this term was applied. It was proposed no later than `proposed_by`.
     pub(in crate::replica) fn observe_checkpoint(
         &mut self,
         clock: &LeaseClock,
@@ -122,7 +123,8 @@ impl LeaseTracker {
         }
     }
 
-    /// Whether the leader of this term should propose a checkpoint, if no lease is due before `until_first_due`.
+    /// Whether the leader of this term should propose a checkpoint. `until_first_due` is the time until the first lease
+    /// is due.
     pub(super) fn is_checkpoint_due(&self, term: Term, until_first_due: Duration, now: Instant) -> bool {
         let Some(proposed) = self.proposed.filter(|proposed| proposed.term == term) else { return true };
         let interval = match proposed.is_in_flight {

@@ -28,11 +28,11 @@ const SKIPPED_MAX: usize = 256;
 /// How long to search for a first live key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Effort {
-    /// Not at all: the page only pins the view, while writers wait.
+    /// Do not search: the page only pins the view, and writers are waiting.
     None,
-    /// For [`EXAMINED_MAX`] keys. The next page will read the same view.
+    /// Search up to [`EXAMINED_MAX`] keys. The next page will read the same view.
     Bounded,
-    /// Until the request's deadline, because the next page would have to start again.
+    /// Search until the request's deadline, because the next page would have to start again.
     Until(Instant),
 }
 

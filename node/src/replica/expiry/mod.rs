@@ -41,7 +41,7 @@ const SWEEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a replica knows about its deadlines, beyond the replicated state.
 pub(crate) struct Deadlines {
-    /// By [`Queue`].
+    /// The earliest item of each queue; indexed by [`Queue`].
     earliest: [Earliest; Queue::ALL.len()],
     ending: EndingLeases,
     /// The number of queue items inserted since the sweeper last took it.
@@ -51,14 +51,14 @@ pub(crate) struct Deadlines {
 /// A lower bound on the log times of a queue's items: the lesser of the two fields.
 #[derive(Clone, Copy, Default)]
 struct Earliest {
-    /// Of the items that existed when the sweeper last began to read the queue.
+    /// The bound for the items that existed when the sweeper last began to read the queue.
     read_ms: u64,
-    /// Of those inserted since.
+    /// The bound for the items inserted since that read began.
     inserted_ms: u64,
 }
 
-/// The reads of one core that have stopped at a key, on their way back to their replicas. Each is a request in flight,
-/// which bounds their number.
+/// The reads of one core that have stopped at an expiring key and must be returned to their replicas. The limit on
+/// requests in flight bounds their number.
 #[derive(Default)]
 pub(crate) struct PostponedReads {
     reads: RefCell<Vec<(ShardNumber, Blocked, Postponed)>>,
@@ -79,7 +79,8 @@ impl PostponedReads {
 }
 
 impl Deadlines {
-    /// For a state that was restored from a checkpoint or a Raft snapshot: any key may be due.
+    /// Creates the deadlines for a state that was restored from a checkpoint or a Raft snapshot, in which any key may
+    /// be due.
     pub(super) fn new() -> Self {
         Self { earliest: Default::default(), ending: EndingLeases::default(), inserts: Cell::new(0) }
     }
@@ -176,8 +177,8 @@ impl Deadlines {
 }
 
 impl<R: Runtime> ShardState<R> {
-    /// What is left of a lease on the monotonic clock, in milliseconds; 0 for any other key. It is never 0 for an
-    /// incoming lease, which the source may renew and hand over before a sweep is applied.
+    /// The remaining time of a lease on the monotonic clock, in milliseconds; 0 for any other key. It is never 0 for a
+    /// lease that is being imported, because the source may renew it and hand it over before a sweep is applied.
     pub(crate) fn lease_remaining_ms(&self, key: &[u8], deadline: Deadline, now: Instant) -> u32 {
         if !deadline.is_lease() {
             return 0;
@@ -268,7 +269,8 @@ impl<R: Runtime> Replica<R> {
         )
     }
 
-    /// Blocks a read until its obstacle is gone. If that is the log time, one entry advances it for all such reads.
+    /// Blocks a read until its obstacle is gone. If the obstacle is log time, a single entry advances it for all such
+    /// reads.
     pub(crate) fn postpone(&mut self, stamp: Stamp, read: Blocked, postponed: Postponed) {
         let proposed_ms = self.role.as_ref().map_or(0, |role| role.sweep_proposed_ms);
         if let Obstacle::LogTime(time_ms) = postponed.obstacle

@@ -20,9 +20,10 @@ pub(crate) enum Basis {
     Now,
     /// This log time or a later one. A read that starts again keeps its first time, so it cannot starve.
     Since(u64),
-    /// The lock time of the transaction with this number, on whose behalf it reads.
+    /// The lock time of the transaction with this number, for which the read runs.
     Lock(u64),
-    /// The applied log time, without waiting: a key lives while a lock from before its deadline is held.
+    /// The applied log time, so the read never waits. A key stays live while it has a lock that was taken before its
+    /// deadline.
     #[default]
     Applied,
 }
@@ -74,7 +75,7 @@ impl ReadTime {
         if deadline.is_none() { Ok(true) } else { self.evaluate(key, deadline) }
     }
 
-    /// What the read must wait for if an unread key may have the deadline `earliest_ms` or any later one.
+    /// Returns what the read must wait for, given that a key it has not read yet may expire at `earliest_ms` or later.
     pub(super) fn obstacle_to_pinning(&self, earliest_ms: u64) -> Option<Postponed> {
         let Basis::Since(since_ms) = self.basis else { return None };
         (earliest_ms.max(self.evaluated_ms + 1) <= since_ms)

@@ -23,7 +23,7 @@ use krita_runtime::Instant;
 use crate::replica::group::Group;
 use crate::replica::raft_time;
 
-/// A follower that lacks fewer entries can catch up during a leadership transfer.
+/// A follower that lacks fewer entries than this can catch up during a leadership transfer.
 const TRANSFER_LAG_MAX: u64 = 1_000;
 
 /// A replica's role in a configuration, if it is a member.
@@ -248,7 +248,8 @@ impl Group {
         }
     }
 
-    /// Whether a follower could take over quickly. The shard accepts no writes until it has the whole log.
+    /// Whether a follower could take over quickly. During a transfer, the shard accepts no writes until that follower
+    /// has the whole log.
     pub(crate) fn is_ready_to_lead(&self, to: ReplicaId) -> bool {
         let status = self.raft.status();
         status.transferring_to.is_none()

@@ -1,4 +1,4 @@
-//! A replica's member of its Raft group, and what it knows about the group's leader. Owned by the replica.
+//! A replica's Raft instance, and what it knows about the group's leader. Owned by the replica.
 //!
 //! Nothing here depends on the shard's data. `admin` changes the membership and the leader on request, and `removal`
 //! detects that the group has removed a replica.
@@ -32,7 +32,8 @@ pub(crate) struct Group {
     led_until: Option<Instant>,
     served_by: v1::ServedBy,
     removal_watch: RemovalWatch,
-    /// It outlasts a term, so that a replica that is elected again does not repeat a failed transfer at once.
+    /// The earliest time for an automatic leadership transfer. It outlasts a term, so that a re-elected replica does
+    /// not repeat a failed transfer at once.
     next_transfer_at: Instant,
 }
 
@@ -95,7 +96,7 @@ impl Group {
         self.leader == Some(self.id)
     }
 
-    /// When the replica last lost its leader. `None`: not since it was opened.
+    /// When the replica last lost its leader. `None` if it has not lost one since it was opened.
     pub(crate) fn led_until(&self) -> Option<Instant> {
         self.led_until
     }

@@ -55,8 +55,8 @@ impl Group {
         was_member && !is_member
     }
 
-    /// The query whether this replica was removed, if it has reason to ask. A follower of a quiescent group expects
-    /// no messages, so it asks only if `includes_quiescent` is set.
+    /// Builds the query that asks whether this replica was removed, if there is reason to ask. A follower of a
+    /// quiescent group expects no messages, so it asks only if `includes_quiescent` is set.
     pub(crate) fn removal_query(
         &self,
         lifecycle: &ReplicaLifecycle,
@@ -82,8 +82,8 @@ impl Group {
         })
     }
 
-    /// Whether the query comes from a member of the group that this replica leads, but which does not know that it is
-    /// one. That member has lost its log, and is rebuilt only once the leader contacts it.
+    /// True if this replica leads, and the query comes from a group member that is unaware of its own membership. That
+    /// member has lost its log, and is rebuilt only once the leader contacts it.
     pub(crate) fn is_query_from_empty_member(&self, query: &v1::MembershipQuestion) -> bool {
         let sender = ReplicaId(query.replica_id);
         self.is_leader() && !query.is_member && self.raft.configuration().is_member(sender)
@@ -104,7 +104,8 @@ impl Group {
         let is_removed = !applied.configuration.is_member(id)
             && match query.is_member {
                 true => applied_index.0 >= query.configuration_index,
-                // It may be about to be added. Only the leader knows, and only while no change is in progress.
+                // The querying replica may be about to be added. Only the leader can rule that out, and only while no
+                // change is in progress.
                 false => self.is_leader() && self.raft.membership() == applied,
             };
         is_removed.then_some(v1::RemovedReplica {

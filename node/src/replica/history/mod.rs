@@ -83,7 +83,8 @@ impl<'a> LedHistory<'a> {
     ) -> Result<Resolved, Failure> {
         let (now_ms, log) = (self.log_time_ms(stamp), self.log_state());
         let higher_ceiling = self.leader.promises.ceiling_to_reserve(target, now_ms, log);
-        // The next command's log time implies a promise of the time before it, so that is free.
+        // The next command's log time already implies a promise for all earlier times, so promising them costs no
+        // entry.
         self.leader.promises.promise(target.max(version_at(now_ms).saturating_sub(1)), log);
         if let Some(ceiling) = higher_ceiling {
             self.append(stamp, HistoryStep::Reserve(ceiling))?;
@@ -163,7 +164,7 @@ impl HistoryLeader {
     }
 
     pub(super) fn wake_all_reads(&mut self) {
-        // Dropping the registrations notifies them.
+        // Dropping the registrations wakes the waiting reads.
         self.wakeups = Wakeups::default();
     }
 

@@ -18,11 +18,11 @@ use krita_node_machine::transactions::Transactions;
 use krita_node_machine::versions::version_at;
 use krita_raft::Index;
 
-/// How far ahead of log time a ceiling is reserved. After an election, versions run ahead of time by up to this.
+/// How far ahead of log time a ceiling is reserved. After an election, versions can be this far ahead of log time.
 const RESERVED_MS: u64 = 4_000;
 
-/// How far a ceiling is reserved beyond a version that is already ahead of time. Such versions grow by one per command,
-/// so this lasts long, and repeated elections push them only a little further.
+/// How far a ceiling is reserved beyond a version that is already ahead of log time. Such versions grow by one per
+/// command, so the reserve lasts a long time, and repeated elections advance them only a little.
 const RESERVED_VERSIONS: u64 = 200_000;
 
 /// What a leader that has applied an entry of its own term knows about its log.
@@ -53,9 +53,10 @@ pub(crate) struct Resolved {
 pub(in crate::replica) struct Promises {
     /// The highest promise.
     promised: u64,
-    /// `promised`, until a proposal implies it; then 0.
+    /// The highest promise if no proposed entry implies it yet; otherwise 0.
     unlogged: u64,
-    /// Promises that wait for earlier proposals, each with the last of them. At most one per unapplied entry.
+    /// Promises that wait for earlier proposals to be applied, each with the index of the last such proposal. There is
+    /// at most one per unapplied entry.
     pending: VecDeque<(Index, u64)>,
     /// Every command that is applied from now on gets a greater version.
     settled: u64,
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_stops_at_the_ceiling() {
+    fn a_promise_never_exceeds_the_ceiling() {
         let mut promises = Promises::default();
         promises.promise(20_000, IDLE);
         assert_eq!((resolved(&mut promises, IDLE), promises.unlogged()), (9_000, Some(9_000)));
@@ -183,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn steady_demand_reserves_once_in_two_seconds() {
+    fn steady_demand_reserves_a_ceiling_every_two_seconds() {
         let (mut promises, mut log, mut entries) = (Promises::default(), IDLE, 0);
         for now_ms in NOW_MS..NOW_MS + 10_000 {
             if let Some(ceiling) = promises.ceiling_to_reserve(version_at(now_ms), now_ms, log) {

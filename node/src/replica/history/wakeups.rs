@@ -16,12 +16,13 @@ pub(crate) enum WakeOn {
     Entry,
 }
 
-/// Each read is woken once, and also when leadership ends. It removes itself when it completes.
+/// The waiting reads of one replica. Each is woken once, at the latest when leadership ends, and removes itself when it
+/// completes.
 #[derive(Default)]
 pub(crate) struct Wakeups {
     on_change: BTreeMap<u64, Notify>,
     on_entry: BTreeMap<u64, Notify>,
-    /// As of when `on_change` was last filled or woken.
+    /// The shard's state when `on_change` was last filled or woken.
     seen: Seen,
 }
 

@@ -13,7 +13,7 @@ use krita_runtime::Runtime;
 
 use super::{ByKey, KeyState, READS_AT_ONCE, ReadAhead, WINDOW_ENTRIES_MAX, Wanted};
 
-/// The most bytes of touched values for one command. A window ends once it may hold as many.
+/// The most bytes of touched values for one command. A window ends once its touched values could reach this size.
 const TOUCHED_BYTES_MAX: usize = 16 << 20;
 
 /// A key's value at one version; `None` if it is corrupt.

@@ -14,7 +14,7 @@ fn keys_in(range: HashRange, count: usize) -> Vec<Bytes> {
     keys
 }
 
-/// One of eight equal parts of the ring, from 1.
+/// Returns one of eight equal parts of the ring, numbered from 1.
 fn eighth(number: u32) -> HashRange {
     HashRange::of_slice(number, 8)
 }

@@ -51,12 +51,12 @@ fn key_that_has_left_is_redirected() {
         let source = fixture.replica(|replica| replica.source().clone());
         let as_of = AsOf::now(&source);
         own(&fixture, 1, 2).await;
-        // One that is still stored, and one that is not.
+        // Check one key that is still stored, and one that is not.
         for key in [keys_in(eighth(3), 1).remove(0), keys_in(eighth(8), 1).remove(0)] {
             let get = fixture.send_read(|responder| Read::Get { key: key.clone(), responder });
             let error = get.result::<v1::GetReply>().await.unwrap_err();
             assert_eq!((ErrorCode::from_number(error.code), error.hint), (ErrorCode::NotLeader, None));
-            // This is how conditions on values and patches read.
+            // Conditions on values and patches read keys through `value_of`.
             assert!(value_of(&source, as_of, &key).await.is_err_and(|failure| failure.is_redirect()));
         }
     });
@@ -90,7 +90,7 @@ fn scan_returns_only_its_part() {
 }
 
 #[test]
-fn scan_of_a_part_that_has_left_fails_by_how_it_was_named() {
+fn error_for_a_moved_part_depends_on_how_the_scan_names_it() {
     run(async |fixture| {
         own(&fixture, 1, 2).await;
         let scan = first_page(eighth(2).join(eighth(3)).unwrap());
@@ -132,7 +132,7 @@ fn snapshot_is_read_by_slice_after_its_range_has_left() {
             assert_eq!(keys_of(&[&page]), keys_in(eighth(number), KEYS_PER_EIGHTH));
         }
         own(&fixture, 2, 8).await;
-        // One was released, and the view never had the other.
+        // Part 2 was released, and the view never had part 5.
         for number in [2, 5] {
             assert_eq!(read(&fixture, &page_of(number)).await, Err(ErrorCode::SnapshotEnded));
         }

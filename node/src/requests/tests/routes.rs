@@ -18,7 +18,7 @@ fn decode<M: FrameMessage>(message: &M) -> Result<ShardRequest, ErrorCode> {
     request.unwrap().map_err(|failure| failure.code)
 }
 
-/// The shard and the slice.
+/// Returns the shard and the slice to which a message is routed.
 fn route<M: FrameMessage>(message: &M) -> Result<(u32, u32), ErrorCode> {
     decode(message).map(|request| (request.shard.0, request.slice.0))
 }

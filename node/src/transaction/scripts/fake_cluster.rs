@@ -66,11 +66,11 @@ pub(super) struct FakeCluster {
 pub(super) struct FakeShard {
     state: RefCell<ShardState>,
     log: RefCell<VecDeque<(WriteCommand, Proposer)>>,
-    /// It commits nothing, but still serves reads.
+    /// The shard commits nothing, but still serves reads.
     pub(super) is_stalled: Cell<bool>,
-    /// It neither sends nor receives requests.
+    /// The shard neither sends nor receives requests.
     pub(super) is_cut_off: Cell<bool>,
-    /// The map no longer has it.
+    /// The shard is no longer in the map.
     pub(super) is_removed: Cell<bool>,
     service: OnceCell<TransactionService<FakeHost>>,
 }
@@ -135,7 +135,7 @@ impl FakeCluster {
         items
     }
 
-    /// Also has the keys that the shard does not own.
+    /// The stored keys of a range, including those that the shard does not own.
     fn stored(&self, shard: u32, range: &KeyRange) -> Vec<v1::ScanItem> {
         let state = self.shard(shard).state.borrow();
         let items = state.store.0.iter().filter(|(key, _)| range.contains(key));

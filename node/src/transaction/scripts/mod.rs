@@ -58,9 +58,9 @@ const SETTLE_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 struct Client {
-    /// The versions that it has read.
+    /// The versions that the client has read.
     versions: BTreeMap<Bytes, u64>,
-    /// What it has scanned.
+    /// The items that the client has scanned.
     items: Vec<v1::ScanItem>,
     /// The priority of its transaction, once it has read for update. Its id changes with each commit.
     owner: Option<v1::LockOwner>,
@@ -94,7 +94,7 @@ impl Record {
                 format!("abort {}", self.name_of(transaction))
             }
             Some(Step::Finish { transaction, .. }) => format!("commit {}", self.name_of(transaction)),
-            // When it happens depends on the tick.
+            // Omit this step from the output, because its timing depends on the tick.
             Some(Step::Forget(_)) => return None,
             Some(Step::Refuse { .. }) => "refuse".to_owned(),
             Some(Step::AdvanceClock(_)) => "advance".to_owned(),

@@ -63,7 +63,8 @@ impl<R: Runtime> ViewFinder<R> {
         }
     }
 
-    /// Searches this core. `None`: the request is served here, and now names the shard whose replica has its view.
+    /// Searches this core for the view. Returns `None` if the request can be served here, and then sets its shard to
+    /// the one that has the view.
     pub(crate) fn search(&self, request: &mut ShardRequest) -> Option<Hop> {
         let ShardOperation::Scan(scan) = &mut request.operation else {
             unreachable!("only scans have views")

@@ -83,7 +83,7 @@ fn a_backlog_is_sent_in_parts_and_trimmed() {
 }
 
 #[test]
-fn history_from_before_and_during_the_copy_moves() {
+fn transfer_moves_history_written_before_and_during_the_copy() {
     run(async |fixture| {
         let record =
             Step::History(HistoryStep::Record(vec![KeyRange { start: "a/".into(), end: "a0".into() }]));
@@ -117,7 +117,7 @@ fn a_retry_on_the_target_returns_the_first_outcome() {
 }
 
 #[test]
-fn idempotency_records_from_before_and_during_the_copy_move() {
+fn transfer_moves_idempotency_records_written_before_and_during_the_copy() {
     run(async |fixture| {
         let write = async |number: u128, key: Bytes| {
             let id = ReceiptId(number.to_le_bytes());
@@ -125,7 +125,7 @@ fn idempotency_records_from_before_and_during_the_copy_move() {
             let request = ClientRequest { receipt: Some(receipt), ..Default::default() };
             fixture.write_as(request.within(HashRange::of_key(&key)), put(key, "once")).await
         };
-        // More than a page.
+        // Write more records than fit into one page.
         let write_all = || {
             futures_util::future::join_all(
                 (0..600).zip(moving_keys().skip(1)).map(|(number, key)| write(number, key)),

@@ -61,7 +61,7 @@ enum Fault {
     None,
     /// All leaders change before every other step, and after the others. No reply arrives.
     Elections,
-    /// Those for this shard are lost.
+    /// The requests for this shard are lost.
     Lost(u32),
 }
 
@@ -336,7 +336,7 @@ impl Fixture {
         assert!(stored.eq(expected), "shard {shard} differs from the acknowledged writes");
     }
 
-    /// Makes all three groups start a new term, which forgets all that their leaders had in memory.
+    /// Makes all three groups start a new term, which discards their leaders' in-memory state.
     fn depose_all(&self) {
         self.meta_led_from.set(self.now() + SECOND / 2);
         for shard in [1, 2] {

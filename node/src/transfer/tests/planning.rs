@@ -36,7 +36,7 @@ fn offer() -> TransferAction {
     TransferAction::Offer(Outgoing { range: halves().1, target: TARGET })
 }
 
-/// A cluster whose only shard has so many replicas, and is being split. The new shard has one voter, on node 2.
+/// A cluster whose only shard has `replicas` replicas, and is being split. The new shard has one voter, on node 2.
 fn splitting(replicas: u32) -> MetaState {
     let mut state = resharding_state(formed(3, 1, replicas));
     split_at(&mut state, SOURCE.0, 1 << 63, 2).unwrap();

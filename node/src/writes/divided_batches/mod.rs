@@ -1,10 +1,11 @@
-//! Executes a batch whose keys belong to several shards, on the leader of its anchor's shard. That happens only in
-//! a slice that a shard boundary divides. Each core has one [`DividedBatches`].
+//! Executes a batch whose keys belong to several shards, on the leader of its anchor's shard. That happens only in a
+//! slice that a shard boundary divides. Each core has one [`DividedBatches`].
 //!
 //! A retry gets the outcome of its earlier copy. A new batch of puts and adds runs as a transaction with the same
-//! request id or receipt, because its sender may have no other for the parts. Any other batch fails with `RANGE_MOVED`:
-//! a transaction's outcome does not record whether deleted keys existed. With a receipt, that failure is recorded, so
-//! that its sender can apply the writes one by one: no copy of the batch is applied later, even after a merge.
+//! request id or receipt, because its sender may have no other ids with which to send the parts separately. Any other
+//! batch fails with `RANGE_MOVED`: a transaction's outcome does not record whether deleted keys existed. With a
+//! receipt, that failure is recorded, so that its sender can apply the writes one by one: no copy of the batch is
+//! applied later, even after a merge.
 
 use std::rc::Rc;
 
@@ -71,7 +72,7 @@ impl<R: Runtime> DividedBatches<R> {
         }
     }
 
-    /// `None`: the map is out of date, and the shard owns all of the keys.
+    /// Returns the batch's outcome, or `None` if the map is out of date and the shard owns all of the keys.
     async fn outcome(
         &self,
         router: &impl Router,
@@ -93,7 +94,8 @@ impl<R: Runtime> DividedBatches<R> {
         if can_transact(write) {
             return self.transact(router, request, write, deadline).await.map(Some);
         }
-        // Without its gets, a batch may still be a transaction. Its sender separates them first.
+        // Do not record a batch with gets: its sender separates the gets first, and the rest may still run as a
+        // transaction.
         if write.receipt.is_some() && write.operations.iter().all(KeyOperation::is_write) {
             return self.records.record_divided(shard, write, deadline).await.map(Some);
         }
@@ -142,7 +144,8 @@ impl<R: Runtime> DividedBatches<R> {
     }
 }
 
-/// Whether the batch can be a transaction, and the commit version in its session is all that its results consist of.
+/// Whether the batch can run as a transaction. Its results must consist only of the commit version, which the session
+/// records.
 fn can_transact(write: &Write) -> bool {
     let returns_only_version = |operation: &KeyOperation| {
         matches!(

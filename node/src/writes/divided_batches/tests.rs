@@ -16,7 +16,7 @@ use super::*;
 use crate::expiry::tests::{Fixture, SHARD, TIMEOUT, operation};
 use crate::writes::idempotency::tests::{receipt, records};
 
-/// Records what it is asked for, and fails it.
+/// Records each request, and fails it.
 #[derive(Default)]
 struct FakeRouter {
     transactions: RefCell<Vec<Bytes>>,
@@ -35,7 +35,7 @@ impl Router for FakeRouter {
     }
 }
 
-/// A key in one quarter of the ring, from 1.
+/// Returns a key in one quarter of the ring. The quarters are numbered from 1.
 fn key_in(quarter: u32) -> Bytes {
     let mut keys = (0..1000).map(|number| Bytes::from(format!("k{number}")));
     keys.find(|key| HashRange::of_slice(quarter, 4).contains_key(key)).unwrap()
@@ -103,7 +103,7 @@ fn batch_without_an_id_is_left_to_its_sender() {
 }
 
 #[test]
-fn the_shard_and_not_the_map_decides_what_it_owns() {
+fn shard_ownership_takes_precedence_over_the_map() {
     run(async |fixture| {
         let router = FakeRouter::default();
         execute(&fixture, &router, batch([put(1), put(2)], None)).await.unwrap_err();

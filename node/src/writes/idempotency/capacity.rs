@@ -1,9 +1,9 @@
 //! Limits what each token may store for idempotency keys, and measures how near the tokens are to their limits.
 //!
 //! The state machine enforces `idempotency_records_max`. Disk space differs between replicas, so the leader enforces
-//! that limit, with a dynamic threshold as in shared-memory switches (Choudhury and Hahne, 1998): a token's records on
-//! this core may take as much space as is still free. A token thus never takes the last of it, and the largest is
-//! rejected first.
+//! the limit on disk space, with a dynamic threshold as in shared-memory switches (Choudhury and Hahne, 1998): a
+//! token's records on this core may take as much space as is still free. A token thus never takes all the remaining
+//! space, and the token with the most data is rejected first.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -16,7 +16,8 @@ use krita_node_meta::MetaState;
 use krita_proto::error::ErrorCode;
 use krita_runtime::Instant;
 
-/// From this fraction of a limit on, the node logs the token. The alert `KritaIdempotencyNearLimit` uses the same.
+/// The node logs a warning about a token that has used this fraction of a limit. The alert `KritaIdempotencyNearLimit`
+/// uses the same threshold.
 const WARNING_FRACTION: f64 = 0.7;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
@@ -24,7 +25,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// The tokens' use of one core's disk.
 #[derive(Default)]
 pub(super) struct Capacity {
-    /// Of all replicas on the core, as of the last measurement.
+    /// Bytes of idempotency records per token, summed over this core's replicas at the last measurement.
     bytes: RefCell<BTreeMap<TokenTag, u64>>,
     warn_at: Cell<Instant>,
 }
@@ -33,7 +34,7 @@ pub(super) struct Capacity {
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 pub(super) struct Fullest {
     pub(super) token: TokenTag,
-    /// From 0 to 1, at which its new keys are rejected.
+    /// The used fraction of the limit, from 0 to 1. At 1, the token's new keys are rejected.
     pub(super) fraction: f64,
 }
 
@@ -60,15 +61,16 @@ impl Capacity {
         ))
     }
 
-    /// Fails if a token may not store the first outcome of a claimed key. Outcomes can be large and can all go to one
-    /// shard, which the claims on other cores do not show. The threshold is higher than for claims, so that those are
-    /// normally rejected first. Without any spare space, the rules for a full disk apply instead.
+    /// Fails if a token may not store the first outcome of a claimed key. Checking claims is not enough: outcomes can
+    /// be large and can all go to one shard, while their claims are on other cores. The threshold is higher than for
+    /// claims, so that claims are normally rejected first. Without any spare space, the rules for a full disk apply
+    /// instead.
     pub(super) fn check_outcome(&self, token: TokenTag, spare_bytes: u64) -> Result<(), Failure> {
         if spare_bytes == 0 { Ok(()) } else { self.check_claim(token, spare_bytes.saturating_mul(2)) }
     }
 
-    /// The token with the largest share of the disk. What it stores is no longer free, so it reaches its limit at half
-    /// of the sum.
+    /// The token with the largest share of the disk. A token reaches its limit when its records take half of the sum of
+    /// their size and the spare space.
     pub(super) fn fullest_by_disk(&self, spare_bytes: u64) -> Fullest {
         let bytes = self.bytes.borrow();
         let largest = bytes.iter().max_by_key(|(_, bytes)| **bytes);

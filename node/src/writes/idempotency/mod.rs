@@ -213,7 +213,8 @@ impl<R: Runtime> IdempotencyRecords<R> {
     }
 }
 
-/// The client's write has not been proposed yet, so it was not applied, whatever this step's outcome is.
+/// Converts the failure of this step into a "not applied" error: the client's write has not been proposed yet, whatever
+/// the step's outcome is.
 fn not_recorded(failure: Failure) -> Failure {
     match failure.code == ErrorCode::UnknownOutcome {
         true => Failure::unavailable("cannot record the idempotency key now: retry"),

@@ -32,11 +32,11 @@ pub(super) struct Candidate {
 
 /// A shard's running or last pass.
 struct Pass {
-    /// Where it continues; `None` once it has ended.
+    /// Where the pass continues; `None` once it has ended.
     next: Option<RecordKey>,
-    /// `None` if an earlier leader began it.
+    /// When the pass began; `None` if an earlier leader began it.
     began: Option<Instant>,
-    /// [`Candidate::transfer`] when it began.
+    /// The value of [`Candidate::transfer`] when the pass began.
     transfer: Option<TransferId>,
     /// The number of consecutive failed rounds.
     failures: u32,

@@ -1,8 +1,8 @@
 //! Deletes the idempotency records that have expired, or whose hash range has left the shard.
 //!
-//! Records are in the order of the ring, so a pass reads all of a shard's. It consists of rounds, each of which reads
-//! several pages and commits at most one log entry. A core runs one round at a time, and rests after each page. A sweep
-//! stores no value, so it also runs while the disk is full.
+//! Records are sorted by ring position, so a pass must read all records of a shard. A pass consists of rounds, each of
+//! which reads several pages and commits at most one log entry. A core runs one round at a time, and pauses after each
+//! page. A sweep stores no value, so it also runs while the disk is full.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -22,7 +22,7 @@ use super::{IdempotencyRecords, closed};
 use crate::replica::reads::read_failure;
 use crate::replica::receipts::read_page;
 
-/// A shard gets this many passes per retention period, so each record is read about as often.
+/// A shard gets this many passes per retention period, so each record is read about this many times.
 const PASSES_PER_RETENTION: u64 = 8;
 
 /// The higher number of passes that applies once a token has used this fraction of a limit.
@@ -32,12 +32,12 @@ const URGENT_FRACTION: f64 = 0.5;
 /// The most pages of a round.
 const ROUND_PAGES_MAX: usize = 64;
 
-/// The least rest after a page. The sweeper also rests for as long as the page took.
+/// The shortest pause after a page. The sweeper also pauses for as long as the page took.
 const REST_MIN: Duration = Duration::from_millis(1);
 
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Only every so many consecutive failures are logged.
+/// Only one in this many consecutive failures is logged.
 const FAILURES_PER_WARNING: u32 = 30;
 
 const _: () = assert!(RECORD_PAGE_ITEMS_MAX <= SWEEP_RECORDS_MAX);

@@ -119,7 +119,7 @@ impl<R: Runtime> Patcher<R> {
         let retry = self.leader.with_stamp(shard, |replica, stamp| {
             replica.proposer().propose_patch(stamp, write, resolved, deadline, responder)
         });
-        // Raft limits the proposed bytes.
+        // Release the memory now, because Raft limits the proposed bytes itself.
         drop(memory);
         retry?.await.ok()
     }

@@ -79,7 +79,8 @@ pub(super) async fn resolve<R: Runtime>(
     Ok(Resolved { operations, step: PatchStep::Apply(patches) })
 }
 
-/// The outer error is an invalid patch. It fails on every value, so the session need not record it.
+/// Merges a patch into a value. The outer error means that the patch is invalid. Such a patch fails on every value, so
+/// the session need not record the failure.
 fn merge(
     live: Option<&Stored>,
     patch: &[u8],
@@ -91,7 +92,7 @@ fn merge(
     }
     match krita_json::merge_patch(target, patch) {
         Ok(result) if result.len() > result_bytes_max => Ok(Err(PatchError::TooLarge)),
-        // Without the spare capacity, which the batch's memory budget does not count.
+        // Drop the spare capacity, which the batch's memory budget does not count.
         Ok(result) => Ok(Ok(result.into_boxed_slice().into())),
         Err(krita_json::PatchError::NotJson) => Ok(Err(PatchError::NotJson)),
         Err(krita_json::PatchError::InvalidPatch(error)) => Err(error),

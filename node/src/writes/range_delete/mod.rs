@@ -32,7 +32,7 @@ const BATCH_KEYS_MAX: usize = 256;
 const KEYS_AT_ONCE: usize = 2_048;
 const BATCHES_AT_ONCE_MAX: usize = 128;
 
-/// The requests in progress on one core.
+/// The most requests in progress on one core.
 const REQUESTS_MAX: QuotaLimits = QuotaLimits { per_token: 8, total: 32 };
 
 /// Executes requests with the node's own permissions, on whichever node leads their shards.
@@ -89,7 +89,8 @@ impl<R: Runtime> RangeDeleter<R> {
         // The listing must leave time for the deletes, and those for the reply to reach the client.
         let page = self.list(requests, request, now + timeout / 2).await?;
         let (listed_at, deadline) = (self.runtime.now(), now + timeout * 7 / 8);
-        // A batch that times out has an unknown outcome, and its keys are not counted. So none starts late.
+        // A batch that times out has an unknown outcome, and its keys are not counted. So no batch starts close to the
+        // deadline.
         let start_by = listed_at + deadline.since(listed_at) / 2;
         let keys = page.items.len();
         let batches = into_batches(page.items, &requests.ring());
@@ -103,7 +104,7 @@ impl<R: Runtime> RangeDeleter<R> {
         while let Some(result) = results.next().await {
             match result {
                 Ok(keys) => deleted += keys,
-                // The other errors claim that nothing was applied.
+                // An unknown outcome takes precedence, because the other errors promise that nothing was applied.
                 Err(error) if error.code == ErrorCode::UnknownOutcome => failure = Some(error),
                 Err(error) => failure = failure.or(Some(error)),
             }
@@ -242,7 +243,8 @@ fn into_batches(items: Vec<v1::ScanItem>, ring: &ShardRing) -> Vec<Batch> {
     batches
 }
 
-/// With the setting `read_fallback`, any read can be stale. It could then lack keys that must be deleted.
+/// The error for a stale listing, which could lack keys that must be deleted. With the setting `read_fallback`, any
+/// read can be stale.
 fn stale_listing() -> Failure {
     Failure::unavailable("cannot list the keys to delete: a shard has no quorum; nothing was applied")
 }

@@ -25,7 +25,7 @@ struct FakeCluster {
     races: RefCell<Vec<(Bytes, Option<u64>)>>,
     /// Shards whose batches fail.
     failures: RefCell<BTreeMap<u32, Failure>>,
-    /// The batches that have failed in that way.
+    /// The batches that have failed because of `failures`.
     failed: RefCell<Vec<v1::Batch>>,
     batches: Cell<usize>,
     page_items: Cell<usize>,

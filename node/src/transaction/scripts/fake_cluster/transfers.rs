@@ -20,7 +20,7 @@ pub(super) struct Transfer {
 }
 
 impl FakeCluster {
-    /// Starts the script's only transfer, of all that a shard owns.
+    /// Starts the script's only transfer, which moves everything that the source owns.
     pub(in crate::transaction::scripts) fn seal(&self, source: u32, target: u32) {
         let range = HashRange::of_slice(source, SHARD_COUNT);
         self.transfer.set(Some(Transfer { range, source, target }));
