@@ -11,7 +11,7 @@ pub(crate) struct Decimal<'a> {
     /// How the number compares with zero.
     sign: Ordering,
     exponent: i32,
-    /// From the first non-zero digit to the last. It may contain the decimal point.
+    /// The digits from the first non-zero one to the last non-zero one. The slice may contain the decimal point.
     significand: &'a [u8],
 }
 
@@ -77,7 +77,7 @@ impl PartialEq for Decimal<'_> {
 
 impl Eq for Decimal<'_> {}
 
-/// Reads the text after the `e`, saturating.
+/// Parses the exponent that follows the `e`, and saturates on overflow.
 fn written_exponent(text: &[u8]) -> i64 {
     let digits = text.iter().filter(|byte| byte.is_ascii_digit());
     let magnitude =

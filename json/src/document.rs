@@ -27,9 +27,9 @@ pub fn validate_json(value: &[u8]) -> Result<(), Error> {
 /// A member of an object.
 #[derive(Clone, Copy)]
 pub(crate) struct Member<'a> {
-    /// As written, with its quotes.
+    /// The member's name as written, with its quotes.
     pub(crate) quoted_name: &'a str,
-    /// Valid JSON, without surrounding whitespace.
+    /// The member's value: valid JSON without surrounding whitespace.
     pub(crate) value: &'a str,
 }
 
@@ -70,14 +70,15 @@ pub(crate) fn quote(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// All `paths` have the same first `depth` names, which lead to `text`, and at least one more.
+/// Finds `paths` inside `text`. All of them share their first `depth` names, which lead to `text`, and each has at
+/// least one more name.
 fn find_at_depth<'a>(
     text: &'a str,
     depth: usize,
     paths: &[Path],
     found: &mut [Option<&'a str>],
 ) -> serde_json::Result<()> {
-    // Paths with the same next name form a group. Its first slot receives the member.
+    // Paths with the same next name form a group. The member's text is stored in the group's first slot of `found`.
     found.fill(None);
     visit_members(text, &mut |member| {
         let name = unquote(member.quoted_name);
@@ -89,7 +90,7 @@ fn find_at_depth<'a>(
 
     let mut first = 0;
     for group in paths.chunk_by(|a, b| a.names()[depth] == b.names()[depth]) {
-        // A path that ends at the member sorts first, and keeps the slot.
+        // A path that ends at this member sorts first in its group, so the first slot already holds its result.
         let deeper = first + usize::from(group[0].names().len() == depth + 1)..first + group.len();
         if let Some(member) = found[first]
             && !deeper.is_empty()

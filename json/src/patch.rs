@@ -38,14 +38,14 @@ pub fn validate_patch(patch: &[u8]) -> Result<(), Error> {
 
 /// A patch, or the part of it that applies to one member.
 enum Change<'a> {
-    /// Any value but an object. For a member, `null` removes it.
+    /// A replacement value: anything but an object. For a member, `null` removes the member.
     Replace(&'a str),
     /// The edits by unescaped member name.
     Merge(BTreeMap<Cow<'a, [u8]>, Edit<'a>>),
 }
 
 struct Edit<'a> {
-    /// The position in the patch, which orders new members.
+    /// The member's position in the patch. New members are appended in this order.
     position: usize,
     quoted_name: &'a str,
     change: Change<'a>,
@@ -133,7 +133,7 @@ fn members_of(text: &str) -> serde_json::Result<Vec<Member<'_>>> {
 }
 
 fn start_member(quoted_name: &str, output: &mut String) {
-    // No JSON value ends with an opening brace.
+    // No JSON value ends with an opening brace, so a brace at the end means that this is the first member.
     if !output.ends_with('{') {
         output.push(',');
     }

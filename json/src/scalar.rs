@@ -165,10 +165,10 @@ from_integers!(i8 i16 i32 i64 i128 isize u8 u16 u32 u64 u128 usize);
 enum Constant {
     Null,
     Boolean(bool),
-    /// In JSON syntax, with an exponent within `CONSTANT_EXPONENT_MAX`.
+    /// A number in JSON syntax, with an exponent within `CONSTANT_EXPONENT_MAX`.
     Number(String),
     String(String),
-    /// A string with an unpaired surrogate, which a `String` cannot hold, in JSON syntax.
+    /// The JSON text of a string with an unpaired surrogate, which a `String` cannot hold directly.
     Quoted(String),
 }
 

@@ -38,7 +38,7 @@ const POSITIVE: u8 = 6;
 const STRING: u8 = 7;
 const TERMINATOR: u8 = 0;
 
-/// The tag and the exponent.
+/// The length of a number's tag and exponent.
 const NUMBER_HEADER_BYTES: usize = 5;
 
 /// Returns the term of the field at `path`. Returns `None` if `value` is not JSON, or if the field is missing, an array
@@ -100,13 +100,13 @@ impl Term {
     }
 }
 
-/// A range of terms. The bounds need not be terms. A term is in the range exactly if the term followed by any key is,
-/// so the bounds apply to index entries as they are.
+/// A range of terms. The bounds need not be terms. Appending a key to a term never moves it into or out of the range,
+/// so the same bounds also apply to index entries.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TermRange {
-    /// Inclusive, and not empty.
+    /// The inclusive lower bound. It is never empty.
     pub start: Vec<u8>,
-    /// Exclusive, and not empty.
+    /// The exclusive upper bound. It is never empty.
     pub end: Vec<u8>,
 }
 
@@ -173,7 +173,8 @@ fn encode_number(number: Decimal<'_>) -> Vec<u8> {
     bytes
 }
 
-/// Encodes a string without its terminator. UTF-8 never uses the byte `ff`, so adding 1 frees `00` without escapes.
+/// Encodes a string without its terminator. UTF-8 never uses the byte `ff`, so adding 1 to each byte leaves `00` free
+/// for the terminator, without escaping.
 fn encode_string_prefix(string: &[u8]) -> Vec<u8> {
     let kept = &string[..string.len().min(TERM_BYTES_MAX - 2)];
     let mut bytes = Vec::with_capacity(kept.len() + 2);

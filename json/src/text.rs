@@ -4,7 +4,7 @@ use serde_json::value::RawValue;
 
 use crate::{Error, Path, Scalar};
 
-/// Words that must be quoted to be the name of a top-level field in a filter.
+/// A top-level field with one of these names must be quoted in a filter.
 const KEYWORDS: [&str; 9] = ["and", "or", "not", "in", "exists", "starts_with", "true", "false", "null"];
 
 /// The most characters of the input that an error message repeats.
@@ -185,7 +185,8 @@ impl<'a> Cursor<'a> {
                 Ok(string)
             }
             Some(Err(error)) if !error.is_eof() => {
-                // The error follows the offending byte. A line break is such a byte, and resets the error's column.
+                // The parser reports the position after the offending byte. If that byte is a line break, the position
+                // is on the next line, and its column is of no use.
                 let line_end = self.rest().find('\n').filter(|_| error.line() > 1);
                 let offset = self.offset + line_end.unwrap_or(error.column().saturating_sub(1));
                 let message = r#"a string must use JSON escapes, such as \\, \", \n or \u00e9"#;

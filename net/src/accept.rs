@@ -27,7 +27,7 @@ use crate::http::{HttpConnection, HttpVersion};
 use crate::tls::{self, TlsConfig};
 use crate::transport::{Prefixed, Transport, linger, send_and_close};
 
-/// Most bytes to read before the protocol is known.
+/// The most bytes to read before the protocol is known.
 const PEEK_BYTES_MAX: usize = HELLO_BODY_BYTES_MAX + frame::HEADER_BYTES;
 
 /// How a core accepts connections.
@@ -46,7 +46,7 @@ pub struct AcceptOptions {
 }
 
 impl AcceptOptions {
-    /// The usual limits, with five seconds for the hello.
+    /// Returns the default limits, with a hello timeout of five seconds.
     pub fn new(tls: Option<TlsConfig>, core: CoreId, cores: u16) -> Self {
         let connection = ConnectionOptions {
             idle_timeout: Some(Duration::from_secs(600)),
@@ -58,11 +58,12 @@ impl AcceptOptions {
 
 /// The result of accepting a socket.
 pub enum Accepted<R: NetRuntime> {
-    /// It speaks the native protocol and is served by this core.
+    /// The connection uses the native protocol, and this core serves it.
     Here(Box<Incoming<R>>),
-    /// It speaks HTTP and is served by this core.
+    /// The connection uses HTTP, and this core serves it.
     Http(Box<HttpConnection<R>>),
-    /// It requests another core. Detach the stream, send it to that core with the bytes, and accept it there.
+    /// The peer requests another core. Detach the stream, send it to that core with the received bytes, and accept it
+    /// there.
     Elsewhere {
         /// The requested core, which exists and is not this one.
         core: CoreId,
@@ -99,19 +100,19 @@ pub enum AcceptFailure {
     /// The hello did not arrive in time.
     #[error("timed out waiting for the handshake")]
     Timeout,
-    /// It closed before its hello was complete.
+    /// The peer closed the connection before its hello was complete.
     #[error("closed during the handshake")]
     Closed,
     /// The socket failed.
     #[error("reading failed: {0}")]
     Io(#[from] io::Error),
-    /// The native protocol in plain text, on a port that requires TLS.
+    /// The peer sent the native protocol in plain text to a port that requires TLS.
     #[error("unencrypted native protocol on a port that requires TLS; give the client the CA certificate")]
     PlainText,
-    /// TLS, on a port that serves plain text.
+    /// The peer sent TLS to a port that serves plain text.
     #[error("TLS on a port that has TLS disabled (insecure: true); connect without TLS")]
     Encrypted,
-    /// HTTP in plain text, on a port that requires TLS.
+    /// The peer sent HTTP in plain text to a port that requires TLS.
     #[error(
         "plain HTTP on a port that requires TLS; use https:// (for a Kubernetes probe, set httpGet.scheme: HTTPS)"
     )]
@@ -122,19 +123,19 @@ pub enum AcceptFailure {
          proxy_ssl_protocols TLSv1.3 or grpc_ssl_protocols TLSv1.3)"
     )]
     TlsVersion,
-    /// None of the protocols of this port.
+    /// The first bytes match none of this port's protocols.
     #[error("unrecognized protocol: expected TLS, HTTP or the native protocol")]
     Garbage,
-    /// The handshake failed: an untrusted certificate, no common cipher suite.
+    /// The TLS handshake failed, for example because of an untrusted certificate or no common cipher suite.
     #[error("TLS handshake failed: {0}")]
     Tls(io::Error),
     /// The first frame is not a valid hello.
     #[error("invalid handshake: {0}")]
     Hello(#[source] ReceiveError),
-    /// A version of the native protocol that is not served.
+    /// The peer uses an unsupported version of the native protocol.
     #[error("native protocol version {0} is not supported")]
     Version(u32),
-    /// It claims to be a node but has not shown a node's certificate.
+    /// The peer claims to be a node, but has not presented a node certificate.
     #[error("a node must present a node certificate")]
     NotANode,
 }
@@ -194,7 +195,7 @@ impl AcceptFailure {
 /// The protocol that a connection's first bytes indicate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FirstBytes {
-    /// Too few to tell.
+    /// There are too few bytes to identify the protocol.
     Undecided,
     /// A TLS handshake record.
     Tls,
@@ -204,7 +205,7 @@ pub enum FirstBytes {
     Http1,
     /// HTTP/2's preface.
     Http2,
-    /// None of the protocols of this port.
+    /// The bytes match none of this port's protocols.
     Garbage,
 }
 
@@ -290,7 +291,8 @@ pub async fn accept<R: NetRuntime>(
                     }
                 }
                 Err((source, mut stream)) => {
-                    // The alert has been sent; make sure that it can be read.
+                    // The TLS alert has been sent. Linger, so that a TCP reset does not discard it before the peer
+                    // reads it.
                     linger(runtime, |context, scratch| Pin::new(&mut stream).poll_read(context, scratch))
                         .await;
                     return Err(error(AcceptFailure::of_handshake(source)));
@@ -304,7 +306,7 @@ pub async fn accept<R: NetRuntime>(
             let mut reader = hello_reader();
             reader.feed(&received);
             let transport = Transport::Plain(stream);
-            // The hello decides later whether the other side may call itself a node.
+            // This is provisional: whether the peer is a node is decided when its hello arrives.
             let facts = PeerFacts { is_node: true, connected_to_us: true };
             Connection::start(runtime, transport, reader, facts, &options.connection)
         }
@@ -377,7 +379,8 @@ async fn peek<S: Stream>(
     }
 }
 
-/// Returns the requested core once a plain hello is complete. The connection reports an invalid hello later.
+/// Returns the requested core once a plain-text hello is complete. An invalid hello is reported later, by the
+/// connection.
 fn peek_hello(received: &[u8]) -> Option<Peeked> {
     let mut reader = hello_reader();
     reader.feed(received);

@@ -239,8 +239,8 @@ impl SigningKey for PrivateKey {
     }
 }
 
-/// The common names of the authority and of its certificates must differ, because curl and gRPC mistake certificates
-/// with equal ones for self-signed.
+/// Builds the parameters of a certificate. A CA and the certificates that it signs must have different common names, or
+/// curl and gRPC mistake those certificates for self-signed.
 fn parameters(common_name: &str, names: &[String], validity: Validity) -> Result<CertificateParams, Error> {
     let mut parameters = CertificateParams::new(names)?;
     let mut distinguished = DistinguishedName::new();

@@ -24,7 +24,7 @@ pub struct ConnectOptions {
     pub address: String,
     /// The core that should serve the connection; `None` means any.
     pub core: Option<u16>,
-    /// Encrypts, verifies the other side and shows our certificate; `None` means plain text.
+    /// The TLS configuration, which verifies the peer and presents this node's certificate; `None` means plain text.
     pub tls: Option<TlsConfig>,
     /// Time limit for everything: resolving, connecting, handshake and hello.
     pub timeout: Duration,
@@ -32,16 +32,16 @@ pub struct ConnectOptions {
     pub connection: ConnectionOptions,
 }
 
-/// Why there is no connection.
+/// Why connecting failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// It took too long.
+    /// The connection attempt timed out.
     #[error("the connection attempt timed out")]
     Timeout,
     /// The address cannot be reached.
     #[error("cannot connect: {0}")]
     Io(io::Error),
-    /// The TLS handshake failed: a foreign certificate, a server without TLS.
+    /// The TLS handshake failed, for example because the certificate is from another CA or the server has no TLS.
     #[error("TLS handshake failed: {0}")]
     Tls(io::Error),
     /// The address has no host name that TLS could verify.

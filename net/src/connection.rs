@@ -26,22 +26,22 @@ use crate::waiting::Alarm;
 /// The limits of a connection.
 #[derive(Clone, Debug)]
 pub struct ConnectionOptions {
-    /// Largest body of a received frame, once the hello is accepted.
+    /// The maximum body size of a received frame, once the hello is accepted.
     pub body_bytes_max: usize,
-    /// No frame is queued while this many bytes wait to be written.
+    /// No more frames are queued while this many bytes are waiting to be written.
     pub outgoing_bytes_max: usize,
     /// Closes a connection on which nothing is sent or received for this long; `None` means never.
     pub idle_timeout: Option<Duration>,
     /// Once a frame has begun, it must be complete within this time, plus one second for each
-    /// [`FRAME_BYTES_PER_SECOND_MIN`] of its length. A client's frame that holds a reservation must also keep up that
-    /// rate throughout, and must not pause for longer than this.
+    /// [`FRAME_BYTES_PER_SECOND_MIN`] bytes of its length. If a client's frame holds a memory reservation, the client
+    /// must also sustain that rate throughout, and must not pause for longer than this time.
     pub frame_timeout: Duration,
     /// Closes a connection if bytes are waiting and the other side accepts none for this long.
     pub stall_timeout: Duration,
 }
 
-/// How many bytes one task moves to or from a connection before the core's other tasks get their turn. Otherwise a
-/// side that sends as fast as we read could keep the whole core busy.
+/// How many bytes one task reads from or writes to a connection before it yields to the core's other tasks. Otherwise a
+/// peer that sends as fast as this side reads could keep the whole core busy.
 pub(crate) const BYTES_PER_TURN: usize = 256 * 1024;
 
 /// The lowest speed at which a large frame may arrive.
@@ -59,7 +59,7 @@ impl Default for ConnectionOptions {
     }
 }
 
-/// Why no further frame comes. Everything except a recoverable [`ReceiveError::Frame`] ends the connection.
+/// Why a frame could not be received. Every error except a recoverable [`ReceiveError::Frame`] ends the connection.
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
     /// The other side closed the connection between two frames.
@@ -68,20 +68,20 @@ pub enum ReceiveError {
     /// The other side closed the connection in the middle of a frame.
     #[error("closed by the other side in the middle of a frame")]
     Truncated,
-    /// This side closed it, or could not write to it.
+    /// This side closed the connection, or could not write to it.
     #[error("closed by this node: {0}")]
     Ended(Rc<str>),
     /// The stream failed.
     #[error("reading failed: {0}")]
     Io(#[from] io::Error),
-    /// The bytes are not a valid frame. If the other side connected to us, a recoverable error has been answered
-    /// already and is not returned.
+    /// The bytes are not a valid frame. On an accepted connection, a recoverable error is sent to the peer instead of
+    /// being returned.
     #[error(transparent)]
     Frame(#[from] FrameError),
     /// A client sent a frame that only nodes may send.
     #[error("received a {0} frame from a client; only nodes may send it")]
     NotANode(FrameKind),
-    /// Nothing was sent or received for the idle limit.
+    /// Nothing was sent or received within the idle timeout.
     #[error("idle for too long")]
     Idle,
     /// A frame began but was not complete in time.
@@ -106,9 +106,9 @@ pub enum Received {
 /// What is known about the other side of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PeerFacts {
-    /// It may send frames that only nodes may send.
+    /// Whether the peer may send frames that are reserved for nodes.
     pub(crate) is_node: bool,
-    /// Whether it connected to us, rather than we to it.
+    /// True if the peer opened the connection, and false if this side did.
     pub(crate) connected_to_us: bool,
 }
 
@@ -151,7 +151,8 @@ impl<R: NetRuntime> Connection<R> {
         Self { receiver, sender }
     }
 
-    /// A connection over a plain stream without a hello, for tests and tools. The frames of nodes are allowed.
+    /// A connection over a plain stream without a hello, for tests and tools. It accepts the frames that are reserved
+    /// for nodes.
     pub fn plain(runtime: &R, stream: R::Stream, options: &ConnectionOptions) -> Self {
         let facts = PeerFacts { is_node: true, connected_to_us: false };
         let reader = FrameReader::new(options.body_bytes_max);
@@ -236,7 +237,8 @@ pub struct FrameReceiver<R: NetRuntime> {
     bytes_read: Rc<Cell<u64>>,
     /// See [`BYTES_PER_TURN`].
     bytes_this_turn: usize,
-    /// The unfinished frame is a client's and holds a reservation; see [`ConnectionOptions::frame_timeout`].
+    /// True if the unfinished frame comes from a client and holds a reservation, so the minimum rate applies; see
+    /// [`ConnectionOptions::frame_timeout`].
     is_paced: bool,
 }
 
@@ -254,10 +256,11 @@ impl<R: NetRuntime> FrameReceiver<R> {
         }
     }
 
-    /// As [`Self::receive`], but reserves memory for a large frame before it reads the body.
+    /// Like [`Self::receive`], but reserves memory for a large frame before it reads the body.
     ///
-    /// A client's request waits for memory. Raft messages share the connections of nodes, so there nothing waits: a
-    /// forwarded client request is admitted or rejected at once, and everything else is always admitted.
+    /// A client's request waits for memory. A frame from a node never waits, because it would delay the Raft messages
+    /// on the same connection: a forwarded client request is admitted or rejected at once, and every other frame is
+    /// admitted.
     ///
     /// If the future is dropped, the connection cannot be used any more.
     pub async fn receive_within(&mut self, budget: &MemoryBudget) -> Result<Received, ReceiveError> {
@@ -277,7 +280,8 @@ impl<R: NetRuntime> FrameReceiver<R> {
         }
     }
 
-    /// Receives or skips the announced frame of `bytes`. `None`: it was invalid and has been answered.
+    /// Receives or skips a large frame of size `bytes` whose header has arrived. Returns `None` if the frame was
+    /// invalid and the peer has been sent an error.
     async fn receive_large(
         &mut self,
         budget: &MemoryBudget,
@@ -288,7 +292,7 @@ impl<R: NetRuntime> FrameReceiver<R> {
         let reservation = match kind {
             _ if !self.facts.is_node => {
                 let reservation = budget.reserve(&self.runtime, lane, bytes, WAIT_MAX).await;
-                // The wait does not count against the sender.
+                // The time spent waiting for memory does not count toward the sender's timeouts.
                 self.last_read = self.runtime.now();
                 self.frame_started = self.last_read;
                 reservation
@@ -300,7 +304,7 @@ impl<R: NetRuntime> FrameReceiver<R> {
         };
         let Some(reservation) = reservation else {
             self.skip(bytes).await?;
-            // Any frame that is not understood is answered with an error, so the kind only serves the metrics.
+            // A rejected frame gets an error reply whatever its kind is, so the kind matters only for the metrics.
             return Ok(Some(Received::Rejected { kind: kind.unwrap_or(FrameKind::Error), correlation }));
         };
         self.is_paced = !self.facts.is_node;
@@ -311,7 +315,7 @@ impl<R: NetRuntime> FrameReceiver<R> {
         Ok(self.try_next()?.map(|frame| Received::Frame(frame, Some(reservation))))
     }
 
-    /// Reads and drops the `bytes` of the announced frame.
+    /// Reads and discards the current frame, whose size is `bytes`.
     async fn skip(&mut self, bytes: usize) -> Result<(), ReceiveError> {
         let limit = self.options.frame_timeout + transfer_time_max(bytes);
         let runtime = self.runtime.clone();
@@ -341,8 +345,8 @@ impl<R: NetRuntime> FrameReceiver<R> {
         Ok(())
     }
 
-    /// The next frame that was already received, without waiting. Take all of these and answer them before you wait
-    /// again, so that their answers share one write.
+    /// Returns the next frame that has already been received, without waiting. Answer all such frames before waiting
+    /// again, so that the responses share one write.
     pub fn try_next(&mut self) -> Result<Option<Frame>, ReceiveError> {
         loop {
             match self.reader.next_frame() {
@@ -385,7 +389,7 @@ impl<R: NetRuntime> FrameReceiver<R> {
         self.facts.is_node
     }
 
-    /// Counts the bytes received, after decryption. The returned counter keeps counting.
+    /// Returns a live counter of the bytes received, after decryption.
     pub fn bytes_read(&self) -> Rc<Cell<u64>> {
         self.bytes_read.clone()
     }
@@ -413,7 +417,7 @@ impl<R: NetRuntime> FrameReceiver<R> {
             self.bytes_read.set(self.bytes_read.get() + read as u64);
             return Poll::Ready(Ok(read));
         }
-        // Check this last: before the other side closed, it may have sent the reason.
+        // Check for the end last, because the peer may have sent a reason before it closed the connection.
         if let Poll::Ready(Ending { reason, .. }) = ended {
             return Poll::Ready(Err(ReceiveError::Ended(reason)));
         }
@@ -440,7 +444,7 @@ impl<R: NetRuntime> Drop for FrameReceiver<R> {
     }
 }
 
-/// The reader of a connection before its hello.
+/// Returns the frame reader that a connection uses until its hello is accepted.
 pub(crate) fn hello_reader() -> FrameReader {
     FrameReader::new(HELLO_BODY_BYTES_MAX)
 }

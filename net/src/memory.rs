@@ -121,10 +121,10 @@ struct State {
 
 #[derive(Default, Debug)]
 struct LaneState {
-    /// The sum of the lane's reservations.
+    /// The total bytes reserved in this lane.
     used: usize,
     waiters: VecDeque<Waiter>,
-    /// How often a message of this lane had to wait or was rejected.
+    /// How many times a message of this lane had to wait or was rejected.
     shortages: u64,
 }
 
@@ -158,7 +158,8 @@ impl MemoryBudget {
         self.reserve_until(lane, bytes, || clock.sleep(wait_max)).await
     }
 
-    /// As [`Self::reserve`]. `timer` is only started if the caller has to wait, and ends the wait.
+    /// Like [`Self::reserve`], but the wait ends when `timer` completes. The timer is started only if the caller has to
+    /// wait.
     pub(crate) async fn reserve_until<T: Future<Output = ()>>(
         &self,
         lane: Lane,
@@ -201,7 +202,7 @@ impl MemoryBudget {
         Reservation { budget: self.clone(), lane, bytes }
     }
 
-    /// A reservation of no bytes, to be resized.
+    /// Returns an empty reservation, which the caller can grow later.
     pub fn empty(&self, lane: Lane) -> Reservation {
         Reservation { budget: self.clone(), lane, bytes: 0 }
     }
@@ -227,7 +228,7 @@ impl MemoryBudget {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Applies a change that may free memory, and wakes the first waiter of each lane that fits now.
+    /// Applies a change that may free memory, then wakes the first waiter of each lane if its message now fits.
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state();
         let result = change(&mut state);
@@ -349,7 +350,7 @@ impl Reservation {
         Bytes::from_owner(Attached { bytes, _reservation: self })
     }
 
-    /// Takes over another reservation of the same lane and budget, or returns it.
+    /// Merges `other` into this reservation if it has the same lane and budget. Otherwise returns `other`.
     pub(crate) fn merge(&mut self, mut other: Self) -> Option<Self> {
         if self.lane != other.lane || !Arc::ptr_eq(&self.budget.0, &other.budget.0) {
             return Some(other);
@@ -383,7 +384,7 @@ impl<B: AsRef<[u8]>> AsRef<[u8]> for Attached<B> {
 /// Detects a client that reads a response slowly while other responses need its memory. A slow client that delays no
 /// other client is left alone.
 pub(crate) struct ReadPace {
-    /// Moves forward with each byte sent.
+    /// The time after which the client counts as slow. Each byte sent moves it forward.
     due: Instant,
     shortages: u64,
 }

@@ -51,16 +51,17 @@ pub(crate) struct Queue {
     waiting: RefCell<BytesMut>,
     /// The memory reserved for `waiting`, at most one reservation for each lane.
     reserved: RefCell<Vec<Reservation>>,
-    /// Bytes that are being written.
+    /// The number of bytes in the write in progress.
     writing: Cell<usize>,
-    /// Frames are refused once `waiting + writing` reaches this, so one frame may exceed it.
+    /// New frames are refused once `waiting + writing` reaches this limit, so the last accepted frame may exceed it.
     bytes_max: usize,
     phase: RefCell<Phase>,
     /// Wakes the writer.
     work: Notify,
     /// Tasks that wait for queue capacity, or for the last write.
     changed: Waiters,
-    /// Tasks that wait for the end: the receiver, which must not be woken by each write.
+    /// Tasks that wait for the connection to end. This list is separate so that the receiver is not woken by each
+    /// write.
     ended: Waiters,
     bytes_written: Cell<u64>,
     last_write: Cell<Instant>,
@@ -87,7 +88,7 @@ impl Queue {
 /// How the write side ended.
 pub(crate) struct Ending {
     pub(crate) reason: Rc<str>,
-    /// Whether writing failed, rather than this side closing.
+    /// True if a write failed, and false if this side closed the connection.
     pub(crate) failed: bool,
 }
 
@@ -150,7 +151,7 @@ impl FrameSender {
         reserved.extend(unmerged);
     }
 
-    /// Waits until the queue accepts a frame, or is closed, which the next send then reports.
+    /// Waits until the queue can accept a frame or is closed. If it is closed, the next send reports that.
     pub async fn writable(&self) {
         self.drained_below(self.queue.bytes_max).await;
     }
@@ -227,7 +228,7 @@ impl FrameSender {
         self.queue.last_write.get()
     }
 
-    /// Returns why the connection ended, if it did. Otherwise this task is woken when it does.
+    /// Returns why the connection has ended. If it is still open, this task is woken when it ends.
     pub(crate) fn poll_ended(&self, context: &Context<'_>) -> Poll<Ending> {
         match &*self.queue.phase.borrow() {
             Phase::Open => {
@@ -349,7 +350,7 @@ impl<R: NetRuntime> Writer<R> {
         Ok(())
     }
 
-    /// Performs one step of writing. Fails if the other side accepts nothing for as long as the stall limit.
+    /// Performs one step of writing. Fails if the peer accepts no bytes within the stall timeout.
     async fn step<T>(
         &mut self,
         mut poll: impl FnMut(Pin<&mut Transport<R::Stream>>, &mut Context<'_>) -> Poll<io::Result<T>>,

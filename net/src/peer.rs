@@ -39,16 +39,17 @@ pub struct PeerOptions {
     pub connect: ConnectOptions,
     /// The hello of each new connection.
     pub hello: Rc<dyn Fn() -> v1::Hello>,
-    /// Validates the peer's reply to the hello. An error ends the attempt, and becomes the link's problem.
+    /// Validates the peer's reply to the hello. An error ends the connection attempt, and is reported as the link's
+    /// `problem`.
     pub check: Rc<HelloCheck>,
     /// Called with each connection gained or lost. It runs on the link's task, so it must be short; it may use the
     /// link.
     pub on_event: Rc<dyn Fn(LinkEvent)>,
     /// The pause before each attempt to reconnect.
     pub backoff: Backoff,
-    /// Most requests that may wait for their answer, including forwarded long polls.
+    /// The maximum number of requests that may be waiting for a response, including forwarded long polls.
     pub requests_max: usize,
-    /// The budget to which large frames are charged. They never wait for it.
+    /// The budget to which large frames are charged. They are charged at once, and never wait for memory.
     pub memory: MemoryBudget,
 }
 
@@ -56,7 +57,7 @@ pub struct PeerOptions {
 pub type HelloCheck = dyn Fn(&v1::HelloReply) -> Result<(), String>;
 
 impl PeerOptions {
-    /// The usual limits, and no checks.
+    /// Returns the default limits, with no check of the reply to the hello.
     pub fn new(connect: ConnectOptions, hello: Rc<dyn Fn() -> v1::Hello>) -> Self {
         Self {
             connect,
@@ -77,7 +78,7 @@ pub enum LinkEvent {
     Connected(Box<v1::HelloReply>),
     /// The connection was lost: one-way messages queued on it may not have arrived.
     Lost {
-        /// The reason, for people to read.
+        /// The reason, as human-readable text.
         problem: String,
     },
 }
@@ -95,16 +96,17 @@ pub struct LinkState {
     pub bursts_dropped: u64,
 }
 
-/// Why a request has no answer.
+/// Why a request failed.
 #[derive(Clone, PartialEq, Debug, thiserror::Error)]
 pub enum RequestError {
-    /// It was not sent, so it has had no effect.
+    /// The request was not sent, so it has had no effect.
     #[error("not sent: {0}")]
     NotSent(String),
-    /// It was sent, but the connection was lost before the answer came: it may have been carried out.
+    /// The request was sent, but the connection was lost before the response arrived. It may have been executed.
     #[error("no response: {0}")]
     Lost(String),
-    /// It was sent, but the deadline passed before the answer came: it may have been carried out, or may still be.
+    /// The request was sent, but the deadline passed before the response arrived. It may have been executed, or may
+    /// still be.
     #[error("timed out waiting for the response")]
     Timeout,
     /// The other side answered with an error.
@@ -133,7 +135,8 @@ struct Inner<R: NetRuntime> {
     /// Set while connected.
     sender: RefCell<Option<FrameSender>>,
     next_correlation: Cell<u64>,
-    /// Senders of answers by correlation id, at most `requests_max`. All belong to the present connection.
+    /// The channels of the requests that wait for a response, by correlation id. There are at most `requests_max`, and
+    /// all belong to the current connection.
     awaiting: RefCell<BTreeMap<u64, oneshot::Sender<Result<Frame, RequestError>>>>,
     stopped: Cell<bool>,
     changed: Waiters,
@@ -199,10 +202,10 @@ impl<R: NetRuntime> PeerLink<R> {
         sent.is_some()
     }
 
-    /// Sends a request and waits for its answer, until `deadline` at the latest.
+    /// Sends a request and waits for its response, until `deadline` at the latest.
     ///
-    /// Before the first attempt to connect has failed, this waits for the connection; once the link is known to be
-    /// down, requests fail at once. Dropping the future discards the answer, but does not cancel the request.
+    /// While the first connection attempt is in progress, the request waits for it. Once the link is known to be down,
+    /// requests fail at once. Dropping the future discards the response, but does not cancel the request.
     pub async fn request<Q: RequestMessage>(
         &self,
         request: &Q,
@@ -213,8 +216,8 @@ impl<R: NetRuntime> PeerLink<R> {
         frame.decode().map_err(RequestError::Answer)
     }
 
-    /// Passes on a client's request as it came, marked as forwarded, and returns the answer as it comes: a reply
-    /// frame or an `Error` frame. Its correlation id belongs to this link and means nothing to the client.
+    /// Forwards a client's request unchanged, with the forwarded flag set. Returns the response unchanged: a reply
+    /// frame or an `Error` frame. The response's correlation id belongs to this link, not to the client.
     pub async fn forward(
         &self,
         kind: FrameKind,
@@ -295,7 +298,7 @@ fn unexpected(kind: FrameKind) -> String {
     format!("received a {kind} frame where a response was expected")
 }
 
-/// Removes the entry of an awaited answer when its request is dropped.
+/// A guard that removes a request's entry from `awaiting` when the request is dropped.
 struct Awaited<R: NetRuntime> {
     inner: Rc<Inner<R>>,
     correlation: u64,
@@ -308,14 +311,14 @@ impl<R: NetRuntime> Drop for Awaited<R> {
 }
 
 impl<R: NetRuntime> Inner<R> {
-    /// Charges a large frame that was just queued until it has been written.
+    /// Charges a large frame that was just queued to the memory budget, until it has been written.
     fn charge(&self, sender: &FrameSender, bytes: usize) {
         if bytes > UNMETERED_BYTES {
             sender.hold(self.options.memory.charge(Lane::Peers, bytes));
         }
     }
 
-    /// The connection. Waits for it only as long as the link has no problem.
+    /// Returns the connection's sender. Waits for a connection only while the link has not reported a problem.
     async fn first_connection(&self) -> Result<FrameSender, String> {
         poll_fn(|context| {
             if let Some(sender) = &*self.sender.borrow() {
@@ -384,7 +387,7 @@ impl<R: NetRuntime> Inner<R> {
         problem
     }
 
-    /// Passes on answers until the connection ends.
+    /// Delivers responses to their requests until the connection ends.
     async fn receive_answers(&self, mut receiver: FrameReceiver<R>) -> String {
         loop {
             let frame = match receiver.receive_within(&self.options.memory).await {
@@ -437,7 +440,8 @@ impl<R: NetRuntime> Inner<R> {
         .await
     }
 
-    /// Between half of the pause and all of it, so that peers do not all come back at the same time.
+    /// Returns a random duration between half of `pause` and all of it, so that peers do not all reconnect at the same
+    /// time.
     fn jittered(&self, pause: Duration) -> Duration {
         let half = pause / 2;
         let span = u64::try_from(half.as_nanos()).unwrap_or(u64::MAX).max(1);

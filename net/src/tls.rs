@@ -41,7 +41,7 @@ pub enum TlsError {
     /// A file is not valid PEM.
     #[error("{file} is not valid PEM: {source}")]
     Pem {
-        /// Which file of the folder.
+        /// The name of the file in the certificate folder.
         file: &'static str,
         /// The parser's error.
         source: rustls_pki_types::pem::Error,
@@ -58,13 +58,13 @@ pub enum TlsError {
     /// The CA cannot be used to verify clients.
     #[error("cannot verify clients with {CA_CERTIFICATE_FILE}: {0}")]
     Verifier(#[from] rustls::client::VerifierBuilderError),
-    /// The host of an address cannot be in a certificate.
+    /// The address's host is not a valid name for a certificate.
     #[error("cannot verify {0:?} with TLS: it is not a valid host name")]
     HostName(String),
 }
 
-/// TLS as nodes use it, for both sides. Clones share one certificate set, which can be replaced. Each core makes its
-/// own, so that cores share no lock.
+/// A node's TLS configuration, as server and as client. Clones share one certificate set, which can be replaced. Each
+/// core creates its own configuration, so that cores share no lock.
 #[derive(Clone)]
 pub struct TlsConfig {
     sides: Rc<RefCell<Sides>>,
@@ -102,8 +102,8 @@ impl TlsConfig {
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, key)?;
         client.alpn_protocols = vec![ALPN.to_vec()];
-        // Nodes reconnect rarely. And all nodes use the same name for their core 0, so a ticket from one node would
-        // be shown to another.
+        // Session resumption would gain little, because nodes rarely reconnect. Also, all nodes use the same server
+        // name for core 0, so a ticket from one node would be presented to another.
         client.resumption = Resumption::disabled();
         let sides = Sides { server: Arc::new(server), client: Arc::new(client) };
         Ok(Self { sides: Rc::new(RefCell::new(sides)) })
@@ -149,7 +149,8 @@ fn roots(ca: &[u8]) -> Result<RootCertStore, TlsError> {
     Ok(roots)
 }
 
-/// The name to request and to verify: that of a core, or, for any core, the host of `address` (`host:port`).
+/// Returns the server name to request and verify: the name of `core` or, if there is none, the host of `address`
+/// (`host:port`).
 pub(crate) fn server_name(address: &str, core: Option<u16>) -> Result<ServerName<'static>, TlsError> {
     let name = match core {
         Some(core) => server_name_for_core(core),

@@ -12,12 +12,12 @@ use futures_rustls::TlsStream;
 use futures_util::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use krita_runtime::{Clock, Stream, timeout};
 
-/// How long, and for how many bytes, to keep reading from a refused side, so that a reset does not overtake the
+/// How long, and for how many bytes, to keep reading from a refused peer, so that a TCP reset does not overtake the
 /// refusal.
 const LINGER: Duration = Duration::from_secs(1);
 const LINGER_BYTES_MAX: usize = 1024 * 1024;
 
-/// The same limits for a client that is still sending a large, rejected body.
+/// The time and byte limits for lingering while a client is still sending a large, rejected body.
 pub(crate) const UPLOAD_LIMITS: (Duration, usize) = (Duration::from_secs(5), 64 << 20);
 
 /// Reads and discards until the other side closes, within limits.
@@ -48,7 +48,7 @@ pub(crate) async fn linger_within(
     let _ = timeout(clock, longest, drain).await;
 }
 
-/// Sends some last bytes in the other side's protocol, and closes. Best effort, within limits.
+/// Sends a final message in the peer's protocol, and closes the stream. This is best effort, and takes a limited time.
 pub(crate) async fn send_and_close<S: Stream>(clock: &impl Clock, mut stream: S, bytes: &[u8]) {
     let send = async {
         stream.write_all(bytes).await?;
@@ -60,7 +60,7 @@ pub(crate) async fn send_and_close<S: Stream>(clock: &impl Clock, mut stream: S,
     }
 }
 
-/// A stream from which some bytes were read already; they are returned first.
+/// A stream together with bytes that were already read from it. Reads return those bytes first.
 pub(crate) struct Prefixed<S> {
     prefix: Bytes,
     stream: S,

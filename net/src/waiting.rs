@@ -1,4 +1,5 @@
-//! Waiting on one core: tasks that wait for one thing to change, and an alarm whose time is cheap to change.
+//! Helpers for waiting on one core: a list of tasks that wait for the same change, and an alarm whose deadline is cheap
+//! to move.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -7,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 
 use krita_runtime::{Clock, Instant};
 
-/// Tasks that wait for the same change. All are woken, and each checks for itself.
+/// Tasks that wait for the same change. All are woken together, and each then checks its own condition.
 #[derive(Default)]
 pub(crate) struct Waiters {
     wakers: RefCell<Vec<Waker>>,

@@ -62,7 +62,7 @@ impl SettingRow {
         SETTINGS.iter().find(|row| row.name == name)
     }
 
-    /// Its value in a cluster's state.
+    /// Returns the setting's value in a cluster's state.
     pub fn value_in(&self, state: &v1::MetaSnapshot) -> u64 {
         let set = state.settings.iter().find(|set| set.setting == self.number);
         set.map_or(self.default, |set| set.value)
@@ -82,7 +82,7 @@ pub fn rights_names(rights: u32) -> Vec<&'static str> {
     RIGHTS.iter().filter(|right| rights & right.1 != 0).map(|right| right.0).collect()
 }
 
-/// The node of a replica id, which consists of generation, shard and node.
+/// Extracts the node number from a replica id, which packs a generation, a shard and a node.
 pub fn node_of_replica(replica_id: u64) -> u32 {
     (replica_id & 0xffff) as u32
 }
@@ -112,7 +112,7 @@ pub enum JobAim {
         shard: u32,
         /// The member that loses a replica.
         from: Option<String>,
-        /// The member that receives one.
+        /// The member that gains a replica.
         to: Option<String>,
         /// The reason.
         reason: &'static str,
@@ -121,7 +121,7 @@ pub enum JobAim {
     Drain(String),
     /// All replicas leave a member, which is then removed.
     Decommission(String),
-    /// A transfer, which [`TransferAim`] describes, or something that this version does not know.
+    /// The job is a transfer, which [`TransferAim`] describes, or has a kind that this release does not know.
     Unknown,
 }
 
@@ -192,14 +192,14 @@ impl TransferAim {
 }
 
 impl v1::ClusterStatusReply {
-    /// The data shards, by their own numbers: first in the order of the ring, then those that own no hash range.
-    /// The field `shards` lists slices instead.
+    /// Returns the placement of each data shard: first those that own a hash range, in ring order, then the others.
+    /// Unlike the field `shards`, which lists slices, it uses real shard numbers.
     pub fn places(&self) -> impl Iterator<Item = &v1::ShardPlace> {
         let plain = self.shards.iter().filter(|_| self.ranges.is_empty());
         plain.chain(self.ranges.iter().filter_map(|range| range.place.as_ref())).chain(&self.empty_shards)
     }
 
-    /// As [`Self::places`].
+    /// Like [`Self::places`], but mutable.
     pub fn places_mut(&mut self) -> impl Iterator<Item = &mut v1::ShardPlace> {
         let is_plain = self.ranges.is_empty();
         let plain = self.shards.iter_mut().filter(move |_| is_plain);
@@ -311,7 +311,7 @@ mod tests {
         assert_eq!((numbers(&status), status.hash_ranges()), (vec![7, 3], [(7, HashRange::ALL)].into()));
     }
 
-    /// These are values of JSON fields in `kritactl` and REST.
+    /// These strings appear in the JSON output of `kritactl` and REST, so they must not change.
     #[test]
     fn released_job_states_and_reasons_are_unchanged() {
         let states = [1, 2, 3, 4, 5].map(|state| job_state(&v1::MetaJob { state, ..Default::default() }));

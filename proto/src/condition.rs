@@ -1,5 +1,5 @@
-//! A node's condition in `NodeStatusReply`: the text that people and released programs read, and the fields that
-//! current programs use instead.
+//! A node's condition in `NodeStatusReply`. It has two forms: text, which people and earlier releases read, and fields,
+//! which current programs use.
 
 use std::fmt::Display;
 
@@ -7,9 +7,9 @@ use crate::v1;
 
 /// The state of a node whose shards all have a reachable leader.
 pub const SERVING: &str = "serving";
-/// The start of the state if some shards have no leader, but a majority of the nodes is reachable.
+/// The prefix of the state text if some shards have no leader, but a majority of the nodes is reachable.
 pub const ELECTING: &str = "electing leaders";
-/// The start of the state if some shards have no leader, and no majority of the nodes is reachable.
+/// The prefix of the state text if some shards have no leader, and no majority of the nodes is reachable.
 pub const WAITING: &str = "waiting for quorum";
 
 const SILENT: &str = "does not answer";
@@ -25,7 +25,7 @@ pub fn not_open(core: impl Display) -> String {
     format!("{core} {NOT_OPEN}")
 }
 
-/// The start of the problem text for an unreachable member.
+/// The prefix of the problem text for an unreachable member.
 pub fn cut_off(peer: &v1::PeerStatus) -> String {
     format!("cannot talk to {} at {}: ", peer.node_id, peer.address)
 }
@@ -40,8 +40,8 @@ pub fn is_serving(node: &v1::NodeStatusReply) -> bool {
     node.state == SERVING && node.shards_with_leader == node.shards_total
 }
 
-/// Returns a node's problems, without its failures to reach members that are down. If an unreachable member is up, the
-/// network between the two is broken, which remains a problem of both.
+/// Returns a node's problems, except its failures to reach members that are down. A failure to reach a member that is
+/// up is kept, because it means that the network between the two is broken.
 pub fn own_problems(node: &v1::NodeStatusReply, is_down: impl Fn(u32) -> bool) -> Vec<String> {
     let mut excused = of(node).peer_problems;
     excused.retain(|problem| is_down(problem.node_number));

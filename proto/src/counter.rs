@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::error::ErrorCode;
 use crate::v1;
 
-/// The length of the longest counter, `-9223372036854775808`. A longer value need not be read to be rejected.
+/// The length of the longest counter, `-9223372036854775808`. A longer value can be rejected without reading it.
 pub const COUNTER_BYTES_MAX: usize = 20;
 
 /// The most bytes of a key that an error message shows.

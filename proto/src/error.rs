@@ -110,7 +110,7 @@ const fn row(
     ErrorRow { code, name, grpc, http, exit, retryable, advice }
 }
 
-// The number is the index into the table: row n has code n + 1.
+// `ERRORS` is indexed by code, so check that row n has code n + 1.
 const _: () = {
     let mut position = 0;
     while position < ERRORS.len() {

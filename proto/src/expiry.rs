@@ -17,13 +17,13 @@ const DAY_MS: u64 = 24 * 3_600_000;
 /// Why a TTL is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TtlError {
-    /// It is zero.
+    /// The TTL is zero.
     #[error("a TTL must be at least 1 ms; to remove a key now, delete it")]
     TooShort,
-    /// It is above [`TTL_MS_MAX`].
+    /// The TTL is above [`TTL_MS_MAX`].
     #[error("a TTL must be at most 30 years; it is a duration, not a point in time")]
     TooLong,
-    /// It is outside [`LEASE_MS_MIN`] to [`LEASE_MS_MAX`].
+    /// A lease's TTL is outside the range from [`LEASE_MS_MIN`] to [`LEASE_MS_MAX`].
     #[error("the TTL of a lease must be between 100 ms and 24 hours")]
     LeaseOutOfRange,
 }

@@ -30,7 +30,8 @@ macro_rules! features {
     };
 }
 
-// A released version never changes. Add a feature at the end, with a version that no release has had.
+// Never change the version of a released feature. Add a new feature at the end, with a version that no release has
+// used.
 features! {
     /// Roles and tokens.
     AccessControl = 2,
@@ -74,9 +75,9 @@ features! {
     Sharding = 15,
     /// Lease checkpoints, and imports with remaining TTLs.
     LeaseClock = 16,
-    /// A range is recorded for the whole retention after its last watcher.
+    /// A key range stays recorded for the full retention period after its last watcher leaves.
     RecordingRetention = 16,
-    /// A take-over flattens the periods of the history instead of adding to them.
+    /// A shard that takes over a hash range flattens the periods of its history instead of adding more.
     FlatPeriods = 16,
     /// Idempotency records are counted by token.
     TokenTags = 16,
@@ -84,7 +85,7 @@ features! {
     ExtendedConditions = 16,
     /// A failed transfer stores its reason.
     TransferFailures = 16,
-    /// No node counts the forwarded rounds of a wait among the requests in flight on a link.
+    /// Forwarded long polls of a wait no longer count toward a node's limit on requests in flight per link.
     UncountedWaits = 16,
 }
 

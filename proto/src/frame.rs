@@ -142,7 +142,7 @@ pub enum FrameError {
     TooLong {
         /// Bytes of the body.
         length: usize,
-        /// The largest that is accepted.
+        /// The largest accepted body, in bytes.
         limit: usize,
     },
     /// The reserved field is not zero.
@@ -190,8 +190,8 @@ pub enum FrameError {
 }
 
 impl FrameError {
-    /// The correlation id for an error reply, if the following frames can still be read. `None` if the position in the
-    /// stream is lost and the connection must be closed.
+    /// Returns the correlation id for an error reply if the reader can continue with the next frame. Returns `None` if
+    /// the frame boundary is lost and the connection must be closed.
     pub const fn recoverable(&self) -> Option<u64> {
         match self {
             Self::TooShort { .. } | Self::TooLong { .. } | Self::ReservedNotZero { .. } => None,
@@ -313,8 +313,8 @@ impl Header {
 
 /// Reads frames from a stream of bytes.
 ///
-/// Memory: one buffer of 64 KiB. While a larger frame arrives, at most twice what has arrived of it, or 1 MiB if that
-/// is more, but never more than the frame (each rounded up by at most 4 KiB).
+/// It normally uses one buffer of 64 KiB. While a larger frame arrives, the buffer is at most twice the bytes received
+/// so far, or 1 MiB if that is more, and never larger than the frame. Each of these bounds may be rounded up by 4 KiB.
 #[derive(Debug)]
 pub struct FrameReader {
     /// Initialised memory. The bytes `..filled` have been received but not taken yet.
@@ -325,8 +325,8 @@ pub struct FrameReader {
 }
 
 impl FrameReader {
-    /// A reader that accepts bodies of up to `body_bytes_max` bytes (at most [`BODY_BYTES_MAX`]). It allocates memory
-    /// only with the first byte.
+    /// A reader that accepts bodies of up to `body_bytes_max` bytes (at most [`BODY_BYTES_MAX`]). It allocates its
+    /// buffer on the first read.
     pub fn new(body_bytes_max: usize) -> Self {
         let mut reader = Self { buffer: BytesMut::new(), filled: 0, body_bytes_max: 0 };
         reader.set_body_bytes_max(body_bytes_max);
@@ -394,7 +394,7 @@ impl FrameReader {
         Ok(Some(Frame { kind, flags, correlation, body }))
     }
 
-    /// Received bytes of frames that are incomplete or have not been taken.
+    /// The number of buffered bytes, which belong to frames that are incomplete or have not been taken.
     pub fn pending_bytes(&self) -> usize {
         self.filled
     }

@@ -20,14 +20,15 @@ use crate::v1;
 /// The largest page that [`Merge::page_items`] suggests.
 const ITEMS_MAX: usize = 1_000;
 
-/// The assumed size of an item before the first page arrives, without and with its value.
+/// The assumed size of an item until the first page arrives: first without its value, then with it.
 const KEY_BYTES_GUESS: usize = 64;
 const ITEM_BYTES_GUESS: usize = 1024;
 
 /// A request for a shard's next page.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fetch {
-    /// The number of the part; see [`Merge::hash_range`]. After [`Merge::new`], it is the slice.
+    /// The number of the part; see [`Merge::hash_range`]. In a merge created by [`Merge::new`], it starts as the slice
+    /// number.
     pub shard: u32,
     /// First key, inclusive.
     pub start: Bytes,
@@ -65,7 +66,8 @@ pub struct MergeOptions {
     pub limit: usize,
     /// Whether pages have no values.
     pub keys_only: bool,
-    /// Whether an earlier request started the scan, so that even a first page can be from a newer snapshot.
+    /// True if the scan continues an earlier request. Then even the first page may come from a newer snapshot than the
+    /// earlier results.
     pub is_resumed: bool,
 }
 
@@ -79,9 +81,9 @@ impl Default for MergeOptions {
 #[derive(Debug)]
 pub struct Merge {
     cursors: BTreeMap<u32, Cursor>,
-    /// The head of every cursor that has one.
+    /// The next key and the part number of every cursor whose next key is known.
     heads: BTreeSet<(Bytes, u32)>,
-    /// Unfinished cursors without a head. While there is one, the smallest key is unknown.
+    /// Unfinished cursors whose next key is unknown. While there are any, the smallest key is unknown too.
     missing: BTreeSet<u32>,
     /// Cursors whose next page should be prefetched.
     wanted: BTreeSet<u32>,
@@ -111,7 +113,7 @@ struct Cursor {
     is_fetching: bool,
     /// The shard version that was last reported to the caller.
     version: Option<Reported>,
-    /// Another request or another part has read earlier keys of the hash range.
+    /// True if another request or another part has already read earlier keys of this hash range.
     is_resumed: bool,
 }
 
@@ -201,7 +203,7 @@ impl Merge {
         Merged::Item(item)
     }
 
-    /// Returns the most urgent page to request, each only once. Pass the response to [`Merge::page`].
+    /// Returns the most urgent page to request. No request is returned twice. Pass the response to [`Merge::page`].
     pub fn next_fetch(&mut self) -> Option<Fetch> {
         let is_free = |shard: &&u32| !self.cursors[shard].is_fetching;
         let missing = self.missing.iter().find(is_free).copied();
@@ -219,8 +221,8 @@ impl Merge {
         self.cursors.get_mut(&shard)?.start_fetch(shard)
     }
 
-    /// Returns the next page of every shard that has consumed half of its buffer, each only once. This replaces
-    /// [`Merge::next_fetch`] in a merge without a memory limit.
+    /// Returns a page request for every shard that has consumed half of its buffer. No request is returned twice. Use
+    /// this instead of [`Merge::next_fetch`] in a merge without a memory limit.
     pub fn all_fetches(&mut self) -> Vec<Fetch> {
         let due = self.cursors.iter_mut().filter(|(_, cursor)| !cursor.is_fetching && cursor.needs_page());
         due.filter_map(|(shard, cursor)| cursor.start_fetch(*shard)).collect()
@@ -254,7 +256,7 @@ impl Merge {
         }
         cursor.is_fetching = false;
         let is_reported = cursor.version.as_ref().is_some_and(|reported| {
-            // An evicted page may be read again from a key before the reported one.
+            // An evicted page may be fetched again from a key before the start of the last reported version.
             reported.applied_index == reply.applied_index && reported.start <= start
         });
         if !is_reported {
@@ -296,8 +298,8 @@ impl Merge {
         Ok(())
     }
 
-    /// Returns the shard versions received since the previous call. Each applies from its `start` key on, and
-    /// supersedes earlier versions of its shard there.
+    /// Returns the shard versions received since the previous call. Each applies to the keys from its `start` on, and
+    /// supersedes the shard's earlier versions for those keys.
     pub fn take_versions(&mut self) -> Vec<v1::ShardVersion> {
         std::mem::take(&mut self.new_versions)
     }
@@ -320,9 +322,9 @@ impl Merge {
         self.parts[part as usize - 1]
     }
 
-    /// Handles a fetch that failed with `RANGE_MOVED`: replaces its part by one for each shard that has some of its
-    /// hash range in `ring`. They continue at the part's first key that has not been returned. If one shard has all of
-    /// the range, the part stays, and its page is requested again.
+    /// Handles a fetch that failed with `RANGE_MOVED`. The part is replaced by one new part for each shard in `ring`
+    /// that owns some of its hash range. The new parts continue at the first key that the old part has not returned. If
+    /// one shard owns the whole range, the part is kept and its page is requested again.
     pub fn replan(&mut self, part: u32, ring: &Ring) {
         let range = self.hash_range(part);
         let Some(cursor) = self.cursors.get_mut(&part).filter(|cursor| cursor.is_fetching) else { return };
@@ -527,7 +529,8 @@ mod tests {
             .collect();
         let (found, most) = scan(&shards, 50_000, 4, 1);
         assert_eq!(found.len(), 32 * 20);
-        // The page that is needed next, and those that were being fetched when others were evicted.
+        // The limit may be exceeded by the page that is needed next, and by the pages that were being fetched during an
+        // eviction.
         assert!(most <= 50_000 + 5 * 4 * 10_002, "{most}");
     }
 

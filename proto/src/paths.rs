@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-/// A URL was given instead of a path. The message continues "X must be ...".
+/// A URL was given instead of a path. The message completes the sentence "X must be ...".
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "a local path, not a URL; for a local file or directory named {scheme}:, start the path with ./{scheme}:/"
@@ -17,7 +17,7 @@ pub struct NotLocal {
 /// Checks that `path` does not start with `scheme://` or `file:/`.
 ///
 /// # Errors
-/// It is a URL.
+/// The path is a URL.
 pub fn check_local(path: impl AsRef<Path>) -> Result<(), NotLocal> {
     let text = path.as_ref().to_string_lossy();
     let Some((scheme, rest)) = text.trim_start().split_once(":/") else { return Ok(()) };

@@ -1,17 +1,17 @@
-//! The hash ring, and its two divisions.
+//! The hash ring, and its division into slices and into shards.
 //!
 //! **Slices** divide the ring equally, and never change. Sessions and backups are organized by slice, and clients of
-//! level 1 know nothing else. **Shards** own [`HashRange`]s, which change when shards split and merge.
+//! level 1 know only slices. **Shards** own [`HashRange`]s, which change when shards split and merge.
 
 use std::fmt;
 
 use crate::routing::ring_position;
 use crate::v1;
 
-/// The level of a client that knows only slices. It sends no level.
+/// The level of a client that knows only slices. Such a client does not send a level.
 pub const CLIENT_LEVEL_SLICES: u32 = 1;
 
-/// The level of a client that follows hash ranges, so that a shard may end inside a slice.
+/// The level of a client that routes by hash range, and so supports shards that end inside a slice.
 pub const CLIENT_LEVEL_HASH_RANGES: u32 = 2;
 
 /// Consecutive positions of the ring. It is never empty, and does not wrap around.
@@ -66,7 +66,7 @@ impl HashRange {
     pub fn of_slice(slice: u32, slice_count: u32) -> Self {
         assert!((1..=slice_count).contains(&slice), "slice {slice} of {slice_count}");
         let end_of = |slice: u32| (u128::from(slice) << 64).div_ceil(u128::from(slice_count));
-        // Both are below 2^64.
+        // Both bounds are below 2^64, so the casts are lossless.
         Self { first: end_of(slice - 1) as u64, last: (end_of(slice) - 1) as u64 }
     }
 
@@ -126,7 +126,7 @@ impl HashRange {
         (low.last.checked_add(1) == Some(high.first)).then_some(Self { first: low.first, last: high.last })
     }
 
-    /// The positions before `position`, and the others; `None` if either part would be empty.
+    /// Splits the range into the positions before `position` and the rest; `None` if either part would be empty.
     pub fn split_at(self, position: u64) -> Option<(Self, Self)> {
         Self::new(self.first, position.checked_sub(1)?).zip(Self::new(position, self.last))
     }
@@ -164,8 +164,8 @@ impl Ring {
         Self::new(slice_count, (1..=slice_count).map(start).collect()).expect("slices cover the ring")
     }
 
-    /// A ring from the first position of each range and its shard, in any order. `None` if there is no slice, no range
-    /// starts at 0, a shard is 0, or a position or a shard occurs twice.
+    /// Builds a ring from each range's first position and shard, given in any order. Returns `None` if `slice_count` is
+    /// 0, no range starts at position 0, a shard number is 0, or a position or shard occurs twice.
     pub fn new(slice_count: u32, mut starts: Vec<(u64, u32)>) -> Option<Self> {
         starts.sort_unstable_by_key(|(_, shard)| *shard);
         if slice_count == 0 || starts.first()?.1 == 0 || starts.windows(2).any(|pair| pair[0].1 == pair[1].1)

@@ -57,11 +57,11 @@ pub const TIMEOUT_MS_MAX: u32 = 600_000;
 /// The longest that one long poll waits, in milliseconds.
 pub const WAIT_MS_MAX: u32 = 60_000;
 
-/// A change always carries a value of up to this many bytes.
+/// A change in a watch always includes its value if the value has at most this many bytes.
 pub const CHANGE_VALUE_BYTES_MAX: usize = 64 * 1024;
 
-// An entry need not fit a value together with an `if_value` condition of the same size, because the leader turns
-// `if_value` into a version before it proposes. Only the longest key with the longest value must fit.
+// An entry needs no space for an `if_value` condition, because the leader converts that into a version before it
+// proposes the entry. So only the longest key together with the longest value must fit.
 const _: () = assert!(KEY_BYTES_MAX + VALUE_BYTES_MAX + 1024 < ENTRY_BYTES_MAX);
 
 /// The position of a key on the 64-bit ring.
@@ -69,13 +69,15 @@ pub fn ring_position(key: &[u8]) -> u64 {
     XxHash3_64::oneshot(key)
 }
 
-/// The released name of [`crate::ring::slice_of`]. The result is the key's shard only while the ring is plain.
+/// The name under which [`crate::ring::slice_of`] was released. The result is also the key's shard, but only while
+/// shard n owns exactly slice n.
 pub fn shard_of(key: &[u8], shard_count: u32) -> u32 {
     crate::ring::slice_of(key, shard_count)
 }
 
-/// The key whose shard should coordinate a transaction: that of the preferred add, else the start of the first
-/// range (transactions that scanned the same range then queue on one shard), else the first key.
+/// Returns the key whose shard should coordinate a transaction. In order of preference, that is the key of the add most
+/// likely to be contended, the start of the first range, or the first key. Using the range makes transactions that
+/// scanned the same range queue on one shard.
 ///
 /// The choice depends only on the operations, so a retry reaches the session of the first attempt.
 pub fn coordinator_key(operations: &[v1::Operation]) -> Option<&Bytes> {
@@ -90,9 +92,9 @@ pub fn coordinator_key(operations: &[v1::Operation]) -> Option<&Bytes> {
         .or_else(|| operations.iter().find_map(v1::Operation::key))
 }
 
-/// The key of the add that is most likely to be contended: the first with a positive delta and no bounds (a counter,
-/// or the payee of a transfer), else the first. The coordinator does not lock its keys, so adds to them do not
-/// serialize.
+/// Returns the key of the add that is most likely to be contended: the first add with a positive delta and no bounds (a
+/// counter, or the payee of a transfer), or else the first add. The coordinator does not lock its own keys, so
+/// concurrent adds to them do not wait for each other.
 fn preferred_add_key(operations: &[v1::Operation]) -> Option<&Bytes> {
     let mut adds = operations.iter().filter_map(|operation| match &operation.operation {
         Some(Operation::Add(add)) => Some(add),

@@ -20,7 +20,7 @@ pub fn parse_bytes(text: &str) -> Option<u64> {
     digits.parse::<u64>().ok()?.checked_mul(1 << bits)
 }
 
-/// The warning for a retention of changes that is lowered to `retain_ms`.
+/// Returns the warning for lowering the retention of the change history to `retain_ms`.
 pub fn shorter_history_warning(retain_ms: u64) -> String {
     format!("changes older than {} are deleted from the history; {HISTORY_GONE}", duration(retain_ms))
 }
@@ -114,7 +114,8 @@ impl SettingRow {
         vec![warning]
     }
 
-    /// A setting's name gives its unit, so that a new setting needs no entry here. The console has the same rule.
+    /// Derives the unit from the setting's name, so that a new setting needs no entry here. The console uses the same
+    /// rule.
     fn unit(&self) -> Unit {
         match self.name {
             _ if (self.least, self.most) == (0, 1) => Unit::Switch,
@@ -164,7 +165,8 @@ fn factor_warnings(current: u64, factor: u64, floor: u64) -> Vec<String> {
     [lowered, even, below_floor].into_iter().flatten().collect()
 }
 
-/// A lower bound of 0 means that the factor does not float.
+/// Returns the warning for changing `replication_factor_min` from `current` to `floor`. A value of 0 means that the
+/// number of replicas never drops below `factor`.
 fn floor_warning(current: u64, floor: u64, factor: u64) -> Option<String> {
     if floor > factor {
         return Some(format!(
@@ -181,7 +183,8 @@ fn floor_warning(current: u64, floor: u64, factor: u64) -> Option<String> {
     })
 }
 
-/// Which failures a shard with this many replicas does not survive. A write is acknowledged once a quorum has it.
+/// Describes the failures that a shard with this many replicas does not survive. A write is acknowledged once a quorum
+/// has it.
 fn tolerance(replicas: u64) -> String {
     let quorum = replicas / 2 + 1;
     match replicas {
@@ -214,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn values_take_their_own_unit_or_none() {
+    fn values_parse_with_a_matching_unit_or_no_unit() {
         for (name, text, value) in [
             ("shard_bytes_max", "16MiB", 16 << 20),
             ("shard_bytes_max", "1 TiB", 1 << 40),

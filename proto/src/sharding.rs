@@ -55,7 +55,7 @@ impl SliceNumber {
         Self::at(range.first(), slice_count)..=Self::at(range.last(), slice_count)
     }
 
-    /// Whether a cluster with so many slices has this one.
+    /// Whether this slice exists in a cluster with `slice_count` slices.
     #[inline]
     pub fn exists(self, slice_count: u32) -> bool {
         (1..=slice_count).contains(&self.0)

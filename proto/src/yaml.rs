@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 use serde_saphyr::granit_parser::ErrorKind;
 use serde_saphyr::{DuplicateKeyPolicy, Error, ExternalMessageSource, MergeKeyPolicy, NonFiniteFloatPolicy};
 
-/// The maximum number of [`corrected`] places in one file.
+/// The maximum number of rewrites by [`corrected`] in one file.
 const CORRECTIONS_MAX: usize = 256;
 
 /// Parses a document. `007`, `1_000` and `yes` are strings, and indentation inside brackets is free.
@@ -24,7 +24,7 @@ pub fn parse<T: DeserializeOwned>(text: &str, duplicate_keys: DuplicateKeyPolicy
         reject_unsupported_tags: true,
         strict_booleans: true,
         strict_indentation: false,
-        // A snippet in an error message could show a token.
+        // Omit source snippets from error messages, because they could reveal a token.
         with_snippet: false,
     };
     let mut text = text.to_owned();
@@ -37,8 +37,9 @@ pub fn parse<T: DeserializeOwned>(text: &str, duplicate_keys: DuplicateKeyPolicy
     serde_saphyr::from_str_with_options(&text, options)
 }
 
-/// Rewrites the two forms that earlier releases accepted and this parser has no option for: a comment directly after a
-/// quote or a bracket, and an unquoted id such as `123e45678901`, which is too large to be a number.
+/// Rewrites two forms that earlier releases accepted but that this parser cannot be configured to accept. One is a
+/// comment directly after a quote or a bracket. The other is an unquoted id such as `123e45678901`, which looks like a
+/// number but is too large for one.
 fn corrected(text: &str, error: &Error) -> Option<String> {
     let at = error.location()?;
     let line_start: usize =

@@ -21,7 +21,7 @@ fn rows<'a>(page: &'a str, heading: &str) -> Vec<&'a str> {
     section.lines().filter(|line| line.starts_with('|')).skip(2).collect()
 }
 
-/// The same rows, split into trimmed cells.
+/// Returns the rows of the table below a heading, split into trimmed cells.
 fn table(page: &str, heading: &str) -> Vec<Vec<String>> {
     let cells = |row: &str| row.trim_matches('|').split('|').map(|cell| cell.trim().to_owned()).collect();
     rows(page, heading).into_iter().map(cells).collect()

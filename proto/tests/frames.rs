@@ -86,7 +86,7 @@ proptest! {
                 prop_assert!(reader.buffer_bytes() <= memory_bound(garbage.len() + 4));
                 match take_all(&mut reader) {
                     Ok(frames) => for frame in frames {
-                        // Whatever it is, decoding must not panic.
+                        // Decoding must not panic, whatever the frame contains.
                         let _ = frame.decode::<v1::Batch>();
                         let _ = frame.decode::<v1::Error>();
                     },

@@ -22,7 +22,7 @@ pub(crate) struct CatchUp {
 }
 
 impl CatchUp {
-    /// The first round goes up to `last`.
+    /// Starts the first round, whose target is the index `last`.
     pub(crate) fn new(last: Index, now: Time) -> Self {
         CatchUp { rounds: 0, round: Some((last, now)), took: None }
     }
@@ -49,7 +49,7 @@ impl CatchUp {
         *self = CatchUp { rounds: self.rounds, ..CatchUp::new(last, now) };
     }
 
-    /// Whether the last round, and the current one so far, each took at most `limit`.
+    /// Whether the last complete round took at most `limit`, and the current round has not exceeded it.
     pub(crate) fn is_close(&self, now: Time, limit: Duration) -> bool {
         self.took.is_some_and(|took| took <= limit)
             && self.round.is_none_or(|(_, started)| now.since(started) <= limit)

@@ -25,8 +25,8 @@ pub struct Timing {
 pub struct Config {
     /// This replica.
     pub id: ReplicaId,
-    /// T: a follower campaigns after a random time between T and 2 T without a message from its leader. Its promise to
-    /// a leader lasts for T after the leader's last message.
+    /// The election timeout T. A follower campaigns after a random time between T and 2 T without a message from its
+    /// leader. After each message from its leader, it promises to support no other candidate for T.
     pub election_timeout: Duration,
     /// How often a leader sends heartbeats when there is nothing else to send. At most half of `election_timeout`.
     pub heartbeat_interval: Duration,
@@ -56,7 +56,7 @@ pub struct Config {
     pub proposals_pending_bytes_max: usize,
     /// Maximum number of pending reads.
     pub reads_pending_max: usize,
-    /// The commit index is written together with entries once it has moved by this many.
+    /// The commit index is written together with new entries once it has advanced by this many entries.
     pub commit_record_interval: u64,
     /// An idle group quiesces after this long. `None`: never.
     pub quiesce_after: Option<Duration>,
@@ -74,7 +74,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Defaults for replica `id`.
+    /// Returns the default settings for replica `id`.
     pub fn new(id: ReplicaId) -> Self {
         Config {
             id,
@@ -112,7 +112,7 @@ impl Config {
         self.election_timeout * 2
     }
 
-    /// Checks every relation that the fields' documentation mentions.
+    /// Checks all the constraints that are documented on the fields.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let nonzero = [
             ("heartbeat_interval", self.heartbeat_interval.is_zero()),
@@ -154,18 +154,20 @@ pub struct Restored {
     pub memberships_after_applied: Vec<Membership>,
     /// The entry before the first one that is still in the log, or the default if nothing was removed.
     pub log_start: Position,
-    /// The terms of the log after `log_start`, as runs: ascending, from `log_start.index + 1`; empty for an empty log.
+    /// The terms of the entries after `log_start`, as ascending runs that begin at `log_start.index + 1`. Empty if the
+    /// log is empty.
     pub terms: Vec<TermRun>,
     /// The log's last index, or `log_start.index` if it is empty.
     pub last: Index,
     /// The last entry that the state machine has applied; `log_start.index <= applied <= last`.
     pub applied: Index,
-    /// The longest `election_timeout` that this replica may have used before this start. A leader's lease may rely on
-    /// it, so the replica grants no vote, even to itself, for this long and at least for one maximum election timeout.
-    /// `None` only if it has certainly never run before.
+    /// The longest `election_timeout` that this replica may have used before this start. A leader's lease may still
+    /// rely on a promise of that length. So after the start, the replica grants no vote, even to itself, for this long
+    /// or for one maximum election timeout, whichever is longer. `None` only if the replica has certainly never run
+    /// before.
     pub promised_before: Option<Duration>,
-    /// Set if this replica may have lost an acknowledged entry or a vote: the driver has found corruption, at this
-    /// start or earlier, and no [`Change::Healed`](crate::Change::Healed) has been reported since.
+    /// Set if this replica may have lost an acknowledged entry or a vote. That is the case from when the driver finds
+    /// corruption until [`Change::Healed`](crate::Change::Healed) is reported, even across restarts.
     pub suspect: Option<Suspicion>,
 }
 

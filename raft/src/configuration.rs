@@ -31,7 +31,7 @@ pub struct Configuration {
 /// The state of an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VoteResult {
-    /// A quorum granted.
+    /// A quorum has granted its votes.
     Won,
     /// A quorum is no longer possible.
     Lost,
@@ -40,7 +40,7 @@ pub(crate) enum VoteResult {
 }
 
 impl Configuration {
-    /// A plain configuration of these voters and learners.
+    /// A non-joint configuration with these voters and learners.
     pub fn new(
         voters: impl IntoIterator<Item = ReplicaId>,
         learners: impl IntoIterator<Item = ReplicaId>,
@@ -152,8 +152,8 @@ impl Configuration {
         meets(&self.voters) && meets(&self.voters_outgoing)
     }
 
-    /// The highest value that a quorum has reached. A voter with `value_of(voter)` has also reached every lower
-    /// value.
+    /// Returns the highest value that a quorum has reached. A voter counts as having reached `value_of(voter)` and
+    /// every lower value.
     pub fn quorum_value<T: Ord + Copy>(&self, mut value_of: impl FnMut(ReplicaId) -> T) -> T {
         let incoming = majority_value(&self.voters, &mut value_of);
         if self.is_joint() {
@@ -188,7 +188,7 @@ fn majority_value<T: Ord + Copy>(
         values.copy_within(slot..count, slot + 1);
         values[slot] = value;
     }
-    // With k = majority, the k-th highest value has been reached by that many voters.
+    // If a majority is k voters, then the k-th highest value is the highest that a majority has reached.
     values[voters.len() / 2]
 }
 

@@ -14,10 +14,10 @@ use crate::types::{
     Entry, EntryKind, HardState, Index, Payload, Position, ReadyNumber, ReplicaId, Term, Time,
 };
 
-/// Records that were handed out and may not be durable yet.
+/// Records that were passed to the driver in a Ready, and may not be durable yet.
 struct Outstanding {
     number: ReadyNumber,
-    /// Once these records are durable, the log is durable up to here. A truncation lowers it.
+    /// The index up to which the log is durable once these records are. A truncation lowers it.
     through: Index,
     term: Term,
     vote: Option<ReplicaId>,
@@ -61,13 +61,13 @@ impl<P> Outbox<P> {
 /// The part of a replica that all roles share.
 pub(crate) struct Core<P> {
     pub(crate) config: Config,
-    /// Changed only together with the log.
+    /// The configurations in the log. They change only when the log does.
     memberships: Memberships,
     pub(crate) log: Log<P>,
     /// The latest time that the driver has passed in.
     pub(crate) now: Time,
-    /// When the last message from a leader arrived. Survives term changes, because it represents a promise to that
-    /// leader.
+    /// When the last message from a leader arrived. It is kept across term changes, because it marks the start of this
+    /// replica's promise to that leader.
     pub(crate) last_seen_at: Option<Time>,
     /// This replica refuses votes until then, to honor promises from before a restart or a timing change.
     pub(crate) votes_refused_until: Time,
@@ -75,7 +75,7 @@ pub(crate) struct Core<P> {
     pub(crate) installing: Option<Position>,
     /// Set while this replica may have lost acknowledged data.
     pub(crate) suspect: Option<Suspect>,
-    /// How often this replica has become suspect since it started.
+    /// How many times this replica has become suspect since it started.
     pub(crate) suspicions: u64,
     /// The greatest [`Marks::suspicion_epoch`] received from the leader of this term.
     pub(crate) suspicion_epoch_received: u64,
@@ -180,7 +180,7 @@ impl<P: Payload> Core<P> {
         }
     }
 
-    /// Votes in the current term, which is possible once.
+    /// Votes for `candidate`. A replica votes at most once per term.
     pub(crate) fn set_vote(&mut self, candidate: ReplicaId) {
         assert!(self.vote.is_none_or(|vote| vote == candidate), "a replica votes at most once per term");
         self.vote = Some(candidate);
@@ -206,9 +206,9 @@ impl<P: Payload> Core<P> {
         self.now.after(timeout).after(self.random.below(timeout))
     }
 
-    /// When a candidate retries after a split vote: in a quarter to three quarters of an election timeout. Each
-    /// candidate has voted for itself, and the first to retry wins the next term. A candidate whose log is behind must
-    /// not retry early: it cannot win, and its new terms would disrupt the other's election.
+    /// Returns when a candidate retries after a split vote: after a quarter to three quarters of an election timeout.
+    /// Each candidate has voted for itself, and the first to retry wins the next term. A candidate whose log is behind
+    /// must not retry early: it cannot win, and its new terms would disrupt the other candidate's election.
     pub(crate) fn next_attempt(&mut self) -> Time {
         let timeout = self.config.election_timeout;
         self.now.after(timeout / 4).after(self.random.below(timeout / 2))
@@ -244,7 +244,8 @@ impl<P: Payload> Core<P> {
         self.log.append(entry);
     }
 
-    /// Removes the log's tail. Writes in flight no longer make it durable, and its configurations are reverted.
+    /// Removes the entries after `after`, and reverts their configurations. Writes that are still in flight no longer
+    /// count as making those entries durable.
     pub(crate) fn truncate(&mut self, after: Index) {
         self.log.truncate(after);
         self.clip_outstanding(after);
@@ -295,13 +296,13 @@ impl<P: Payload> Core<P> {
         self.send_in_term(to, self.term, body);
     }
 
-    /// Sends in another term than the current one, which only pre-votes do.
+    /// Sends a message with a term other than the current one. Only pre-votes need this.
     pub(crate) fn send_in_term(&mut self, to: ReplicaId, term: Term, body: Body<P>) {
         let message = self.message(to, term, body);
         self.outbox.messages.push(message);
     }
 
-    /// Sends in the current term, once everything handed out so far is durable.
+    /// Sends a message in the current term, but only after all records passed to the driver so far are durable.
     pub(crate) fn send_after(&mut self, to: ReplicaId, body: Body<P>) {
         let message = self.message(to, self.term, body);
         self.outbox.messages_after.push(message);
@@ -339,8 +340,8 @@ impl<P: Payload> Core<P> {
         self.outbox.changes.push(change);
     }
 
-    /// The hard state to write now, if any. It is written when the term or vote changes; and together with entries,
-    /// once the commit index has moved far enough to be worth a record.
+    /// Returns the hard state to write now, if any. It is written when the term or vote changes. It is also written
+    /// along with entries, if the commit index has advanced enough since the last write.
     fn take_hard_state(&mut self, has_entries: bool) -> Option<HardState> {
         let handed = self.handed_hard_state;
         let current = HardState { term: self.term, vote: self.vote, commit: self.log.commit() };
@@ -396,7 +397,7 @@ impl<P: Payload> Core<P> {
         Some(ready)
     }
 
-    /// The records of `number` and of all earlier Readies are durable.
+    /// Records that Ready `number` and all earlier ones are durable.
     pub(crate) fn set_durable(&mut self, number: ReadyNumber) {
         assert!(number <= self.number, "only a Ready that was handed out can be durable");
         while self.outstanding.front().is_some_and(|write| write.number <= number) {

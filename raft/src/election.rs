@@ -25,7 +25,8 @@ impl<P: Payload> Raft<P> {
         if !core.may_lead() || core.installing.is_some() || core.write_stalled() {
             self.become_follower(None);
         } else if core.is_promised() {
-            // The timer is never shorter than a promise, but some promises are made without setting the timer.
+            // Wait until the promise ends. The election timer normally outlasts it, but some promises are made without
+            // resetting the timer.
             self.become_follower(None);
         } else if core.config.pre_vote && !core.configuration().is_sole_voter(core.id()) {
             self.become_pre_candidate();
@@ -92,7 +93,7 @@ impl<P: Payload> Raft<P> {
         self.core.log.check();
     }
 
-    /// Reports the changes that result from leaving the current role. `leader` is the known leader from now on.
+    /// Reports the changes that result from leaving the current role. `leader` becomes the known leader.
     fn leave_role(&mut self, leader: Option<ReplicaId>) {
         let known = self.leader();
         let core = &mut self.core;
@@ -118,7 +119,7 @@ impl<P: Payload> Raft<P> {
         self.become_follower(None);
     }
 
-    /// Counts the votes, after its own became durable or another one arrived.
+    /// Counts the votes. Called when the candidate's own vote becomes durable, and when another vote arrives.
     pub(crate) fn count_votes(&mut self) {
         let Role::Candidate(candidate) = &mut self.role else { return };
         let core = &self.core;
@@ -152,7 +153,8 @@ impl<P: Payload> Raft<P> {
     pub(crate) fn pre_vote(&mut self, from: ReplicaId, term: Term, last: Position) {
         self.wake_for_candidate(from);
         let core = &mut self.core;
-        // Do not refuse even while a snapshot is being received: its sender may be the leader that died.
+        // Grant the pre-vote even while a snapshot is being received, because the snapshot's sender may be the leader
+        // that died.
         let may_lead = core.log.is_behind_or_equal(last);
         let may_vote = core.suspect.is_none() && !core.is_promised();
         if term > core.term() && may_lead && may_vote && !matches!(self.role, Role::Leader(_)) {
@@ -168,7 +170,7 @@ impl<P: Payload> Raft<P> {
             return false;
         }
         self.wake_for_candidate(from);
-        // A leader is always bound by its promise to itself.
+        // A leader always ignores the request, as if it had made a promise to itself.
         self.core.is_promised() || matches!(self.role, Role::Leader(_))
     }
 

@@ -15,8 +15,8 @@ pub(crate) struct Append<P> {
 }
 
 impl<P: Payload> Append<P> {
-    /// Whether the entries follow `previous` without gaps, in ascending terms, none newer than the sender's, and with
-    /// configurations that this version can read. If not, the message is not from a leader.
+    /// Whether the append is valid: its entries follow `previous` without gaps, their terms never decrease or exceed
+    /// the sender's, and this release can decode their configurations. An invalid append cannot come from a leader.
     fn is_well_formed(&self, term: Term) -> bool {
         let mut before = self.previous;
         for entry in &self.entries {
@@ -63,7 +63,7 @@ impl<P: Payload> Raft<P> {
         }
         let round = append.round;
         if core.needs_snapshot() {
-            // The suspect mark on the response requests a snapshot.
+            // The response carries the suspect mark, which makes the leader send a snapshot.
             core.send(from, Body::HeartbeatReply { round });
             return;
         }
@@ -114,8 +114,8 @@ impl<P: Payload> Raft<P> {
         }
         let core = &mut self.core;
         if core.installing.is_none() {
-            // The leader caps `commit` at what this replica has acknowledged. A suspect may have lost that, so it also
-            // caps it at what it has matched since it became suspect.
+            // The leader caps `commit` at the index that this replica has acknowledged. A suspect may have lost those
+            // entries, so it also caps `commit` at the index that it has matched since it became suspect.
             let known = core.suspect.as_ref().map_or(core.log.last(), |suspect| suspect.matched);
             core.log.set_commit(commit.min(known));
         }
@@ -148,9 +148,9 @@ impl<P: Payload> Raft<P> {
         core.send(from, Body::QuiesceReply { agreed });
     }
 
-    /// Wakes a quiesced group when a candidate appears. The leader was not expected to send heartbeats, so it gets an
-    /// election timeout to resume them before this replica votes. A replica that has missed its own removal is ignored,
-    /// because it would wake the group indefinitely.
+    /// Wakes a quiesced group when a candidate appears. A quiesced leader sends no heartbeats, so it gets one election
+    /// timeout to resume them before this replica votes. A candidate that does not know that it was removed is ignored,
+    /// because it would keep waking the group.
     pub(crate) fn wake_for_candidate(&mut self, from: ReplicaId) {
         if !self.core.may_belong(from) {
             return;

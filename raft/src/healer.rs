@@ -11,8 +11,8 @@ use crate::types::{EntryKind, Index, Payload, Position, ReplicaId, Round};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SuspectProgress {
     pub(crate) nonce: u64,
-    /// The newest round when the leader learned of the suspicion. Only responses to later rounds were certainly sent
-    /// after that.
+    /// The newest round at the time the leader learned of the suspicion. Only a response to a later round is known to
+    /// have been sent after that time.
     pub(crate) learned_round: Round,
     /// The last index of the leader's log when it learned of the suspicion.
     pub(crate) learned_index: Index,
@@ -99,8 +99,9 @@ impl Leader {
         }
     }
 
-    /// Sets the suspects' heal index once that is safe: every healthy voter has acknowledged, in this term, a round
-    /// that began after the leader learned of the last suspicion, and the suspects are too few to form a majority.
+    /// Sets the suspects' heal index once two conditions hold. First, every healthy voter has acknowledged a round of
+    /// this term that began after the leader learned of the last suspicion. Second, the suspects are too few to form a
+    /// majority.
     pub(crate) fn confirm_heal_index<P: Payload>(&mut self, core: &mut Core<P>) {
         let suspects: Vec<SuspectProgress> =
             self.progress.values().filter_map(|progress| progress.suspect).collect();

@@ -26,7 +26,7 @@ pub(crate) struct Transfer {
 pub(crate) enum Quiescence {
     /// The group is active.
     Awake,
-    /// The leader has asked all members to quiesce; these have agreed.
+    /// The leader has asked all members to quiesce, and those in `agreed` have agreed.
     Requested { agreed: BTreeSet<ReplicaId>, since: Time },
     /// All have agreed: there are no heartbeats and no lease.
     Quiesced,
@@ -41,10 +41,10 @@ pub(crate) enum Standing {
 }
 
 pub(crate) struct Leader {
-    /// Every other member, and for a while those that were just removed.
+    /// The progress of every other member. A removed member stays here for a short time.
     pub(crate) progress: BTreeMap<ReplicaId, Progress>,
-    /// The first entry of this leader's term. Below it, nothing is committed by counting replicas, and no read is
-    /// served.
+    /// The first entry of this leader's term. Earlier entries are never committed by counting replicas, and no read is
+    /// served until this entry is committed.
     term_start: Index,
     pub(crate) rounds: Rounds,
     reads: Reads,
@@ -52,8 +52,8 @@ pub(crate) struct Leader {
     pending: VecDeque<(Index, usize)>,
     pending_bytes: usize,
     pub(crate) transfer: Option<Transfer>,
-    /// `TimeoutNow` was sent in this term. It may arrive at any time, and the resulting election overrides the voters'
-    /// promises, so there is no lease for the rest of the term.
+    /// True if `TimeoutNow` was sent in this term. That message may arrive at any time, and the resulting election
+    /// overrides the voters' promises. So the leader has no lease for the rest of the term.
     lease_forfeited: bool,
     /// This leader is being removed or demoted, and has already tried to transfer leadership.
     pub(crate) tried_transfer: bool,
@@ -63,7 +63,7 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    /// Opens the term with an entry of its own.
+    /// Creates the leader's state, and appends the first entry of its term.
     pub(crate) fn new<P: Payload>(core: &mut Core<P>) -> Self {
         let next = core.log.last().next();
         let mut leader = Leader {
@@ -240,8 +240,8 @@ impl Leader {
         Standing::Leads
     }
 
-    /// Recovers from a process pause. The followers could not be heard during it, so they get a new election timeout
-    /// before check-quorum fails. The clock kept running, so the pause has not extended the lease.
+    /// Recovers from a process pause. The leader could not receive responses during the pause, so the followers get a
+    /// new election timeout before check-quorum fails. The clock kept running, so the pause has not extended the lease.
     fn woke_from_pause<P: Payload>(&mut self, core: &mut Core<P>) {
         self.rounds.void();
         for progress in self.progress.values_mut() {
@@ -282,7 +282,7 @@ impl Leader {
         self.confirm(core);
     }
 
-    /// Sends what is due before a Ready is built: a round for new reads, and appends.
+    /// Queues the messages that are due before a Ready is built: a heartbeat round for new reads, and appends.
     pub(crate) fn flush<P: Payload>(&mut self, core: &mut Core<P>) {
         if self.reads.want_round() && self.has_committed_in_term(core) {
             self.beat(core, false);
@@ -302,7 +302,7 @@ impl Leader {
         others.find(|(_, progress)| progress.is_due(core.log.last(), &core.config)).map(|(id, _)| *id)
     }
 
-    /// Sends `to` everything that its mode and window allow.
+    /// Sends as many appends to `to` as its replication mode and window allow.
     fn replicate<P: Payload>(&mut self, core: &mut Core<P>, to: ReplicaId) {
         while let Some(progress) = self.progress.get(&to) {
             if !progress.is_due(core.log.last(), &core.config) || !self.append_next(core, to) {
@@ -329,8 +329,8 @@ impl Leader {
                 Vec::new()
             }
             Some(entries) => entries,
-            // A probe only finds where the logs agree, so it is not worth a read from disk; and at the log's end
-            // there is nothing to send.
+            // A probe only finds where the logs agree, so it is sent without entries rather than reading them from
+            // disk. At the end of the log, there are no entries to send anyway.
             None if progress.mode == ReplicationMode::Probe => Vec::new(),
             None => {
                 progress.loading = true;
@@ -393,7 +393,7 @@ impl Leader {
         match result {
             AppendResult::Accepted { matched } if matched <= core.log.last() => {
                 if progress.mode == ReplicationMode::Snapshot && core.log.term_of(matched).is_some() {
-                    // It has caught up without the snapshot that it seemed to need.
+                    // The follower has caught up, so it no longer needs the snapshot.
                     progress.probe(matched.next());
                 }
                 if matched > progress.matched {
@@ -452,9 +452,9 @@ impl Leader {
         }
     }
 
-    /// Raises the commit index to what a quorum holds durably; this replica counts like any other. Only an entry of
-    /// the leader's own term is committed by counting replicas (Ongaro and Ousterhout 2014, section 5.4.2); all
-    /// earlier entries are committed with it.
+    /// Raises the commit index to the highest index that a quorum has stored durably. The leader's own log counts like
+    /// any other voter's. Only an entry of the leader's own term is committed by counting replicas (Ongaro and
+    /// Ousterhout 2014, section 5.4.2); all earlier entries are committed with it.
     pub(crate) fn try_commit<P: Payload>(&mut self, core: &mut Core<P>) {
         if core.log.commit() == core.log.last() {
             return;
@@ -485,8 +485,9 @@ impl Leader {
         }
     }
 
-    /// Handles the end of a snapshot transfer: installed up to an index, or failed. Either way, the leader probes
-    /// before it sends another, because the follower may have installed a snapshot whose response was lost.
+    /// Handles the end of a snapshot transfer, which either installed a snapshot up to an index or failed. In both
+    /// cases the leader probes before it sends another snapshot, because the follower may have installed one whose
+    /// response was lost.
     pub(crate) fn snapshot_done<P: Payload>(
         &mut self,
         core: &Core<P>,
@@ -552,7 +553,7 @@ impl Leader {
         }
     }
 
-    /// The other voter that holds most of the log, and is neither suspect nor about to leave.
+    /// Returns the other voter with the longest matching log, among those that are neither suspect nor being removed.
     pub(crate) fn best_successor<P: Payload>(&self, core: &Core<P>) -> Option<ReplicaId> {
         let able =
             |id, progress: &Progress| core.configuration().voters.contains(id) && progress.suspect.is_none();
@@ -619,7 +620,7 @@ impl Leader {
 
     fn resume_heartbeats<P: Payload>(&mut self, core: &mut Core<P>) {
         self.quiescence = Quiescence::Awake;
-        // The followers had no heartbeats to respond to in the meantime.
+        // Restart check-quorum, because the followers had no heartbeats to respond to while the group was quiesced.
         for progress in self.progress.values_mut() {
             progress.last_seen_at = core.now;
         }

@@ -28,7 +28,8 @@ pub(crate) struct Log<P> {
     runs: VecDeque<TermRun>,
     window: VecDeque<Entry<P>>,
     window_bytes: usize,
-    /// The window drops applied entries beyond this size, and durable ones beyond `window_bytes_max`.
+    /// The window drops applied entries once it exceeds this size, and durable entries once it exceeds
+    /// `window_bytes_max`.
     applied_bytes_max: usize,
     window_bytes_max: usize,
     last: Index,
@@ -124,8 +125,9 @@ impl<P: Payload> Log<P> {
         (other.term, other.index) >= (self.last_term(), self.last)
     }
 
-    /// The last position at or before `index` whose term is at most `term`. If another log was found to differ at
-    /// (`index`, `term`), the two can agree up to here at most; this skips whole terms at a time.
+    /// Returns the last position at or before `index` whose term is at most `term`. If another log has `term` at
+    /// `index` and differs there, the two logs can agree at most up to this position. This lets a probe skip whole
+    /// terms.
     pub(crate) fn last_at_most(&self, index: Index, term: Term) -> Position {
         let mut end = self.last;
         for run in self.runs.iter().rev() {
@@ -176,7 +178,7 @@ impl<P: Payload> Log<P> {
         self.handed < self.last || self.truncate_after.is_some()
     }
 
-    /// What to write next: a truncation, then entries.
+    /// Takes the changes that have not been passed to the driver yet: a truncation, then entries.
     pub(crate) fn take_unhanded(&mut self) -> (Option<Index>, Vec<Entry<P>>) {
         // The window holds everything after `durable`, and so everything after `handed`, without gaps.
         let unhanded = (self.last.0 - self.handed.0) as usize;
@@ -188,7 +190,8 @@ impl<P: Payload> Log<P> {
         (self.truncate_after.take(), entries)
     }
 
-    /// Records that everything handed out up to `through`, and not truncated since, is durable.
+    /// Records that the entries up to `through` are durable, except those truncated since they were passed to the
+    /// driver.
     pub(crate) fn set_durable(&mut self, through: Index) {
         assert!(through <= self.handed, "only what was handed out can be durable");
         self.durable = self.durable.max(through);
@@ -221,7 +224,8 @@ impl<P: Payload> Log<P> {
         self.evict();
     }
 
-    /// Entries from `from` on: at least one, then as many as fit into `bytes_max`. `None` if `from` is not in memory.
+    /// Returns the entries from `from` on that fit into `bytes_max`, but at least one. `None` if `from` is not in
+    /// memory.
     pub(crate) fn slice(&self, from: Index, bytes_max: usize) -> Option<Vec<Entry<P>>> {
         if from < self.window_start() || from > self.last {
             return None;
@@ -245,7 +249,7 @@ impl<P: Payload> Log<P> {
         self.window.range(skip.min(self.window.len())..)
     }
 
-    /// The log before `first` was removed, since a durable checkpoint covers it.
+    /// Records that the entries before `first` were removed, because a durable checkpoint covers them.
     pub(crate) fn truncate_before(&mut self, first: Index) {
         let index = first.previous();
         if index <= self.start.index {
@@ -310,7 +314,7 @@ mod tests {
         Entry { term: Term(term), index: Index(index), kind: EntryKind::Command, payload: vec![0; 68] }
     }
 
-    /// Terms 1 1 1 4 4 6 at 1..=6, nothing durable.
+    /// A log whose entries 1 to 6 have the terms 1, 1, 1, 4, 4 and 6. None is durable.
     fn sample() -> Log<Vec<u8>> {
         let mut log = Log::new(LogStart {
             start: Position::default(),

@@ -27,8 +27,9 @@ impl Membership {
         Membership { configuration, set_by: Position::default() }
     }
 
-    /// The bytes for checkpoints and snapshots: those of the configuration, then, unless it is the first, index and
-    /// term of its entry, each a u64, little-endian. There is only one valid form.
+    /// Encodes the membership for checkpoints and snapshots. The encoded configuration comes first. The index and term
+    /// of its entry follow as little-endian u64s, except for the group's initial membership. There is only one valid
+    /// encoding.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = self.configuration.encode();
         if self.set_by != Position::default() {
@@ -55,7 +56,7 @@ impl Membership {
     }
 }
 
-/// The memberships of a log, from that of the last applied entry to the one in effect.
+/// The memberships in a log, from the one as of the last applied entry to the one in effect.
 ///
 /// Invariants: never empty; `set_by.index` strictly ascends; the first one is at or below the applied index.
 pub(crate) struct Memberships {
@@ -69,7 +70,7 @@ impl Memberships {
         Memberships { known }
     }
 
-    /// The one in effect.
+    /// The membership in effect.
     pub(crate) fn current(&self) -> &Membership {
         self.known.back().expect("the list is never empty")
     }
@@ -110,15 +111,15 @@ impl Memberships {
         differs
     }
 
-    /// The configurations that may turn out to be the group's: that as of `commit`, and all later ones.
+    /// Returns the configurations that may still become the group's: the one as of `commit`, and all later ones.
     fn possible(&self, commit: Index) -> impl Iterator<Item = &Configuration> {
         let after = self.known.partition_point(|membership| membership.set_by.index <= commit);
         self.known.range(after.saturating_sub(1)..).map(|membership| &membership.configuration)
     }
 
     /// Whether the group may need `id` as leader: it is a voter, or would be if uncommitted entries were truncated. A
-    /// replica may be the only one that has the entry of its own removal, and so the only one that can be elected. It
-    /// then leads without counting itself (Ongaro's thesis, section 4.2.2).
+    /// replica may be the only one that has the entry that removes it, and so the only one that can be elected. It then
+    /// leads without counting itself in quorums (Ongaro's thesis, section 4.2.2).
     pub(crate) fn may_lead(&self, id: ReplicaId, commit: Index) -> bool {
         self.possible(commit).any(|configuration| configuration.is_voter(id))
     }

@@ -12,8 +12,8 @@ pub struct Message<P> {
     pub from: ReplicaId,
     /// The receiver. A replica ignores messages for others.
     pub to: ReplicaId,
-    /// The sender's term. In a [`Body::PreVote`] and the reply that grants it: the term in which the candidate would
-    /// campaign.
+    /// The sender's term. In a [`Body::PreVote`], and in a reply that grants one, it is instead the term in which the
+    /// candidate would campaign.
     pub term: Term,
     /// The content.
     pub body: Body<P>,
@@ -33,7 +33,8 @@ pub enum Body<P> {
     },
     /// The response to a [`Body::PreVote`].
     PreVoteReply {
-        /// If granted, the message carries the requested term; otherwise, the voter's own.
+        /// Whether the pre-vote is granted. If so, the message carries the requested term; otherwise it carries the
+        /// voter's own term.
         granted: bool,
     },
     /// "Vote for me."
@@ -59,7 +60,7 @@ pub enum Body<P> {
         previous_term: Term,
         /// The leader's commit index.
         commit: Index,
-        /// Without gaps, from `previous_index + 1`.
+        /// Consecutive entries, starting at `previous_index + 1`.
         entries: Vec<Entry<P>>,
         /// The leader's newest round when this was sent.
         round: Round,
@@ -107,7 +108,7 @@ pub enum Body<P> {
 pub enum AppendResult {
     /// The follower's log is durable and equal to the leader's up to here.
     Accepted {
-        /// The last index for which this holds.
+        /// The last index up to which the logs are known to match.
         matched: Index,
     },
     /// The follower has no entry (`previous_index`, `previous_term`).

@@ -13,31 +13,32 @@ use crate::types::{Index, Round, Time};
 pub(crate) struct Departing {
     /// The entry that removed it.
     pub(crate) removed_by: Index,
-    /// It receives nothing after this time, which is set once that entry is committed.
+    /// When the leader stops sending to the member. It is set once the removal is committed.
     pub(crate) until: Option<Time>,
 }
 
 /// Invariants: `matched < next`; the in-flight indexes ascend and are within `matched + 1 ..= next - 1`.
 pub(crate) struct Progress {
-    /// The member's log is durable and equal to ours up to here, according to its own acknowledgements only.
+    /// The index up to which the member's log is durable and matches the leader's. Only the member's own
+    /// acknowledgements raise it.
     pub(crate) matched: Index,
     /// The next entry to send to it.
     pub(crate) next: Index,
     pub(crate) mode: ReplicationMode,
     /// In `Probe`: an append is in flight, and the next one waits for an append or heartbeat response.
     pub(crate) waiting: bool,
-    /// Old entries for it are being read from disk; nothing else is sent in the meantime.
+    /// True while old entries for this member are being read from disk. Nothing else is sent in the meantime.
     pub(crate) loading: bool,
     /// The newest round that it has acknowledged.
     pub(crate) acknowledged: Round,
     /// When its last response arrived, in this term.
     pub(crate) last_seen_at: Time,
-    /// How often it has become suspect or been healed in this term; see `Marks::suspicion_epoch`.
+    /// How many times the member has become suspect or been healed in this term; see `Marks::suspicion_epoch`.
     pub(crate) suspicion_epoch: u64,
     /// Set while it is suspect, and so does not count towards quorums.
     pub(crate) suspect: Option<SuspectProgress>,
-    /// Only responses to rounds after this one can request a snapshot. Earlier ones refer to a snapshot that the member
-    /// has since installed.
+    /// The member can request a snapshot only in a response to a round after this one. An earlier request refers to a
+    /// snapshot that it has since installed.
     pub(crate) snapshot_round: Round,
     /// Its replication lag.
     pub(crate) catch_up: CatchUp,
@@ -82,7 +83,7 @@ impl Progress {
         if self.suspect.is_some() { Round(0) } else { self.acknowledged }
     }
 
-    /// Whether there is something to append for it, up to `last`, and its mode and window allow that now.
+    /// Whether the member still needs entries up to `last`, and its mode and window allow an append now.
     pub(crate) fn is_due(&self, last: Index, config: &Config) -> bool {
         let is_ready = match self.mode {
             ReplicationMode::Probe => !self.waiting && self.matched < last,

@@ -55,12 +55,13 @@ impl<P: Payload> Raft<P> {
         let mut hard_state = restored.hard_state;
         let mut commit = hard_state.commit.max(restored.applied).min(restored.last);
         if restored.suspect.is_some() {
-            // The recorded commit index may cover entries of an old leader, whose truncation was lost.
+            // The recorded commit index is not reliable: if a truncation was lost, it may cover an old leader's
+            // entries.
             commit = restored.applied;
         }
         hard_state.commit = hard_state.commit.min(commit);
         if restored.log_start.term > hard_state.term {
-            // A snapshot may have a newer term than was ever written here; this replica gave no vote in that term.
+            // A snapshot may have a newer term than the hard state. This replica cannot have voted in that term.
             hard_state = HardState { term: restored.log_start.term, vote: None, commit: hard_state.commit };
         }
         let log = Log::new(LogStart {
@@ -156,8 +157,8 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// Handles a message. Ignores one that is malformed, is addressed to another replica, or comes from a non-member
-    /// although only members may send it.
+    /// Handles a message. It is ignored if it is malformed or addressed to another replica, or if it comes from a
+    /// non-member and only members may send its kind.
     pub fn step(&mut self, now: Time, message: Message<P>) {
         self.core.set_now(now);
         if message.to != self.core.id() || message.from == self.core.id() || message.term > Term::MAX {
@@ -173,7 +174,7 @@ impl<P: Payload> Raft<P> {
         let (from, term) = (message.from, message.term);
         match &message.body {
             Body::PreVote { .. } => return true,
-            // It was granted for the term in which this replica would campaign.
+            // A granted pre-vote carries the term in which this replica would campaign.
             Body::PreVoteReply { granted: true } => return term == self.core.term().next(),
             // Promises also apply in the current term, which this replica may have entered through another message.
             Body::Vote { transfer, .. } if term >= self.core.term() && self.ignores_vote(from, *transfer) => {
@@ -284,8 +285,8 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// Appends a command if this replica leads. The result identifies the entry: the command is applied if the entry
-    /// applied at that index has that term, and never if it has another. Nothing is durable yet.
+    /// Appends a command if this replica is the leader, and returns the term and index of its entry. The entry is not
+    /// durable yet. The command takes effect if and only if the entry that is applied at that index has that term.
     pub fn propose(&mut self, now: Time, payload: P) -> Result<(Term, Index), ProposeError> {
         self.core.set_now(now);
         let leader = self.leader();
@@ -323,7 +324,7 @@ impl<P: Payload> Raft<P> {
         self.core.set_now(now);
         let leader = self.leader();
         let Role::Leader(leading) = &mut self.role else { return Err(TransferError::NotLeader { leader }) };
-        // A voter that is about to leave cannot take over.
+        // A voter that is being removed or demoted cannot become the leader.
         if to == self.core.id() || !self.core.configuration().voters.contains(&to) {
             return Err(TransferError::NotAnotherVoter);
         }
@@ -457,11 +458,13 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// For the receiver: whether to install this snapshot. False if it is old, or if the log has its last entry
-    /// already (everything up to there is then known to be committed). A suspect whose state is corrupt accepts any
-    /// snapshot, even one older than what it holds; its suspicion must be durable by then. True freezes the log until
-    /// [`Raft::snapshot_installed`] or [`Raft::snapshot_abandoned`], so that nothing is appended that the
-    /// installation would drop. Records of earlier Readies must be written before the snapshot is.
+    /// Called on the receiver to decide whether to install a snapshot. Returns false if the snapshot is old, or if the
+    /// log already has its last entry; everything up to that entry is then known to be committed. A suspect whose state
+    /// is corrupt accepts any snapshot, even one older than its state, but its suspicion must be durable by then.
+    ///
+    /// If this returns true, the log is frozen until [`Raft::snapshot_installed`] or [`Raft::snapshot_abandoned`], so
+    /// that the installation cannot drop newly appended entries. The driver must write the records of earlier Readies
+    /// before the snapshot.
     pub fn snapshot_begin(&mut self, now: Time, meta: &SnapshotMeta) -> bool {
         self.core.set_now(now);
         let position = meta.position;
@@ -482,14 +485,15 @@ impl<P: Payload> Raft<P> {
         if position.term > self.core.term() {
             self.enter_term(position.term);
         } else if matches!(self.role, Role::Candidate(_)) {
-            // Its vote requests describe the log and the configuration that the snapshot replaces.
+            // Stop campaigning, because the vote requests describe the log and the configuration that the snapshot
+            // replaces.
             self.become_follower(None);
         }
         self.core.installing = Some(position);
         true
     }
 
-    /// For the receiver: the snapshot is durable, with an empty log after it.
+    /// Reports on the receiver that the snapshot is durable, and that the log after it is empty.
     pub fn snapshot_installed(&mut self, now: Time, meta: SnapshotMeta) {
         self.core.set_now(now);
         assert_eq!(
@@ -500,13 +504,13 @@ impl<P: Payload> Raft<P> {
         self.core.reset(meta.position, meta.membership);
     }
 
-    /// For the receiver: the snapshot will not be installed, and nothing on disk has changed.
+    /// Reports on the receiver that the snapshot will not be installed, and that nothing on disk has changed.
     pub fn snapshot_abandoned(&mut self, now: Time) {
         self.core.set_now(now);
         self.core.installing = None;
     }
 
-    /// The log before `first` was removed, since a durable checkpoint covers it.
+    /// Reports that the entries before `first` were removed, because a durable checkpoint covers them.
     pub fn log_truncated_before(&mut self, first: Index) {
         self.core.log.truncate_before(first);
     }
@@ -519,7 +523,7 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// Wakes a quiesced group: a leader resumes heartbeats, and a follower asks its leader to.
+    /// Wakes a quiesced group. A leader resumes its heartbeats, and a follower asks the leader to resume them.
     pub fn wake(&mut self, now: Time) {
         self.core.set_now(now);
         if let Role::Leader(leader) = &mut self.role {
@@ -529,8 +533,8 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// Reports that the core of `peer` has died or restarted. This only starts the election timer, if `peer` led a
-    /// quiesced group.
+    /// Reports that the core of `peer` has died or restarted. If `peer` led this group while it was quiesced, the
+    /// election timer starts. Otherwise nothing changes.
     pub fn peer_core_died(&mut self, now: Time, peer: ReplicaId) {
         self.core.set_now(now);
         if self.leader() == Some(peer) {
@@ -609,8 +613,8 @@ impl<P: Payload> Raft<P> {
         self.core.log.term_of(index)
     }
 
-    /// The entries from `from` to `through`, as far as they are in memory without a gap; none if `from` itself must
-    /// be read from disk.
+    /// Returns the entries from `from` to `through` that are in memory. It is empty if `from` itself must be read from
+    /// disk.
     pub fn entries(&self, from: Index, through: Index) -> impl Iterator<Item = &Entry<P>> {
         self.core.log.from(from).take_while(move |entry| entry.index <= through)
     }

@@ -26,8 +26,8 @@ pub struct Ready<P> {
     /// If set, write it. Term and vote must be DURABLE BEFORE `messages_after` are sent. The commit index is only
     /// included for a quicker start, and need not be durable.
     pub hard_state: Option<HardState>,
-    /// If set, remove all entries after this index from the log, as part of the same unit as `entries`. If there are
-    /// entries, they begin right after this index. It is never below the commit index.
+    /// If set, remove all entries after this index from the log, atomically with writing `entries`. Any entries begin
+    /// right after this index. It is never below the commit index.
     pub truncate_after: Option<Index>,
     /// Entries to append, without gaps. They must be DURABLE BEFORE `messages_after` are sent.
     pub entries: Vec<Entry<P>>,
@@ -85,7 +85,7 @@ pub struct LogLoad {
     pub from: Index,
     /// The last index to read. The driver may return fewer entries, but at least one.
     pub through: Index,
-    /// Stop before this many bytes, but return at least one entry.
+    /// The limit on the total size of the entries. Return at least one entry, even if it is larger.
     pub bytes_max: usize,
 }
 
@@ -140,7 +140,7 @@ pub enum Change {
     },
 }
 
-/// Why a proposal was refused. It is certain that it will never be applied.
+/// Why a proposal was refused. A refused proposal is never applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposeError {
     /// This replica is not the leader; retry on the leader, if one is known.
@@ -185,13 +185,14 @@ pub enum TransferError {
 /// Why a campaign was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CampaignError {
-    /// It leads already.
+    /// This replica is already the leader.
     AlreadyLeader,
-    /// It is not a voter.
+    /// This replica is not a voter.
     NotVoter,
-    /// It started, or received a message from a leader, too recently: a leader's lease may rely on it.
+    /// A leader's lease may rely on this replica's promise, because the replica has recently started or received a
+    /// message from a leader.
     Promised,
-    /// It is suspect: it may have lost acknowledged entries or a vote.
+    /// This replica is suspect: it may have lost acknowledged entries or a vote.
     Suspect,
 }
 

@@ -83,7 +83,7 @@ pub enum ConfigurationError {
         /// The replica.
         replica: ReplicaId,
     },
-    /// Nothing would change.
+    /// The change would have no effect.
     Nothing,
     /// No voter would be left.
     NoVoterLeft,
@@ -129,7 +129,8 @@ impl ConfigurationChange {
         ConfigurationChange { remove: removed.into_iter().collect(), ..Self::promote(promoted) }
     }
 
-    /// The configuration that follows `current`, which must not be joint: it is joint if the voters change.
+    /// Returns the configuration that results from applying this change to `current`, which must not be joint. The
+    /// result is joint if the voters change.
     pub(crate) fn apply(&self, current: &Configuration) -> Result<Configuration, ConfigurationError> {
         let mut seen = BTreeSet::new();
         let mut fits = |ids: &BTreeSet<ReplicaId>, fits: &dyn Fn(ReplicaId) -> bool| {
@@ -159,10 +160,11 @@ impl ConfigurationChange {
 }
 
 impl<P: Payload> Raft<P> {
-    /// Proposes a change to the configuration that the entry `expected` set ([`Raft::membership`]). Returns the first
-    /// entry of the change, which takes effect here immediately. A change of voters needs a second entry, which the
-    /// leader, or its successor, appends automatically. The change is complete when [`Raft::applied_membership`] is the
-    /// requested one and is not joint; it has failed if another change set that membership.
+    /// Proposes a change to the configuration, provided that the current one was set by the entry `expected`
+    /// ([`Raft::membership`]). Returns the first entry of the change, which takes effect on this replica immediately. A
+    /// change of voters needs a second entry, which the leader or its successor appends automatically. The change is
+    /// complete when [`Raft::applied_membership`] is the requested membership and is not joint. It has failed if the
+    /// applied membership comes from another change.
     pub fn propose_configuration(
         &mut self,
         now: Time,
@@ -278,7 +280,8 @@ impl Leader {
         self.progress.retain(|_, progress| !progress.departing.as_ref().is_some_and(is_over));
     }
 
-    /// Continues a change whose last entry is committed: ends the joint configuration, or leaves the group.
+    /// Continues a change once its latest entry is committed: ends the joint configuration, or steps down if this
+    /// leader was removed or demoted.
     pub(crate) fn advance_configuration<P: Payload>(&mut self, core: &mut Core<P>) -> Standing {
         let current = core.membership();
         if current.set_by.index > core.log.commit() || !self.has_committed_in_term(core) {
@@ -299,8 +302,8 @@ impl Leader {
         {
             return self.transfer(core, to);
         }
-        // Append nothing during a leadership transfer. The new leader continues the change, or this one if the transfer
-        // fails.
+        // Append nothing during a leadership transfer. The new leader continues the change, or this leader does if the
+        // transfer fails.
         if self.transfer.is_none() {
             let next = core.configuration().left();
             self.append_configuration(core, &next);

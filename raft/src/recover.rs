@@ -13,11 +13,13 @@ use crate::raft::{Raft, Role};
 use crate::ready::CampaignError;
 use crate::types::{Entry, EntryKind, Index, Payload, Term, Time};
 
-/// The lost replicas would need more than two months for this many elections.
+/// How many terms a forced recovery skips. The lost replicas would need more than two months to hold this many
+/// elections.
 const TERMS_AHEAD: u64 = 1 << 24;
 
 impl Term {
-    /// Whether [`Raft::recover_alone`] was called between an entry of term `previous` and the next, of this term.
+    /// Whether the jump from term `previous` to this term, between two consecutive entries, was made by
+    /// [`Raft::recover_alone`].
     pub fn follows_recovery(self, previous: Term) -> bool {
         self.0.saturating_sub(previous.0) >= TERMS_AHEAD
     }

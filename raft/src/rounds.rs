@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use crate::types::{Index, ReadToken, Round, Time};
 
-/// Maximum number of rounds whose start time is retained. A quorum that lags further gives no lease.
+/// The maximum number of rounds whose start time is retained. If the quorum lags by more rounds, the leader has no
+/// lease.
 const ROUNDS_MAX: usize = 64;
 
 /// The rounds of one leader.
@@ -22,7 +23,7 @@ pub(crate) struct Rounds {
     newest: Round,
     /// When each round started, oldest first.
     started: VecDeque<(Round, Time)>,
-    /// Rounds up to this one give no lease, since the leader was quiesced or paused after them.
+    /// Rounds up to this one cannot grant a lease, because the leader was quiesced or paused after they started.
     void_through: Round,
 }
 
@@ -90,7 +91,7 @@ impl Reads {
         self.count += 1;
     }
 
-    /// Whether to start a round only because of reads.
+    /// Whether the waiting reads need a new round to be started for them.
     pub(crate) fn want_round(&self) -> bool {
         !self.waiting.is_empty() && self.confirming.is_empty()
     }

@@ -60,7 +60,7 @@ pub struct Status {
 pub struct FollowerStatus {
     /// The member.
     pub id: ReplicaId,
-    /// Its log is durable and equal to ours up to here.
+    /// The index up to which the member's log is durable and matches the leader's.
     pub matched: Index,
     /// The next entry to send to it.
     pub next: Index,
@@ -72,12 +72,12 @@ pub struct FollowerStatus {
     pub last_seen_at: Time,
     /// It has reported that it may have lost acknowledged data, so it does not count towards quorums.
     pub suspect: bool,
-    /// False if it has been removed, and receives entries only to learn of that.
+    /// False if the replica has been removed, and receives entries only so that it learns of its removal.
     pub is_member: bool,
     /// It has caught up enough to become a voter; see
     /// [`Raft::propose_configuration`](crate::Raft::propose_configuration).
     pub is_caught_up: bool,
-    /// Rounds of catching up that it has completed under this leader.
+    /// The number of catch-up rounds that the member has completed under this leader.
     pub catch_up_rounds: u64,
 }
 

@@ -136,7 +136,7 @@ use crate::types::{Index, Payload, ReplicaId};
 /// What a suspect has lost, which decides how it is healed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Suspicion {
-    /// It may have lost entries, votes and terms. The rest of its log and state is intact.
+    /// The replica may have lost entries, votes and terms. The rest of its log and state is intact.
     LostWrites,
     /// Its state or its log is corrupt: nothing is applied or appended until a snapshot has replaced both.
     NeedsSnapshot,
@@ -148,12 +148,12 @@ pub struct Marks {
     /// In a vote request: the candidate's boot ID ([`Config::boot`](crate::Config::boot)). The response echoes it.
     /// Otherwise 0.
     pub boot_id: u64,
-    /// In a leader's message: how often, in its term, it has seen the receiver become suspect or be healed. In a
-    /// response: the greatest such count that the sender has received in this term.
+    /// In a leader's message, this counts how many times the leader has seen the receiver become suspect or be healed
+    /// in this term. In a response, it is the greatest such count that the sender has received in this term.
     pub suspicion_epoch: u64,
     /// Set if the sender is suspect.
     pub suspect: Option<SuspectMark>,
-    /// Set if the receiver is suspect and the leader has confirmed what it needs to be healed.
+    /// Set if the receiver is suspect, and the leader has confirmed how much of the log it needs in order to be healed.
     pub heal: Option<Heal>,
 }
 
@@ -171,17 +171,17 @@ pub struct SuspectMark {
 pub struct Heal {
     /// The [`SuspectMark::nonce`] of the suspicion to heal.
     pub nonce: u64,
-    /// Everything that was ever committed with this replica's help is at or below this index.
+    /// Every entry that was committed with the suspect's acknowledgement is at or below this index.
     pub through: Index,
 }
 
 /// A suspect's own view of its condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SuspectStatus {
-    /// What is wrong.
+    /// What the replica has lost.
     pub suspicion: Suspicion,
-    /// How much of the log it must hold, according to the leader of this term; `None` if no leader has confirmed that
-    /// yet.
+    /// The index up to which the suspect must match the log of this term's leader; `None` until the leader has
+    /// confirmed it.
     pub heal_through: Option<Index>,
     /// False in a group of one, which has no other replica to restore the data from.
     pub can_heal: bool,
@@ -201,15 +201,15 @@ impl fmt::Display for Suspicion {
 pub(crate) struct Suspect {
     suspicion: Suspicion,
     nonce: u64,
-    /// Up to here the log equals that of this term's leader, as shown by what it sent in this term. It may not be
-    /// durable.
+    /// The index up to which the log matches that of this term's leader, as shown by the leader's messages in this
+    /// term. These entries may not be durable yet.
     pub(crate) matched: Index,
-    /// How much of the log it must hold, according to this term's leader.
+    /// The index up to which the suspect must match the log, according to this term's leader.
     heal_through: Option<Index>,
 }
 
 impl Suspect {
-    /// Discards the progress made under the previous leader, which is valid only in its term.
+    /// Discards the healing progress, which is valid only in the previous leader's term.
     pub(crate) fn enter_term(&mut self) {
         self.matched = Index(0);
         self.heal_through = None;
@@ -241,7 +241,8 @@ impl<P: Payload> Core<P> {
         self.suspect.is_some_and(|suspect| suspect.suspicion == Suspicion::NeedsSnapshot)
     }
 
-    /// Whether the election timer runs. A suspect uses it to announce itself, unless it is the only voter.
+    /// Whether the election timer runs. A suspect uses the timer to announce its suspicion, unless it is the only
+    /// voter.
     pub(crate) fn has_election_timer(&self) -> bool {
         match self.suspect {
             Some(_) => !self.configuration().is_sole_voter(self.id()),
@@ -326,7 +327,8 @@ impl<P: Payload> Raft<P> {
     }
 }
 
-/// The nonce of the `count`-th suspicion since the start. It is as unlikely to repeat as the boot ID.
+/// Returns the nonce of the `count`-th suspicion since this replica started. A nonce is as unlikely to repeat as the
+/// boot ID.
 fn nonce(boot: u64, count: u64) -> u64 {
     let mut mixed = boot ^ count.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 32)).wrapping_mul(0xd6e8_feb8_6659_fd93);

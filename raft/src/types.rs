@@ -46,8 +46,8 @@ number! {
 }
 
 impl Term {
-    /// Messages with a higher term are ignored, so that one corrupt value cannot exhaust the terms. An election every
-    /// nanosecond would take a century to reach it.
+    /// The highest valid term. Messages with a higher term are ignored, so that one corrupt value cannot exhaust the
+    /// terms. Even one election per nanosecond would take a century to reach it.
     pub const MAX: Term = Term(1 << 62);
 
     /// The term after this one.
@@ -156,7 +156,7 @@ pub struct Entry<P> {
     pub payload: P,
 }
 
-/// The bytes that an entry adds to its payload in all byte limits, so that empty entries are not free.
+/// The fixed overhead that all byte limits add to an entry's payload, so that empty entries count too.
 pub(crate) const ENTRY_OVERHEAD_BYTES: usize = 32;
 
 impl<P: Payload> Entry<P> {

@@ -87,7 +87,7 @@ fn promise_survives_timing_change() {
     assert!(!voted_at(&mut voter, 900), "leader 1 may hold a lease");
     assert!(voted_at(&mut voter, 1000));
 
-    // The same if the timing changes across a restart.
+    // The promise also holds if the timing changes across a restart.
     let earlier =
         Restored { promised_before: Some(Duration::from_secs(1)), ..Restored::first_start(plain()) };
     let config = Config::new(ReplicaId(2)).with_timing(shorter);

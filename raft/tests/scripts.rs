@@ -86,8 +86,8 @@ fn scripts_match_recorded_output() {
     assert!(differing.is_empty(), "scripts differ: {differing:?}");
 }
 
-/// A group of five drops two lost replicas, as a floating replication factor does. They return with their old
-/// configuration, in which they and any one of the others are a majority.
+/// A group of five removes two lost replicas, as it does when the replication factor shrinks automatically. The two
+/// return with their old configuration, in which they form a majority together with any one other replica.
 #[test]
 fn two_removed_replicas_elect_no_leader() {
     let mut story = ScriptedGroup::default();
@@ -103,7 +103,7 @@ fn two_removed_replicas_elect_no_leader() {
         3,
         "{status:#?}"
     );
-    // Replica 3 has no leader, so only its longer log keeps it from voting for them.
+    // Replica 3 has no leader, so only its longer log prevents it from voting for the removed replicas.
     run("crash 1; crash 2; restart 4; restart 5; time 10s; deliver");
     let events = run("elect 4; elect 5; elect 4; elect 5");
     assert!(events.iter().any(|event| event.contains("my vote")), "they vote for each other: {events:#?}");

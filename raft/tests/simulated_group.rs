@@ -21,7 +21,7 @@ fn environment(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
 }
 
-/// The seeds requested by `KRITA_SEEDS`, or the first `ordinary` ones.
+/// Returns the seeds that `KRITA_SEEDS` requests, or else the first `ordinary` seeds.
 fn seeds(ordinary: u64) -> std::ops::Range<u64> {
     match std::env::var("KRITA_SEEDS").ok().as_deref().and_then(|range| range.split_once("..")) {
         Some((from, to)) => from.parse().expect("a seed")..to.parse().expect("a seed"),
@@ -32,7 +32,8 @@ fn seeds(ordinary: u64) -> std::ops::Range<u64> {
 /// Regression seeds, which each once found a bug in Raft or in the checks.
 const REGRESSION_SEEDS: [u64; 6] = [3_864, 5_073, 5_550, 6_970, 12_810, 15_031];
 
-/// Runs the seeds that the environment requests, or the first ones. Returns what happened if there were several.
+/// Runs the seeds that the environment requests, or else the first `ordinary` seeds. Returns the totals if several
+/// seeds ran.
 fn run(test: &str, ordinary: u64, world: fn(u64, bool) -> World) -> Option<(u64, Totals)> {
     if let Some(seed) = environment("KRITA_SEED") {
         let totals = world(seed, true).run();

@@ -114,7 +114,7 @@ fn suspect_acknowledgements_do_not_commit() {
 }
 
 #[test]
-fn suspect_gives_no_lease_and_is_no_transfer_target() {
+fn suspect_cannot_support_a_lease_or_receive_leadership() {
     let mut raft = leader(plain(3), &[3]);
     assert!(raft.status().lease_until.is_some());
     raft.step(Time(2), marked(heartbeat_reply(3, 1), suspect(7, 0)));
@@ -186,7 +186,7 @@ fn new_suspicion_restarts_healing() {
     assert!(heal_of(&beat(&mut raft, 200), 3).is_some());
     raft.step(Time(201 * MILLISECOND), marked(accepted(3, 1), suspect(7, 1)));
     assert_eq!(raft.status().followers[1].matched, Index(1));
-    // Replica 3 loses data again after it has seen the leader's first count.
+    // Replica 3 loses data again after it has received the leader's first suspicion epoch.
     raft.step(Time(202 * MILLISECOND), marked(heartbeat_reply(3, 3), suspect(8, 1)));
     let status = raft.status().followers[1];
     assert_eq!((status.matched, status.suspect), (Index(0), true));

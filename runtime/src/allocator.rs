@@ -25,7 +25,7 @@ fn has_default_alignment(layout: Layout) -> bool {
 // that fits.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: both take any size, and any alignment that a layout can have.
+        // SAFETY: both functions accept any size, and any alignment that a layout can have.
         unsafe {
             match has_default_alignment(layout) {
                 true => mi::mi_malloc(layout.size()).cast(),
@@ -50,8 +50,8 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the caller passes memory that came from here. Whatever the size, the new block is aligned like the
-        // old one; `mi_realloc` may only be used if the new size guarantees that too.
+        // SAFETY: the caller passes memory that this allocator returned. The new block must have the old block's
+        // alignment, so `mi_realloc` is used only if the new size guarantees that alignment.
         unsafe {
             match has_default_alignment(layout) && layout.align() <= size {
                 true => mi::mi_realloc(pointer.cast(), size).cast(),

@@ -51,8 +51,8 @@ use network::ListenerRegistry;
 use timers::{Alarm, Timers};
 use watchdog::CoreBeat;
 
-/// The CPU shares of the background queue: a tenth of those of glommio's default queue, which runs a core's main and
-/// the foreground tasks.
+/// The CPU shares of the background queue. This is a tenth of the shares of glommio's default queue, which runs a
+/// core's main future and the foreground tasks.
 const BACKGROUND_SHARES: usize = 100;
 
 /// The handle of one core. Cheap to clone; must stay on its core.
@@ -70,7 +70,7 @@ struct CoreState {
     names: RefCell<BTreeMap<&'static str, u32>>,
     node: Arc<NodeState>,
     ephemeral_listens: std::cell::Cell<u32>,
-    /// The sums of the executor's statistics, which glommio resets each time they are read.
+    /// Running totals of the executor's statistics, because glommio resets its own counters each time they are read.
     busy: std::cell::Cell<Duration>,
     task_polls: std::cell::Cell<u64>,
 }
@@ -82,11 +82,11 @@ pub(crate) struct NodeState {
 }
 
 impl GlommioRuntime {
-    /// The handle for this thread's executor, which becomes `core` of `node`.
+    /// Creates the handle for this thread's executor, which runs as core `core` of `node`.
     fn new(core: CoreId, node: Arc<NodeState>, alarm: Alarm) -> Self {
         let executor = ::glommio::executor();
         let foreground = executor.current_task_queue();
-        // Never use `Latency::Matters`: with it executors parked permanently although work was ready.
+        // Never use `Latency::Matters`: it can make an executor park permanently although tasks are ready.
         let background = executor.create_task_queue(
             Shares::Static(BACKGROUND_SHARES),
             Latency::NotImportant,
@@ -131,7 +131,8 @@ impl GlommioRuntime {
         ::glommio::spawn_local_into(named, queue).expect("the core's two queues live as long as it").detach();
     }
 
-    /// The health of each core of the node: answered beats, stalls, and the longest stall.
+    /// Returns the health of each core of the node: the watchdog beats that it answered, its stalls, and its longest
+    /// stall.
     pub fn health(&self) -> Vec<CoreHealth> {
         self.inner.node.beats.iter().map(|beat| beat.health()).collect()
     }

@@ -83,9 +83,9 @@ pub trait Runtime: Clock + Disk + Network + Rng + Spawn + Clone + 'static {
 pub struct CoreStatistics {
     /// Time spent running tasks.
     pub busy: Duration,
-    /// How often a task was run.
+    /// How many times a task was polled.
     pub task_polls: u64,
-    /// How often the core did not answer its watchdog in time.
+    /// How many times the core did not answer its watchdog in time.
     pub stalls: u64,
     /// The longest stall.
     pub stall_longest: Duration,
@@ -97,7 +97,7 @@ pub trait Clock {
     /// (`CLOCK_BOOTTIME`): leases depend on that.
     fn now(&self) -> Instant;
 
-    /// Wall-clock time. It may jump in both directions, so nothing may depend on it to be correct.
+    /// Wall-clock time. It may jump in both directions, so correctness must not depend on it.
     fn wall_clock(&self) -> WallTime;
 
     /// Completes once `duration` has passed.
@@ -115,7 +115,8 @@ pub trait Rng {
 pub enum TaskClass {
     /// Work that requests or the cluster itself wait for.
     Foreground,
-    /// Checkpoints, compaction, snapshots, scrubbing: few shares, in slices (see [`Spawn::pause`]).
+    /// Checkpoints, compaction, snapshots and scrubbing. They get a small share of the core, and work in short steps
+    /// (see [`Spawn::pause`]).
     Background,
 }
 
@@ -168,7 +169,7 @@ pub trait Disk {
     /// `WouldBlock`.
     fn lock_directory(&self, path: &Path) -> impl Future<Output = io::Result<()>>;
 
-    /// How many bytes this process could still write to the file system with `path`.
+    /// How many more bytes this process could write to the file system that contains `path`.
     fn available_bytes(&self, path: &Path) -> impl Future<Output = io::Result<u64>>;
 }
 

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn charges_add_up_and_elapse() {
+    fn debt_accumulates_and_decreases_over_time() {
         let limiter = RateLimiter::default();
         assert_eq!(limiter.charge(at(0), ms(100)), ms(100));
         assert_eq!(limiter.charge(at(30), ms(100)), ms(170));

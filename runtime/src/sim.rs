@@ -196,8 +196,8 @@ impl Simulation {
         }
     }
 
-    /// A runtime of the host's script process, which has a core of its own besides the node's: for client workloads
-    /// and tests of single parts. It dies with the host; call this again after that.
+    /// Returns the runtime of the host's script process, which runs client workloads and tests of single components.
+    /// That process has its own core, separate from the node's. It dies with the host; call this again afterwards.
     pub fn runtime(&self, host: HostId) -> SimRuntime {
         let world = &self.world;
         let host = world.host(host);
@@ -217,8 +217,8 @@ impl Simulation {
         crate::Spawn::spawn(&runtime, TaskClass::Foreground, "script", future);
     }
 
-    /// Runs the world, and a future in the host's script process, until the future completes. Panics after an hour of
-    /// simulated time, or when the host dies.
+    /// Runs a future in the host's script process, and advances the simulation until it completes. Panics after an hour
+    /// of simulated time, or if the host dies.
     pub fn block_on<F, Fut>(&self, host: HostId, main: F) -> Fut::Output
     where
         F: FnOnce(SimRuntime) -> Fut,

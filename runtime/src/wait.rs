@@ -24,7 +24,7 @@ struct NotifyInner {
 }
 
 impl Notify {
-    /// Creates it without a notification.
+    /// Creates a `Notify` with no stored notification.
     pub fn new() -> Self {
         Self::default()
     }

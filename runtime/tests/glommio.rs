@@ -164,7 +164,7 @@ fn dropped_write_still_completes() {
         for position in 0..32 {
             let buffer = filled(&file, BLOCK_SIZE, position as u8);
             let mut write = Box::pin(file.write_at(buffer, position * BLOCK_SIZE as u64));
-            // Polled once, so that it has started, then dropped.
+            // Poll the write once to start it, then drop it.
             let poll = std::future::poll_fn(|context| std::task::Poll::Ready(write.as_mut().poll(context)));
             assert!(poll.await.is_pending());
         }
@@ -252,7 +252,7 @@ fn a_port_belongs_to_one_process() {
         let ours = runtime.listen(local(0)).await.unwrap();
         let other = runtime.listen(local(0)).await.unwrap();
         assert_ne!(ours.local_address(), other.local_address());
-        // Neither a plain socket nor one that offers to share the port gets it.
+        // Binding the port fails both for a plain socket and for one that enables port sharing.
         let kind = TcpListener::bind(ours.local_address()).unwrap_err().kind();
         assert_eq!(kind, io::ErrorKind::AddrInUse);
         let sharing = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
@@ -355,7 +355,7 @@ fn all_cores_accept_on_one_socket() {
                 let mut stream = runtime.connect(&address, Duration::from_secs(5)).await.unwrap();
                 assert_eq!(stream.read(&mut [0; 4]).await.unwrap(), 1);
             }
-            // If a core ended earlier, its connections would end with it.
+            // Wait for the other core, because a core that ends early also closes its connections.
             mesh.send(other, local(1)).unwrap();
             mesh.receive().await;
         }
@@ -489,7 +489,7 @@ fn sleeps_stay_precise_with_thousands_of_timers() {
         }
         let took = runtime.now().since(before);
         assert!(took >= Duration::from_millis(10) && took < Duration::from_secs(5), "{took:?}");
-        // Shorter ones complete before longer ones that were set earlier.
+        // Shorter sleeps complete before longer ones that started earlier.
         let order = Rc::new(RefCell::new(Vec::new()));
         for milliseconds in [60, 20, 40, 1] {
             let (own, order) = (runtime.clone(), Rc::clone(&order));

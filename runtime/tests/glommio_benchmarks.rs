@@ -152,7 +152,7 @@ fn durable_writes() {
     fs::remove_file(path).unwrap();
 }
 
-/// Measures round trips on one core while `work` slices of 100 us run there, each followed by a pause.
+/// Measures round trips on a core that also runs CPU work in steps of 100 us, each followed by a pause.
 #[test]
 #[ignore = "a benchmark that asserts nothing"]
 fn round_trips_under_cpu_load() {

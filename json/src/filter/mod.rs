@@ -31,7 +31,7 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Holds if all `filters` do, and so if there are none.
+    /// Holds if all `filters` hold. An empty list always holds.
     pub fn all(filters: impl IntoIterator<Item = Self>) -> Self {
         Self::new(Node::join(Junction::And, filters.into_iter().map(|filter| filter.root)))
     }
@@ -53,7 +53,8 @@ impl Filter {
         Self::any([self, other])
     }
 
-    /// Checks the limits. [`Filter::parse`] and [`Filter::from_wire`] have done so already; the builders have not.
+    /// Checks that the filter is within the limits. [`Filter::parse`] and [`Filter::from_wire`] already check this, but
+    /// the builders do not.
     pub fn validate(&self) -> Result<(), Error> {
         Size::default().add_node(&self.root, 1)
     }
@@ -112,7 +113,8 @@ impl Not for Filter {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Node {
     Condition(Path, Predicate),
-    /// Never has exactly one operand, nor an operand with the same junction, so a filter has one text form.
+    /// Operands joined by `and` or `or`. The list never has exactly one operand, and no operand is a list with the same
+    /// junction, so each filter has only one text form.
     List(Junction, Vec<Node>),
     Not(Box<Node>),
 }
@@ -138,7 +140,7 @@ impl Node {
         }
     }
 
-    /// `fields` has the field at each of the sorted `paths`, or `None` if it is missing.
+    /// Evaluates the node. `fields[i]` is the field at `paths[i]`, or `None` if it is missing. `paths` is sorted.
     fn holds(&self, paths: &[Path], fields: &[Option<FieldValue<'_>>]) -> bool {
         match self {
             Self::Condition(path, predicate) => {
@@ -220,7 +222,7 @@ enum Comparison {
 }
 
 impl Comparison {
-    /// `ordering` compares the field with the constant.
+    /// Whether the comparison holds, given the `ordering` of the field relative to the constant.
     fn accepts(self, ordering: Ordering) -> bool {
         match self {
             Self::Equal => ordering.is_eq(),

@@ -35,7 +35,7 @@ fn of_predicate(predicate: &Predicate) -> Option<Vec<TermRange>> {
             constants.iter().map(|constant| TermRange::single(Term::encode(&constant.value()))).collect(),
         ),
         Predicate::StartsWith(prefix) => Some(vec![TermRange::of_string_prefix(prefix)]),
-        // Holds for arrays and objects.
+        // This also holds for arrays and objects, which have no term.
         Predicate::Exists => None,
     }
 }
@@ -47,7 +47,7 @@ fn of_comparison(comparison: Comparison, constant: &Scalar) -> Option<TermRange>
     let (equal, same_type) = (TermRange::single(term), TermRange::of_type(&value));
     let (start, end) = match comparison {
         Comparison::Equal => (equal.start, equal.end),
-        // Holds for arrays and objects.
+        // This also holds for arrays and objects, which have no term.
         Comparison::NotEqual => return None,
         Comparison::Less if !truncated => (same_type.start, equal.start),
         Comparison::Less | Comparison::LessOrEqual => (same_type.start, equal.end),
@@ -57,7 +57,8 @@ fn of_comparison(comparison: Comparison, constant: &Scalar) -> Option<TermRange>
     Some(TermRange { start, end })
 }
 
-/// Sorts `ranges`, drops empty ones and merges those that overlap. Adjacent ones stay apart, to keep single terms.
+/// Sorts `ranges`, drops empty ones and merges those that overlap. Adjacent ranges are not merged, so that a range of a
+/// single term remains one.
 fn normalize(mut ranges: Vec<TermRange>) -> Vec<TermRange> {
     ranges.retain(|range| range.start < range.end);
     ranges.sort();
@@ -72,7 +73,7 @@ fn normalize(mut ranges: Vec<TermRange>) -> Vec<TermRange> {
     merged
 }
 
-/// Both lists, and the result, are sorted and disjoint.
+/// Returns the intersection of two lists of ranges. Both lists, and the result, are sorted and disjoint.
 fn intersect(mut left: &[TermRange], mut right: &[TermRange]) -> Vec<TermRange> {
     let mut common = Vec::new();
     while let (Some(a), Some(b)) = (left.first(), right.first()) {

@@ -19,7 +19,7 @@ use crate::error::check_limit;
 use crate::text::Cursor;
 use crate::{Error, FILTER_TEXT_BYTES_MAX, Path};
 
-/// Each operator precedes those that are a prefix of it.
+/// An operator is listed before any operator that is its prefix, so that the longest one matches.
 const COMPARISONS: [Comparison; 6] = [
     Comparison::NotEqual,
     Comparison::LessOrEqual,
@@ -29,13 +29,13 @@ const COMPARISONS: [Comparison; 6] = [
     Comparison::Greater,
 ];
 
-/// Operators of other languages, each with ours.
+/// Operators of other languages, each paired with its equivalent in a filter.
 const FOREIGN_COMPARISONS: [(&str, &str); 5] =
     [("==", "="), ("!==", "!="), ("<>", "!="), ("=>", ">="), ("=<", "<=")];
 const FOREIGN_JUNCTIONS: [(&str, &str); 5] =
     [("&&", "and"), ("&", "and"), (",", "and"), ("||", "or"), ("|", "or")];
 
-/// Keywords of other languages that follow a field, each with advice.
+/// Keywords that can follow a field in other languages, each paired with advice for the error message.
 const FOREIGN_KEYWORDS: [(&str, &str); 5] = [
     ("is", "write `field = null` for a null, or `not exists field` for a missing field"),
     ("like", "patterns are not supported; to match a prefix, write `field starts_with \"text\"`"),
@@ -79,7 +79,7 @@ struct Parser<'a> {
 }
 
 impl Parser<'_> {
-    /// `depth` counts parentheses and negations, to bound the recursion.
+    /// Parses a filter. `depth` counts the enclosing parentheses and negations, to bound the recursion.
     fn filter(&mut self, depth: usize) -> Result<Node, Error> {
         self.list(Junction::Or, |parser| parser.list(Junction::And, |parser| parser.operand(depth)))
     }
@@ -189,7 +189,7 @@ impl Parser<'_> {
             return Err(self.cursor.expected("a list in parentheses, such as (1, 2)"));
         }
         let mut constants = Vec::new();
-        // Checked here too, so that a long list is rejected before it is read and sorted.
+        // Check the limits while parsing too, so that a long list is rejected before it is fully read and sorted.
         let mut size = Size::default();
         while !self.cursor.take(")") {
             if !constants.is_empty() && !self.cursor.take(",") {

@@ -32,7 +32,7 @@ fn conditions_hold() {
     }
 }
 
-/// Decoding the field for each condition would read gigabytes.
+/// If the field were decoded once per condition, this test would read gigabytes.
 #[test]
 fn many_conditions_decode_a_long_field_once() {
     let filter = Filter::any((0..FILTER_CONDITIONS_MAX).map(|number| Field::new("a").equals(number)));
@@ -141,7 +141,7 @@ fn every_form_enforces_the_same_limits() {
 }
 
 #[test]
-fn the_longest_path_reaches_its_field() {
+fn path_of_maximum_depth_finds_its_field() {
     let path = Path::new(["a"; PATH_DEPTH_MAX]).unwrap();
     assert!(Field::from(path).equals(1).matches(nested(PATH_DEPTH_MAX, "1").as_bytes()));
 }
@@ -179,9 +179,9 @@ proptest! {
         prop_assert_eq!(&Filter::from_wire(&filter.to_wire())?, &filter);
     }
 
-    /// A filter finds all its fields in one pass, which must not differ from finding each alone.
+    /// A filter finds all its fields in one pass. The result must be the same as finding each field separately.
     #[test]
-    fn a_list_matches_as_its_operands_do(
+    fn compound_filter_agrees_with_its_operands(
         filters in vec(generate::filter(generate::known_path()), 0..4),
         document in generate::document(),
     ) {
@@ -191,7 +191,7 @@ proptest! {
     }
 
     #[test]
-    fn fields_are_those_of_a_parsed_tree(path in generate::known_path(), document in generate::document()) {
+    fn field_lookup_agrees_with_serde_json(path in generate::known_path(), document in generate::document()) {
         let tree: serde_json::Value = serde_json::from_str(&document)?;
         let found = path.names().iter().try_fold(&tree, |value, name| value.get(name));
         let field = Field::from(path);

@@ -1,5 +1,5 @@
-//! Random scalars, documents and filters. They draw on few names and values, so that they often meet, and include
-//! values around the length at which terms are truncated.
+//! Random scalars, documents and filters. They use few distinct names and values, so that filters often match
+//! documents. Some values are close to the length at which terms are truncated.
 
 use krita_json::{Field, Filter, Path, Scalar};
 use proptest::collection::vec;
@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::RngSeed;
 
-/// The same cases in every run, unless `PROPTEST_RNG_SEED` chooses others.
+/// Generates the same cases in every run, unless `PROPTEST_RNG_SEED` is set.
 pub(crate) fn config(cases: u32) -> ProptestConfig {
     let default = ProptestConfig::default();
     let rng_seed = if default.rng_seed == RngSeed::Random { RngSeed::Fixed(47) } else { default.rng_seed };
@@ -64,12 +64,12 @@ fn object(value: impl Strategy<Value = String>) -> impl Strategy<Value = String>
     })
 }
 
-/// A path into [`document`].
+/// A path whose names occur in [`document`].
 pub(crate) fn known_path() -> impl Strategy<Value = Path> {
     select(&["a", "a", "a", "b", "a.a", "a.b"][..]).prop_map(crate::path)
 }
 
-/// A path whose text form needs care.
+/// A path whose text form may need quoting or escaping.
 pub(crate) fn awkward_path() -> impl Strategy<Value = Path> {
     let words =
         &["a", "not", "AND", "in", "exists", "true", "null", "is", "a.b", "a b", "a-1", "-", "0", "\u{e9}"];

@@ -18,7 +18,7 @@ fn path(text: &str) -> Path {
     Path::parse(text).unwrap()
 }
 
-/// `innermost` inside `depth` objects with the member `a`.
+/// Wraps `innermost` in `depth` nested objects, each with the single member `a`.
 fn nested(depth: usize, innermost: &str) -> String {
     format!("{}{innermost}{}", r#"{"a":"#.repeat(depth), "}".repeat(depth))
 }

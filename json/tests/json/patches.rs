@@ -59,7 +59,7 @@ fn untouched_members_keep_their_text_and_order() {
 }
 
 #[test]
-fn a_patched_duplicate_does_not_uncover_an_earlier_one() {
+fn patching_a_duplicate_member_drops_earlier_occurrences() {
     let target = r#"{"a":{"x":1},"b":1,"\u0061":{"y":2},"b":2}"#;
     assert_eq!(patched(target, r#"{"a":null}"#), r#"{"b":1,"b":2}"#);
     assert_eq!(patched(target, r#"{"a":null,"a":{"z":3}}"#), r#"{"b":1,"\u0061":{"y":2,"z":3},"b":2}"#);
@@ -96,7 +96,7 @@ proptest! {
     #![proptest_config(config(500))]
 
     #[test]
-    fn result_is_that_of_the_rfc(target in document(), patch in document()) {
+    fn result_matches_the_rfc_pseudocode(target in document(), patch in document()) {
         let tree = |text: &str| serde_json::from_str::<Value>(text).unwrap();
         let result = patched(&target, &patch);
         prop_assert_eq!(tree(&result), reference(Some(tree(&target)), tree(&patch)));

@@ -7,7 +7,7 @@ use crate::generate::{awkward_path, config};
 use crate::{golden, path};
 
 #[test]
-fn filters_parse_or_point_at_the_mistake() {
+fn filters_parse_or_report_the_error_position() {
     golden::check("syntax.txt", |text| match Filter::parse(text) {
         Ok(filter) => filter.to_string(),
         Err(error) => error.annotate(text),

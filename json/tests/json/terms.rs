@@ -1,4 +1,4 @@
-//! Index terms: their bytes, their order, and that the ranges of a filter contain the terms of all its matches.
+//! Tests the encoding and order of index terms, and that a filter's ranges contain the terms of all its matches.
 
 use krita_json::{Field, Filter, Scalar, TERM_BYTES_MAX, Term, TermRange, term_of};
 use proptest::collection::vec;
@@ -15,7 +15,7 @@ fn term(field: impl std::fmt::Display) -> Term {
     term_of(&document(field), &path("a")).unwrap()
 }
 
-/// Whether an index on `a` finds the value, with any key. True if the filter cannot use the index.
+/// Whether a lookup in an index on `a` finds the value, whatever its key is. True if the filter cannot use the index.
 fn is_found(filter: &Filter, value: &[u8]) -> bool {
     filter.term_ranges(&path("a")).is_none_or(|ranges| {
         let Some(term) = term_of(value, &path("a")) else { return false };
@@ -39,7 +39,7 @@ fn expand(input: &str) -> Vec<u8> {
 }
 
 #[test]
-fn terms_keep_their_bytes() {
+fn term_encoding_matches_golden_file() {
     golden::check("terms.txt", |input| {
         let (field, value) = input.split_once(' ').unwrap();
         let Some(term) = term_of(&expand(value), &path(field)) else { return "none".to_owned() };

@@ -12,7 +12,7 @@ use super::probing::reply_to;
 use super::wire::RECORDS_MAX;
 use super::{Event, Gossip};
 
-/// How often a page is requested before the exchange is abandoned.
+/// How many times a page is requested before the exchange is abandoned.
 const TRIES_MAX: u32 = 3;
 
 /// How many seeds are tried at once.
@@ -130,7 +130,7 @@ impl Gossip {
         }
     }
 
-    /// A random address of a dead node or a seed, at which no live member is known.
+    /// Picks a random address of a dead node or a seed, excluding addresses that a live member uses.
     fn lost_address(&mut self) -> Option<String> {
         let has_member = |address: &str| {
             self.table.iter().any(|member| !member.state.is_gone() && member.profile.address == address)
@@ -243,7 +243,7 @@ impl Gossip {
         }
     }
 
-    /// Ends the exchange. As long as exchanges find unknown nodes, the next one follows soon.
+    /// Ends the exchange. If it has `found` unknown nodes, the next exchange starts soon.
     fn end_exchange(&mut self, found: bool) {
         self.exchange = None;
         self.exchange_ended = Some(self.now);
@@ -264,7 +264,7 @@ impl Gossip {
         self.table.nodes() > before
     }
 
-    /// A page of all records, and where the next one starts.
+    /// Returns one page of the member records, and the start of the next page.
     fn page(&self, page: Page) -> (Vec<Record>, Option<Page>) {
         let mut records: Vec<Record> = Vec::new();
         let mut bytes_left = self.options.exchange_bytes_max;

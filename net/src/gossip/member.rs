@@ -33,15 +33,15 @@ pub struct ClusterId(pub [u8; 16]);
 /// A node's description of itself. It is constant within one incarnation.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Profile {
-    /// Its name. At most [`NAME_BYTES_MAX`].
+    /// The node's name, of at most [`NAME_BYTES_MAX`] bytes.
     pub node_id: String,
-    /// The number that the cluster gave it, from 1; 0 before that.
+    /// The number that the cluster assigned to the node, from 1; 0 until it has one.
     pub node_number: u32,
     /// The address at which others reach it. At most [`ADDRESS_BYTES_MAX`].
     pub address: String,
     /// Its zone, for placement. At most [`NAME_BYTES_MAX`].
     pub zone: String,
-    /// How much it can hold, relative to other nodes.
+    /// The node's capacity, relative to other nodes.
     pub capacity: u64,
     /// The release that it runs, for display. At most [`NAME_BYTES_MAX`].
     pub software_version: String,
@@ -103,7 +103,7 @@ pub struct Vitals {
 pub struct StampedVitals {
     /// The node's incarnation when it published them.
     pub incarnation: u64,
-    /// How many vitals it had published by then.
+    /// How many times the node had published vitals by then.
     pub sequence: u32,
     /// The vitals.
     pub vitals: Vitals,
@@ -140,7 +140,7 @@ pub const ACCUSERS_MAX: usize = 8;
 pub struct Record {
     /// The node that it describes.
     pub uuid: NodeUuid,
-    /// Only raised by that node itself. `<= INCARNATION_MAX + 1`.
+    /// The incarnation, which only the node itself raises. `<= INCARNATION_MAX + 1`.
     pub incarnation: u64,
     /// Its state in that incarnation.
     pub state: State,
@@ -157,7 +157,8 @@ pub struct Record {
 impl Record {
     /// An upper bound of its encoded size.
     pub(super) fn bytes_max(&self) -> usize {
-        // Fixed parts: a uuid, six numbers of the profile and record, the vitals, tags and lengths.
+        // The fixed-size parts: a UUID, six numbers in the profile and the record, the vitals, and the protobuf tags
+        // and lengths.
         const FIXED: usize = 18 + 11 * 4 + 6 * 2 + 9 + 2 + 11 * 5 + 6 + 4 * 4 + 12;
         let profile = &self.profile;
         let texts = [&profile.node_id, &profile.address, &profile.zone, &profile.software_version];
@@ -196,7 +197,7 @@ pub struct Member {
     pub last_seen_at: Option<Instant>,
     /// When it died or left, if it has.
     pub gone_at: Option<Instant>,
-    /// Since when it has responded to this node's probes only through helpers.
+    /// The time since which the member has answered this node's probes only through helpers.
     pub unreached_since: Option<Instant>,
 }
 

@@ -7,15 +7,16 @@ use super::member::{ClusterId, NodeUuid, Record, VitalsNews};
 /// A message of the protocol.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Message {
-    /// Protects against talking to the wrong cluster.
+    /// The sender's cluster name, so that messages from another cluster are rejected.
     pub cluster_name: Arc<str>,
-    /// Protects against a cluster that was created again; `None` while the sender does not know the id.
+    /// The sender's cluster ID, which distinguishes a recreated cluster of the same name; `None` while the sender does
+    /// not know the ID.
     pub cluster_id: Option<ClusterId>,
     /// The sender's own current record. Its state is alive or left.
     pub sender: Record,
     /// News that the sender passes on.
     pub news: Vec<Record>,
-    /// New vitals, passed on, of nodes that the receiver probably knows.
+    /// New vitals that the sender forwards, for nodes that the receiver probably knows.
     pub vitals: Vec<VitalsNews>,
     /// The request or response.
     pub body: Body,
@@ -24,11 +25,11 @@ pub struct Message {
 /// The request or response in a message. `sequence` matches a response to its request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Body {
-    /// None; the message only carries news.
+    /// No request or response: the message only carries news.
     News,
     /// A probe.
     Ping {
-        /// The response echoes it.
+        /// The sequence number, which the response echoes.
         sequence: u64,
         /// The intended receiver; `None` for any node at this address.
         target: Option<NodeUuid>,
@@ -42,7 +43,7 @@ pub enum Body {
     },
     /// Asks a helper to ping a node (SWIM's ping-req).
     PingFor {
-        /// The response echoes it.
+        /// The sequence number, which the response echoes.
         sequence: u64,
         /// The node to ping.
         target: NodeUuid,
@@ -54,14 +55,14 @@ pub enum Body {
         /// The request's sequence number.
         sequence: u64,
     },
-    /// The response to a ping that was meant for another node: the sender has that address now.
+    /// The response to a ping that was meant for another node, whose address the responder now uses.
     NotHere {
         /// The ping's sequence number.
         sequence: u64,
     },
-    /// A page of all records, in exchange for another page.
+    /// Sends a page of the sender's member records, and requests a page in return.
     Exchange {
-        /// The response echoes it.
+        /// The sequence number, which the response echoes.
         sequence: u64,
         /// A page of the sender's records.
         records: Vec<Record>,
@@ -79,7 +80,7 @@ pub enum Body {
     },
     /// Asks a witness whether it agrees that a suspect is dead.
     WitnessRequest {
-        /// The response echoes it.
+        /// The sequence number, which the response echoes.
         sequence: u64,
         /// The suspect.
         subject: NodeUuid,
@@ -94,7 +95,8 @@ pub enum Body {
         subject: NodeUuid,
         /// Its incarnation.
         incarnation: u64,
-        /// Whether the witness also considers it gone, or has suspected it for a while without a message from it.
+        /// True if the witness also considers the suspect gone, or has suspected it for a while and received no message
+        /// from it.
         concurs: bool,
     },
 }
@@ -102,7 +104,7 @@ pub enum Body {
 /// A page of the records, in the order of uuids.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Page {
-    /// The page has the records after this one; `None` means from the first.
+    /// The page starts after this UUID; `None` means that it starts at the first record.
     pub after: Option<NodeUuid>,
 }
 

@@ -135,8 +135,9 @@ pub struct Start {
     pub uuid: NodeUuid,
     /// The node's description of itself.
     pub profile: Profile,
-    /// At least 1. Should be higher than before the last restart (a wall clock will do), but need not be: a node that
-    /// receives a record from an earlier boot raises its incarnation above it.
+    /// The initial incarnation, at least 1. It should be higher than before the last restart, for example by using the
+    /// wall clock. This is not required: a node that receives its own record from an earlier boot raises its
+    /// incarnation above that record's.
     pub incarnation: u64,
     /// A random number, different for each node and boot.
     pub seed: u64,
@@ -151,10 +152,11 @@ pub enum Refusal {
     /// The clusters have the same name but were created at different times.
     #[error("the sender belongs to a different cluster with the same name")]
     OtherClusterId,
-    /// The message claims another sender than the node on this connection.
+    /// The sender named in the message is not the node on this connection.
     #[error("the message names a different sender than its connection")]
     NotTheSender,
-    /// It has this node's own uuid: a seed leads back here, or a copy of its data directory is used elsewhere.
+    /// The message has this node's own UUID: either a seed address points to this node, or another node runs on a copy
+    /// of its data directory.
     #[error("the sender has the same UUID as this node (boot {boot_id:016x})")]
     OwnUuid {
         /// The sender's boot id: this node's own, or that of a copy.
@@ -165,11 +167,12 @@ pub enum Refusal {
 /// A change that gossip has observed. Events are only hints; correctness does not depend on them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
-    /// A node that was not known, or no longer known.
+    /// A node has appeared that was unknown, or whose record had expired.
     Joined {
         /// The node.
         uuid: NodeUuid,
-        /// Another node with the same name, the newest if there are several: it was wiped, reformatted or misnamed.
+        /// Another node with the same name, or the newest if there are several. This happens if a node was wiped,
+        /// reformatted or misnamed.
         namesake: Option<NodeUuid>,
     },
     /// A node has become suspect.
@@ -231,7 +234,7 @@ pub struct Counters {
     pub accusations: u64,
     /// Nodes that this node declared dead.
     pub verdicts: u64,
-    /// How often this node refuted a record about itself.
+    /// How many times this node has refuted a record about itself.
     pub contradictions: u64,
     /// Messages refused because of their cluster or sender.
     pub refused: u64,
@@ -248,7 +251,7 @@ pub struct Counters {
 pub struct Gossip {
     options: Options,
     cluster: Cluster,
-    /// Never decreases.
+    /// The current time, which never decreases.
     now: Instant,
     random: Random,
     /// This node's own record; its state is alive or left. Its incarnation only grows.
@@ -259,11 +262,11 @@ pub struct Gossip {
     /// News about the vitals of other nodes.
     vitals_news: Rumours,
     health: LocalHealth,
-    /// By sequence number. At most [`probing::PROBES_MAX`].
+    /// The probes in flight, by sequence number. At most [`probing::PROBES_MAX`].
     probes: BTreeMap<u64, Probe>,
-    /// By sequence number. At most [`probing::RELAYS_MAX`].
+    /// The pings in flight on behalf of other nodes, by sequence number. At most [`probing::RELAYS_MAX`].
     relays: BTreeMap<u64, Relay>,
-    /// Has exactly the members that are suspect.
+    /// One entry for each member that is suspect, and for no other.
     suspicions: BTreeMap<NodeUuid, Suspicion>,
     exchange: Option<Exchange>,
     /// When the last exchange ended.
@@ -276,7 +279,7 @@ pub struct Gossip {
     next_exchange: Instant,
     next_reconnect: Instant,
     next_seed: usize,
-    /// This node's vitals that are still to be published, and when that may happen.
+    /// This node's new vitals, until they are published.
     unpublished: Option<Vitals>,
     next_vitals: Instant,
     outgoing: Vec<Outgoing>,
@@ -415,7 +418,7 @@ impl Gossip {
         std::mem::take(&mut self.events).into()
     }
 
-    /// Replaces the seed addresses. They are contacted immediately, and retried while no member is known there.
+    /// Replaces the seed addresses. Each is contacted immediately, and retried while no known member has that address.
     pub fn join(&mut self, seeds: Vec<String>) {
         self.seeds = seeds;
         self.seeds.retain(|seed| *seed != self.own.profile.address);
@@ -521,7 +524,7 @@ impl Gossip {
     }
 }
 
-/// A random part of a duration.
+/// Returns a random fraction of `time`.
 fn jitter(random: &mut Random, time: Duration) -> Duration {
     time / 1024 * u32::try_from(random.below(1025)).expect("at most 1024")
 }

@@ -8,7 +8,7 @@ use super::{Event, Gossip, OUTGOING_MAX};
 /// Maximum number of corrections in one response.
 const CORRECTIONS_MAX: usize = 8;
 
-/// How often a record from an exchange is retransmitted. The peer has already spread it.
+/// How many times a record from an exchange is retransmitted. A few are enough, because the peer has already spread it.
 const TIMES_AFTER_EXCHANGE: u32 = 2;
 
 /// How a record arrived.
@@ -40,7 +40,8 @@ impl Gossip {
         }
     }
 
-    /// Merges a record. If the sender needs the newer record, its node is added to `corrections`.
+    /// Merges a record. If the sender's record is stale and it needs the newer one, adds the record's UUID to
+    /// `corrections`.
     pub(super) fn learn(&mut self, record: &Record, via: Via, corrections: &mut Vec<NodeUuid>) {
         if record.uuid == self.own.uuid {
             self.refute_if_needed(record);
@@ -195,14 +196,15 @@ impl Gossip {
         }
     }
 
-    /// Sends a message with as much news as fits. It always includes the records of `corrections`, and the receiver's
-    /// own record if that is not alive, so that the receiver can refute it (Lifeguard's buddy system).
+    /// Sends a message with as much news as fits. The message always includes the records named in `corrections`. If
+    /// the receiver is not considered alive, it also includes the receiver's record, so that the receiver can refute it
+    /// (Lifeguard's buddy system).
     pub(super) fn send(&mut self, to: Destination, body: Body, corrections: &[NodeUuid]) {
         if self.outgoing.len() >= OUTGOING_MAX {
             self.counters.dropped += 1;
             return;
         }
-        // A page fills its message by itself.
+        // A page of an exchange leaves no space for news.
         let has_page = matches!(body, Body::Exchange { .. } | Body::ExchangeReply { .. });
         let accused = to.node.filter(|uuid| self.table.get(*uuid).is_some_and(|it| it.state != State::Alive));
         let forced: Vec<NodeUuid> = accused.into_iter().chain(corrections.iter().copied()).collect();
@@ -237,7 +239,7 @@ impl Gossip {
             let mut bytes_left = self.options.news_bytes_max;
             for uuid in self.news.iter() {
                 if uuid == self.own.uuid {
-                    // It is in every message anyway.
+                    // This node's own record is already in every message.
                     included.push(uuid);
                     continue;
                 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 pub struct Options {
     /// Time between two probes. Every other probe goes to the next node of the ring.
     pub probe_interval: Duration,
-    /// Helpers are asked after this long without a response. `<= probe_timeout`.
+    /// Helpers are asked to ping the target after this long without a response. `<= probe_timeout`.
     pub direct_timeout: Duration,
     /// The target is suspected after this long without a response, direct or through a helper.
     pub probe_timeout: Duration,
@@ -36,19 +36,20 @@ pub struct Options {
     pub late_after: Duration,
     /// Shortest time between two full exchanges.
     pub exchange_interval: Duration,
-    /// The time between exchanges per member, so that a node's load does not grow with the cluster.
+    /// The time between exchanges, per member of the cluster, so that a node's load does not grow with the cluster.
     pub exchange_interval_per_member: Duration,
     /// A page is requested again after this long without a response.
     pub exchange_timeout: Duration,
     /// How many bytes of records go into one page.
     pub exchange_bytes_max: usize,
-    /// Time between two attempts to join, and between exchanges as long as these find unknown nodes.
+    /// Time between two attempts to join, and between exchanges while they keep finding unknown nodes.
     pub join_interval: Duration,
     /// Time between two attempts to reach a dead node or a seed that does not respond.
     pub reconnect_interval: Duration,
     /// Shortest time between two publications of a node's vitals.
     pub vitals_interval: Duration,
-    /// The time between publications per member, so that the rate of the whole cluster stays constant.
+    /// The time between publications of vitals, per member of the cluster, so that the cluster-wide rate stays
+    /// constant.
     pub vitals_interval_per_member: Duration,
     /// How long the record of a dead or left node is retained, so that stale news does not resurrect it.
     pub tombstone_ttl: Duration,
@@ -94,13 +95,13 @@ impl Default for Options {
 }
 
 impl Options {
-    /// How often each node retransmits an item of news in a cluster of this size: lambda · log n, with lambda = 4 and
-    /// one more step as a margin.
+    /// How many times each node retransmits an item of news in a cluster of this size: lambda · log n, with lambda = 4
+    /// and one more step as a margin.
     pub fn retransmissions(&self, nodes: usize) -> u32 {
         4 + 4 * (nodes.max(1).ilog10() + 1)
     }
 
-    /// How many confirmations make a suspicion as short as possible in a cluster of this size.
+    /// The number of confirmations at which the suspicion timeout reaches its minimum, in a cluster of this size.
     pub(super) fn confirmations_for(&self, nodes: usize) -> usize {
         if nodes < 3 { 0 } else { ((nodes - 2) / 2).clamp(1, self.confirmations) }
     }

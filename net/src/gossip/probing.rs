@@ -76,7 +76,7 @@ impl Gossip {
         }
     }
 
-    /// Every other probe goes to the next node on the ring, the others to each node in turn.
+    /// Starts the next probe. Probes alternate between the next node on the ring and the next node of a shuffled round.
     fn probe_next(&mut self) {
         self.probe_on_ring = !self.probe_on_ring;
         let on_ring = if self.probe_on_ring { self.table.next_on_ring() } else { None };
@@ -150,7 +150,7 @@ impl Gossip {
         self.send_to(target, Body::News, &[]);
     }
 
-    /// Responds to a ping: with an ack if it was meant for this node.
+    /// Responds to a ping, with an ack if the ping was meant for this node.
     pub(super) fn on_ping(
         &mut self,
         sender: &Record,
@@ -233,8 +233,8 @@ impl Gossip {
         }
     }
 
-    /// Probes a new suspect with a probability that makes about six nodes do so, to confirm or refute the suspicion. So
-    /// the suspect's load does not grow with the cluster.
+    /// Probes a new suspect at random, to confirm or refute the suspicion. The probability is chosen so that about six
+    /// nodes probe it, so the suspect's load does not grow with the cluster.
     pub(super) fn maybe_probe_suspect(&mut self, suspect: NodeUuid) {
         const PROBERS: usize = 6;
         let others = self.table.nodes().saturating_sub(2);

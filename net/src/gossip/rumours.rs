@@ -13,7 +13,8 @@ pub(super) struct Rumours {
     order: BTreeSet<(Key, NodeUuid)>,
 }
 
-/// How often it was sent, and a random number so that not all nodes send the same news first.
+/// The sort key of an entry: how many times it was sent, then a random number so that nodes do not all send the same
+/// news first.
 type Key = (u32, u64);
 
 impl Rumours {
@@ -46,7 +47,7 @@ impl Rumours {
         self.sent.contains_key(&about)
     }
 
-    /// The nodes, in the order of how often their news was sent.
+    /// Returns the nodes that have news, least sent first.
     pub(super) fn iter(&self) -> impl Iterator<Item = NodeUuid> + '_ {
         self.order.iter().map(|&(_, about)| about)
     }

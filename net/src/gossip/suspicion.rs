@@ -10,7 +10,7 @@ use super::message::Body;
 use super::news::Via;
 use super::probing::reply_to;
 
-/// The largest factor by which poor local health lengthens the wait for witnesses that do not respond.
+/// The largest factor by which poor local health lengthens the wait for unresponsive witnesses.
 const UNWITNESSED_SCALE_MAX: u32 = 3;
 
 /// A member that is suspect.
@@ -43,7 +43,7 @@ impl Suspicion {
         self.concurring.clear();
     }
 
-    /// Discounts the time during which this node was stalled.
+    /// Extends the suspicion's deadlines by `late`, the time for which this node was stalled.
     pub(super) fn postpone(&mut self, now: Instant, late: Duration) {
         self.since = (self.since + late).min(now);
         self.next_at = self.next_at + late;
@@ -51,8 +51,8 @@ impl Suspicion {
 }
 
 impl Gossip {
-    /// Adjusts the suspicions after a record was merged, so that they match the members' states. Returns true if
-    /// another node confirms one.
+    /// Updates the suspicion of a member to match its state, after a record was merged. Returns true if the record adds
+    /// a new accuser.
     pub(super) fn update_suspicion(&mut self, record: &Record, via: Via) -> bool {
         let uuid = record.uuid;
         let Some(member) = self.table.get(uuid).filter(|member| member.state == State::Suspect) else {

@@ -14,10 +14,10 @@ use super::random::Random;
 pub(super) struct Table {
     me: NodeUuid,
     members: BTreeMap<NodeUuid, Member>,
-    /// Each member that is not gone, once. They are probed in this order, which is shuffled again after each round.
+    /// The probe order, which lists each member that is not gone once. It is shuffled again after each round.
     order: Vec<NodeUuid>,
     next: usize,
-    /// How many are not gone.
+    /// The number of members that are not gone.
     present: usize,
 }
 
@@ -34,7 +34,7 @@ impl Table {
         self.members.values()
     }
 
-    /// The members after this one.
+    /// Returns the members whose UUID is greater than `after`, or all members for `None`.
     pub(super) fn after(&self, after: Option<NodeUuid>) -> impl Iterator<Item = &Member> {
         let from = after.map_or(Unbounded, Excluded);
         self.members.range((from, Unbounded)).map(|(_, member)| member)
@@ -97,7 +97,7 @@ impl Table {
     /// Counts a new or returning member, and inserts it at a random position in the probe order.
     fn schedule(&mut self, uuid: NodeUuid, random: &mut Random) {
         self.present += 1;
-        // It may still be in the order if it was gone only briefly.
+        // The member may still be in `order` if it was gone only briefly.
         if !self.order.contains(&uuid) {
             let at = random.below(self.order.len() + 1);
             self.order.insert(at, uuid);

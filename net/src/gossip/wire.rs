@@ -13,7 +13,7 @@ use super::member::{
 };
 use super::message::{Body, Message, Page};
 
-/// Most records in one message. A page of the shortest possible records stays below it.
+/// The maximum number of records in one message. Even a page of the shortest possible records has fewer.
 pub const RECORDS_MAX: usize = 1024;
 
 /// Longest cluster name, in bytes.

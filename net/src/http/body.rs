@@ -24,34 +24,36 @@ use crate::memory::{Lane, MemoryBudget, ReadPace, Reservation, WAIT_MAX};
 /// the peer's window is.
 const CHUNK_BYTES_MAX: usize = 64 * 1024;
 
-/// The same for a stream that may pause, of which a connection can have thousands.
+/// The largest chunk of a stream that may pause. It is smaller, because a connection can have thousands of such
+/// streams.
 const PAUSABLE_CHUNK_BYTES_MAX: usize = 8 * 1024;
 
 /// An HTTP/2 response up to this size needs no reservation. A larger one holds its reservation until it has left h2's
 /// send buffer, where it can stay long after its request has ended.
 pub(super) const UNMETERED_HTTP2_BYTES: usize = 2 * 1024;
 
-/// A request body up to this size needs no reservation in the core's budget. The number of connections and
-/// [`ExtraStream::reserve_body`] bound their sum.
+/// A request body up to this size needs no reservation in the core's budget. The connection limit and
+/// [`ExtraStream::reserve_body`] bound the total size of such bodies.
 const UNMETERED_BODY_BYTES: usize = 16 * 1024;
 
-/// What a body of unknown length reserves first. If it grows beyond this, it reserves the largest size it may have.
+/// The initial reservation for a body of unknown length. A body that grows beyond this reserves its maximum allowed
+/// size.
 const UNKNOWN_LENGTH_BYTES: usize = 1024 * 1024;
 
-/// Requests of one connection that may wait for memory. Over HTTP/2 each one occupies its stream's window, and all
-/// together must leave part of the connection's window to the requests that were admitted.
+/// How many requests of one connection may wait for memory. Over HTTP/2, each waiting request fills its stream's
+/// flow-control window. Together they must leave part of the connection's window free for the admitted requests.
 const WAITING_BODIES_MAX: u32 = 2;
 
 /// Why a body could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum BodyError {
-    /// It is longer than allowed.
+    /// The body exceeds its size limit.
     #[error("the body has more than {0} bytes")]
     TooLarge(usize),
-    /// It arrived too slowly.
+    /// The body arrived too slowly.
     #[error("the body did not arrive in time")]
     Timeout,
-    /// The core's memory budget has no capacity for it.
+    /// The body does not fit into the core's memory budget.
     #[error("cannot accept the request: the node's memory for requests in flight is full; retry later")]
     Overloaded,
     /// The other side stopped sending, or broke the rules of HTTP.
@@ -67,7 +69,7 @@ pub(super) struct BodyRules {
     pub(super) monitor: Rc<Monitor>,
     pub(super) budget: MemoryBudget,
     pub(super) peer: HttpPeer,
-    /// Bodies that wait for memory, at most [`WAITING_BODIES_MAX`].
+    /// The number of bodies that are waiting for memory, at most [`WAITING_BODIES_MAX`].
     pub(super) waiting: Cell<u32>,
     pub(super) multiplex: Rc<Multiplex>,
 }
@@ -93,7 +95,8 @@ impl IncomingBody {
         Self { inner, rules, began: None, received: 0, started, extra }
     }
 
-    /// Where the request came from. As an extension of the request, this would cost three allocations.
+    /// Where the request came from. This is stored in the body because a request extension would cost three
+    /// allocations.
     pub fn peer(&self) -> HttpPeer {
         self.rules.peer
     }
@@ -178,7 +181,8 @@ impl IncomingBody {
         self.collect_prefixed(bytes_max, |_| None).await
     }
 
-    /// As [`Self::collect`], for a body whose first bytes state its length: `length_of` reads it from them.
+    /// Like [`Self::collect`], for a body whose first bytes state its length. `length_of` parses the length from those
+    /// bytes.
     ///
     /// # Errors
     /// See [`BodyError`].
@@ -226,7 +230,8 @@ impl IncomingBody {
         })
     }
 
-    /// Charges an extra stream for the part of a body of this size that the core's budget does not cover.
+    /// If the request is on an extra stream, charges that stream for the part of a body of size `bytes` that the core's
+    /// budget does not cover.
     fn reserve_unmetered(&self, bytes: usize) -> Result<(), BodyError> {
         match self.extra.as_ref().is_none_or(|extra| extra.reserve_body(bytes.min(UNMETERED_BODY_BYTES))) {
             true => Ok(()),
@@ -234,7 +239,7 @@ impl IncomingBody {
         }
     }
 
-    /// Reserves memory for the body. The wait does not count against the sender.
+    /// Reserves memory for the body. The time spent waiting does not count toward the sender's timeouts.
     async fn reserve(&mut self, bytes: usize) -> Result<Reservation, BodyError> {
         let (rules, lane) = (&*self.rules, Lane::of_request(bytes));
         let upload =
@@ -254,7 +259,7 @@ impl IncomingBody {
     }
 }
 
-/// Counts a body among those that wait for memory.
+/// A guard that counts a body as waiting for memory, until it is dropped.
 struct Waiting<'a>(&'a Cell<u32>);
 
 impl<'a> Waiting<'a> {
@@ -296,7 +301,7 @@ impl Watched {
         let monitor = &self.rules.monitor;
         if matches!(content, Content::Channel(receiver) if receiver.state.borrow().may_pause()) {
             monitor.body_moved();
-            // A slice in h2's buffer would keep the whole queued buffer in memory.
+            // Copy the chunk, because a slice held by h2 would keep the whole queued buffer in memory.
             return Ok(Bytes::copy_from_slice(&chunk));
         }
         monitor.taken(chunk.len());
@@ -360,7 +365,7 @@ impl OutgoingBody {
         Self { content, watched: None }
     }
 
-    /// From now on the body counts towards the limits.
+    /// Makes the body count toward the limits of its connection and its core.
     pub(super) fn watch(&mut self, active: Active, rules: Rc<BodyRules>, reservation: Option<Reservation>) {
         if let Content::Channel(receiver) = &self.content {
             receiver.state.borrow_mut().monitor = Some(active.monitor().clone());
@@ -379,7 +384,7 @@ impl OutgoingBody {
         matches!(self.content, Content::Whole { trailers: Some(_), .. })
     }
 
-    /// Bytes that the other side has not accepted yet, unless it may pause.
+    /// The number of bytes that the peer has not accepted yet; 0 for a stream that may pause.
     pub(super) fn waiting_bytes(&self) -> usize {
         match &self.content {
             Content::Whole { bytes, .. } => bytes.len(),
@@ -466,7 +471,8 @@ enum Ending {
 }
 
 impl Channel {
-    /// Over HTTP/1.1, a response that is not read stalls its whole connection.
+    /// Whether the client may stop reading this body. That is never allowed over HTTP/1.1, where an unread response
+    /// stalls the whole connection.
     fn may_pause(&self) -> bool {
         self.allows_pauses && self.monitor.as_ref().is_some_and(|monitor| monitor.version == HttpVersion::Two)
     }
@@ -538,15 +544,16 @@ pub struct BodySender {
 }
 
 impl BodySender {
-    /// Lets an HTTP/2 client stop reading this body for any time, without delaying or closing its connection. The
-    /// caller must bound the memory of what it sends, and call this before it sends anything.
+    /// Lets an HTTP/2 client stop reading this body for as long as it wants, without delaying or closing its
+    /// connection. The caller must bound the memory of what it sends, and call this before it sends anything.
     pub fn allow_pauses(&mut self) {
         let mut state = self.state.borrow_mut();
         assert!(state.queue.is_empty(), "queued bytes already count toward the connection's limits");
         state.allows_pauses = true;
     }
 
-    /// Frees what is queued. The client sees that the body is incomplete when it reads on.
+    /// Aborts the body and frees the queued chunks. When the client continues reading, it sees that the body is
+    /// incomplete.
     pub fn abort(&mut self) {
         let mut state = self.state.borrow_mut();
         if let Some(monitor) = &state.monitor {

@@ -35,18 +35,19 @@ pub use ::http::{
 ///
 /// If a call is dropped before it ends, the other side has gone. Writes that were passed to a shard still continue.
 pub trait HttpService: 'static {
-    /// Answers one request. The body need not be read; it is then refused, or read and discarded within limits.
+    /// Answers one request. The service need not read the body: an unread body is either refused, or read and discarded
+    /// within limits.
     fn call(&self, request: Request<IncomingBody>) -> impl Future<Output = Response<OutgoingBody>> + 'static;
 
-    /// Whether an HTTP/2 request is idle for most of its life, and is normally ended by cancelling it. The service must
-    /// limit the number of such requests itself.
+    /// Whether an HTTP/2 request is a long poll: it is idle most of the time, and the client normally ends it by
+    /// cancelling it. The service must limit the number of such requests itself.
     fn is_long_poll(&self, method: &Method, path: &str) -> bool;
 
     /// The response to a request that is not executed because the core has too many open streams. It must be small.
     fn too_many_streams(&self, uri: &Uri, headers: &HeaderMap) -> Response<OutgoingBody>;
 
-    /// The response to send instead of `dropped`, for which there is no memory. It says that the request can be
-    /// repeated, unless `dropped` is [`Done`], and must be small.
+    /// Returns the response to send instead of `dropped`, which does not fit into the memory budget. The replacement
+    /// must be small. It tells the client that it may retry, unless `dropped` is marked [`Done`].
     fn overloaded(&self, dropped: &Response<OutgoingBody>) -> Response<OutgoingBody>;
 }
 
@@ -69,32 +70,33 @@ pub struct HttpConnection<R: NetRuntime> {
     /// The bytes already read from it.
     pub(crate) received: Bytes,
     pub(crate) version: HttpVersion,
-    /// Set by the listener if the connection exceeds its limit. The service receives it with each request.
+    /// Set by the listener if this connection exceeds the limit on connections. The service receives the flag with each
+    /// request.
     pub is_surplus: bool,
 }
 
 /// Why a connection did not end normally.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpEnd {
-    /// It broke the rules of HTTP, or the stream failed.
+    /// The peer violated the HTTP protocol, or the stream failed.
     #[error("HTTP protocol error: {0}")]
     Protocol(#[source] hyper::Error),
     /// The headers of a request were not complete in time.
     #[error("timed out waiting for the request headers")]
     SlowHeaders,
-    /// It was idle for too long.
+    /// The connection was idle for too long.
     #[error("idle for too long")]
     Idle,
     /// The client did not read its responses in time.
     #[error("timed out waiting for the client to read its responses")]
     Stalled,
-    /// Too many frames without any progress.
+    /// The peer sent too many frames without making progress.
     #[error("too many HTTP/2 control frames without progress on any request")]
     Chatter,
     /// Too many requests were cancelled before they were answered.
     #[error("too many requests were cancelled before they were answered")]
     Resets,
-    /// The node is stopping, and something was still under way.
+    /// The node is shutting down, and the connection did not finish its work in time.
     #[error("the node is stopping")]
     Closing,
 }

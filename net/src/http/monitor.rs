@@ -17,23 +17,25 @@ use super::multiplex::ExtraStream;
 use super::{HttpEnd, HttpOptions, HttpVersion};
 use crate::waiting::Waiters;
 
-/// How many bytes of HTTP/2 without any progress (pings, settings, window updates, resets, headers that never end)
-/// one connection may send at once, and how many more each second. Any progress restores the full allowance. It is
-/// larger than the connection's window, so a body that waits for its reader never counts as chatter.
+/// How many bytes of HTTP/2 frames that make no progress (pings, settings, window updates, resets, endless headers) one
+/// connection may send in a burst, and how many more per second. Any progress restores the full allowance. The
+/// allowance exceeds the connection's window, so a body that is waiting to be read never exhausts it.
 const CHATTER_BYTES: u64 = 4 << 20;
 const CHATTER_BYTES_PER_SECOND: u64 = 64 << 10;
 
-/// How many bytes a connection reads before others get their turn; thousands of small frames fit into this.
+/// How many bytes a connection reads before it yields to other tasks. That is enough for thousands of small frames.
 const TURN_BYTES: usize = 64 << 10;
 
 /// A stream that is cancelled at this age or later is not a rapid reset.
 const RAPID_RESET_AGE: Duration = Duration::from_millis(100);
 
-/// How many running requests one connection may reset rapidly each second once it has used up
-/// [`HttpOptions::resets_max`]. Their work continues after the reset, so the limit on concurrency does not bound it.
+/// How many rapid resets of running requests one connection may send per second, once it has used up
+/// [`HttpOptions::resets_max`]. A request's work continues after its reset, so the concurrency limit does not bound
+/// that work.
 const RESETS_PER_SECOND: u64 = 100;
 
-/// The same for all streams, including idle ones, which leave no work behind. The burst is one reset of every stream.
+/// How many rapid resets one connection may send per second in total, including resets of idle streams, which leave no
+/// work running. A burst may reset every open stream once.
 const IDLE_RESETS_PER_SECOND: u64 = 10_000;
 
 /// A clock without its concrete type, so that bodies need no type parameter.
@@ -102,11 +104,11 @@ pub(super) struct Monitor {
     is_used: Cell<bool>,
     /// When the last request ended.
     idle_since: Cell<Instant>,
-    /// HTTP/1.1: when the first byte of a request arrived whose headers are still incomplete.
+    /// HTTP/1.1: when the first byte of the current request arrived, while its headers are incomplete.
     head_began: Cell<Option<Instant>>,
     /// The bytes of responses that the peer has not read yet.
     waiting_bytes: Cell<usize>,
-    /// When the peer last read some of them, or when they began to wait.
+    /// When the peer last read response bytes, or when the unread bytes began to wait.
     taken_at: Cell<Instant>,
     capacity: Waiters,
     chatter: TokenBucket,
@@ -132,7 +134,7 @@ impl Monitor {
             active: Cell::new(0),
             is_used: Cell::new(false),
             idle_since: Cell::new(now),
-            // The first request must come at once.
+            // The header timeout of the first request starts when the connection opens.
             head_began: Cell::new((version == HttpVersion::One).then_some(now)),
             waiting_bytes: Cell::new(0),
             taken_at: Cell::new(now),
@@ -148,20 +150,21 @@ impl Monitor {
         }
     }
 
-    /// Starts a turn, since the connection is being polled.
+    /// Resets the read allowance, at the start of each poll of the connection.
     pub(super) fn begin_turn(&self) {
         self.turn_bytes.set(0);
         self.has_requested_turn.set(false);
     }
 
-    /// Schedules the connection's next turn, once: hyper tries to read again for each stream that it accepts.
+    /// Schedules the connection's next poll. It does so only once per turn, because hyper retries the read for each
+    /// stream that it accepts.
     pub(super) fn request_turn(&self, context: &Context<'_>) {
         if !self.has_requested_turn.replace(true) {
             context.waker().wake_by_ref();
         }
     }
 
-    /// Whether it has read as much as it may before the core's other tasks get their turn.
+    /// Whether the connection has used up its read allowance, and must yield to the core's other tasks.
     pub(super) fn is_turn_over(&self) -> bool {
         self.turn_bytes.get() >= TURN_BYTES
     }
@@ -171,7 +174,7 @@ impl Monitor {
         self.version == HttpVersion::One && self.active.get() == 0
     }
 
-    /// Whether nothing of the next request has arrived.
+    /// Whether no byte of the next request has arrived yet.
     pub(super) fn begins_request(&self) -> bool {
         self.head_began.get().is_none()
     }
@@ -181,8 +184,8 @@ impl Monitor {
         !self.is_used.get()
     }
 
-    /// Whether a stopping server may begin this connection's graceful shutdown. Over HTTP/1.1 it waits for the first
-    /// request, which would otherwise get no response.
+    /// Whether a stopping server may begin this connection's graceful shutdown. Over HTTP/1.1 the shutdown waits for
+    /// the first request, which would otherwise get no response.
     pub(super) fn may_shut_down(&self) -> bool {
         self.version == HttpVersion::Two || self.is_used.get()
     }
@@ -202,7 +205,7 @@ impl Monitor {
         }
     }
 
-    /// The start of a request that has just been received.
+    /// Returns the start time and kind of a request that has just been received.
     pub(super) fn start(&self, is_long_poll: bool) -> Started {
         Started { at: self.received_at.get(), is_idle: is_long_poll }
     }
@@ -214,7 +217,8 @@ impl Monitor {
 
     /// Records that the client has cancelled a request before its response.
     pub(super) fn cancelled(&self, started: Started) {
-        // When the reset was read, so that the time that a busy core takes to notice it does not add to the age.
+        // Use the time at which the reset was read, so that a busy core's delay in handling it does not add to the
+        // request's age.
         let now = self.received_at.get();
         if self.version == HttpVersion::Two && now.since(started.at) < RAPID_RESET_AGE {
             self.idle_resets.take(1, now);
@@ -247,7 +251,7 @@ impl Monitor {
         self.capacity.wake_all();
     }
 
-    /// Completes once the unread responses are below the connection's limit.
+    /// Completes once the size of the unread responses is below the connection's limit.
     pub(super) async fn capacity(&self) {
         poll_fn(|context| {
             if self.waiting_bytes.get() < self.options.outgoing_bytes_max {
@@ -259,7 +263,7 @@ impl Monitor {
         .await;
     }
 
-    /// Makes the connection's task check again.
+    /// Wakes the connection's task, so that it checks the limits again.
     pub(super) fn wake(&self) {
         if let Some(task) = self.task.borrow_mut().take() {
             task.wake();
@@ -298,7 +302,8 @@ impl Monitor {
         }
     }
 
-    /// When the next limit is reached, and how the connection ends then; `None` if it only has to be checked again.
+    /// Returns the next deadline, and the error with which the connection ends at that time. Without an error, the
+    /// limits only need to be checked again then.
     fn due(&self) -> (Instant, Option<HttpEnd>) {
         let options = &self.options;
         let stalled_at = self.taken_at.get() + options.stall_timeout;
@@ -320,18 +325,19 @@ impl Monitor {
     }
 }
 
-/// What decides whether the cancellation of a request is a rapid reset.
+/// The facts about a request that decide whether its cancellation is a rapid reset.
 #[derive(Clone, Copy)]
 pub(super) struct Started {
     pub(super) at: Instant,
-    /// It is a long poll, or waits to be executed.
+    /// True if the request is a long poll, or is waiting to be executed.
     pub(super) is_idle: bool,
 }
 
 /// Marks a request as active until its response has been sent or dropped.
 pub(super) struct Active {
     monitor: Rc<Monitor>,
-    /// `None` once the response is being sent. From then on, a reset does not count as a rapid reset.
+    /// The start of the request, or `None` once the response is being sent. From then on, a reset does not count as a
+    /// rapid reset.
     started: Option<Started>,
     extra: Option<Rc<ExtraStream>>,
 }
@@ -353,7 +359,7 @@ impl Active {
         self.extra.as_deref()
     }
 
-    /// Records that the response has no body. Whether such a response is delivered cannot be observed.
+    /// Records that the response has no body. The server cannot observe whether such a response is delivered.
     pub(super) fn answered_without_body(&mut self) {
         self.started = None;
     }

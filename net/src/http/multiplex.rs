@@ -1,9 +1,9 @@
-//! Bounds what the streams of one HTTP/2 connection cost.
+//! Bounds the cost of the streams of one HTTP/2 connection.
 //!
 //! A connection may have thousands of streams, because long polls are idle and a client queues every call beyond the
-//! stream limit. Its first [`HttpOptions::requests_max`] streams are admitted as they are. Each further one is an
-//! [`ExtraStream`]: it reserves memory that all connections of the core share and, unless it is a long poll, waits for
-//! one of another `requests_max` permits before it is executed.
+//! stream limit. The first [`HttpOptions::requests_max`] streams are admitted without a reservation. Each further
+//! stream is an [`ExtraStream`], which reserves memory from a budget that all connections of the core share. Unless it
+//! is a long poll, it also needs a permit before it is executed. A connection has `requests_max` permits.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -18,13 +18,13 @@ use super::HttpOptions;
 use super::monitor::{Monitor, Started};
 use crate::memory::{Lane, MemoryBudget, Reservation};
 
-/// What a stream is charged for its task and its state, besides its headers and its body.
+/// The bytes charged for a stream's task and state, in addition to its headers and body.
 const STREAM_BYTES: usize = 8 << 10;
 
-/// What a header field is charged besides its name and its value.
+/// The bytes charged for each header field, in addition to its name and value.
 const FIELD_BYTES: usize = 128;
 
-/// The bytes of small responses that one connection may have unsent before they count toward the core's budget.
+/// How many bytes of small, unsent responses one connection may have before they count toward the core's budget.
 const RESPONSE_ALLOWANCE_BYTES: usize = 16 << 20;
 
 /// The shared state of one connection's streams.
@@ -34,9 +34,9 @@ pub(super) struct Multiplex {
     /// The core's budget for requests and responses.
     memory: MemoryBudget,
     response_allowance: MemoryBudget,
-    /// While it is not 0, `queue` has no live entry.
+    /// The number of unused permits. While it is not 0, no stream in `queue` is still waiting.
     free_permits: Cell<u32>,
-    /// At most `queue_max` entries, including those of cancelled streams.
+    /// The streams that wait for a permit: at most `queue_max` entries, including those of cancelled streams.
     queue: RefCell<VecDeque<oneshot::Sender<Permit>>>,
     queue_max: usize,
 }
@@ -96,8 +96,8 @@ impl Multiplex {
             return Permit(self.clone());
         }
         let permit = self.enqueue().await.expect("a waiting stream stays in the queue");
-        // hyper checks for a reset only when the request is pending. Otherwise cancelling a whole queue would pass
-        // the permit along it, and start every request.
+        // Yield once, because hyper checks for a reset only while the request is pending. Otherwise, if a client
+        // cancelled all queued requests, each would still receive the permit and start.
         let mut has_yielded = false;
         poll_fn(|context| {
             if std::mem::replace(&mut has_yielded, true) {
@@ -139,9 +139,9 @@ impl ExtraStream {
         self.memory.borrow_mut().try_resize(self.head_bytes + bytes)
     }
 
-    /// Reserves memory for a large body outside the core's budget, which a burst of queued uploads would otherwise
-    /// exhaust. Only for a size of which the budget could hold one body per permit, so that it still bounds the work
-    /// in execution.
+    /// Reserves memory for a large body from the stream budget, so that a burst of queued uploads does not exhaust the
+    /// core's main budget. The body must be small enough that the main budget could hold one such body per permit. That
+    /// way the main budget still bounds the requests being executed.
     pub(super) fn reserve_upload(&self, bytes: usize, options: &HttpOptions) -> Option<Reservation> {
         let Multiplex { stream_memory, memory, .. } = &*self.multiplex;
         let is_moderate = bytes <= memory.statistics().limit_bytes / options.requests_max as usize;
@@ -160,7 +160,7 @@ impl ExtraStream {
         self.started.set(Started { at: monitor.clock.now(), is_idle: false });
     }
 
-    /// Lets the next request start.
+    /// Releases the permit, so that the next request can start.
     pub(super) fn finish(&self) {
         self.permit.set(None);
     }

@@ -7,41 +7,44 @@ use krita_proto::frame::BODY_BYTES_MAX;
 /// How a core serves HTTP. Nodes run with the defaults, but may lower `stream_bytes_max`.
 #[derive(Clone, Debug)]
 pub struct HttpOptions {
-    /// Most bytes of one request's headers, including its target. A larger request gets status 431 (HTTP/1.1) or a
-    /// stream reset.
+    /// The maximum size of one request's headers, including its target, in bytes. A larger request gets status 431
+    /// (HTTP/1.1) or a stream reset.
     pub header_bytes_max: usize,
-    /// Most header fields of one HTTP/1.1 request. (HTTP/2 counts 32 bytes for each field towards the size.)
+    /// The maximum number of header fields in one HTTP/1.1 request. HTTP/2 instead adds 32 bytes per field to the size
+    /// of the headers.
     pub headers_max: usize,
-    /// Most bytes of one request's body.
+    /// The maximum size of one request's body, in bytes.
     pub body_bytes_max: usize,
     /// Time from the first byte of an HTTP/1.1 request to the end of its headers.
     pub header_timeout: Duration,
-    /// More of a body must arrive within this time, plus one second for each
-    /// [`FRAME_BYTES_PER_SECOND_MIN`](crate::connection::FRAME_BYTES_PER_SECOND_MIN) that it has brought so far.
-    /// A body must not pause for longer than this either.
+    /// The time limit for a body. It grows by one second for each
+    /// [`FRAME_BYTES_PER_SECOND_MIN`](crate::connection::FRAME_BYTES_PER_SECOND_MIN) bytes received so far. A body must
+    /// also not pause for longer than this.
     pub body_timeout: Duration,
     /// Closes an HTTP/1.1 connection that has no request for this long.
     pub idle_timeout_http1: Duration,
-    /// The same for HTTP/2 after its first request, whatever else it sends. This is longer because gRPC clients keep
-    /// connections for their next call.
+    /// Closes an HTTP/2 connection that has served a request and then gets none for this long. Other frames, such as
+    /// pings, do not reset the timer. This is longer than for HTTP/1.1, because gRPC clients keep connections for their
+    /// next call.
     pub idle_timeout_http2: Duration,
     /// Closes a connection if responses are waiting and the other side reads nothing for this long. This and
     /// `outgoing_bytes_max` ignore HTTP/2 streams that [may pause](super::BodySender::allow_pauses).
     pub stall_timeout: Duration,
-    /// Most open streams of one HTTP/2 connection. It exceeds a node's limit on the long polls of one token, so those
-    /// cannot occupy all streams.
+    /// The maximum number of open streams on one HTTP/2 connection. It exceeds a node's limit on long polls per token,
+    /// so long polls cannot occupy all streams.
     pub streams_max: u32,
-    /// How many streams of one connection are admitted without a reservation, and how many of its further requests
-    /// are executed at the same time, not counting long polls.
+    /// How many streams of one connection are admitted without a reservation. It is also how many of the connection's
+    /// extra streams may execute at the same time, not counting long polls.
     pub requests_max: u32,
-    /// The memory for the further streams of all connections, including their uploads of moderate size.
+    /// The memory budget for the extra streams (those beyond `requests_max`) of all connections, including their
+    /// uploads of moderate size.
     pub stream_bytes_max: usize,
-    /// Closes a connection that cancels this many more requests, just after they have started, than it completes. Long
-    /// polls, and a few requests each second, do not count.
+    /// Closes a connection whose rapid resets outnumber its completed requests by this many. A rapid reset cancels a
+    /// request just after it has started. Long polls, and a few resets per second, do not count.
     pub resets_max: u32,
-    /// While this many bytes of responses wait to be read by one connection, its further requests wait.
+    /// While one connection has this many bytes of unread responses, its new requests wait.
     pub outgoing_bytes_max: usize,
-    /// How long requests under way may continue after a stop.
+    /// How long requests in progress may continue after the shutdown begins.
     pub shutdown_timeout: Duration,
 }
 

@@ -27,12 +27,13 @@ use crate::transport::{UPLOAD_LIMITS, linger_within};
 /// The time for a graceful close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A response waits for memory only while fewer messages than this do, because its body is already in memory.
+/// A response waits for memory only if fewer than this many messages are already waiting, because its body occupies
+/// memory during the wait.
 const WAITING_RESPONSES_MAX: usize = 3;
 
-/// HTTP/2: how many bytes of one request's body, and of all bodies of a connection, may wait to be read. h2 closes a
-/// connection that has more than one small unread DATA frame per 512 bytes of its window, so the window must cover
-/// the calls that are read before their tasks run.
+/// HTTP/2: how many unread bytes one request body may have, and how many all bodies of a connection may have. h2 closes
+/// a connection that has more than one small unread DATA frame per 512 bytes of its window. So the window must be large
+/// enough for all calls that are received before their tasks run.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 
@@ -89,7 +90,7 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
         })
     }
 
-    /// Reserves memory for a response, waiting briefly if few others do.
+    /// Reserves memory for a response. It waits briefly for memory, unless too many other messages are waiting.
     async fn reserve_response(&self, bytes: usize) -> Option<Reservation> {
         let lane = Lane::of_response(bytes);
         match self.memory.statistics().waiting < WAITING_RESPONSES_MAX {
@@ -120,7 +121,8 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
     /// [`HttpEnd`] names the limit that the peer exceeded, or the failure.
     pub async fn serve(self: &Rc<Self>, connection: HttpConnection<R>) -> Result<(), HttpEnd> {
         let HttpConnection { transport, received, version, is_surplus } = connection;
-        // The monitor closes a connection that does not read, so the transport's own limit must be longer.
+        // The monitor closes a connection whose peer does not read, so the transport's own stall timeout must be longer
+        // than the monitor's.
         transport.set_stall_timeout(self.options.stall_timeout + 10 * CLOSE_TIMEOUT);
         let clock: Rc<dyn DynClock> = Rc::new(self.runtime.clone());
         let monitor = Rc::new(Monitor::new(clock, self.options.clone(), version));
@@ -220,8 +222,9 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
     ) -> Result<(), HttpEnd> {
         let mut builder = http2::Builder::new(Tasks(self.runtime.clone()));
         let header_bytes_max = u32::try_from(self.options.header_bytes_max).unwrap_or(u32::MAX);
-        // h2's own limits cannot tell long polls from other requests, and the second counts over the connection's
-        // whole life. They only bound its memory; the monitor detects rapid resets.
+        // h2's two limits on resets cannot distinguish long polls from other requests, and the limit on local resets
+        // counts over the connection's whole lifetime. So they only bound h2's memory, and the monitor detects rapid
+        // resets.
         let resets_max = self.options.streams_max as usize;
         builder
             .auto_date_header(false)
@@ -316,7 +319,7 @@ impl Shutdown {
                 self.is_idle = true;
                 Poll::Ready(None)
             }
-            // It is already being closed.
+            // Ignore the idle timeout, because the connection is already closing.
             Poll::Ready(HttpEnd::Idle) | Poll::Pending => Poll::Pending,
             Poll::Ready(end) => Poll::Ready(Some(end)),
         }
@@ -359,7 +362,7 @@ impl<R: NetRuntime, S: HttpService> hyper::service::Service<Request<hyper::body:
         Box::pin(async move {
             match active.extra() {
                 Some(extra) if request.body().is_end() => Box::pin(extra.start(&rules.monitor)).await,
-                // It starts once its body has been read.
+                // An extra stream starts executing once its body has been read.
                 Some(_) => {}
                 None => rules.monitor.capacity().await,
             }
@@ -385,7 +388,7 @@ impl<R: NetRuntime, S: HttpService> hyper::service::Service<Request<hyper::body:
                 response.headers_mut().insert(header::DATE, server.date());
             }
             if server.is_closing.get() && !is_http2 {
-                // The connection's graceful shutdown may not have begun yet.
+                // Set the header here, because the connection's graceful shutdown may not have begun yet.
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             if response.body().is_end_stream() {

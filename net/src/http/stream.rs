@@ -17,13 +17,13 @@ use crate::transport::Transport;
 /// Size of the buffer that all connections of a core read through.
 pub(super) const SCRATCH_BYTES: usize = 64 * 1024;
 
-/// One per core. It holds bytes only while a stream is being polled.
+/// The read buffer of a core. It holds bytes only while a stream is being polled.
 pub(super) type Scratch = Rc<RefCell<Box<[u8]>>>;
 
 /// A stream for hyper; see the module.
 pub(super) struct HttpStream<S> {
     pub(super) transport: Transport<S>,
-    /// Bytes that were read to find out the protocol; they come first.
+    /// Bytes that were read to detect the protocol. Reads return them first.
     pub(super) received: Bytes,
     pub(super) monitor: Rc<Monitor>,
     pub(super) scratch: Scratch,
@@ -52,8 +52,8 @@ impl RequestLine {
         for byte in bytes {
             match (*self, *byte) {
                 (Self::Passed, _) => return,
-                // Skip empty lines only before the first request. Later, one may end a head that began in an earlier
-                // read.
+                // Skip empty lines only before the first request. After that, an empty line may be the end of headers
+                // that began in an earlier read.
                 (Self::Awaited, b'\r' | b'\n') if monitor.is_first_request() => {}
                 (_, b'\n') => *self = Self::Passed,
                 (_, b'#') => (*self, *byte) = (Self::Begun, 0),

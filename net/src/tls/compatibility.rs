@@ -19,7 +19,7 @@ use super::verify::Side;
 /// The smallest RSA key of OpenSSL's security level 2, which most distributions and Python use.
 const RSA_BITS_MIN: usize = 2048;
 
-/// A reason for OpenSSL to reject a chain. The message follows the name of the chain's file.
+/// A reason for OpenSSL to reject a chain. Its message is meant to be printed after the name of the chain's file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Incompatibility {
     /// The subject of the certificate that has the flaw.
@@ -31,39 +31,39 @@ pub struct Incompatibility {
 /// What OpenSSL rejects in one certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Flaw {
-    /// It is trusted but not self-signed, and its issuer is not trusted.
+    /// The certificate is trusted but not self-signed, and its issuer is not trusted.
     NoRoot,
-    /// It has signed a certificate, but its basic constraints are missing or say `CA:FALSE`.
+    /// The certificate has signed another, but its basic constraints are missing or say `CA:FALSE`.
     NotACa,
-    /// It is a CA whose key usage excludes `keyCertSign`.
+    /// A CA's key usage excludes `keyCertSign`.
     NoCertificateSigning,
-    /// It is a CA with more CAs below it than its path length allows.
+    /// A CA has more CAs below it than its path length allows.
     PathTooLong,
-    /// It is a CA whose extended key usage excludes the holder's role.
+    /// A CA's extended key usage excludes the leaf certificate's role (server or client).
     WrongExtendedKeyUsage,
-    /// It is a trusted CA outside its validity period.
+    /// A trusted CA is outside its validity period.
     NotValidNow,
-    /// It is the holder's, and its key usage excludes `digitalSignature`.
+    /// The leaf certificate's key usage excludes `digitalSignature`.
     NoDigitalSignature,
-    /// It is the holder's, and its Netscape certificate type excludes the holder's role.
+    /// The leaf certificate's Netscape certificate type excludes its role (server or client).
     WrongNetscapeType,
-    /// Its authority key identifier names another key or certificate than its issuer's.
+    /// The certificate's authority key identifier does not match its issuer's key or serial number.
     WrongAuthorityKeyIdentifier,
-    /// It has a critical extension that OpenSSL does not handle.
+    /// The certificate has a critical extension that OpenSSL does not handle.
     UnknownCriticalExtension,
-    /// Its RSA key is too short, or it is signed with SHA-1 or MD5.
+    /// The certificate's RSA key is too short, or the certificate is signed with SHA-1 or MD5.
     Weak,
-    /// Strict mode: it is not a root, and has no authority key identifier.
+    /// Strict mode: a certificate other than the root has no authority key identifier.
     NoAuthorityKeyIdentifier,
-    /// Strict mode: it is a CA without a subject key identifier.
+    /// Strict mode: a CA has no subject key identifier.
     NoSubjectKeyIdentifier,
-    /// Strict mode: it is a CA without a key usage.
+    /// Strict mode: a CA has no key usage.
     NoKeyUsage,
-    /// Strict mode: it is a CA whose basic constraints are not critical.
+    /// Strict mode: a CA's basic constraints are not critical.
     ConstraintsNotCritical,
-    /// Strict mode: it is the holder's, but has `keyCertSign` or a path length.
+    /// Strict mode: the leaf certificate has `keyCertSign` or a path length.
     CaAttributes,
-    /// Strict mode: its subject is empty, and its alternative names are not critical.
+    /// Strict mode: the certificate's subject is empty, and its alternative names are not critical.
     EmptySubject,
 }
 
@@ -153,11 +153,11 @@ pub(super) fn check(
 /// A certificate that may be part of a path.
 struct Link<'a> {
     certificate: X509Certificate<'a>,
-    /// It is in `ca.crt`.
+    /// Whether the certificate is in `ca.crt`.
     is_trusted: bool,
 }
 
-/// The path from the holder's certificate upwards, as far as it leads.
+/// Builds the path from the leaf certificate toward a root, until no issuer is found.
 fn build_path<'a>(mut holder: Link<'a>, mut candidates: Vec<Link<'a>>) -> Vec<Link<'a>> {
     let is_same = |link: &Link<'_>| {
         link.certificate.tbs_certificate.as_ref() == holder.certificate.tbs_certificate.as_ref()
@@ -182,7 +182,7 @@ fn flaws(path: &[Link<'_>], position: usize, side: Side, now: u64) -> Vec<Flaw> 
         (issuer.is_none() && !link.is_signed_by(link), Flaw::NoRoot),
         (issuer.is_some_and(|issuer| !link.identifies(issuer)), Flaw::WrongAuthorityKeyIdentifier),
         (issuer.is_some() && !has_key_identifier, Flaw::NoAuthorityKeyIdentifier),
-        // rustls checks these in the other certificates.
+        // Only trusted certificates need these two checks, because rustls performs them on all others.
         (link.is_trusted && link.has_unknown_critical_extension(), Flaw::UnknownCriticalExtension),
         (
             link.is_trusted && (link.has_short_key() || issuer.is_some() && link.has_weak_signature()),
@@ -217,7 +217,7 @@ fn holder_checks(certificate: &X509Certificate<'_>, side: Side) -> [(bool, Flaw)
     ]
 }
 
-/// `below` holds the CAs between this one and the holder's certificate.
+/// Checks a CA. `below` holds the CAs between it and the leaf certificate.
 fn ca_checks(link: &Link<'_>, below: &[Link<'_>], side: Side, now: u64) -> [(bool, Flaw); 8] {
     let certificate = &link.certificate;
     let usage = certificate.key_usage().ok().flatten().map(|usage| usage.value);
@@ -244,7 +244,7 @@ fn ca_checks(link: &Link<'_>, below: &[Link<'_>], side: Side, now: u64) -> [(boo
 }
 
 impl<'a> Link<'a> {
-    /// The certificates that can be parsed.
+    /// Parses the certificates, and skips those that are malformed.
     fn all(certificates: &'a [CertificateDer<'_>], is_trusted: bool) -> impl Iterator<Item = Self> {
         let parsed = certificates.iter().filter_map(|der| x509_parser::parse_x509_certificate(der).ok());
         parsed.map(move |(_, certificate)| Self { certificate, is_trusted })
@@ -260,7 +260,8 @@ impl<'a> Link<'a> {
         self.certificate.issuer().to_string().eq_ignore_ascii_case(&issuer.certificate.subject().to_string())
     }
 
-    /// OpenSSL supports more algorithms than can be verified here, so a signature with one of those counts as right.
+    /// Whether `issuer` signed this certificate. OpenSSL supports algorithms that cannot be verified here, so a
+    /// signature with such an algorithm is assumed to be valid.
     fn is_signed_by(&self, issuer: &Link<'_>) -> bool {
         self.is_issued_by(issuer)
             && (self.has_weak_signature()
@@ -270,7 +271,7 @@ impl<'a> Link<'a> {
                 ))
     }
 
-    /// Whether its authority key identifier, as far as it has one, matches `issuer`.
+    /// Whether this certificate's authority key identifier matches `issuer`. Missing parts count as a match.
     fn identifies(&self, issuer: &Link<'_>) -> bool {
         self.authority_key_identifier().is_none_or(|authority| {
             let keys = authority.key_identifier.as_ref().zip(issuer.subject_key_identifier());
@@ -360,7 +361,7 @@ mod tests {
         })
     }
 
-    /// The findings in a chain that rustls accepts.
+    /// Returns the incompatibilities of a chain that rustls accepts.
     fn findings(ca: &str, chain: &str) -> Vec<(String, Flaw)> {
         let files = PemFiles { ca: ca.as_bytes(), certificate: chain.as_bytes(), key: None };
         let verified = verify(files, Holder::Node { cores: 1 }, NOW).unwrap();
@@ -368,7 +369,8 @@ mod tests {
         verified.incompatibilities.into_iter().map(|found| (found.subject, found.flaw)).collect()
     }
 
-    /// `trusted` selects the certificates of `ca.crt`.
+    /// Returns the incompatibilities of a certificate set. `trusted` lists the positions of the certificates in
+    /// `ca.crt`.
     fn findings_of([root, issuing, node]: Set, trusted: &[usize]) -> Vec<(String, Flaw)> {
         let key = || KeyPair::generate().unwrap();
         let root = CertifiedIssuer::self_signed(root, key()).unwrap();

@@ -46,7 +46,7 @@ pub enum Holder {
 pub struct Verification {
     /// Why handshakes would fail; empty if they would succeed.
     pub defects: Vec<Defect>,
-    /// Why other TLS libraries would reject it. These never prevent its use.
+    /// Why other TLS libraries would reject the certificate set. Krita uses the set regardless.
     pub incompatibilities: Vec<Incompatibility>,
     /// The certificate in the chain that expires first, the root CA included.
     pub expiry: Expiry,
@@ -61,7 +61,8 @@ pub struct Expiry {
     pub at: u64,
 }
 
-/// A reason for the other side of a handshake to reject a certificate. The message follows the file's name.
+/// A reason for the peer in a handshake to reject a certificate. Its message is meant to be printed after the file's
+/// name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Defect {
     /// A certificate in the chain has expired.
@@ -209,13 +210,13 @@ struct Chain {
 impl Chain {
     fn parse(pem: &[u8]) -> Result<Self, TlsError> {
         let der = certificates(NODE_CERTIFICATE_FILE, pem)?;
-        // A handshake ignores extra certificates that do not parse, but not the first.
+        // A handshake ignores certificates that do not parse, except for the leaf certificate.
         Fields::parse(&der[0]).ok_or(rustls::Error::from(CertificateError::BadEncoding))?;
         let (fields, der) = der.into_iter().filter_map(|der| Some((Fields::parse(&der)?, der))).unzip();
         Ok(Self { der, fields })
     }
 
-    /// Runs the verifier of the other side, without the check of the server name.
+    /// Verifies the chain as the peer would, but does not check the server name.
     fn check(&self, side: Side, trusted: &Arc<RootCertStore>, at: u64) -> Result<(), rustls::Error> {
         let (leaf, intermediates) = (&self.der[0], &self.der[1..]);
         let (provider, at) = (default_provider(), UnixTime::since_unix_epoch(Duration::from_secs(at)));
@@ -233,8 +234,8 @@ impl Chain {
         }
     }
 
-    /// The verifier stops at its first error. So that a date does not hide another defect, a chain that fails because
-    /// of its dates is checked again at the times when its certificates are valid.
+    /// Returns the chain's defects. The verifier stops at its first error, so a date error could hide another defect. A
+    /// chain with a date error is therefore checked again at times when its certificates are valid.
     fn defects(&self, side: Side, trusted: &Arc<RootCertStore>, now: u64) -> Vec<Defect> {
         let check = |at| self.check(side, trusted, at).map_err(|error| self.defect(side, &error));
         let Err(defect) = check(now) else { return Vec::new() };
@@ -289,7 +290,7 @@ impl Chain {
         best.or_else(|| in_file().min_by_key(|expiry| expiry.at).cloned()).expect("a chain is not empty")
     }
 
-    /// The first server name that clients or peers request and the certificate does not cover.
+    /// Returns the first server name that clients or peers would request but that the certificate does not cover.
     fn missing_name(&self, cores: u16) -> Option<String> {
         let leaf = ParsedCertificate::try_from(&self.der[0]).ok()?;
         let mut names = (0..cores).map(server_name_for_core).chain([format!("any.{CORE_DOMAIN}")]);

@@ -67,7 +67,8 @@ fn failure(accepted: Result<Accepted<World>, AcceptError>) -> AcceptFailure {
     }
 }
 
-/// Sends raw bytes to an accepting core, and returns what it sent before it closed.
+/// Sends raw bytes to an accepting core. Returns the failure, and the bytes that the core sent before it closed the
+/// connection.
 fn send_raw(with_tls: bool, input: &[u8]) -> (AcceptFailure, Vec<u8>) {
     let world = World::default();
     let tls = with_tls.then(|| certificates().1);
@@ -120,7 +121,7 @@ fn no_prefix_of_a_protocol_is_misclassified() {
         (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", FirstBytes::Http2),
         (b"POST /v1 HTTP/1.1\r\n", FirstBytes::Http1),
         (&frame_bytes(&hello()), FirstBytes::Native),
-        // A hello of 0x316 + 4 bytes begins like TLS for two bytes.
+        // The first two bytes of a hello of 0x316 + 4 bytes are the same as those of a TLS record.
         (&[0x16, 3, 0, 0, 1, 0, 0, 0], FirstBytes::Native),
         (&[0x0c, 0, 1, 0, 1, 0, 0, 0], FirstBytes::Native),
         (&[12, 0, 0, 0, 1, 0, 1, 0], FirstBytes::Garbage),
@@ -266,7 +267,7 @@ fn unknown_kinds_are_answered_and_the_next_frame_is_served() {
     });
 }
 
-/// A client's TLS stream, made without our own connecting code.
+/// Opens a TLS stream as a third-party client would, without this crate's connecting code.
 async fn stock_client(
     near: MemoryStream,
     ca: &CertificateSet,
@@ -443,7 +444,7 @@ fn connecting_fails_with_the_reason() {
 fn server_rejects_a_certificate_from_another_ca() {
     let (set, tls_of_server) = certificates();
     let (foreign, _) = certificates();
-    // It trusts the server, but shows a certificate from another authority.
+    // This client trusts the server, but presents a certificate from another CA.
     let mixed =
         TlsConfig::from_pem(set.ca_crt.as_bytes(), foreign.node_crt.as_bytes(), foreign.node_key.as_bytes());
     let world = World::default();

@@ -84,7 +84,7 @@ fn the_largest_value_goes_through_a_small_pipe() {
 #[test]
 fn large_frame_does_not_starve_other_tasks() {
     const BYTES: usize = 8 << 20;
-    // The link accepts all bytes at once, and all of them have arrived when they are read.
+    // The link accepts all bytes at once, so they have all arrived before the first read.
     let world = World::with_link(Link { chunk: 16 << 10, capacity: usize::MAX });
     let options = ConnectionOptions { outgoing_bytes_max: 2 * BYTES, ..Default::default() };
     let (left, mut right) = connected(&world, &options);

@@ -19,7 +19,7 @@ use krita_runtime::{Clock, CoreId, Spawn, TaskClass, timeout};
 
 mod streams;
 
-/// Answers depending on the path.
+/// A test service whose response depends on the request's path.
 #[derive(Clone)]
 struct Echo {
     world: World,
@@ -98,7 +98,7 @@ impl HttpService for Echo {
 
 type End = Rc<RefCell<Option<Result<(), HttpEnd>>>>;
 
-/// A server with the given limits, in a world of its own.
+/// A server with the given limits, in its own simulated world.
 struct Bench {
     world: World,
     server: Rc<HttpServer<World, Echo>>,
@@ -453,7 +453,7 @@ mod h2 {
         request(0x82, END_STREAM, stream, path)
     }
 
-    /// The same as a POST request whose body follows.
+    /// The headers of a POST request, uncompressed. The body is sent separately.
     pub(crate) fn post(stream: u32, path: &str) -> Vec<u8> {
         request(0x83, 0, stream, path)
     }
@@ -549,7 +549,8 @@ fn rapid_resets_close_only_their_connection() {
             let (mut other, _) = bench.connect();
             let (mut near, end) = bench.connect();
             near.write_all(h2::PREFACE).await.unwrap();
-            // Either all at once, before the server reads any, or one by one, so that each request is started.
+            // The resets are sent either all at once, before the server reads any request, or one by one, so that each
+            // request starts.
             let mut input = Vec::new();
             for number in 0..2_000u32 {
                 let stream = 2 * number + 1;

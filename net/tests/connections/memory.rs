@@ -20,7 +20,7 @@ use crate::support::{MemoryStream, World};
 const MIB: usize = 1 << 20;
 const LARGE: Lane = Lane::LargeRequests;
 
-/// The large lanes may use 24 MiB of it.
+/// A budget of which the large lanes may use 24 MiB.
 fn budget() -> MemoryBudget {
     MemoryBudget::new(32 * MIB)
 }
@@ -114,7 +114,7 @@ fn rejected_frame_is_skipped_and_the_next_one_is_read() {
 
 #[test]
 fn stalled_or_slow_sender_loses_its_reservation() {
-    // Nearly everything at once and then nothing; a trickle that never pauses for long.
+    // The first sender sends nearly everything and then stalls. The second sends a slow trickle without long pauses.
     for (chunk_bytes, pause_seconds) in [(15 * MIB, 1000), (1000, 1)] {
         let (world, budget) = (World::default(), budget());
         world.block_on(async {

@@ -20,7 +20,7 @@ fn restarted_node_rejoins_with_its_identity() {
                 let mut world = World::formed(seed, nodes);
                 world.kill(1);
                 world.run(pause);
-                // It does not remember its earlier incarnations.
+                // The restarted node does not remember its earlier incarnations.
                 let seeds = vec![world.address(0)];
                 world.boot(1, seeds, 1);
                 let boot_id = world.gossip(1).own().profile.boot_id;
@@ -129,16 +129,16 @@ fn dead_node_is_forgotten_everywhere_after_retention() {
 }
 
 #[test]
-fn clusters_of_one_name_do_not_mix() {
+fn clusters_with_the_same_name_do_not_merge() {
     for seed in seeds(2) {
         let mut world = World::new(seed);
         for node in 0..6 {
             world.cluster_id = Some(ClusterId([1 + (node % 2) as u8; 16]));
-            // Each node names all others.
+            // Each node has all others as seeds.
             let seeds = (0..6).map(|it| world.address(it)).collect();
             world.start(seeds);
         }
-        // One node does not know its cluster yet. It adopts that of the first node that answers, and stays there.
+        // One node does not know its cluster ID yet. It adopts the ID of the first node that responds, and keeps it.
         world.cluster_id = None;
         let seeds = (0..6).map(|it| world.address(it)).collect();
         let undecided = world.start(seeds);

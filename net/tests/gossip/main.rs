@@ -33,7 +33,7 @@ fn chain_of_seeds_discovers_all_nodes() {
         for nodes in [2, 3, 10, 40, 100] {
             let mut world = World::new(seed);
             for node in 0..nodes {
-                // A chain: each knows only the one that started before it.
+                // The seeds form a chain: each node knows only the node that started before it.
                 let seeds = if node == 0 { vec![] } else { vec![world.address(node - 1)] };
                 world.start(seeds);
             }
@@ -48,7 +48,7 @@ fn new_node_joins_despite_unreachable_seeds() {
     for seed in seeds(2) {
         for nodes in [3, 30, 100] {
             let mut world = World::formed(seed, nodes);
-            // Most of its seeds do not answer.
+            // Most of the new node's seeds do not respond.
             let known = world.random.below(nodes as u64) as usize;
             let mut seeds: Vec<String> = (0..10).map(|it| format!("unused-{it}:1")).collect();
             seeds.push(world.address(known));
@@ -130,7 +130,7 @@ fn message_loss_causes_no_false_positives() {
     }
 }
 
-/// Slow nodes may be declared dead, but they must not cause the death of a healthy one.
+/// Slow nodes may be declared dead, but they must not cause a healthy node to be declared dead.
 #[test]
 fn slow_nodes_do_not_declare_healthy_ones_dead() {
     let kinds = [
@@ -183,7 +183,7 @@ fn slow_network_causes_no_false_positives() {
     }
 }
 
-/// Messages and bytes per node and second.
+/// Returns the messages and the bytes that a node sends per second.
 fn load(nodes: usize) -> (f64, f64) {
     let mut world = World::new(1);
     world.encode_messages = false;
@@ -241,14 +241,15 @@ fn helpers_mask_a_broken_link() {
             world.events.clear();
             world.run(secs(120));
             assert_eq!(world.false_positives, [], "KRITA_SEED={seed}: {nodes} nodes");
-            // Helpers can reach the nodes that the broken link cannot.
+            // Helpers reach the nodes behind the broken link, so no node is suspected.
             let mut suspected = world.events.iter().filter(|it| matches!(it.event, Event::Suspected { .. }));
             assert!(suspected.next().is_none(), "KRITA_SEED={seed}: {nodes} nodes");
         }
     }
 }
 
-/// A single partitioned node has no witness. In a partition of two, each still lacks a second witness.
+/// A node that is partitioned alone has no witness. If two nodes are partitioned together, each has only one of the two
+/// witnesses that it needs.
 #[test]
 fn small_partition_lacks_witnesses() {
     for seed in seeds(3) {

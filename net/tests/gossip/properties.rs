@@ -48,7 +48,8 @@ fn state() -> impl Strategy<Value = State> {
 
 fn record() -> impl Strategy<Value = Record> {
     let accusers = prop::collection::vec(uuid(), 0..4);
-    // Below `tombstone_ttl`: an expired record updates a known member but adds none, so the order would matter.
+    // Stay below `tombstone_ttl`. An expired record updates a known member but does not add a new one, so the order of
+    // records would matter.
     let gone = 0_u64..3_500_000;
     (uuid(), incarnation(), state(), profile(), vitals(), accusers, gone).prop_map(
         |(uuid, incarnation, state, profile, vitals, accusers, gone_ms)| Record {
@@ -242,7 +243,7 @@ proptest! {
         for record in &records {
             deliver(&mut one, record);
         }
-        // In another order, and some of them several times.
+        // Deliver the records in another order, and some of them several times.
         for pick in picks.iter().filter(|_| !records.is_empty()) {
             deliver(&mut two, pick.get(&records));
         }

@@ -52,7 +52,7 @@ pub(crate) fn secs(seconds: u64) -> Duration {
 /// The way in which a node is slow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Slowness {
-    /// Not at all.
+    /// The node is not slow.
     None,
     /// It handles each message with a delay in this range; its clock ticks on time.
     Inbox(Duration, Duration),
@@ -85,7 +85,7 @@ pub(crate) struct World {
     pub(crate) options: Options,
     pub(crate) nodes: Vec<Node>,
     pub(crate) random: Random,
-    /// In thousandths.
+    /// The share of messages that are lost, in thousandths.
     pub(crate) loss: u64,
     pub(crate) delay: (Duration, Duration),
     /// Pairs (from, to) of nodes whose messages are lost.
@@ -205,7 +205,7 @@ impl World {
         self.nodes[node].gossip.as_mut().expect("the node is running")
     }
 
-    /// Does something with a node, and handles the results.
+    /// Calls `action` on a node, then handles the resulting messages and events.
     pub(crate) fn with(&mut self, node: usize, action: impl FnOnce(Instant, &mut Gossip)) {
         let now = self.now;
         action(now, self.gossip(node));
@@ -231,7 +231,7 @@ impl World {
         self.nodes.iter().position(|node| node.uuid == uuid)
     }
 
-    /// The state that one node believes another to be in.
+    /// The state of node `of`, as node `by` sees it.
     pub(crate) fn state(&self, of: usize, by: usize) -> Option<State> {
         let gossip = self.nodes[by].gossip.as_ref().expect("the node is running");
         gossip.member(self.nodes[of].uuid).map(|member| member.state)

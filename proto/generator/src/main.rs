@@ -10,7 +10,7 @@ use std::path::Path;
 
 use prost::Message;
 
-/// Sent in frames, between nodes and between clients and nodes.
+/// The files whose messages are sent in native frames, between nodes and between clients and nodes.
 const NATIVE: [&str; 5] = [
     "krita/v1/admin.proto",
     "krita/v1/data.proto",
@@ -19,7 +19,7 @@ const NATIVE: [&str; 5] = [
     "krita/v1/peer.proto",
 ];
 
-/// Sent over gRPC, with the files that they import.
+/// The files whose messages are sent over gRPC, and the files that they import.
 const GRPC: [&str; 5] = [
     "krita/v1/data.proto",
     "krita/v1/service.proto",

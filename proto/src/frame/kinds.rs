@@ -36,7 +36,7 @@ macro_rules! kinds {
                 }
             }
 
-            /// Whether only nodes may send it. A node closes a client connection that does.
+            /// Whether only nodes may send this kind. A node closes the connection of a client that sends it.
             pub const fn is_between_nodes(self) -> bool {
                 self as u8 >= FIRST_KIND_BETWEEN_NODES
             }
@@ -58,11 +58,11 @@ macro_rules! kinds {
 /// The role of a kind in a conversation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KindRole {
-    /// It gets one reply with the same correlation id.
+    /// The frame gets one reply with the same correlation id.
     Request,
-    /// It is the reply to a request.
+    /// The frame is the reply to a request.
     Reply,
-    /// It gets no reply; its correlation id is 0.
+    /// The frame gets no reply, and its correlation id is 0.
     OneWay,
 }
 

@@ -77,7 +77,7 @@ impl Disk {
         self.entries.truncate(after.0.saturating_sub(self.start.index.0) as usize);
     }
 
-    /// Whether a crash now would leave `entry`, or a state that includes it.
+    /// Whether the entry at `index` with `term` would survive a crash now, in the log or in the checkpoint.
     pub(crate) fn holds(&self, index: Index, term: Term) -> bool {
         index <= self.start.index || self.entry(index).is_some_and(|entry| entry.term == term)
     }
@@ -142,7 +142,8 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// `configuration` is the one with which the replica was created. It applies if the disk has nothing newer.
+    /// Starts a replica. `configuration` is the one with which it was created, and applies if the disk has no newer
+    /// one.
     pub(crate) fn start(config: Config, configuration: Configuration, mut disk: Disk, now: Time) -> Self {
         let id = config.id;
         if disk.checkpoint.membership == Membership::default() {
@@ -156,7 +157,7 @@ impl Replica {
         Replica { id, raft, disk, writes: VecDeque::new(), machine, apply_through }
     }
 
-    /// Queues the records of a Ready after earlier ones, together with what must wait for them.
+    /// Queues a Ready's records after the earlier ones, together with the messages that must wait for them.
     pub(crate) fn take_records(&mut self, ready: &mut Ready<Vec<u8>>) {
         assert!(ready.apply_through >= self.apply_through, "apply_through never decreases");
         assert!(ready.apply_through <= ready.commit);
@@ -242,7 +243,7 @@ impl Replica {
         }
     }
 
-    /// Replaces log and state, as one unit, with a snapshot that was begun.
+    /// Atomically replaces the log and the state with a snapshot that the replica has accepted.
     pub(crate) fn install(&mut self, machine: Machine, now: Time) {
         assert!(self.writes.is_empty(), "records of earlier Readies are written first");
         self.disk.start = machine.position();

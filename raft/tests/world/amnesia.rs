@@ -60,7 +60,7 @@ impl World {
         }
     }
 
-    /// Whether the suspects would still be a minority of the voters if `id` became one.
+    /// Whether the suspects would still be a minority of the voters if `id` became suspect too.
     fn may_be_suspect(&self, id: ReplicaId) -> bool {
         let suspects = |other: &&ReplicaId| **other != id && self.nodes[*other].disk().suspect.is_some();
         let may = |half: &BTreeSet<ReplicaId>| {
@@ -270,7 +270,7 @@ impl World {
         }
     }
 
-    /// How much longer than usual a message takes.
+    /// Returns the extra delay of a message that `from` sends.
     pub(super) fn lag(&mut self, from: ReplicaId) -> u64 {
         let amnesia = self.amnesia.as_mut().filter(|_| !self.healed);
         let amnesia = amnesia.filter(|amnesia| amnesia.delayed_senders.contains(&from));

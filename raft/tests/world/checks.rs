@@ -16,11 +16,12 @@ pub(crate) struct Checks {
     leaders: BTreeMap<Term, ReplicaId>,
     /// The terms of all entries that any replica has regarded as committed, by index from 1.
     committed: Vec<Term>,
-    /// The term in which each entry was first seen as committed, at or after the term that committed it; ascending.
+    /// For each entry, the term in which it was first seen as committed. That is the term that committed it or a later
+    /// one. The terms ascend.
     committed_in: Vec<Term>,
-    /// Up to where each replica's commit index was compared.
+    /// For each replica, the index up to which its committed entries have been checked.
     commit_checked: BTreeMap<ReplicaId, Index>,
-    /// Up to here it was checked that a quorum of disks has the committed entries.
+    /// How many committed entries have been checked to be on a quorum of disks.
     durable_checked: usize,
     /// The payload of every applied command, by index.
     applied: BTreeMap<Index, Entry<Vec<u8>>>,
@@ -35,8 +36,8 @@ impl Checks {
         Checks { current: initial.clone(), counted_by: vec![initial.clone()], ..Checks::default() }
     }
 
-    /// Election safety and leader completeness: a leader has everything that earlier terms have committed. A replica
-    /// that was paused may learn late that it had won an earlier term than the current one.
+    /// Checks election safety and leader completeness: a leader has every entry committed in earlier terms. A paused
+    /// replica may learn late that it won an election, so `term` may be older than the current term.
     pub(crate) fn elected(&mut self, term: Term, id: ReplicaId, raft: &Raft<Vec<u8>>) {
         let earlier = self.leaders.insert(term, id);
         assert!(earlier.is_none_or(|earlier| earlier == id), "{earlier:?} and {id} both lead term {term}");

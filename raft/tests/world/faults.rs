@@ -95,8 +95,8 @@ impl World {
         }
     }
 
-    /// Cuts the link between `id`, usually the leader, and one other replica. Later `id` stops receiving from all
-    /// replicas, but can still send to some.
+    /// Cuts the link between `id`, usually the leader, and one other replica. Later `id` receives no messages at all,
+    /// but can still send to some replicas.
     fn bridge(&mut self, id: ReplicaId) {
         let other = ReplicaId(1 + self.random.below(self.nodes.len() as u64));
         if other == id {
@@ -119,7 +119,7 @@ impl World {
                 if isolate || self.random.chance(60) {
                     self.cut.insert((other, id));
                 }
-                // The two cores notice it.
+                // Both ends detect the failure, and report that the other's core has died.
                 self.at(1000 * MILLISECOND, other, Event::CoreDied { peer: id });
                 self.at(1000 * MILLISECOND, id, Event::CoreDied { peer: other });
             }

@@ -46,8 +46,8 @@ impl World {
         current.chain(on_disk).chain(self.checks.counted_by().iter().cloned()).collect()
     }
 
-    /// Whether the suspects would be a minority of the new voters. The leader may not know of them yet, and otherwise
-    /// the group could not elect another leader.
+    /// Whether the suspects would be a minority of the voters after `change`. Otherwise the group could not elect
+    /// another leader. The leader cannot check this itself, because it may not know of the suspects yet.
     fn may_follow(&self, current: &Configuration, change: &ConfigurationChange) -> bool {
         let goes = |id: &&ReplicaId| !change.remove.contains(id) && !change.demote.contains(id);
         let voters: Vec<ReplicaId> =
@@ -162,7 +162,7 @@ impl World {
                 self.at(later, leader, Event::Reconnect);
             }
             2 => {
-                // Two random halves.
+                // Partition the replicas into two random sets.
                 let side: BTreeSet<ReplicaId> = ids.iter().copied().filter(|_| chance.chance(50)).collect();
                 self.trace(|| format!("{side:?} are cut from the others"));
                 for one in &ids {
@@ -180,7 +180,7 @@ impl World {
     }
 }
 
-/// Chooses a random change that may make sense.
+/// Chooses a random change that is likely to be valid.
 fn draw_change(
     chance: &mut Random,
     leader: ReplicaId,

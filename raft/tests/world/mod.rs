@@ -25,7 +25,8 @@ const MILLISECOND: u64 = 1_000_000;
 /// How long faults occur, and how long the group then has to converge.
 const FAULTY: u64 = 30_000 * MILLISECOND;
 const HEALED: u64 = 8_000 * MILLISECOND;
-/// The same if the window holds only one message: there may be hundreds of entries that could not commit before.
+/// How long the group has to converge if the window holds only one message. Hundreds of uncommitted entries may be
+/// waiting.
 const HEALED_SLOWLY: u64 = 20_000 * MILLISECOND;
 
 enum Event {
@@ -73,20 +74,21 @@ enum Event {
 }
 
 struct Node {
-    /// `None` while it is down; then its disk is in `disk`.
+    /// `None` while the replica is down. Its disk is then in `disk`.
     replica: Option<Replica>,
     disk: Disk,
     incarnation: u64,
     paused_until: u64,
     clock_offset: u64,
-    /// In thousandths of true time.
+    /// The speed of the node's clock, in thousandths of true time.
     clock_rate: u64,
     write_time: u64,
     write_busy: bool,
     proposals: Vec<(Term, Index, u64)>,
     reads: BTreeMap<ReadToken, u64>,
     reads_ready: Vec<(ReadToken, Index)>,
-    /// As leader, it crashes on one of the first acknowledgements. Whatever it has committed by then must survive.
+    /// If set, this replica crashes as leader on one of the first acknowledgements. The entries that it has committed
+    /// by then must survive.
     crashes_on_reply: bool,
     /// For a suspect: its disk before the loss, on which earlier commits may rely.
     disk_before_loss: Option<Disk>,
@@ -106,7 +108,7 @@ pub(crate) struct World {
     configuration: Configuration,
     base: Config,
     loss: u64,
-    /// In milliseconds; twice the mean interval.
+    /// Twice the mean interval between faults, in milliseconds.
     fault_interval: u64,
     delay_max: u64,
     cut: BTreeSet<(ReplicaId, ReplicaId)>,
@@ -205,7 +207,7 @@ impl World {
                 continue;
             }
             self.handle(id, event);
-            // Usually at once, but sometimes several inputs collect first.
+            // Usually handle the Ready at once, but sometimes let several inputs accumulate first.
             if self.random.chance(75) {
                 self.pump(id);
             }
@@ -244,7 +246,7 @@ impl World {
             if is_initial_member { self.configuration.clone() } else { Configuration::default() };
         let node = self.nodes.get_mut(&id).unwrap();
         if node.disk.suspect.is_some() && node.disk_before_loss.is_none() {
-            // It was healed, but crashed before its driver cleared the mark.
+            // The replica was healed, but crashed before its driver cleared the suspect mark.
             node.disk_before_loss = Some(node.disk.clone());
         }
         let replica = Replica::start(config, configuration, std::mem::take(&mut node.disk), now);
@@ -440,7 +442,8 @@ impl World {
                 ready.log_loads.iter().map(|load| (load.to, replica.load(load))).collect();
             if self.amnesia.is_some() && !ready.snapshots.is_empty() && replica.disk.checkpoint.applied.0 == 0
             {
-                // A corrupt replica needs a snapshot even if the log is complete, so there may be none yet.
+                // A corrupt replica needs a snapshot even if the leader's log is complete, so the leader may have no
+                // checkpoint yet.
                 replica.checkpoint(20);
             }
             let machine = replica.disk.checkpoint.clone();
@@ -482,7 +485,7 @@ impl World {
         }
     }
 
-    /// One write is under way at a time. Readies without records only wait for their turn.
+    /// Starts the next write. Only one is in progress at a time. A Ready without records only waits for earlier writes.
     fn next_write(&mut self, id: ReplicaId) {
         let now = self.clock(id);
         loop {
@@ -576,7 +579,7 @@ impl World {
             let now = self.clock(id);
             let begun = self.now;
             let (may_write, reads, token) = (self.random.chance(50), self.random.chance(60), self.next_token);
-            // At the end the run must show that writes still work, so this is not left to chance.
+            // After the faults, the run must show that writes still work, so every other request is a write.
             let writes = if self.healed { token.is_multiple_of(2) } else { may_write };
             let node = self.nodes.get_mut(&id).unwrap();
             let Some(replica) = &mut node.replica else { continue };

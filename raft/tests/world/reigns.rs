@@ -19,13 +19,13 @@ pub(super) fn draw(seed: u64, base: &mut Config) -> Option<Random> {
     short_reigns
 }
 
-/// Whether a follower reports that it has entries.
+/// Whether the message is a follower's acknowledgement of entries.
 pub(super) fn is_acknowledgement(message: &Message<Vec<u8>>) -> bool {
     matches!(message.body, Body::AppendReply { result: AppendResult::Accepted { .. }, .. })
 }
 
 impl Event {
-    /// Whether it happens even while the replica's process is paused.
+    /// Whether this event happens even while the replica's process is paused.
     pub(super) fn is_external(&self) -> bool {
         matches!(
             self,

@@ -25,7 +25,7 @@ use crate::{BLOCK_SIZE, Disk, File, OpenOptions};
 /// The file that holds the lock of a directory.
 const LOCK_FILE: &str = "lock";
 
-/// [`Disk::replace_small_file`] first writes a file with this added to its name.
+/// The suffix of the temporary file that [`Disk::replace_small_file`] writes first.
 const TEMPORARY_SUFFIX: &str = ".new";
 
 /// Locks held until the process ends, one descriptor each.
@@ -140,8 +140,8 @@ async fn run_to_completion<T: 'static>(
     }
 }
 
-/// Reads the aligned blocks around the requested range, repeating as long as the file has more, and returns the
-/// requested part. The end of the file need not be aligned.
+/// Reads the aligned blocks that cover the requested range, and returns the requested part. A short read is continued
+/// unless it reached the end of the file, which need not be aligned.
 async fn read_clamped(file: &DmaFile, position: u64, length: usize) -> io::Result<Bytes> {
     let block = BLOCK_SIZE as u64;
     let end = position.checked_add(length as u64).ok_or(io::ErrorKind::InvalidInput)?;
@@ -157,7 +157,7 @@ async fn read_clamped(file: &DmaFile, position: u64, length: usize) -> io::Resul
             return Ok(Bytes::copy_from_slice(part));
         }
         collected.extend_from_slice(part);
-        // A short read that made no progress or reached the end of the file: there is no more.
+        // Stop if the read made no progress or reached the end of the file.
         if read_end <= next || read_end >= length_of(file.as_raw_fd())? {
             break;
         }
@@ -166,12 +166,12 @@ async fn read_clamped(file: &DmaFile, position: u64, length: usize) -> io::Resul
     Ok(collected.freeze())
 }
 
-/// The bytes `from..to` of the file, as far as a read that began at `start` has them.
+/// Returns the part of the file range `from..to` that `read` contains. `read` began at file offset `start`.
 fn within(read: &ReadResult, start: u64, from: u64, to: u64) -> &[u8] {
     let available = read.len() as u64;
     let first = (from - start).min(available);
     let last = (to - start).min(available);
-    // Both fit: they are at most the length of a slice.
+    // Both casts are lossless, because the values are at most the length of a slice.
     &read[first as usize..last as usize]
 }
 
@@ -198,7 +198,7 @@ impl Disk for GlommioRuntime {
             glommio.custom_flags(libc::O_DSYNC);
         }
         let path = path.to_path_buf();
-        // In a task of its own, because an open that is cancelled halfway would lose its descriptor.
+        // Open the file in a separate task, because cancelling an open halfway would leak its descriptor.
         run_to_completion(async move {
             Ok(GlommioFile { file: Rc::new(glommio.dma_open(&path).await.map_err(io_error)?) })
         })
@@ -258,8 +258,8 @@ impl Disk for GlommioRuntime {
     }
 }
 
-/// A full flush. Glommio only offers `fdatasync`, which may leave out a change to a directory that did not change its
-/// size.
+/// Flushes a directory with `fsync`. Glommio offers only `fdatasync`, which may skip a change that does not alter the
+/// directory's size.
 fn sync_directory(path: &Path) -> io::Result<()> {
     fs::File::open(path)?.sync_all()
 }

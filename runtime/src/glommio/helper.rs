@@ -84,8 +84,8 @@ pub(crate) fn record_affinity() {
 /// Restores the process's CPU affinity. A thread spawned by a pinned executor would otherwise compete for its CPU.
 pub(crate) fn unpin_thread() {
     if let Some(set) = PROCESSORS.get() {
-        // SAFETY: the kernel reads the set within its size. It refuses an empty or outdated set, and then the thread
-        // stays where it is.
+        // SAFETY: the kernel reads the set within its size. It rejects an empty or outdated set, and the thread's
+        // affinity is then unchanged.
         unsafe {
             libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), set);
         }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use crate::{CoreId, Mesh, MeshFull};
 
-/// One core's endpoint: the queues of all cores to send to, and its own to receive from.
+/// One core's endpoint, which can send to every core's queue and receives from its own.
 ///
-/// A message costs one lock, and waking the other core if it is parked, so send in batches.
+/// Each message takes one lock, and wakes the other core if it is parked, so send in batches.
 pub struct GlommioMesh<M> {
     senders: Arc<[flume::Sender<M>]>,
     receiver: flume::Receiver<M>,

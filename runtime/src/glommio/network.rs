@@ -44,8 +44,8 @@ pub(crate) struct ListenerRegistry {
 }
 
 impl ListenerRegistry {
-    /// The socket for `address`: the one that another core has bound, or a new one. `turn` distinguishes sockets on
-    /// port 0: the n-th such listen of every core shares one socket.
+    /// Returns the socket that another core has bound to `address`, or binds a new one. `turn` distinguishes sockets on
+    /// port 0: all cores share one socket for their n-th listen on port 0.
     fn socket(&self, address: SocketAddr, turn: u32) -> io::Result<Arc<TcpListener>> {
         let mut sockets = self.sockets.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         if let Some(socket) = sockets.get(&(address, turn)).and_then(Weak::upgrade) {
@@ -77,7 +77,7 @@ pub struct GlommioListener {
     listener: PollableFd<TcpListener>,
     address: SocketAddr,
     runtime: GlommioRuntime,
-    /// Keeps the node's registry entry, so that other cores find it.
+    /// Keeps the socket in the node's registry, so that other cores can find it.
     _shared: Arc<TcpListener>,
 }
 
@@ -242,7 +242,7 @@ fn connect_timeout_error(address: impl fmt::Display, limit: Duration) -> io::Err
     io::Error::new(io::ErrorKind::TimedOut, message)
 }
 
-/// Connects to any address of a name.
+/// Resolves a name, and connects to the first of its addresses that accepts.
 async fn connect(clock: &impl Clock, address: &str, deadline: Instant) -> io::Result<GlommioStream> {
     let addresses = match address.parse::<SocketAddr>() {
         Ok(literal) => vec![literal],

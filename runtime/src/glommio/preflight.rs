@@ -17,20 +17,21 @@ compile_error!("kritad requires glibc: build for a *-linux-gnu target. musl (Alp
 /// individual operations.
 const FEATURES_NEEDED: u32 = 1 << 9;
 
-/// With fewer open files a node could not serve: it needs segments, connections and rings.
+/// The lowest limit on open files at which a node can serve. It needs them for segments, connections and rings.
 const FILES_MIN: u64 = 1024;
 
-/// Glommio refuses to start below this.
+/// The lowest limit on locked memory at which glommio starts.
 const MEMLOCK_MIN: u64 = 512 << 10;
 
-/// Locked bytes per entry of ring depth, for the three rings of an executor together: 320 to 360 were measured. Not
-/// every kernel counts them; see [`are_rings_charged`].
+/// Locked bytes per entry of ring depth, for an executor's three rings together. Measurements range from 320 to 360.
+/// Not every kernel charges them to the limit; see [`are_rings_charged`].
 const MEMLOCK_PER_RING_ENTRY: u64 = 384;
 
-/// Each executor registers its I/O memory with three rings, and each registration counts.
+/// Each executor registers its I/O memory with three rings, and each registration counts toward the locked memory
+/// limit.
 const MEMLOCK_PER_IO_BYTE: u64 = 3;
 
-/// A buffer in a huge page counts as the whole page.
+/// The size of a huge page. A locked buffer in a huge page is charged for the whole page.
 const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
 /// The bit of CAP_IPC_LOCK, which lifts the limit of locked memory.
@@ -83,7 +84,7 @@ pub enum PreflightError {
     },
     /// Too few files may be open.
     OpenFiles {
-        /// Files that may be open.
+        /// The limit on open files.
         limit: u64,
     },
     /// A limit or the kernel's version could not be read or set.
@@ -194,7 +195,8 @@ fn memlock_needed(options: &NodeOptions, are_rings_charged: bool) -> u64 {
     per_core.saturating_mul(u64::from(options.cores)).max(MEMLOCK_MIN)
 }
 
-/// The upper bound, which applies if the allocator puts every core's I/O memory in a huge page.
+/// Returns an upper bound on the locked memory, which is reached if the allocator puts every core's I/O memory in a
+/// huge page.
 fn memlock_needed_at_most(options: &NodeOptions, memlock_needed: u64) -> u64 {
     let huge_pages = u64::from(options.cores).saturating_mul(MEMLOCK_PER_IO_BYTE * HUGE_PAGE_BYTES);
     memlock_needed.saturating_add(huge_pages)

@@ -11,7 +11,7 @@ use std::thread;
 pub enum Signal {
     /// SIGTERM: drain and exit.
     Terminate,
-    /// SIGINT: the same, from a keyboard.
+    /// SIGINT: drain and exit, usually after Ctrl-C.
     Interrupt,
     /// SIGHUP: reload the configuration and the certificates.
     Hangup,
@@ -28,7 +28,7 @@ impl Signals {
     pub async fn next(&self) -> Signal {
         match self.receiver.recv_async().await {
             Ok(signal) => signal,
-            // The thread that sends them never ends.
+            // The thread that forwards signals never ends.
             Err(flume::RecvError::Disconnected) => std::future::pending().await,
         }
     }
@@ -42,7 +42,7 @@ impl Signals {
 /// Maximum number of queued signals. Further ones are redundant, and are dropped.
 const PENDING_MAX: usize = 16;
 
-/// Where the handler writes; -1 until there is a pipe.
+/// The descriptor of the pipe to which the signal handler writes; -1 until the pipe exists.
 static PIPE: AtomicI32 = AtomicI32::new(-1);
 
 static SIGNALS: Mutex<Option<Signals>> = Mutex::new(None);
@@ -96,15 +96,15 @@ extern "C" fn handle(signal: libc::c_int) {
     }
 }
 
-/// Ignores two signals that would end the process, although the system call reports the same thing as an error: a
-/// write to a closed connection, and a file that has reached its size limit.
+/// Ignores SIGPIPE (a write to a closed connection) and SIGXFSZ (a file has reached its size limit). They would end the
+/// process, although the system call also reports the problem as an error.
 pub(crate) fn ignore_write_signals() -> io::Result<()> {
     install(libc::SIGPIPE, libc::SIG_IGN)?;
     install(libc::SIGXFSZ, libc::SIG_IGN)
 }
 
-/// Allows [`interrupt`] to end the system call in which a thread sleeps. SIGURG has no effect on code that does not
-/// expect it.
+/// Installs the SIGURG handler with which [`interrupt`] ends a thread's blocking system call. SIGURG has no effect on
+/// code that does not expect it.
 pub(crate) fn allow_interrupts() -> io::Result<()> {
     extern "C" fn do_nothing(_: libc::c_int) {}
     install(libc::SIGURG, do_nothing as *const () as libc::sighandler_t)
@@ -112,11 +112,11 @@ pub(crate) fn allow_interrupts() -> io::Result<()> {
 
 /// The calling thread, for [`interrupt`].
 pub(crate) fn own_thread() -> libc::pid_t {
-    // SAFETY: it takes nothing and cannot fail.
+    // SAFETY: `gettid` takes no arguments and cannot fail.
     unsafe { libc::gettid() }
 }
 
-/// Interrupts the system call in which a thread of this process sleeps, after [`allow_interrupts`]. Harmless if the
+/// Interrupts the blocking system call of a thread of this process. Call [`allow_interrupts`] first. Harmless if the
 /// thread has ended.
 pub(crate) fn interrupt(thread: libc::pid_t) {
     // SAFETY: only numbers are passed. The signal's handler does nothing.

@@ -23,12 +23,12 @@ use crate::CoreId;
 pub struct NodeOptions {
     /// Executors to start, each on a thread of its own; at least 1.
     pub cores: u16,
-    /// Pin core N to the Nth CPU that the process may use. Use this on a dedicated machine: next to other busy
-    /// processes, a pinned executor waits for its CPU while another one is free.
+    /// Pin core N to the Nth CPU that the process may use. Use this only on a dedicated machine: if other processes are
+    /// busy, a pinned executor waits for its CPU even while another CPU is free.
     pub pin: bool,
     /// Entries in each core's submission rings. With 1,000 connections, 1,024 entries were 1.5 times as fast as 128.
     pub ring_depth: u32,
-    /// Bytes of registered I/O memory per core; direct I/O beyond it takes ordinary memory.
+    /// Bytes of registered I/O memory per core. Once it is used up, direct I/O uses ordinary memory.
     pub io_memory: usize,
     /// Messages that a core's mesh queue holds.
     pub mesh_queue_length: usize,
@@ -110,8 +110,8 @@ enum End {
     NeverStarted,
 }
 
-/// Starts one executor per core, each on a thread of its own that runs `main`. Returns once all have started, or one
-/// has failed to. A core ends with its `main`; tasks that are left then are dropped or forgotten.
+/// Starts one executor per core, each on its own thread, and runs `main` on each. Returns once all have started, or one
+/// has failed to start. A core ends when its `main` returns; its remaining tasks are dropped or leaked.
 pub fn start<M, F, Fut>(options: NodeOptions, main: F) -> Result<NodeHandle, StartError>
 where
     M: Send + 'static,
@@ -157,7 +157,7 @@ fn new_node(cores: u16) -> Arc<NodeState> {
     Arc::new(NodeState { beats, listeners: ListenerRegistry::default() })
 }
 
-/// Lets the watchdog end, although some cores never started.
+/// Aborts the start of a node, and lets the watchdog exit although some cores never started.
 fn abandon(node: &NodeState, core: CoreId, source: io::Error) -> StartError {
     for beat in &node.beats {
         beat.end();
@@ -208,10 +208,10 @@ fn run_core<Fut: Future<Output = ()> + 'static>(
     }
 }
 
-/// Glommio arms the preempt timer, makes a system call or two, and runs a task only if the timer has not fired
-/// meanwhile; otherwise it parks. After a wake-up it does the same again, so a timer shorter than those calls (tens of
-/// microseconds in a virtual machine) starves the core however often the watchdog wakes it. With this minimum, a
-/// wake-up is wasted only if the thread is descheduled at that very point, and the next one succeeds.
+/// The shortest preempt timer. Glommio arms the timer, makes one or two system calls, and then runs a task only if the
+/// timer has not fired; otherwise it parks. It does the same after each wake-up. So a timer shorter than those calls
+/// (tens of microseconds in a virtual machine) starves the core, however often the watchdog wakes it. With this
+/// minimum, a wake-up is wasted only if the thread is descheduled at exactly that point, and the next wake-up succeeds.
 const PREEMPT_AFTER_MIN: Duration = Duration::from_millis(1);
 
 fn new_executor(options: &NodeOptions, placement: Placement) -> io::Result<(LocalExecutor, Alarm)> {
@@ -247,7 +247,7 @@ impl NodeHandle {
             }
         }
         for thread in self.threads {
-            // It has reported its end, and only has to exit.
+            // The thread has reported that its core ended, so this join is brief.
             let _ = thread.join();
         }
         Ok(())

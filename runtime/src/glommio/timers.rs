@@ -20,14 +20,14 @@ use ::glommio::io::{PollState, PollableFd};
 use ::glommio::timer::Timer;
 use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
 
-/// How long a pause takes its task off the run queue. This is just long enough for glommio to register the timer, and
-/// it is over before the executor would find its queues empty and park. In between, the executor polls for I/O.
+/// How long a pause keeps its task off the run queue. It is just long enough for glommio to register the timer, and
+/// ends before the executor would find its queues empty and park. The executor polls for I/O during the pause.
 const PAUSE: Duration = Duration::from_nanos(200);
 
 /// Longer sleeps are capped at this, so that the deadline cannot overflow.
 const NEVER: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
-/// The number makes equal deadlines unique.
+/// A sleep's deadline, and a number that distinguishes sleeps with equal deadlines.
 type Key = (Instant, u64);
 
 /// All pending sleeps and pauses of one core.
@@ -41,7 +41,7 @@ pub(crate) struct Timers {
     armed: Cell<Option<Instant>>,
     /// The deadline of the last sleep that was woken.
     woken_through: Cell<Option<Instant>>,
-    /// Woken after the next poll for I/O.
+    /// The paused tasks, which are woken after the next poll for I/O.
     pausing: RefCell<Vec<Waker>>,
     /// The task that runs [`Timers::drive_pauses`], while it has nothing to do.
     pause_driver: RefCell<Option<Waker>>,
@@ -72,7 +72,7 @@ impl Timers {
         let mut paused = false;
         poll_fn(move |context| {
             if mem::replace(&mut paused, true) {
-                // If something else woke the task in between, others have had their turn too.
+                // If something else has woken the task, the other tasks have also had a chance to run.
                 return Poll::Ready(());
             }
             timers.pausing.borrow_mut().push(context.waker().clone());
@@ -151,16 +151,16 @@ impl Timers {
     }
 
     fn wake_sleep_driver(&self) {
-        // Before its first poll there is no waker, and that poll sees everything.
+        // The driver task has no waker before its first poll, but that poll sees all sleeps.
         if let Some(driver) = self.sleep_driver.borrow().as_ref() {
             driver.wake_by_ref();
         }
     }
 }
 
-/// Makes a timerfd unreadable until `duration` has passed.
+/// Arms a timerfd, so that it becomes readable only after `duration`.
 fn arm(timer: &OwnedFd, duration: Duration) {
-    // Zero would disarm it.
+    // A duration of zero would disarm the timer.
     let duration = Timespec::try_from(duration.max(Duration::from_nanos(1))).expect("sleeps are bounded");
     let once = Itimerspec { it_interval: Timespec::default(), it_value: duration };
     rustix::time::timerfd_settime(timer, TimerfdTimerFlags::empty(), &once).expect("the arguments are valid");
@@ -197,7 +197,8 @@ impl Future for Sleep {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        // A connection polls its timeout after every read, so that case touches neither the clock nor the map.
+        // Fast path for a repeated poll, which reads neither the clock nor the map. It is common, because a connection
+        // polls its timeout after every read.
         let is_registered = self.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker()));
         if is_registered && self.timers.woken_through.get() < Some(self.key.0) {
             return Poll::Pending;

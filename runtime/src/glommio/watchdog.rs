@@ -34,8 +34,8 @@ const NO_TASK: u32 = u32::MAX;
 /// What a core and the watchdog share.
 pub(crate) struct CoreBeat {
     core: CoreId,
-    /// Wakes the responding task. It is not consumed by a wake, because the executor may park between the wake and the
-    /// task's poll, and then needs another one.
+    /// The waker of the task that answers beats. It is kept after a wake, because the executor may park before it polls
+    /// the task, and must then be woken again.
     waker: Mutex<Option<Waker>>,
     /// The thread that runs the executor; 0 before it starts.
     thread: AtomicI32,
@@ -57,9 +57,9 @@ pub(crate) struct CoreBeat {
 pub struct CoreHealth {
     /// Which core.
     pub core: CoreId,
-    /// Beats that it answered.
+    /// The number of watchdog beats that the core has answered.
     pub beats: u64,
-    /// How often it took longer than 200 ms to answer one.
+    /// How many times the core took longer than 200 ms to answer a beat.
     pub stalls: u64,
     /// The longest stall; zero if there was none.
     pub stall_longest: Duration,
@@ -191,7 +191,7 @@ impl Watched {
             self.requested_at = now;
             self.beat.requested.store(requested + 1, Ordering::Release);
         }
-        // Wake it in either case: a wrongly parked executor needs this.
+        // Wake the core in either case, because its executor may have parked although tasks are ready.
         match (self.beat.waker().as_ref(), self.beat.thread.load(Ordering::Acquire)) {
             (Some(waker), _) => waker.wake_by_ref(),
             (None, thread) if is_overdue && thread != 0 => signals::interrupt(thread),

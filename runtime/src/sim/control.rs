@@ -62,7 +62,7 @@ impl NetworkControl {
         self.world.network_changed();
     }
 
-    /// Sets the one-way delay of all links that have none of their own.
+    /// Sets the default one-way delay, for all links without a delay of their own.
     pub fn set_latency(&self, latency: Latency) {
         self.world.network.options.borrow_mut().latency = latency;
     }
@@ -125,7 +125,7 @@ impl DiskControl {
         self.disk().hang(&self.world);
     }
 
-    /// From now on no operation completes, for a while.
+    /// Prevents all operations from completing for `duration`.
     pub fn hang_for(&self, duration: Duration) {
         self.host.disk.hang_for(&self.world, nanoseconds(duration));
     }
@@ -151,7 +151,7 @@ impl DiskControl {
         self.disk().faults.borrow_mut().failing_syncs = count;
     }
 
-    /// What happens to the data of a file whose flush fails, from now on.
+    /// Sets what happens to a file's data when a later flush of it fails.
     pub fn after_failed_syncs(&self, after: AfterFailedSync) {
         self.disk().faults.borrow_mut().after_failed_sync = after;
     }
@@ -188,12 +188,12 @@ impl DiskControl {
         self.disk().faults.borrow_mut().read_only = read_only;
     }
 
-    /// Makes every operation fail, or none.
+    /// While `failing` is true, every operation fails.
     pub fn fail_all(&self, failing: bool) {
         self.disk().faults.borrow_mut().failing = failing;
     }
 
-    /// Sets how many bytes files may take in all; writes beyond that fail with `StorageFull`.
+    /// Sets the limit on the total size of all files, in bytes. Writes beyond it fail with `StorageFull`.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.disk().options.borrow_mut().capacity_bytes = bytes;
         self.disk().storage.borrow_mut().capacity_bytes = bytes;
@@ -204,8 +204,8 @@ impl DiskControl {
         self.disk().faults.borrow_mut().lying = lying;
     }
 
-    /// Acknowledges the next write, to one file or to any, but applies this fault to it. Several faults may be
-    /// waiting; each takes a write of its own.
+    /// Applies `fault` to the next write to `path`, or to any file if `path` is `None`. The write is still
+    /// acknowledged. Several faults may be pending, and each affects a separate write.
     pub fn inject_write_fault(&self, path: Option<&Path>, fault: WriteFault) {
         self.disk().faults.borrow_mut().next_writes.push((path.map(normalize), fault));
     }
@@ -220,8 +220,8 @@ impl DiskControl {
         self.inject_write_fault(None, WriteFault::MovedBy(blocks));
     }
 
-    /// Flips one bit of a file everywhere: in the cache, on the medium, and in unflushed writes. Works at rest and
-    /// under a running node. Panics if the file has no such byte.
+    /// Flips one bit of a file everywhere: in the cache, on the medium, and in unflushed writes. This works whether or
+    /// not a node is running. Panics if the file has no such byte.
     pub fn flip_bit(&self, path: impl AsRef<Path>, offset: u64, bit: u8) {
         self.flip(path.as_ref(), offset, 1 << bit);
     }
@@ -242,7 +242,8 @@ impl DiskControl {
         self.world.count(|statistics| statistics.flipped_bits += 1);
     }
 
-    /// Fills a block of a file with zeros everywhere. Panics if the file ends before it.
+    /// Fills a block of a file with zeros: in the cache, on the medium, and in unflushed writes. Panics if the file
+    /// ends before the block.
     pub fn zero_block(&self, path: impl AsRef<Path>, block: u64) {
         let inode = self.inode(path.as_ref());
         let position = block * BLOCK_SIZE as u64;
@@ -317,7 +318,7 @@ impl DiskControl {
         self.disk().storage.borrow().available_bytes()
     }
 
-    /// Sets what the next crashes of this host do.
+    /// Sets the effects of this host's future crashes.
     pub fn set_crash_options(&self, options: CrashOptions) {
         self.host.crash_options.set(options);
     }

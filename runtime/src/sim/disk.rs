@@ -24,7 +24,7 @@ use crate::{BLOCK_SIZE, File, OpenOptions};
 /// The file that holds the lock of a directory, as on a real machine.
 const LOCK_FILE: &str = "lock";
 
-/// When a small file is replaced, a file with this added to its name is written first.
+/// The suffix of the temporary file that is written first when a small file is replaced.
 const TEMPORARY_SUFFIX: &str = ".new";
 
 /// A host's disk.
@@ -108,7 +108,7 @@ impl DiskState {
     /// Power is lost: writes in flight are treated like unflushed ones.
     pub(crate) fn crash(&self, world: &World, options: CrashOptions) {
         self.generation.set(self.generation.get() + 1);
-        // Do this first, since a dropped completion removes its write from the list.
+        // Take the writes first, because dropping a completion removes its write from the list.
         let mut writing: Vec<_> = std::mem::take(&mut *self.writing.borrow_mut()).into_values().collect();
         self.hung.borrow_mut().clear();
         *self.locks.borrow_mut() = Locks::default();
@@ -131,7 +131,7 @@ impl DiskState {
         self.locks.borrow_mut().process_died(process);
     }
 
-    /// From now on nothing completes. Returns the number of this hang.
+    /// Prevents all operations from completing. Returns a number that identifies this hang.
     pub(crate) fn hang(&self, world: &World) -> u64 {
         let mut faults = self.faults.borrow_mut();
         faults.hanging = true;
@@ -192,7 +192,7 @@ pub(crate) struct DiskAccess {
 struct Operation<T> {
     outcome: RefCell<Option<io::Result<T>>>,
     waker: RefCell<Option<Waker>>,
-    /// The future was dropped, and the seed decided that the device never received the operation.
+    /// True if the future was dropped, and the seed decided that the device never received the operation.
     withdrawn: Cell<bool>,
 }
 
@@ -247,7 +247,7 @@ impl DiskAccess {
             if disk.generation.get() != generation {
                 return;
             }
-            // A write that the device never received must still be removed from its list.
+            // Even a write that the device never received must be removed from the list of writes in flight.
             let outcome = if completed.withdrawn.get() {
                 Err(io::ErrorKind::Interrupted.into())
             } else {
@@ -392,7 +392,7 @@ impl DiskAccess {
         .await
     }
 
-    /// The steps are those on a real disk, so that a crash may happen between any two of them.
+    /// Performs the same steps as on a real disk, so that a crash may happen between any two of them.
     pub(crate) async fn replace_small_file(&self, path: PathBuf, content: Vec<u8>) -> io::Result<()> {
         let mut name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
         name.push(TEMPORARY_SUFFIX);

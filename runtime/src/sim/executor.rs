@@ -15,10 +15,10 @@ use super::random::Random;
 use super::world::{Event, World};
 use crate::{CoreId, TaskClass};
 
-/// If tasks of both classes are ready, one choice in this many goes to the background.
+/// If tasks of both classes are ready, a background task is chosen once in this many polls.
 const BACKGROUND_SHARE: u64 = 8;
 
-/// How many of the last polled tasks are remembered for the report of a failure.
+/// How many of the most recently polled tasks are kept for failure reports.
 const RECENTLY_POLLED_MAX: usize = 12;
 
 /// One core of a process.
@@ -27,7 +27,7 @@ pub(crate) struct Core {
     pub(crate) id: CoreId,
     /// False once its main future has returned.
     pub(crate) running: Cell<bool>,
-    /// How often this core has listened on a port chosen by the system.
+    /// How many times this core has listened on a port chosen by the system.
     pub(crate) ephemeral_listens: Cell<usize>,
     foreground: RefCell<Vec<TaskId>>,
     background: RefCell<Vec<TaskId>>,
@@ -113,7 +113,7 @@ struct Slot {
 /// What wakers know of a task.
 struct TaskHeader {
     id: TaskId,
-    /// It is on a list of ready tasks already.
+    /// True if the task is already on a list of ready tasks.
     queued: AtomicBool,
     woken: Arc<WokenList>,
 }
@@ -197,7 +197,7 @@ impl Executor {
         drop(dropped_tasks);
     }
 
-    /// Called at the end of the world: tasks and the world refer to each other, and this breaks the cycle.
+    /// Drops all tasks when the simulation ends. Tasks and the world refer to each other, and this breaks the cycle.
     pub(crate) fn clear(&self) {
         self.recent.borrow_mut().clear();
         let slots = std::mem::take(&mut *self.slots.borrow_mut());

@@ -1,5 +1,5 @@
-//! How a disk fails: the faults that a test has switched on, those that the seed decides by [`DiskFaultOptions`], and
-//! their effect on a single operation. A fault that is off draws no random numbers.
+//! Disk failures, and their effect on a single operation. A test can enable a fault directly, or let the seed decide
+//! according to [`DiskFaultOptions`]. A disabled fault draws no random numbers.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,7 +25,7 @@ pub(crate) struct DiskFaults {
     pub(crate) after_failed_sync: AfterFailedSync,
     pub(crate) failing: bool,
     pub(crate) lying: bool,
-    /// Faults for the next writes: each write consumes the first one that targets its file, or any file.
+    /// Faults for upcoming writes. Each write consumes the first fault that names its file or names no file.
     pub(crate) next_writes: Vec<(Option<PathBuf>, WriteFault)>,
     /// The whole file system is read-only.
     pub(crate) read_only: bool,

@@ -34,7 +34,7 @@ pub(crate) struct Host {
     random: Random,
 }
 
-/// A clock with its own rate: it shows local time `local` at true time `at`.
+/// A clock with its own rate. It shows the local time `local` at the true time `at`.
 #[derive(Clone, Copy)]
 struct HostClock {
     at: u64,
@@ -69,10 +69,10 @@ pub(crate) struct Process {
     pub(crate) alive: Cell<bool>,
     pub(crate) random: Random,
     pub(crate) cores: RefCell<Vec<Rc<Core>>>,
-    /// The ports given to listeners that asked for any port: the first such listener of every core shares the first
-    /// one, and so on.
+    /// The ports assigned to listeners on port 0. The n-th such listener of every core shares the n-th port.
     pub(crate) ephemeral_ports: RefCell<Vec<u16>>,
-    /// What the monotonic clock showed when the process started, and the host's local time then.
+    /// The reading of the process's monotonic clock when it started. `started_local` is the host's local time at that
+    /// point.
     origin: u64,
     started_local: u64,
 }

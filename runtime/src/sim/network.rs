@@ -97,7 +97,7 @@ pub(crate) struct Half {
     pub(crate) finished: bool,
     in_flight: VecDeque<Segment>,
     in_flight_bytes: usize,
-    /// Bytes that have arrived at the other end, but whose acknowledgement cannot reach us.
+    /// Bytes that have arrived at the other end, but whose acknowledgement cannot reach this end.
     unacknowledged: usize,
     window: usize,
     last_arrival: u64,
@@ -313,7 +313,7 @@ impl World {
                 }),
                 Content::Reset => {
                     self.reset_end(connection, side.other());
-                    // If the break is somewhere in between, the sender does not know of it yet.
+                    // The reset came from somewhere along the path, so the sender must be notified too.
                     self.send_reset_to(connection, side);
                 }
             }
@@ -500,8 +500,8 @@ impl World {
         }
     }
 
-    /// A host has lost power, and its connections with it. A peer either receives a reset now, as from a switch or a
-    /// hypervisor, or notices nothing until it sends and the host is up again.
+    /// Drops the connections of a process whose host has lost power. A peer either receives a reset now, as from a
+    /// switch or a hypervisor, or notices nothing until it sends to the restarted host.
     pub(crate) fn abandon_connections(self: &Rc<Self>, process: &Process, reset_chance: f64) {
         for (connection, side) in self.connections_of(process) {
             connection.with(side, |here, _| {

@@ -84,8 +84,8 @@ pub struct NetworkOptions {
     pub loopback_latency: Latency,
     /// Time that a stream needs per byte, in nanoseconds: 1 is 8 Gbit/s.
     pub nanoseconds_per_byte: u64,
-    /// How many bytes may be in flight or unread in one direction of a stream: chosen for each stream between this
-    /// and the maximum. A full window blocks the writer.
+    /// The lower bound of a stream's window: the bytes that may be in flight or unread in one direction. Each stream's
+    /// window is chosen between this and `window_bytes_max`. A full window blocks the writer.
     pub window_bytes_min: usize,
     /// The upper bound of the window.
     pub window_bytes_max: usize,
@@ -132,7 +132,7 @@ impl Default for NetworkOptions {
 pub struct DiskOptions {
     /// Delay of a read.
     pub read_latency: Latency,
-    /// Delay of a write. A durable write takes this and `sync_latency`.
+    /// Delay of a write. A durable write takes this plus `sync_latency`.
     pub write_latency: Latency,
     /// Delay of a flush.
     pub sync_latency: Latency,
@@ -160,48 +160,50 @@ impl Default for DiskOptions {
     }
 }
 
-/// How often a disk fails by chance. Chances are from 0 to 1, and 0 by default. A fault without a chance draws no
-/// random numbers, so switching one on does not change any other random decision.
+/// The probabilities of random disk faults. Each is from 0 to 1, and 0 by default. A fault with probability 0 draws no
+/// random numbers, so enabling one does not change any other random decision.
 ///
-/// [`CrashOptions`] says what power cuts do.
+/// [`CrashOptions`] defines the effects of a power loss.
 #[derive(Clone, Debug)]
 pub struct DiskFaultOptions {
-    /// Per write: it is acknowledged but lost.
+    /// The probability that a write is acknowledged but lost.
     pub lost_write: f64,
-    /// Per write: it is acknowledged but goes to other blocks, of the same file or another.
+    /// The probability that a write is acknowledged but goes to the wrong blocks, in the same file or another.
     pub misdirected_write: f64,
-    /// Per write: it is applied twice. The duplicate goes either to the same offset after [`Self::duplicate_delay`],
-    /// overwriting newer data, or immediately to another offset.
+    /// The probability that a write is applied twice. The duplicate goes either to the same offset after
+    /// [`Self::duplicate_delay`], overwriting newer data, or immediately to another offset.
     pub duplicated_write: f64,
-    /// How much later a write is done for the second time.
+    /// The delay before a duplicated write is applied again.
     pub duplicate_delay: Latency,
-    /// Per write: it fails with `EIO`, leaving any mixture of old and new sectors.
+    /// The probability that a write fails with `EIO`, leaving any mixture of old and new sectors.
     pub failed_write: f64,
-    /// Per flush of a file or directory: it fails with `EIO`. Afterwards the data may be durable, may become so
-    /// later, or may never be.
+    /// The probability that a flush of a file or directory fails with `EIO`. Afterwards the data may be durable, may
+    /// become durable later, or may never be.
     pub failed_sync: f64,
-    /// Per write or flush that fails by chance: the file system becomes read-only, as ext4 does when its journal
-    /// aborts, until the host loses power or [`super::DiskControl::remount_read_only`] ends it.
+    /// The probability that a random write or flush failure makes the file system read-only, as ext4 does when its
+    /// journal aborts. It stays read-only until the host loses power or [`super::DiskControl::remount_read_only`] makes
+    /// it writable.
     pub read_only_after_failure: f64,
-    /// Per read: it fails with `EIO` once.
+    /// The probability that a read fails once with `EIO`.
     pub failed_read: f64,
-    /// Per read: its first block cannot be read any more until it is written.
+    /// The probability that a read makes its first block unreadable until the block is written again.
     pub unreadable_block: f64,
-    /// Per operation: a bit of a random file flips.
+    /// The probability per operation that a bit of a random file flips.
     pub flipped_bit: f64,
-    /// Per operation: a block of a random file becomes zeros.
+    /// The probability per operation that a block of a random file is zeroed.
     pub zeroed_block: f64,
-    /// Per operation: a block of a random file gets the content of another block, from the same file or another.
+    /// The probability per operation that a block of a random file gets the content of another block, from the same
+    /// file or another.
     pub misplaced_block: f64,
-    /// Per operation: a random file is truncated.
+    /// The probability per operation that a random file is truncated.
     pub truncated_file: f64,
-    /// Per operation: a random file is deleted.
+    /// The probability per operation that a random file is deleted.
     pub deleted_file: f64,
-    /// Per operation: the disk hangs for [`Self::hang_time`].
+    /// The probability per operation that the disk hangs for [`Self::hang_time`].
     pub hang: f64,
-    /// How long a hang by chance lasts.
+    /// How long a random hang lasts.
     pub hang_time: Latency,
-    /// Files that none of these faults affects, except hangs.
+    /// Selects the files that are exempt from all of these faults except hangs.
     pub is_exempt: fn(&Path) -> bool,
 }
 
@@ -243,9 +245,9 @@ pub enum Survival {
 /// What a crash (a loss of power) does.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct CrashOptions {
-    /// Sectors of 512 bytes that were written, or were being written, but not flushed.
+    /// What survives of the 512-byte sectors that were written, or were being written, but not flushed.
     pub unsynced_sectors: Survival,
-    /// Creations, renames and removals whose directory was not flushed.
+    /// What survives of the creations, renames and removals whose directory was not flushed.
     pub directory_changes: Survival,
     /// Chance, per connection, that the peer receives a reset; otherwise it does not notice the crash.
     pub reset_chance: f64,

@@ -9,7 +9,8 @@ use super::storage::Inode;
 use super::world::World;
 use crate::BLOCK_SIZE;
 
-/// Maximum draws to find a block that is not all zeros, since corrupting an unused block is mostly harmless.
+/// How many blocks are drawn in search of one that is not all zeros, because corrupting an unused block is mostly
+/// harmless.
 const DRAWS_MAX: usize = 16;
 
 /// A kind of corruption to a stored file.

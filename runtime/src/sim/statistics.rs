@@ -1,4 +1,4 @@
-//! Counters with which a test verifies that its simulation exercised the faults that it is about.
+//! Counters with which a test verifies that its simulation exercised the intended faults.
 
 /// What has happened in a simulation so far.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -35,7 +35,7 @@ pub struct Statistics {
     pub kills: u64,
     /// Reads from disks.
     pub disk_reads: u64,
-    /// Bytes read from files at a position.
+    /// Bytes returned by positional reads of files.
     pub disk_read_bytes: u64,
     /// Writes to disks.
     pub disk_writes: u64,
@@ -51,7 +51,7 @@ pub struct Statistics {
     pub torn_writes: u64,
     /// Directory changes that a crash lost.
     pub lost_directory_changes: u64,
-    /// Writes that a disk acknowledged but lost, and that would have changed something.
+    /// Writes that a disk acknowledged but lost, counting only those that would have changed data.
     pub silently_lost_writes: u64,
     /// Writes that went to other blocks than they should have.
     pub misdirected_writes: u64,
@@ -65,20 +65,20 @@ pub struct Statistics {
     pub failed_reads: u64,
     /// Bits flipped in files; a whole byte counts once.
     pub flipped_bits: u64,
-    /// Blocks that became zeros and were not before.
+    /// Blocks with non-zero content that were zeroed.
     pub zeroed_blocks: u64,
     /// Blocks that got the content of another block.
     pub misplaced_blocks: u64,
     /// Files that were truncated.
     pub truncated_files: u64,
-    /// Files that a test or chance has deleted.
+    /// Files deleted by a requested or random fault.
     pub deleted_files: u64,
     /// Operations refused because the disk was full.
     pub full_disk_refusals: u64,
     /// Operations refused because a directory or the file system was read-only.
     pub read_only_refusals: u64,
-    /// How often a disk began to hang.
+    /// How many times a disk began to hang.
     pub hangs: u64,
-    /// File operations whose futures were dropped in flight: a bug in the caller, unless it happens in a crash.
+    /// File operations whose futures were dropped in flight. That is a bug in the caller, unless a crash caused it.
     pub dropped_operations: u64,
 }

@@ -32,7 +32,7 @@ pub(crate) struct Storage {
     /// Changes of names that are in `current` but not in `durable`, in order.
     changes: Vec<Change>,
     pub(crate) capacity_bytes: Option<u64>,
-    /// Blocks of all existing files; a file subtracts its own when it is dropped.
+    /// The number of blocks that all existing files use. A file subtracts its own blocks when it is dropped.
     used_blocks: Rc<Cell<u64>>,
 }
 
@@ -63,7 +63,7 @@ struct Content {
     durable_length: u64,
     /// What was written to each block since the last flush, in order.
     pending: BTreeMap<u64, Vec<Version>>,
-    /// How the length has grown since the last flush: (write, length).
+    /// The increases of the file's length since the last flush, as (write number, new length).
     pending_lengths: Vec<(u64, u64)>,
     /// Number of the last write.
     writes: u64,
@@ -81,14 +81,15 @@ struct Version {
 /// What happens to data after a flush of it has failed.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub enum AfterFailedSync {
-    /// The seed decides for each block: durable, durable with a later flush, or never durable although reads show it.
+    /// The seed decides for each block whether it is durable now, becomes durable with a later flush, or never does
+    /// although reads return it.
     #[default]
     BySeed,
-    /// The kernel keeps it, and the next flush makes it durable.
+    /// The kernel keeps the data, and the next flush makes it durable.
     Kept,
-    /// The kernel regards it as written: reads show it, but no later flush makes it durable (ext4, XFS).
+    /// The kernel marks the data as written: reads return it, but no later flush makes it durable (ext4, XFS).
     MarkedClean,
-    /// The kernel drops it: reads return at once what was durable before (btrfs).
+    /// The kernel drops the data, so reads immediately return the last durable content (btrfs).
     Reverted,
 }
 
@@ -259,7 +260,8 @@ impl Storage {
         Ok(())
     }
 
-    /// A flush of a directory fails: the seed decides which of its changes are durable now; the others still wait.
+    /// Simulates a failed flush of a directory. The seed decides which of its changes are durable now; the others stay
+    /// pending.
     pub(crate) fn fail_sync_directory(&mut self, random: &Random) {
         for change in std::mem::take(&mut self.changes) {
             if random.chance(0.5) {
@@ -301,7 +303,7 @@ impl Storage {
             let keep = match options.directory_changes {
                 Survival::All => true,
                 Survival::Nothing => false,
-                // Half of the crashes leave what a journal would: everything up to some point.
+                // In half of the crashes, the changes survive up to some point and none after it, as with a journal.
                 Survival::Random if prefix_only => {
                     cut = cut || random.chance(0.3);
                     !cut
@@ -317,7 +319,7 @@ impl Storage {
         self.used_blocks = Rc::default();
         let mut survivors = BTreeMap::new();
         for (path, entry) in std::mem::take(&mut self.durable) {
-            // The order is sorted, so a directory comes before its content.
+            // The paths are sorted, so a directory comes before its content.
             let kept = path == Path::new("/") || survivors.contains_key(&parent(&path));
             let entry = match entry {
                 _ if !kept => continue,
@@ -337,7 +339,7 @@ impl Storage {
         report
     }
 
-    /// A new file or directory needs a free block, although that is not counted as used.
+    /// Checks that there is a free block, which creating a file or directory needs. That block is not counted as used.
     fn check_space_for_a_name(&self) -> io::Result<()> {
         match self.available_bytes() < BLOCK_SIZE as u64 {
             true => Err(io::ErrorKind::StorageFull.into()),
@@ -440,8 +442,9 @@ impl Inode {
         }
     }
 
-    /// Makes one write, which ends at `end`, and earlier writes to the same blocks durable. The file's length becomes
-    /// durable only as far as needed to read the write back, as open(2) specifies for O_DSYNC.
+    /// Makes the write number `write`, which ends at offset `end`, durable, together with earlier writes to the same
+    /// blocks. The file's length becomes durable only as far as needed to read the write back, as open(2) specifies for
+    /// O_DSYNC.
     pub(crate) fn sync_write(&self, write: u64, end: u64) {
         let mut content = self.content.borrow_mut();
         let content = &mut *content;
@@ -481,7 +484,7 @@ impl Inode {
         }
     }
 
-    /// Data written up to `mark` that is not durable yet will not become durable with any later flush.
+    /// Prevents any later flush from persisting the data that was written up to `mark` and is not durable yet.
     fn forget_pending(&self, mark: u64) {
         self.content.borrow_mut().pending.retain(|_, versions| {
             versions.retain(|version| version.write > mark);
@@ -544,8 +547,8 @@ impl Content {
                 _ => CrashOutcome::PerSector,
             },
         };
-        // For each unflushed write: how many sectors it has, how many are kept, and the first lost one if its fate is
-        // a prefix.
+        // For each unflushed write, count its sectors and how many of them are kept. If only a prefix of the write
+        // survives, also record the first lost sector.
         let mut tallies: BTreeMap<u64, Tally> = BTreeMap::new();
         for version in self.pending.values().flatten() {
             tallies.entry(version.write).or_default().sectors += SECTORS_PER_BLOCK as u64;

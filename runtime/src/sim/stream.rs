@@ -307,7 +307,7 @@ impl World {
         Ok(SimListener { world: Rc::clone(self), process: Rc::clone(process), backlog })
     }
 
-    /// The port for a core's next listener that asked for any port.
+    /// Returns the port for a core's next listener on port 0.
     fn ephemeral_port(&self, core: &Core) -> u16 {
         let turn = core.ephemeral_listens.get();
         core.ephemeral_listens.set(turn + 1);
@@ -386,7 +386,7 @@ impl World {
         });
     }
 
-    /// The target's kernel puts the connection into the backlog of a core; `None` if that is full.
+    /// Puts the connection into the backlog of one of the target's cores. Returns `None` if that backlog is full.
     fn admit(&self, attempt: &Attempt) -> Result<Option<Rc<Connection>>, io::ErrorKind> {
         let host = self.host(attempt.to);
         let listeners = host.listeners.borrow();

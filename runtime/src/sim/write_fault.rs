@@ -51,7 +51,7 @@ pub(crate) struct Write {
 }
 
 impl Write {
-    /// Whether it would change anything that can be read.
+    /// Whether the write would change any readable data.
     fn matters(&self) -> bool {
         differs(&self.inode, self.position, &self.bytes)
     }
@@ -126,7 +126,7 @@ impl DiskState {
         Ok(())
     }
 
-    /// Leaves what a failed write may leave: any mixture of old and new sectors. Sometimes the file has grown.
+    /// Simulates a failed write, which leaves any mixture of old and new sectors, and sometimes extends the file.
     fn tear_write(&self, write: &Write) {
         let part = self.random.index(write.bytes.len() / SECTOR_SIZE + 1) * SECTOR_SIZE;
         let (inode, position) = (&write.inode, write.position);
@@ -188,7 +188,8 @@ impl DiskState {
         Some(faults.next_writes.remove(first).1)
     }
 
-    /// Panics if there is no such file, since the test that requested it is wrong.
+    /// Resolves the target of a misdirected write. Panics if the file does not exist, because that is a bug in the
+    /// test.
     fn target(&self, path: &Path, block: u64) -> WriteTarget {
         let found = self.storage.borrow().file(&normalize(path));
         let inode = found.unwrap_or_else(|error| panic!("{}: {error}", path.display()));

@@ -178,7 +178,7 @@ fn mesh_messages_keep_each_senders_order_and_queues_are_bounded() {
                         runtime.sleep(Duration::from_micros(100)).await;
                     }
                 }
-                // The receiver's core lives longer than both.
+                // Keep the sending core alive while the receiver drains its queue.
                 return runtime.sleep(Duration::from_secs(1)).await;
             }
             loop {
@@ -317,7 +317,7 @@ fn cluster(seed: u64, seconds: u64) -> (u64, u64, Simulation) {
 }
 
 #[test]
-fn a_seed_replays_its_run_and_others_differ() {
+fn same_seed_replays_the_run_and_other_seeds_differ() {
     let (first, done, simulation) = cluster(11, 8);
     let (again, done_again, replay) = cluster(11, 8);
     let (other, ..) = cluster(12, 8);
@@ -345,7 +345,7 @@ fn dropping_simulation_frees_its_tasks() {
 }
 
 #[test]
-fn a_minute_of_load_takes_seconds() {
+fn simulated_minute_of_load_runs_in_seconds() {
     let (_, done, simulation) = cluster(5, 60);
     println!("{done} exchanges, trace {:x}, {:?}", simulation.trace_hash(), simulation.statistics());
     assert!(done > 50_000, "{done}");

@@ -239,7 +239,7 @@ fn a_replaced_small_file_is_old_or_new_at_every_crash_point() {
 }
 
 #[test]
-fn small_files_have_a_bound() {
+fn small_file_reads_enforce_the_length_limit() {
     let (simulation, host) = new(1);
     simulation.block_on(host, |runtime| async move {
         let path = Path::new("/small");
@@ -269,7 +269,7 @@ fn a_lock_dies_with_its_process() {
 }
 
 #[test]
-fn a_kill_keeps_what_was_written() {
+fn killing_a_process_keeps_unflushed_writes() {
     let (simulation, host) = new(1);
     simulation.block_on(host, |runtime| async move {
         let file = create(&runtime, options(), 1, 1).await;

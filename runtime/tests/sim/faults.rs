@@ -51,8 +51,8 @@ fn first_bytes(simulation: &Simulation, host: HostId, path: &str) -> Vec<u8> {
     simulation.disk(host).read(path).unwrap().chunks(BLOCK_SIZE).map(|block| block[0]).collect()
 }
 
-/// Creates two files of eight blocks, one with ones and one with twos, then runs `work` on the first. Returns what
-/// happened.
+/// Creates two files of eight blocks, one filled with ones and the other with twos, then runs `work` on the first.
+/// Returns the results.
 fn run<F: Future<Output = ()> + 'static>(
     simulation: &Simulation,
     host: HostId,
@@ -352,8 +352,8 @@ async fn work(runtime: SimRuntime, file: SimFile) {
     }
 }
 
-/// Runs [`work`] with these chances for three seeds, checks that each can be replayed, and returns the sum of a
-/// counter.
+/// Runs [`work`] with these fault probabilities for three seeds, and checks that each run can be replayed. Returns the
+/// sum of `counter` over the runs.
 fn by_chance(faults: &DiskFaultOptions, counter: impl Fn(&Statistics) -> u64) -> u64 {
     let seed = |seed: u64| {
         let (simulation, host) = world(seed, DiskFaultOptions::default());
@@ -377,7 +377,7 @@ fn by_chance(faults: &DiskFaultOptions, counter: impl Fn(&Statistics) -> u64) ->
 fn random_faults_match_their_probability() {
     let none = DiskFaultOptions::default;
     let rare = |faults: DiskFaultOptions, counter: &dyn Fn(&Statistics) -> u64| by_chance(&faults, counter);
-    // Three seeds make 1,200 writes, 1,200 reads, 1,200 flushes and 4,800 operations.
+    // The three seeds together perform 1,200 writes, 1,200 reads, 1,200 flushes and 4,800 operations.
     let counts = [
         rare(DiskFaultOptions { lost_write: 0.1, ..none() }, &|counts| counts.silently_lost_writes),
         rare(DiskFaultOptions { misdirected_write: 0.1, ..none() }, &|counts| counts.misdirected_writes),
@@ -410,7 +410,7 @@ fn random_hangs_and_permanent_faults_occur() {
 }
 
 #[test]
-fn spared_files_are_not_hit() {
+fn exempt_files_get_no_random_faults() {
     let faults = DiskFaultOptions {
         lost_write: 0.5,
         misdirected_write: 0.5,

@@ -162,7 +162,7 @@ fn listening_address_is_exclusive_to_its_process() {
 }
 
 #[test]
-fn cores_that_ask_for_any_port_share_one() {
+fn cores_listening_on_port_zero_share_one_port() {
     let (simulation, server, _) = new(1);
     let ports = Rc::new(RefCell::new(Vec::new()));
     let sink = ports.clone();
@@ -318,7 +318,7 @@ fn reset_connections_resets_both_ends() {
 }
 
 #[test]
-fn a_crash_of_the_peer_is_a_reset_or_silence() {
+fn peer_crash_causes_a_reset_or_no_response() {
     let (mut resets, mut silences) = (0, 0);
     for seed in 0..40 {
         let (simulation, server, client) = new(seed);

@@ -82,7 +82,7 @@ fn reset(stream: u32) -> Vec<u8> {
     h2::frame(h2::RESET, 0, stream, &[0, 0, 0, 8])
 }
 
-/// A request whose stream ends with a frame of its own, as some gRPC libraries send it.
+/// A request whose stream is ended by a separate frame, as some gRPC libraries send it.
 fn echo(stream: u32, body: &[u8]) -> Vec<u8> {
     let data = [h2::frame(h2::DATA, 0, stream, body), h2::frame(h2::DATA, h2::END_STREAM, stream, &[])];
     [h2::post(stream, "/e"), data.concat()].concat()
@@ -106,7 +106,7 @@ fn long_polls_block_nothing_and_may_be_cancelled_at_any_time() {
         client.assert_served().await;
         let young = client.get(5_000, "/wait").await;
         client.cancel(young).await;
-        // Each is cancelled before the server has seen it, at 8,000 per second.
+        // Each request is cancelled before the server has seen it, at a rate of 8,000 per second.
         for _ in 0..10 {
             client.start(4_000, |stream| [h2::get(stream, "/wait"), reset(stream)].concat()).await;
             bench.world.sleep(500 * MILLISECOND).await;

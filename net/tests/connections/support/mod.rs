@@ -19,7 +19,7 @@ use std::time::Duration;
 use futures_util::io::{AsyncRead, AsyncWrite};
 use krita_runtime::{Clock, Instant, Listener, Network, Rng, Spawn, Stream, TaskClass, WallTime};
 
-/// The world; a handle to it is the runtime of every task.
+/// The simulated world. Every task uses a handle to it as its runtime.
 #[derive(Clone, Default)]
 pub(crate) struct World {
     inner: Rc<Inner>,
