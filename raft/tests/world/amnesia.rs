@@ -234,12 +234,12 @@ impl World {
     }
 
     /// Executes one step of a scenario.
-    pub(super) fn run_scenario_step(&mut self, id: ReplicaId, run_scenario_step: Scenario) {
+    pub(super) fn run_scenario_step(&mut self, id: ReplicaId, step: Scenario) {
         if self.healed {
             return;
         }
         let others: Vec<ReplicaId> = self.nodes.keys().copied().filter(|other| *other != id).collect();
-        match run_scenario_step {
+        match step {
             Scenario::Forget | Scenario::Defect { .. } => {
                 let Some(amnesia) = &mut self.amnesia else { return };
                 amnesia.forgetting.insert(id);
@@ -247,7 +247,7 @@ impl World {
                 let restart = 1 + amnesia.chance.below(8);
                 self.crash(id);
                 self.at(restart * MILLISECOND, id, Event::Restart);
-                if let Scenario::Defect { to } = run_scenario_step {
+                if let Scenario::Defect { to } = step {
                     self.cut.extend(others.into_iter().flat_map(|other| [(id, other), (other, id)]));
                     self.cut.remove(&(id, to));
                     self.cut.remove(&(to, id));

@@ -281,7 +281,7 @@ impl World {
             Event::Client => return self.client(),
             Event::Fault => return self.fault(),
             Event::Change => return self.change_members(),
-            Event::Scenario(run_scenario_step) => return self.run_scenario_step(id, run_scenario_step),
+            Event::Scenario(step) => return self.run_scenario_step(id, step),
             Event::Reconnect => return self.cut.retain(|(from, to)| *from != id && *to != id),
             Event::CutInbound => {
                 if !self.healed {
