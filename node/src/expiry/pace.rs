@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use krita_node_machine::expiry::Queue;
-use krita_runtime::Instant;
+use krita_runtime::{Instant, Rate};
 
 /// The items swept per second while there is no backlog. Leases are swept faster, because clients wait for them to end.
 const TTLS_PER_SECOND: u64 = 2_000;
@@ -47,7 +47,7 @@ impl Pace {
         let doublings = (lag_ms / DOUBLING_INTERVAL_MS).min(DOUBLINGS_MAX);
         // Add twice the insert rate, because the sweeps take time too.
         let per_second = (initial << doublings) + 2 * self.inserted_per_second;
-        Duration::from_micros(items as u64 * 1_000_000 / per_second)
+        Rate::per_second(per_second).cost(items as u64)
     }
 }
 
