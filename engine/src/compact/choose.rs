@@ -20,6 +20,8 @@
 
 use std::time::Duration;
 
+use krita_runtime::Rate;
+
 use crate::types::SegmentId;
 
 /// The log may always grow to this multiple of the estimated live bytes.
@@ -342,7 +344,7 @@ pub(crate) fn pause(took: Duration, bytes: u64, urgency: f64, bytes_per_second: 
     }
     let urgency = urgency.max(URGENCY_MIN);
     let by_duty_cycle = took.mul_f64((1.0 - urgency) / urgency);
-    let least = Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64);
+    let least = Rate::per_second(bytes_per_second).cost(bytes);
     by_duty_cycle.max(least.saturating_sub(took)).min(PAUSE_MAX)
 }
 
@@ -431,7 +433,7 @@ mod tests {
             let rate = 64 << 20;
             prop_assert!(pause(took, bytes, urgent, rate) <= pause(took, bytes, calm, rate));
             prop_assert!(pause(took, bytes, calm, rate) <= PAUSE_MAX);
-            let least = Duration::from_secs_f64(bytes as f64 / rate as f64).min(PAUSE_MAX);
+            let least = Duration::from_nanos(bytes * 1_000_000_000 / rate).min(PAUSE_MAX);
             prop_assert!(urgent >= 1.0 || took + pause(took, bytes, urgent, rate) >= least, "not faster than the rate");
             prop_assert!(urgent < 1.0 || pause(took, bytes, urgent, rate).is_zero());
         }
