@@ -20,7 +20,7 @@ use futures_channel::oneshot;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Flags, Frame, FrameError, FrameKind, FrameMessage, KindRole, RequestMessage};
 use krita_proto::v1;
-use krita_runtime::{Backoff, Instant, TaskClass, timeout};
+use krita_runtime::{Backoff, Instant, TaskClass, jitter, timeout};
 
 use crate::NetRuntime;
 use crate::connect::{ConnectOptions, connect};
@@ -349,7 +349,7 @@ impl<R: NetRuntime> Inner<R> {
             self.state.borrow_mut().problem = problem;
             self.changed.wake_all();
             failures = failures.saturating_add(1);
-            let pause = self.jittered(self.options.backoff.delay(failures));
+            let pause = jitter(self.options.backoff.delay(failures), self.runtime.random_u64());
             if self.unless_stopped(self.runtime.sleep(pause)).await.is_none() {
                 break;
             }
@@ -438,13 +438,5 @@ impl<R: NetRuntime> Inner<R> {
             future.as_mut().poll(context).map(Some)
         })
         .await
-    }
-
-    /// Returns a random duration between half of `pause` and all of it, so that peers do not all reconnect at the same
-    /// time.
-    fn jittered(&self, pause: Duration) -> Duration {
-        let half = pause / 2;
-        let span = u64::try_from(half.as_nanos()).unwrap_or(u64::MAX).max(1);
-        half + Duration::from_nanos(self.runtime.random_u64() % span)
     }
 }
