@@ -98,8 +98,8 @@ pub(crate) struct Task {
 
 #[pymethods]
 impl Task {
-    /// Cancels the call, and drops a result that has not been delivered. The loop may never run again, and the result
-    /// may hold a lock or a snapshot.
+    /// Cancels the call, and drops its result if that has not been delivered. The result may hold a lock or a snapshot,
+    /// and the loop may never run again to receive it.
     fn abort(&self) {
         if self.task.process().is_this_one() {
             let (task, slot) = &*self.task;
@@ -123,7 +123,7 @@ fn no_response() -> CallResult {
     Err(Error::new(ErrorCode::UnknownOutcome, "the call ended without a response"))
 }
 
-/// Ensures that a future is completed, even if the call panics.
+/// Ensures that a call's asyncio future is completed, even if the call panics.
 struct Promise {
     process: &'static Process,
     waiting: Arc<ResultQueue>,

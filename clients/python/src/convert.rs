@@ -42,7 +42,7 @@ pub(crate) enum Reply {
     Sum(Option<i64>),
     Locks(v1::ListLocksReply),
     Shards(Vec<kritaclient::Shard>),
-    /// The number of a job.
+    /// The number that identifies a job.
     Job(u64),
     Attempt(Attempt),
     Lock(Option<Lock>),
@@ -406,7 +406,8 @@ fn category(error: &Error) -> &'static str {
         Error::SnapshotEnded(_) => "Snapshot",
         Error::HistoryGone(_) => "History",
         Error::Failed(_) => "Failed",
-        // The enum is non-exhaustive. A new variant fails the test that compares the table with the classes.
+        // The enum is non-exhaustive. A new variant fails the test that compares `error_table` with the Python
+        // exception classes.
         _new => "New",
     }
 }

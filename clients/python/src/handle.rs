@@ -60,7 +60,8 @@ impl Handle {
         if !connection.process().is_this_one() {
             let mut options = self.options.clone();
             if let Ok(parents) = connection.client() {
-                // The seed nodes may have left the cluster, so also use the members that the parent has discovered.
+                // The seed nodes may have left the cluster, so also use the members that the parent process has
+                // discovered.
                 options.nodes = parents.known_nodes();
             }
             *connection = new_connection(py, options)?;
@@ -129,8 +130,8 @@ impl Handle {
         Ok(Self { options, current: Mutex::new(Some(connection)) })
     }
 
-    /// Ends locks, waits, watches and snapshots, and closes the connections once the other calls have ended. Returns
-    /// a call that waits for the releases, unless there is nothing to close.
+    /// Ends locks, waits, watches and snapshots, and closes the connections once the other calls have ended. Returns a
+    /// call that waits until those resources are released, or `None` if there is nothing to close.
     fn close(&self) -> Option<Call> {
         let connection = self.current.lock().unwrap_or_else(PoisonError::into_inner).take()?;
         let process = connection.process();
@@ -143,7 +144,7 @@ impl Handle {
         }))
     }
 
-    /// Makes the program wait at exit for the releases that this client has in flight.
+    /// Makes the program wait at exit for this client's release requests that are still in flight.
     fn finish_releases(&self) {
         let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(connection) = current.as_ref().filter(|connection| connection.process().is_this_one())
@@ -482,7 +483,7 @@ impl Handle {
         )
     }
 
-    /// Deletes the keys of a range. Returns their number.
+    /// Deletes the keys in a range. Returns how many were deleted.
     fn delete_range(
         &self,
         py: Python<'_>,
@@ -511,7 +512,7 @@ impl Handle {
         })
     }
 
-    /// Waits until an index is ready. Returns a list with its fields.
+    /// Waits until an index is ready. Returns a list whose only element describes the index.
     fn wait_for_index(
         &self,
         py: Python<'_>,
@@ -524,7 +525,7 @@ impl Handle {
         })
     }
 
-    /// Returns a list with the fields of each index, or of the one with this name.
+    /// Returns a list that describes all indexes, or only the index called `name`.
     fn list_indexes(&self, py: Python<'_>, name: Option<String>) -> PyResult<Call> {
         self.call(py, |client| async move {
             Ok(Reply::Indexes(match name {

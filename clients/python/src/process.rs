@@ -27,8 +27,8 @@ pub(crate) struct Process {
     wakes: mpsc::Sender<Wake>,
     /// The handle of the thread that wakes asyncio loops, or `None` once that thread is stopped.
     waker: Mutex<Option<JoinHandle<()>>>,
-    /// The tasks that wait until closed or dropped clients have sent their releases. The mutex is locked only with the
-    /// GIL held.
+    /// The tasks that wait until closed or dropped clients have released their locks, snapshots and transactions. The
+    /// mutex is locked only with the GIL held.
     releases: Mutex<Vec<tokio::task::JoinHandle<()>>>,
 }
 
@@ -80,7 +80,7 @@ impl Process {
         self.id == std::process::id()
     }
 
-    /// Makes [`wait_for_releases`] wait for the releases that `client` has in flight.
+    /// Makes [`wait_for_releases`] wait for the release requests that `client` has in flight.
     pub(crate) fn finish_releases(&self, client: Client) {
         let mut releases = self.releases.lock().unwrap_or_else(PoisonError::into_inner);
         releases.retain(|task| !task.is_finished());
@@ -94,7 +94,8 @@ impl Process {
     }
 }
 
-/// Waits up to 2 s until closed or dropped clients have sent their releases. Python calls this function at exit.
+/// Waits up to 2 s until closed or dropped clients have released their locks, snapshots and transactions. Python calls
+/// this function at exit.
 #[pyfunction]
 pub(crate) fn wait_for_releases(py: Python<'_>) {
     let current = *CURRENT.lock().unwrap_or_else(PoisonError::into_inner);
@@ -103,8 +104,8 @@ pub(crate) fn wait_for_releases(py: Python<'_>) {
     py.detach(|| tasks.into_iter().for_each(|task| drop(process.runtime.block_on(task))));
 }
 
-/// Registers [`end_wakes`] as an exit handler. Handlers run in reverse order, so registering it at import lets handlers
-/// that are registered later still use a loop.
+/// Registers [`end_wakes`] as an exit handler, at import. Exit handlers run in reverse order of registration, so those
+/// that the program registers later can still use an asyncio loop.
 pub(crate) fn end_wakes_at_exit(py: Python<'_>) -> PyResult<()> {
     py.import("atexit")?.call_method1("register", (wrap_pyfunction!(end_wakes, py)?,)).map(drop)
 }
@@ -129,7 +130,7 @@ fn wake_loops(receiver: &mpsc::Receiver<Wake>) {
     while let Ok(Wake::Loop(waiting)) = receiver.recv() {
         match Python::try_attach(|py| wake(py, waiting)) {
             Some(Ok(())) => {}
-            // Out of memory, or the interpreter is ending.
+            // The wake-up failed because memory ran out or the interpreter is exiting.
             Some(Err(_)) | None => return,
         }
     }

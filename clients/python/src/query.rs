@@ -14,7 +14,7 @@ use crate::handle::scan_options;
 
 type Any<'py> = Bound<'py, PyAny>;
 
-/// The parameters of a query, without its position. Creating it validates the filter and the fields.
+/// The parameters of a query, without its cursor. The constructor validates the filter and the fields.
 #[pyclass(frozen, module = "kritaclient._native")]
 pub(crate) struct Query(kritaclient::Query);
 
@@ -41,7 +41,7 @@ impl Query {
         Ok(Self(query))
     }
 
-    /// Returns a copy with this output and order.
+    /// Returns a copy of the query with the given output options and sort order.
     #[pyo3(signature = (*, select, order_by, reverse, keys_only, page_items, use_index))]
     fn returning(
         &self,
@@ -64,7 +64,7 @@ impl Query {
 }
 
 impl Query {
-    /// The query for at most `limit` items after `cursor`.
+    /// Returns a query for at most `limit` items after `cursor`.
     pub(crate) fn at(&self, cursor: Option<String>, limit: Option<u64>) -> kritaclient::Query {
         let mut query = self.0.clone();
         (query.cursor, query.limit) = (cursor, limit);
@@ -85,7 +85,7 @@ pub(crate) fn merge_patch<'py>(
     Ok(PyBytes::new(py, &value))
 }
 
-/// Converts the argument `reverse`.
+/// Converts the Python argument `reverse` into a scan direction.
 pub(crate) fn direction(reverse: bool) -> Direction {
     if reverse { Direction::Reverse } else { Direction::Forward }
 }

@@ -24,7 +24,7 @@ struct State {
     connection: Arc<Connection>,
     /// The snapshot to read, or `None` for the current data.
     pinned: Option<Result<Snapshot, Error>>,
-    /// `None` once the first step has started the scan.
+    /// The options for starting the scan, or `None` once the first step has started it.
     options: Option<(ScanOptions, Direction)>,
     scan: Option<Running>,
     /// The error that ended the scan. It is raised after the items that preceded it.
@@ -54,7 +54,7 @@ pub(crate) struct Scan {
     versions: Versions,
 }
 
-/// The shards' versions after the last step.
+/// The version at which each shard is being read, as of the scan's last step.
 type Versions = Arc<Mutex<BTreeMap<u32, ShardVersion>>>;
 
 impl Scan {

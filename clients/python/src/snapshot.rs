@@ -84,7 +84,7 @@ impl Snapshot {
         })
     }
 
-    /// Releases the snapshot. A forked child leaves it to its parent.
+    /// Releases the snapshot. In a forked child it sends no release, because the snapshot belongs to the parent.
     fn end(&self) {
         let pinned = self.state.pinned.lock().unwrap_or_else(PoisonError::into_inner).take();
         drop(Owned::new(self.state.process(), pinned));

@@ -15,7 +15,7 @@ use crate::call::Call;
 use crate::convert::{Reply, failure};
 use crate::process::{Owned, Process};
 
-/// A watch. Its first step establishes it.
+/// A watch. The first call of `step` establishes it on the cluster.
 #[pyclass(frozen, module = "kritaclient._native")]
 pub(crate) struct Watch {
     shared: Owned<Arc<Shared>>,
@@ -31,8 +31,8 @@ struct Shared {
 }
 
 enum State {
-    /// The watch is not established yet. The first step adds the task that establishes it to this set, so the task
-    /// survives a step that times out.
+    /// The watch is not established yet. The first step spawns a task in this set to establish it, so that the work
+    /// continues if the step times out.
     New(JoinSet<Result<kritaclient::Watch, Error>>),
     Established(Box<kritaclient::Watch>),
     Closed,
@@ -90,8 +90,8 @@ impl Watch {
         };
         let pause = page.pause.as_ref().map(|pause| (pause.to_string(), shards, error));
         tuples.push(("progress", page.cursor, page.resolved_version, pause).into_pyobject(py)?);
-        // Creating the exception runs Python code, which a signal can interrupt. The remaining steps run no Python
-        // code.
+        // Remove the page only now. Creating the exception above runs Python code, which a signal can interrupt, but
+        // the remaining steps run none.
         if shared.page().take().is_some() {
             events.call_method1("extend", (tuples,))?;
         }
@@ -158,7 +158,7 @@ fn change_tuple<'py>(py: Python<'py>, change: &Change) -> PyResult<Bound<'py, Py
         .into_pyobject(py)
 }
 
-/// Converts seconds to wait. Zero is allowed, and `None` or infinity means no limit.
+/// Converts a wait time in seconds. Zero is allowed, and `None` or infinity means no limit.
 pub(crate) fn waiting_time(seconds: Option<f64>) -> PyResult<Duration> {
     match seconds {
         None => Ok(Duration::MAX),

@@ -16,7 +16,7 @@ from kritaclient import AsyncKritaClient, ConditionFailed, Delete, Get, KritaCli
 T = TypeVar("T")
 
 
-def test_all_calls(prefix: str) -> None:
+def test_async_client_supports_reads_writes_batches_and_scans(prefix: str) -> None:
     async def main() -> None:
         async with AsyncKritaClient() as client:
             version = await client.put(prefix + "k", "v", if_version=0)
@@ -47,7 +47,7 @@ def test_all_calls(prefix: str) -> None:
     asyncio.run(main())
 
 
-def test_thousand_concurrent_calls(prefix: str) -> None:
+def test_client_completes_a_thousand_concurrent_calls(prefix: str) -> None:
     async def main() -> None:
         client = AsyncKritaClient()
         await asyncio.gather(*(client.put(f"{prefix}{number}", str(number)) for number in range(1000)))
@@ -220,7 +220,7 @@ def test_discarded_scan_logs_no_exception(silent_port: int) -> None:
     assert not reports
 
 
-def test_scan_waiting_on_another_loop_raises(silent_port: int) -> None:
+def test_scan_raises_if_it_is_already_waiting_on_another_event_loop(silent_port: int) -> None:
     scan = AsyncKritaClient(host="127.0.0.1", port=silent_port).scan()
 
     async def abort() -> None:

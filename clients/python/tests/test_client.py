@@ -88,7 +88,7 @@ def test_invalid_arguments_are_rejected_before_sending(client: KritaClient, pref
     assert client.get(prefix + "k") is None
 
 
-def test_versions_and_conditions(client: KritaClient, prefix: str) -> None:
+def test_conditional_writes_check_the_version_or_the_value(client: KritaClient, prefix: str) -> None:
     key = prefix + "k"
     first = client.put(key, "1", if_version=0)
     with pytest.raises(ConditionFailed) as caught:
@@ -111,7 +111,7 @@ def test_versions_and_conditions(client: KritaClient, prefix: str) -> None:
     assert client.get(key) is None
 
 
-def test_none_means_no_condition(client: KritaClient, prefix: str) -> None:
+def test_write_is_unconditional_if_its_condition_is_none(client: KritaClient, prefix: str) -> None:
     """Callers often forward optional arguments that are ``None``."""
     key = prefix + "k"
     client.put(key, "1")
@@ -123,7 +123,7 @@ def test_none_means_no_condition(client: KritaClient, prefix: str) -> None:
         client.put(key, "7", if_version=0)
 
 
-def test_put_many_and_get_many(client: KritaClient, prefix: str) -> None:
+def test_get_many_returns_the_values_that_put_many_wrote(client: KritaClient, prefix: str) -> None:
     pairs = {f"{prefix}{number:04}": f"value {number}" for number in range(2500)}
     versions = client.put_many(pairs)
     assert len(versions) == len(pairs) and all(version > 0 for version in versions)
@@ -240,7 +240,7 @@ def test_ca_may_be_a_directory_a_file_or_pem_text(prefix: str) -> None:
             assert client.get(prefix + "absent") is None
 
 
-def test_silent_node_is_unavailable(silent_port: int) -> None:
+def test_unresponsive_node_is_reported_as_unavailable(silent_port: int) -> None:
     began = time.monotonic()
     with pytest.raises(UnavailableError):
         KritaClient(host="127.0.0.1", port=silent_port, timeout=0.3)
@@ -347,7 +347,7 @@ def test_threads_may_share_a_scan(client: KritaClient, prefix: str) -> None:
     assert sorted(seen) == keys
 
 
-def test_reads_with_weaker_consistency(client: KritaClient, prefix: str) -> None:
+def test_reads_with_weaker_consistency_report_whether_they_may_be_stale(client: KritaClient, prefix: str) -> None:
     client.put(prefix + "k", "v")
     deadline = time.monotonic() + 60
     while (confirmed := client.get(prefix + "k", consistency="available")) is None or confirmed.stale_at is not None:

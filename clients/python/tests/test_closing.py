@@ -33,7 +33,7 @@ def test_close_releases_an_idle_lock(client: KritaClient, prefix: str, caplog: p
     assert (bool(lock), lock.release(), warnings(caplog)) == (False, False, "")
 
 
-def test_close_leaves_the_release_to_a_block(
+def test_close_does_not_release_a_lock_held_by_a_with_block(
     client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     closing = KritaClient()
@@ -43,7 +43,7 @@ def test_close_leaves_the_release_to_a_block(
     assert client.get(prefix) is None and "its client was closed" in warnings(caplog)
 
 
-def test_close_leaves_the_release_to_a_running_thread(client: KritaClient, prefix: str) -> None:
+def test_close_does_not_release_a_lock_held_by_a_running_thread(client: KritaClient, prefix: str) -> None:
     with ThreadPoolExecutor(1) as thread:
         with KritaClient() as closing:
             lock = closing.lock(prefix, ttl=LONG)
@@ -52,7 +52,7 @@ def test_close_leaves_the_release_to_a_running_thread(client: KritaClient, prefi
         assert not thread.submit(lock.release).result() and client.get(prefix) is None
 
 
-def test_close_leaves_the_release_to_a_running_task(client: KritaClient, prefix: str) -> None:
+def test_close_does_not_release_a_lock_held_by_a_running_task(client: KritaClient, prefix: str) -> None:
     async def main() -> None:
         closing = AsyncKritaClient()
         lock = closing.lock(prefix, ttl=LONG)
@@ -73,7 +73,7 @@ def test_close_ends_the_waits_of_other_threads(client: KritaClient, prefix: str)
         assert isinstance(acquired.exception(60), (UnavailableError, RuntimeError)) and changes.result(60) == []
 
 
-def test_lock_outlives_its_collected_client_until_exit(client: KritaClient, prefix: str) -> None:
+def test_lock_stays_held_until_exit_after_its_client_is_garbage_collected(client: KritaClient, prefix: str) -> None:
     program = f"""
 import gc
 from kritaclient import KritaClient
@@ -134,7 +134,7 @@ def test_close_ends_snapshots_but_not_scans(client: KritaClient, prefix: str) ->
     assert [item.value for item in scan] == [b"v"]
 
 
-def test_cancellation_releases_a_delivered_grant(client: KritaClient, prefix: str) -> None:
+def test_cancelled_acquire_releases_a_lock_that_was_already_granted(client: KritaClient, prefix: str) -> None:
     async def main() -> None:
         async with AsyncKritaClient() as waiter:
             lock = waiter.lock(prefix, ttl=LONG)
@@ -149,7 +149,7 @@ def test_cancellation_releases_a_delivered_grant(client: KritaClient, prefix: st
     asyncio.run(main())
 
 
-def test_grant_for_a_closed_loop_is_released(client: KritaClient, prefix: str) -> None:
+def test_lock_granted_after_its_event_loop_has_closed_is_released(client: KritaClient, prefix: str) -> None:
     async def start() -> None:
         acquire.send(None)
 
@@ -161,7 +161,9 @@ def test_grant_for_a_closed_loop_is_released(client: KritaClient, prefix: str) -
         assert [getattr(watch.poll(60), "kind", None) for _ in range(4)] == ["put", "delete", "put", "delete"]
 
 
-def test_block_reports_a_deleted_lock_once(client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_with_block_logs_one_warning_if_its_lock_was_deleted(
+    client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture
+) -> None:
     lock = client.lock(prefix, ttl=LONG)
 
     def fail() -> None:
@@ -174,7 +176,7 @@ def test_block_reports_a_deleted_lock_once(client: KritaClient, prefix: str, cap
     assert not lock.release() and warnings(caplog).count("deleted or overwritten") == 1
 
 
-def test_async_block_reports_an_overwritten_lock(prefix: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_async_with_block_reports_that_its_lock_was_overwritten(prefix: str, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         async with AsyncKritaClient() as client, client.lock(prefix, ttl=LONG):
             await client.put(prefix, "operator")
@@ -195,7 +197,7 @@ client.delete({prefix!r})
     assert ended.returncode == 0 and "deleted or overwritten" in ended.stderr
 
 
-def test_poll_is_limited_before_the_watch_is_established(silent_port: int) -> None:
+def test_poll_honors_its_timeout_before_the_watch_is_established(silent_port: int) -> None:
     async def main() -> None:
         client = AsyncKritaClient(host="127.0.0.1", port=silent_port, timeout=LONG)
         assert await asyncio.wait_for(client.watch("p/").poll(0), 60) is None

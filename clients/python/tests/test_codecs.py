@@ -67,7 +67,7 @@ def test_a_number_must_be_finite(number: object) -> None:
 
 
 @pytest.mark.parametrize("value", [b"bytes", {1: 2}, object(), Address])
-def test_other_types_are_rejected(value: object) -> None:
+def test_json_codec_rejects_unsupported_types(value: object) -> None:
     with pytest.raises(TypeError):
         Json().encode(value)
 
@@ -81,7 +81,7 @@ def test_decoded_json_can_be_encoded_again(text: str) -> None:
     assert Json().encode(Data(text.encode()).json()) == text.encode()
 
 
-def test_a_cycle_is_rejected() -> None:
+def test_circular_reference_is_rejected() -> None:
     cycle: list[Any] = []
     cycle.append(cycle)
     with pytest.raises(RequestError, match="contains itself"):
@@ -121,13 +121,13 @@ def test_defaults_apply_and_unknown_members_are_ignored() -> None:
         ('{"balance": 1, "opened": ["a", "b", "c"]}', "value.opened[0] is invalid"),
     ],
 )
-def test_a_mismatch_names_the_field(text: str, message: str) -> None:
+def test_type_mismatch_error_names_the_field(text: str, message: str) -> None:
     with pytest.raises(DecodeError) as raised:
         Json(Account).decode(text.encode())
     assert message in raised.value.message
 
 
-def test_a_typed_dict_is_checked() -> None:
+def test_decoding_a_typed_dict_validates_its_fields() -> None:
     decoded = Json(Payment).decode(b'{"amount": 5, "payer": {"city": "Oslo"}}')
     assert repr(decoded) == repr({"amount": Decimal(5), "payer": Address("Oslo")})
     with pytest.raises(DecodeError, match="payer is missing"):
@@ -144,7 +144,7 @@ def test_a_union_prefers_the_class_whose_members_are_present() -> None:
     assert codec.decode(b'[{"city": "Oslo"}, {"text": null}, {}]') == [Address("Oslo"), Note(None), Note(None)]
 
 
-def test_a_union_keeps_a_large_integer() -> None:
+def test_union_of_float_and_int_decodes_a_large_integer_exactly() -> None:
     assert Json(list[float | int]).decode(b"[9007199254740993, 0.5]") == [2**53 + 1, 0.5]
 
 

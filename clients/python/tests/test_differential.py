@@ -134,7 +134,9 @@ def keys_of(query: Query[Any]) -> list[str]:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_index_scan_and_sqlite_agree(client: KritaClient, prefix: str, indexes: dict[str, str], seed: int) -> None:
+def test_queries_with_and_without_an_index_return_the_same_keys_as_sqlite(
+    client: KritaClient, prefix: str, indexes: dict[str, str], seed: int
+) -> None:
     generator = random.Random(seed)
     indexed_queries = 0
     with closing(sqlite3.connect(":memory:")) as database:

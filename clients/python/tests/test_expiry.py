@@ -48,7 +48,7 @@ def test_writes_set_keep_and_remove_the_deadline(client: KritaClient, prefix: st
         assert hours_left(client.get(prefix)) == expected, number
 
 
-def test_every_read_has_the_deadline(client: KritaClient, prefix: str) -> None:
+def test_every_kind_of_read_returns_the_deadline(client: KritaClient, prefix: str) -> None:
     deadline = round(time.time() + HOUR, 3)
     client.put(prefix, "v", expires_at=deadline)
     with client.snapshot(prefix) as snapshot:
@@ -104,7 +104,7 @@ def test_invalid_deadline_is_rejected(client: KritaClient, prefix: str) -> None:
         client.put(prefix, "v", ttl=1, keep_ttl=True)
 
 
-def test_asyncio_has_ttls(prefix: str) -> None:
+def test_async_client_sets_and_reads_ttls(prefix: str) -> None:
     async def main() -> None:
         async with AsyncKritaClient() as client:
             await client.put(prefix, "v", ttl=HOUR)

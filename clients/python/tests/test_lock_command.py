@@ -33,7 +33,7 @@ def running(key: str, script: str, *flags: str) -> Iterator[subprocess.Popen[byt
             process.kill()
 
 
-def test_exit_code_is_the_commands(client: KritaClient, prefix: str) -> None:
+def test_lock_command_exits_with_the_exit_code_of_its_child(client: KritaClient, prefix: str) -> None:
     script = 'sleep 600 & echo "$KRITA_FENCING_NUMBER"; exit 7'
     ended = subprocess.run(lock(prefix, "--", "sh", "-c", script), capture_output=True, timeout=60)
     assert (ended.returncode, ended.stderr, client.get(prefix)) == (7, b"", None)
@@ -51,20 +51,20 @@ def test_signal_is_forwarded(client: KritaClient, prefix: str) -> None:
     assert client.get(prefix) is None
 
 
-def test_deleted_lock_kills_the_group(client: KritaClient, prefix: str) -> None:
+def test_deleting_the_lock_kills_the_process_group(client: KritaClient, prefix: str) -> None:
     with running(prefix, STUBBORN, "--ttl", "4s") as process:
         client.delete(prefix)
         output, message = process.communicate(timeout=30)
         assert (process.returncode, output) == (76, b"") and b"deleted or overwritten" in message
 
 
-def test_loss_is_reported_after_the_command_has_succeeded(prefix: str) -> None:
+def test_lost_lock_is_reported_even_if_the_command_has_succeeded(prefix: str) -> None:
     delete = [sys.executable, "-m", "kritaclient", "delete", prefix]
     ended = subprocess.run(lock(prefix, "--ttl", "10m", "--", *delete), capture_output=True, timeout=60)
     assert ended.returncode == 76 and b"exited with 0, but may have run without the lock" in ended.stderr
 
 
-def test_group_is_terminated_before_the_lock_expires(client: KritaClient, prefix: str) -> None:
+def test_process_group_is_terminated_before_the_lock_expires(client: KritaClient, prefix: str) -> None:
     token = client.create_token(read=[prefix], write=[prefix])
     with running(prefix, STUBBORN, "--ttl", "3s", "--token", token) as process:
         client.revoke_token(token.name)
@@ -76,14 +76,14 @@ def test_group_is_terminated_before_the_lock_expires(client: KritaClient, prefix
         assert process.wait(30) == 76
 
 
-def test_command_that_creates_its_own_group_is_stopped(client: KritaClient, prefix: str) -> None:
+def test_command_that_creates_its_own_process_group_is_stopped(client: KritaClient, prefix: str) -> None:
     program = 'import os, signal; os.setsid(); print("ready", flush=True); signal.pause()'
     with running(prefix, f"exec '{sys.executable}' -c '{program}'", "--ttl", "4s") as process:
         client.delete(prefix)
         assert (process.communicate(timeout=30)[0], process.returncode) == (b"", 76)
 
 
-def test_group_dies_with_the_client(client: KritaClient, prefix: str) -> None:
+def test_process_group_exits_when_the_client_is_killed(client: KritaClient, prefix: str) -> None:
     with running(prefix, STUBBORN, "--ttl", "2s") as process:
         process.kill()
         assert process.communicate(timeout=30) == (b"", b"")

@@ -15,7 +15,7 @@ from kritaclient import AsyncKritaClient, KritaClient, LockLost, LockTimeout, Tr
 LONG = 600
 
 
-def test_holders_take_turns(client: KritaClient, prefix: str) -> None:
+def test_only_one_thread_holds_the_lock_at_a_time(client: KritaClient, prefix: str) -> None:
     numbers = []
 
     def increment(_: int) -> None:
@@ -29,7 +29,7 @@ def test_holders_take_turns(client: KritaClient, prefix: str) -> None:
     assert numbers == sorted(set(numbers))
 
 
-def test_renewal_keeps_the_lock_and_its_number(client: KritaClient, prefix: str) -> None:
+def test_renewal_keeps_the_lock_and_its_fencing_number(client: KritaClient, prefix: str) -> None:
     with client.lock(prefix, ttl=2, value="ann") as held:
         with pytest.raises(LockTimeout), client.lock(prefix, ttl=2, timeout=2.5):
             pass
@@ -66,7 +66,7 @@ def test_holder_notices_a_deleted_key(client: KritaClient, prefix: str) -> None:
         assert held.wait_lost(30) and not held
 
 
-def test_misuse_is_an_error(client: KritaClient, prefix: str) -> None:
+def test_acquiring_twice_or_passing_an_invalid_fence_raises(client: KritaClient, prefix: str) -> None:
     lock = client.lock(prefix, ttl=LONG)
     with pytest.raises(RuntimeError, match="not been acquired"):
         client.transact(lambda t: None, fence=lock)
@@ -90,7 +90,7 @@ def test_cancelled_waiter_does_not_keep_the_lock(prefix: str) -> None:
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork")
-def test_forked_child_neither_holds_nor_releases(client: KritaClient, prefix: str) -> None:
+def test_forked_child_neither_holds_nor_releases_the_lock_of_its_parent(client: KritaClient, prefix: str) -> None:
     program = f"""
 import os, sys
 from kritaclient import KritaClient, LockLost

@@ -103,7 +103,7 @@ def test_committed_async_transaction_cannot_be_used(use: str) -> None:
 
 
 @pytest.mark.parametrize("key", ["acct/ed", b"acct/ed", bytearray(b"acct/ed"), ""])
-def test_single_key_is_not_a_collection(client: KritaClient, key: Any) -> None:  # noqa: ANN401
+def test_single_key_is_rejected_where_a_collection_is_expected(client: KritaClient, key: Any) -> None:  # noqa: ANN401
     with client.snapshot() as snapshot:
         calls: list[Body] = [client.get_many, client.get_together, client.put_many, client.batch, snapshot.get_many]
         calls.append(lambda keys: client.transact(lambda t: t.get_many(keys)))
@@ -112,7 +112,7 @@ def test_single_key_is_not_a_collection(client: KritaClient, key: Any) -> None: 
                 call(key)
 
 
-def test_single_key_is_not_a_collection_with_asyncio() -> None:
+def test_async_client_rejects_a_single_key_where_a_collection_is_expected() -> None:
     async def main() -> None:
         async with AsyncKritaClient() as client, client.snapshot() as snapshot:
             calls: list[Body] = [client.get_many, client.get_together, client.put_many, client.batch, snapshot.get_many]
@@ -124,7 +124,7 @@ def test_single_key_is_not_a_collection_with_asyncio() -> None:
     asyncio.run(main())
 
 
-def test_single_pair_or_operation_is_not_a_collection(client: KritaClient) -> None:
+def test_single_pair_or_operation_is_rejected_where_a_collection_is_expected(client: KritaClient) -> None:
     untyped: Any = client
     with pytest.raises(TypeError, match="wrap a single pair"):
         untyped.put_many(("ab", "cd"))

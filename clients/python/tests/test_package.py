@@ -91,7 +91,7 @@ def test_generated_errors_are_up_to_date() -> None:
     assert made.stdout == installed, "run generate_errors.py"
 
 
-def test_types_are_strict() -> None:
+def test_package_passes_strict_mypy() -> None:
     package = Path(kritaclient.__file__).parent
     assert (package / "py.typed").is_file()
     mypy = [sys.executable, "-m", "mypy", "--strict", "--no-incremental", "--cache-dir", os.devnull]
@@ -145,7 +145,7 @@ def test_everything_public_is_documented() -> None:
     assert re.fullmatch(r"\d+\.\d+\.\d+", kritaclient.__version__)
 
 
-def test_package_metadata() -> None:
+def test_package_metadata_has_the_license_author_and_absolute_links() -> None:
     described = metadata.metadata("kritaclient")
     assert (described["License-Expression"], described["Author"]) == ("MIT", "The Krita maintainers")
     licence = next(file for file in metadata.files("kritaclient") or () if file.name == "LICENSE")

@@ -156,7 +156,7 @@ class Interrupted(Exception):
     """What the signal handler raises."""
 
 
-def test_a_signal_ends_a_wait(silent_port: int) -> None:
+def test_signal_interrupts_a_blocking_call(silent_port: int) -> None:
     def interrupt(number: int, frame: FrameType | None) -> None:
         raise Interrupted
 

@@ -50,7 +50,7 @@ def run_in(folder: Path, **variables: str) -> list[str]:
     return ended.stdout.splitlines()
 
 
-def test_a_client_finds_the_cluster_of_its_folder(tmp_path: Path) -> None:
+def test_client_finds_connection_settings_in_the_current_directory(tmp_path: Path) -> None:
     name = os.environ["KRITA_CLUSTER_NAME"]
     node = f"{os.environ['KRITA_HOST']}:{os.environ['KRITA_PORT']}"
     found = [f"None <KritaClient {name} at {node}>", f"None <AsyncKritaClient {name} at {node}>"]
@@ -72,7 +72,7 @@ def test_a_client_finds_the_cluster_of_its_folder(tmp_path: Path) -> None:
     assert len(output) == 1 and 'cannot find profile "dmeo"' in output[0]
 
 
-def test_a_profile_may_be_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_profile_can_be_selected_by_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_profile(tmp_path / "here", os.environ["KRITA_CLUSTER_NAME"], "krita.yaml")
     for name in [name for name in os.environ if name.startswith("KRITA_")]:
         monkeypatch.delenv(name)

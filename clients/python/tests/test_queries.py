@@ -57,7 +57,7 @@ def numbers(items: Iterable[Item]) -> list[int]:
     return [int(item.key[-2:]) for item in items]
 
 
-def test_a_filter_has_two_forms(client: KritaClient, payments: str) -> None:
+def test_filter_can_be_an_expression_object_or_text(client: KritaClient, payments: str) -> None:
     client.put(payments + "20", "not JSON")
     for where in (OPEN, 'status = "open" and amount >= 100'):
         assert numbers(client.query(payments, where=where)) == [0, 2, 4, 6, 8, 10]
@@ -70,14 +70,14 @@ def test_select_returns_nested_fields(client: KritaClient, payments: str) -> Non
     assert [item.json() for item in items] == [{"payer": {"id": 10}, "amount": 100}]
 
 
-def test_constants_and_names_are_not_expressions(client: KritaClient, prefix: str) -> None:
+def test_constants_and_field_names_are_not_parsed_as_filter_syntax(client: KritaClient, prefix: str) -> None:
     text = 'x" or exists a or a = "'
     client.typed(prefix, Json()).put_many({"01": {"a": "y"}, "02": {"a": text}, "03": {text: 1}})
     assert numbers(client.query(prefix, where=F("a") == text)) == [2]
     assert numbers(client.query(prefix, where=F([text]) == 1)) == [3]
 
 
-def test_a_cursor_continues_after_the_limit(client: KritaClient, payments: str) -> None:
+def test_cursor_resumes_a_query_that_stopped_at_its_limit(client: KritaClient, payments: str) -> None:
     first = client.query(payments, where=OPEN, limit=4, page_items=3)
     assert next(first).key == payments + "00"
     with pytest.raises(RuntimeError, match="only after a page"):
@@ -100,7 +100,7 @@ def test_an_empty_range_or_limit_has_no_items(client: KritaClient, payments: str
     assert not list(client.query(payments, limit=0)) and not list(client.query(start="b", end="a"))
 
 
-def test_a_scan_goes_backwards(client: KritaClient, payments: str) -> None:
+def test_reverse_scan_returns_keys_in_descending_order(client: KritaClient, payments: str) -> None:
     assert numbers(client.scan(payments, reverse=True, page_items=7)) == list(range(19, -1, -1))
     assert numbers(client.scan(payments, end=payments + "05", reverse=True, limit=2)) == [4, 3]
 
@@ -145,7 +145,7 @@ def test_a_patch_needs_a_json_value(client: KritaClient, prefix: str) -> None:
     assert client.batch([Patch(prefix + "new", {"b": 1}, if_version=0)])[0].check().version
 
 
-def test_an_index_serves_filters_and_order(client: KritaClient, payments: str, by_amount: str) -> None:
+def test_index_is_used_for_filtering_and_sorting(client: KritaClient, payments: str, by_amount: str) -> None:
     (index,) = [index for index in client.list_indexes() if index.name == by_amount]
     assert (index.prefix.text, index.field, index.is_ready, index.progress) == (payments, "amount", True, 1.0)
     client.transact(lambda t: t.put_json(payments + "20", {"amount": 15}))
@@ -155,7 +155,7 @@ def test_an_index_serves_filters_and_order(client: KritaClient, payments: str, b
     assert (indexed.index, scanned.index) == (by_amount, None) and indexed.examined < 21 <= scanned.examined
 
 
-def test_asyncio_has_the_same_calls(payments: str) -> None:
+def test_async_client_supports_queries_patches_and_range_deletes(payments: str) -> None:
     async def main() -> None:
         async with AsyncKritaClient() as client:
             await client.put_json(payments + "20", {"amount": 500})
@@ -203,7 +203,7 @@ def test_wrong_arguments_are_rejected_at_the_call(client: KritaClient, prefix: s
         client.patch(prefix, '{"a": 1}')  # type: ignore[arg-type]
 
 
-def test_a_long_chain_is_not_nested(client: KritaClient, payments: str) -> None:
+def test_long_chain_of_or_filters_does_not_hit_the_nesting_limit(client: KritaClient, payments: str) -> None:
     chain: Filter = functools.reduce(operator.or_, [F("amount") == amount for amount in range(100)])
     assert client.count(payments, where=chain) == 9
     for _ in range(100):

@@ -25,7 +25,7 @@ def recipe(prefix: str) -> dict[str, Any]:
     return names
 
 
-def test_one_of_many_racing_claims_wins(client: KritaClient, recipe: dict[str, Any]) -> None:
+def test_only_one_concurrent_claim_of_a_unique_value_succeeds(client: KritaClient, recipe: dict[str, Any]) -> None:
     def claim(user: int) -> object:
         return client.transact(partial(recipe["set_email"], user=str(user), email="a@example.org"), timeout=60)
 
@@ -33,7 +33,7 @@ def test_one_of_many_racing_claims_wins(client: KritaClient, recipe: dict[str, A
         assert list(threads.map(claim, range(8))).count(True) == 1
 
 
-def test_claims_match_users_after_racing_renames_and_deletes(
+def test_email_claims_match_users_during_concurrent_updates_and_deletes(
     client: KritaClient, prefix: str, recipe: dict[str, Any]
 ) -> None:
     def act(seed: int) -> None:

@@ -72,7 +72,7 @@ def test_snapshot_total_is_constant_during_transfers(client: KritaClient, prefix
             payer.join()
 
 
-def test_asyncio_snapshot(client: KritaClient, prefix: str) -> None:
+def test_async_snapshot_ignores_later_writes(client: KritaClient, prefix: str) -> None:
     client.put(prefix + "a", "1")
 
     async def run() -> None:

@@ -25,7 +25,7 @@ def test_missing_server_is_explained(tmp_path: Path) -> None:
         pass
 
 
-def test_failure_to_start_has_the_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_startup_error_includes_the_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path / "missing"))
     with pytest.raises(RuntimeError, match="cannot create a directory"), temporary_node():
         pass

@@ -61,12 +61,12 @@ def test_rotation_keeps_the_old_secret_valid(client: KritaClient, prefix: str) -
     client.revoke_token(first.name)
 
 
-def test_single_prefix_is_rejected_as_a_list(client: KritaClient) -> None:
+def test_create_token_rejects_a_single_prefix_instead_of_a_list(client: KritaClient) -> None:
     with pytest.raises(TypeError, match="must be a list"):
         client.create_token(read="acct/")
 
 
-def test_asyncio_tokens(prefix: str) -> None:
+def test_async_client_creates_and_revokes_a_token(prefix: str) -> None:
     async def main() -> None:
         async with AsyncKritaClient() as client:
             secret = await client.create_token(write=[prefix])

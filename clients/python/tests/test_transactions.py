@@ -45,7 +45,7 @@ def test_atomic_batch_is_all_or_nothing(client: KritaClient, prefix: str) -> Non
         client.batch([], atomic=True)
 
 
-def test_atomic_batch_of_gets(client: KritaClient, prefix: str) -> None:
+def test_atomic_batch_of_gets_returns_values_and_versions(client: KritaClient, prefix: str) -> None:
     version = client.put(prefix + "a", "1")
     operations = [Get(prefix + "a"), Get(prefix + "absent")]
     expected = [Result(operations[0], Value("1"), version, True), Result(operations[1], None, None, False)]
@@ -221,7 +221,7 @@ def test_transaction_honors_its_timeout(silent_port: int) -> None:
     asyncio.run(main())
 
 
-def test_failed_read_of_many_keys_is_not_applied(silent_port: int) -> None:
+def test_failed_get_many_in_a_transaction_raises_not_applied(silent_port: int) -> None:
     async def read(t: AsyncTransaction) -> None:
         await t.get_many(["a", "b"])
 
@@ -230,7 +230,7 @@ def test_failed_read_of_many_keys_is_not_applied(silent_port: int) -> None:
 
 
 @pytest.mark.parametrize("error", [KeyError("torn"), UnavailableError("torn")])
-def test_exception_does_not_escape_if_reads_cannot_be_validated(
+def test_function_exception_is_replaced_if_its_reads_cannot_be_validated(
     client: KritaClient, prefix: str, error: Exception
 ) -> None:
     def body(t: Transaction) -> None:
@@ -246,7 +246,7 @@ def test_exception_does_not_escape_if_reads_cannot_be_validated(
     assert raised.value is not error
 
 
-def test_transaction_without_time_is_not_applied(client: KritaClient, prefix: str) -> None:
+def test_transaction_with_no_time_left_is_not_applied(client: KritaClient, prefix: str) -> None:
     with pytest.raises(DeadlineExceeded):
         client.transact(lambda t: t.put(prefix, "v"), timeout=0)
 
@@ -256,7 +256,7 @@ def test_stop_iteration_of_the_function_is_not_converted(client: KritaClient) ->
         client.transact(lambda t: next(iter(())))
 
 
-def test_asyncio_transactions(prefix: str) -> None:
+def test_concurrent_async_transactions_are_serializable(prefix: str) -> None:
     async def main() -> None:
         async with AsyncKritaClient() as client:
             a, b = prefix + "a", prefix + "b"

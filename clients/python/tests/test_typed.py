@@ -73,7 +73,7 @@ def test_keys_are_relative_to_the_prefix(client: KritaClient, prefix: str, accou
     assert assert_type(next(accounts.query(where=F("balance") > 50)), Record[Account]).value == ANN
 
 
-def test_a_record_has_the_version_for_a_condition(accounts: Typed[Account]) -> None:
+def test_version_of_a_record_can_be_used_in_a_conditional_write(accounts: Typed[Account]) -> None:
     record = accounts.get_record("ann")
     assert record is not None
     accounts.patch("ann", {"balance": 0}, if_version=record.version)
@@ -81,7 +81,9 @@ def test_a_record_has_the_version_for_a_condition(accounts: Typed[Account]) -> N
         accounts.delete("ann", if_version=record.version)
 
 
-def test_a_value_of_another_type_names_its_key(client: KritaClient, prefix: str, accounts: Typed[Account]) -> None:
+def test_error_for_a_value_of_the_wrong_type_names_its_key(
+    client: KritaClient, prefix: str, accounts: Typed[Account]
+) -> None:
     client.put(prefix + "cy", "text")
     with pytest.raises(DecodeError, match=prefix + "cy"):
         list(accounts.scan())
@@ -104,7 +106,7 @@ def test_a_write_that_cannot_be_read_back_is_rejected(client: KritaClient, accou
     assert [record.value for record in accounts.scan()] == [ANN, BOB]
 
 
-def test_a_cleared_field_is_none(client: KritaClient, prefix: str) -> None:
+def test_field_cleared_by_a_patch_reads_as_none(client: KritaClient, prefix: str) -> None:
     orders = client.typed(prefix, Json(Order))
     orders.put("1", Order(1, "a", "b", {"text": "c"}, Order(2, "d")), ttl=600)
     orders.patch("1", {"note": None, "carrier": None, "label": {"text": None}, "parent": {"carrier": None}})
@@ -113,7 +115,7 @@ def test_a_cleared_field_is_none(client: KritaClient, prefix: str) -> None:
     assert record.value == Order(1, None, None, {"text": None}, Order(2, "d", None))
 
 
-def test_a_cleared_field_of_a_model_is_none(client: KritaClient, prefix: str) -> None:
+def test_model_field_cleared_by_a_patch_reads_as_none(client: KritaClient, prefix: str) -> None:
     pydantic = pytest.importorskip("pydantic")
     model = pydantic.create_model("Note", text=(str | None, pydantic.Field(alias="Text")), tag=(str | None, "new"))
     notes = client.typed(prefix, Json(model))
@@ -151,13 +153,17 @@ def after_each_read(monkeypatch: pytest.MonkeyPatch, interfere: Callable[[], obj
     monkeypatch.setattr(KritaClient, "get", get_and_interfere)
 
 
-def test_a_complete_patch_does_not_read(accounts: Typed[Account], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_patch_that_sets_every_field_does_not_read_the_key(
+    accounts: Typed[Account], monkeypatch: pytest.MonkeyPatch
+) -> None:
     after_each_read(monkeypatch, lambda: pytest.fail("the patch has read the key"))
     accounts.patch("cy", {"email": BOB.email, "balance": BOB.balance}, if_version=0)
     assert accounts.get_many(["cy"]) == [BOB]
 
 
-def test_a_patch_does_not_starve(client: KritaClient, prefix: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_typed_patch_succeeds_despite_constant_concurrent_writes(
+    client: KritaClient, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     orders = client.typed(prefix, Json(Order))
     orders.put("1", Order(1, "a"), ttl=600)
     after_each_read(monkeypatch, lambda: client.patch(prefix + "1", {"quantity": 2}))
@@ -183,7 +189,7 @@ def test_a_validator_sees_concurrent_changes(client: KritaClient, prefix: str, m
         spans.patch("1", {"low": 5})
 
 
-def test_half_an_emoji_is_written_and_found(client: KritaClient, prefix: str) -> None:
+def test_string_with_a_lone_surrogate_can_be_written_and_queried(client: KritaClient, prefix: str) -> None:
     client.put_json(prefix + "half", {"\ud83d": 1})
     client.patch(prefix + "half", {"text": "great \ud83d"})
     client.put_json(prefix + "whole", {"text": "great \U0001f600"})
@@ -238,7 +244,7 @@ def test_a_watch_decodes_changes(accounts: Typed[Account]) -> None:
     assert delete is not None and (delete.kind, delete.value, delete.cursor) == ("delete", None, watch.raw.cursor)
 
 
-def test_asyncio_is_typed_too(prefix: str) -> None:
+def test_async_client_supports_typed_access(prefix: str) -> None:
     async def main() -> None:
         async with AsyncKritaClient() as client:
             accounts = client.typed(prefix, codec=Json(Account))
@@ -268,7 +274,7 @@ def test_asyncio_is_typed_too(prefix: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["Typed", "TypedReader", "TypedTransaction", "TypedWatch", "Query"])
-def test_both_apis_have_the_same_methods(name: str) -> None:
+def test_blocking_and_async_apis_have_the_same_methods(name: str) -> None:
     def methods(kind: Any) -> dict[str, list[str]]:  # noqa: ANN401
         members = inspect.getmembers(kind, inspect.isfunction)
         return {name: list(inspect.signature(member).parameters) for name, member in members if name[0] != "_"}

@@ -28,7 +28,7 @@ from kritaclient import (
 )
 
 
-def test_initial_state_then_every_kind_of_change(client: KritaClient, prefix: str) -> None:
+def test_watch_delivers_the_initial_state_and_then_every_kind_of_change(client: KritaClient, prefix: str) -> None:
     client.put(prefix + "a", "1")
     with client.watch(prefix, initial=True) as watch:
         first = next(watch)
@@ -41,7 +41,7 @@ def test_initial_state_then_every_kind_of_change(client: KritaClient, prefix: st
     assert list(watch) == []
 
 
-def test_one_key_resumes_from_its_cursor(client: KritaClient, prefix: str) -> None:
+def test_single_key_watch_resumes_from_its_cursor(client: KritaClient, prefix: str) -> None:
     with client.watch(key=prefix + "a") as watch:
         saved = watch.cursor
     client.put(prefix + "ab", "another key")
@@ -51,7 +51,7 @@ def test_one_key_resumes_from_its_cursor(client: KritaClient, prefix: str) -> No
         assert (change.value, watch.cursor, watch.poll(0.05)) == (b"1", change.cursor, None)
 
 
-def test_transaction_arrives_complete(client: KritaClient, prefix: str) -> None:
+def test_watch_delivers_all_changes_of_a_transaction_together(client: KritaClient, prefix: str) -> None:
     with client.watch(prefix) as watch:
         client.batch([Put(f"{prefix}{number}", "v") for number in range(20)], atomic=True)
         changes = next(watch.transactions())
@@ -69,7 +69,7 @@ def test_only_values_above_64_kib_can_be_omitted(client: KritaClient, prefix: st
     assert small.value == bytes(64 * 1024)
 
 
-def test_history_gone_suggests_initial(client: KritaClient, prefix: str) -> None:
+def test_history_gone_error_suggests_restarting_with_the_initial_state(client: KritaClient, prefix: str) -> None:
     with pytest.raises(HistoryGone, match="initial=True"):
         client.watch(prefix, since=timedelta(minutes=30))
 
@@ -125,7 +125,7 @@ def test_closing_the_client_ends_a_wait(prefix: str) -> None:
         client.wait(prefix)
 
 
-def test_asyncio_cancellation_loses_nothing(prefix: str) -> None:
+def test_cancelling_an_async_watch_read_loses_no_changes(prefix: str) -> None:
     async def main() -> None:
         async with AsyncKritaClient() as client:
             watch = await client.watch(prefix)
@@ -147,7 +147,7 @@ def test_asyncio_cancellation_loses_nothing(prefix: str) -> None:
     asyncio.run(main())
 
 
-def test_watch_command_ends_when_its_reader_does(client: KritaClient, prefix: str) -> None:
+def test_watch_command_exits_when_the_reader_of_its_output_exits(client: KritaClient, prefix: str) -> None:
     client.put(prefix, "v")
     command = [sys.executable, "-m", "kritaclient", "watch", prefix, "--initial"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
@@ -178,7 +178,7 @@ class Scripted:
         events.extend(self.pages.popleft() if self.pages else [])
 
 
-def test_omitted_value_raises(client: KritaClient) -> None:
+def test_reading_an_omitted_value_raises(client: KritaClient) -> None:
     native = Scripted([("put", b"a", None, 7, 9, True, False, None, "a"), ("progress", "a", 7, None)])
     change = next(Watch(client, cast(_native.Watch, native), None))
     with pytest.raises(ValueOmitted, match="version 7 of a"):
@@ -195,7 +195,9 @@ def test_interrupted_transaction_is_delivered_again(client: KritaClient) -> None
     assert [change.key for change in next(watch.transactions())] == [b"a", b"b"]
 
 
-def test_idle_watch_advances_and_reports_a_pause(client: KritaClient, caplog: pytest.LogCaptureFixture) -> None:
+def test_idle_watch_advances_its_cursor_and_reports_a_pause(
+    client: KritaClient, caplog: pytest.LogCaptureFixture
+) -> None:
     paused = [("progress", "later", 7, ("shard 3 is unavailable", [3], None))]
     watch = Watch(client, cast(_native.Watch, Scripted(paused, paused)), "start")
     with pytest.raises(KeyboardInterrupt):

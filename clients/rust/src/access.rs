@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn permissions_convert_to_grants() {
+    fn token_permissions_convert_to_protocol_grants() {
         let permissions = TokenPermissions {
             read: vec!["a/".into()],
             write: vec!["a/".into(), "b/".into()],

@@ -17,8 +17,8 @@ use crate::v1;
 use crate::v1::AdminCommand;
 use crate::v1::cluster_change::Change;
 
-/// Fails if a status comes from a node other than `member` of this cluster. It compares only the fields that both sides
-/// know: older releases report no identity, and a new node has neither a number nor a cluster.
+/// Fails if a status comes from a node other than `member` of this cluster. Identity fields that are missing on either
+/// side are not compared: older releases report no identity, and a new node has neither a number nor a cluster.
 fn check_identity(status: &v1::NodeStatusReply, member: &v1::Member, cluster_id: &Bytes) -> Result<()> {
     let Some(node) = &status.node else { return Ok(()) };
     let is_of_other_cluster =
@@ -44,7 +44,8 @@ const ELECTION_PAUSE: Duration = Duration::from_millis(100);
 /// How long one node may take for a request that concerns the cluster's metadata.
 pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The state of a request that tries the nodes in turn: the best error so far, and whether an election may explain it.
+/// The state of a request that tries the nodes in turn: the most useful error so far, and whether a leader election may
+/// have caused it.
 struct Round {
     began: Instant,
     /// The caller's timeout for all nodes together.
@@ -67,8 +68,8 @@ impl Round {
             .then(|| remaining.min(share).min(ADMIN_TIMEOUT))
     }
 
-    /// Whether enough time remains after `pause` to send another request. If a change timed out, its outcome would be
-    /// unknown.
+    /// Whether enough time remains after `pause` to send another request. A metadata change sent with less time could
+    /// time out and have an unknown outcome.
     fn has_time(&self, pause: Duration) -> bool {
         self.timeout.saturating_sub(self.began.elapsed() + pause) > (self.timeout / 10).min(ELECTION_MAX)
     }
@@ -78,7 +79,7 @@ impl Round {
         self.best_error = Some(more_actionable(self.best_error.take(), node_failure.error));
     }
 
-    /// Waits for the next round, or returns the best error if another round would not help.
+    /// Waits before all nodes are tried again, or returns the most useful error if another round would not help.
     async fn next(&mut self) -> Result<()> {
         let best_error = self.best_error.take().expect("there is at least one node");
         let may_recover = self.is_refused && is_temporary(&best_error) && self.began.elapsed() < ELECTION_MAX;
@@ -148,7 +149,8 @@ impl Cluster {
         limit: Duration,
     ) -> Result<()> {
         let (target, recipient) = match &command {
-            // These commands go to a node that is not a member yet, even if a lost member had the same address.
+            // These commands are for a node that is not a member yet, so do not treat the address as that of a lost
+            // member.
             AdminCommand::Create(_) | AdminCommand::Join(_) => {
                 (Target { node_number: 0, address: address.to_owned(), core: None }, Recipient::Address)
             }
@@ -339,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn identity_check_compares_only_known_fields() {
+    fn node_identity_check_skips_missing_fields() {
         let member =
             |node_number| v1::Member { node_number, address: "h:1".to_owned(), ..Default::default() };
         let status = |node_number, cluster_id: &'static str| v1::NodeStatusReply {

@@ -29,8 +29,8 @@ use crate::types::{
 };
 use crate::v1;
 
-/// Owns the runtime. On drop it waits briefly for releases in flight, but not for other tasks, because a DNS lookup may
-/// hang.
+/// Owns the runtime. On drop it waits briefly for release requests in flight. It does not wait for other tasks, because
+/// a DNS lookup may hang.
 #[derive(Debug)]
 struct Threads {
     runtime: Option<Runtime>,
@@ -243,7 +243,7 @@ impl Client {
         self.runtime.block_on(self.client.greet())
     }
 
-    /// See [`crate::Client::close`]. Dropping the last handle waits up to 2 s for the releases.
+    /// See [`crate::Client::close`]. Dropping the last handle waits up to 2 s for release requests in flight.
     pub fn close(&self) {
         self.client.close();
     }

@@ -129,7 +129,7 @@ impl Client {
         })
     }
 
-    /// Starts the retry state of a call.
+    /// Creates the retry state for a new call.
     pub(crate) fn call(&self, kind: CallKind, timeout: Option<Duration>) -> Call {
         self.cluster.call(kind, timeout.or(self.timeout))
     }
@@ -498,7 +498,7 @@ impl Client {
     /// Fails only if the token or the configuration is rejected, or if this client has never reached a node.
     pub async fn health(&self) -> Result<Vec<MemberHealth>> {
         self.within_timeout(self.cluster.greet_first()).await?;
-        // The fallback starts early, so that hung nodes cost only one timeout in total.
+        // Start the fallback before the first request has timed out, so that hung nodes cost only one timeout in total.
         let mut fallback = pin!(async {
             tokio::time::sleep(HEAD_START).await;
             self.seeds_and_peers().await
@@ -563,7 +563,8 @@ impl Client {
     }
 }
 
-/// Requests a member's status, unless a request to it has just failed with `failure`.
+/// Requests a member's status. If `failure` is set, a request to that member has just failed, so it reports that error
+/// instead.
 async fn member_health(
     cluster: Arc<Cluster>,
     member: v1::Member,

@@ -39,13 +39,14 @@ use krita_proto::error::ErrorCode;
 use krita_proto::ring::Ring;
 use krita_proto::routing::TIMEOUT_MS_MAX;
 
-/// The minimum timeout for the first replica, in a read that any replica may serve. If the read has enough time, it
-/// reserves half for a second replica.
+/// The minimum timeout for the first replica that a read tries, if any replica may serve the read. If there is enough
+/// time, half of it is reserved for a second replica.
 const FIRST_REPLICA_MS_MIN: u64 = 250;
 
-/// The maximum round-trip time of a request that resolves a write, by either clock. The shard uses the write's reported
-/// age to decide whether it would still have a record of the write, and allows 30 s for the request's transit. After a
-/// slower response, the reported age may have been outdated when it arrived.
+/// The maximum round-trip time of a request that resolves a write, by both the monotonic and the wall clock. The
+/// request reports the write's age, from which the shard decides whether it would still have a record of the write. The
+/// shard allows 30 s for the request's transit. If the round trip is slower than this limit, the age may have been
+/// outdated when the shard received it.
 const RESOLVE_MS_MAX: u64 = 10_000;
 
 /// The state that all clones of a client share.
@@ -171,7 +172,7 @@ impl Cluster {
         milliseconds(timeout.unwrap_or(self.options.timeout)).clamp(1, u64::from(TIMEOUT_MS_MAX))
     }
 
-    /// Starts the retry state of a call.
+    /// Creates the retry state for a new call.
     pub(crate) fn call(&self, kind: CallKind, timeout: Option<Duration>) -> Call {
         Call::new(kind, self.options.retry, self.now(), self.timeout_ms(timeout))
     }
@@ -224,7 +225,7 @@ impl Cluster {
         }
     }
 
-    /// Runs `read` on the map, which is fetched first if there is none.
+    /// Calls `read` with the shard map. Fetches the map first if the client has none.
     pub(crate) async fn with_topology<R>(&self, call: &mut Call, read: impl Fn(&Topology) -> R) -> Result<R> {
         loop {
             if let Some(topology) = &self.state().topology {
@@ -245,7 +246,8 @@ impl Cluster {
         }
     }
 
-    /// Runs one decision of a transaction. `decide` must not call back into the cluster.
+    /// Calls `decide` with the context that a transaction's state machine needs. `decide` must not call back into the
+    /// cluster.
     pub(crate) fn with_context<R>(&self, decide: impl FnOnce(&mut Context<'_>) -> R) -> R {
         let now = self.now();
         let State { topology, random, hot_keys, .. } = &mut *self.state();
@@ -283,7 +285,7 @@ impl Cluster {
             CallKind::Write { .. } => Some(self.begin_write(slice, &request, &call).await?),
         };
         match (self.run_attempts(call, slice, &mut request, &mut ticket).await, &ticket) {
-            // A re-created cluster has no record of the write, so it cannot resolve it.
+            // Record the write only if the cluster is still the same. A re-created cluster could not resolve it.
             (Err(Error::UnknownOutcome(detail)), Some(open)) if self.id() == cluster_id => {
                 let mut state = self.state();
                 let id = state.sessions.request_id(&open.ticket);
@@ -295,8 +297,8 @@ impl Cluster {
         }
     }
 
-    /// Looks up a write with an unknown outcome. Returns its first error message, and the request that resolves it,
-    /// with its anchor, id and age.
+    /// Looks up a write with an unknown outcome. Returns the message of its first error, and a request that resolves
+    /// it. That request carries the write's anchor, id and age.
     pub(crate) fn unresolved(&self, id: crate::WriteId) -> Option<(String, v1::Settle)> {
         let state = self.state();
         let (message, UnresolvedWrite { slice, position, id, sent_at }) = state.unresolved.find(id)?;
@@ -437,7 +439,7 @@ impl Cluster {
             Err(_) => return Err(connection_timed_out(target)),
         };
         *target = route.target;
-        // A different cluster's log time must not be used for this cluster's sessions.
+        // Take the log time only from a node of this cluster. Another cluster's time would be wrong for the sessions.
         if recipient.accepts(&route.link, target) {
             self.learn_log_time(route.link.take_log_time());
         }
@@ -566,7 +568,7 @@ impl Cluster {
         outcome.map_err(|node_failure| node_failure.error)
     }
 
-    /// Like [`Cluster::send_once`], and an error also reports whether the request may have been applied.
+    /// Like [`Cluster::send_once`], but its error also reports whether the request may have been applied.
     pub(crate) async fn send_tracked(
         &self,
         target: &Target,

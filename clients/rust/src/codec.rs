@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn number_that_is_not_finite_is_not_stored_as_null() {
+    fn json_encoding_rejects_nan_and_infinity() {
         let nested =
             |number: f32| std::collections::BTreeMap::from([("a", vec![(1, Ok::<_, ()>(Some(number)))])]);
         for number in [f32::NAN, f32::INFINITY] {
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn value_of_another_type_is_a_codec_error_that_names_the_key() {
+    fn decoding_the_wrong_type_returns_a_codec_error_that_names_the_key() {
         let item = ScanItem { key: "acct/ann".into(), value: "true".into(), version: 1 };
         let Err(Error::Codec(detail)) = item.json::<u32>() else {
             panic!("a boolean must not decode as a number")

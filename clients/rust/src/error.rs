@@ -150,8 +150,8 @@ impl Error {
         Self::new(ErrorCode::InvalidArgument, message)
     }
 
-    /// Converts a JSON error. This is not a `From` impl, because a second one would break type inference for `?` in the
-    /// closures of released programs.
+    /// Converts a JSON error. This is not a `From` impl, because a second such impl would break type inference for `?`
+    /// in the closures of existing programs.
     pub(crate) fn invalid_json(error: krita_json::Error) -> Self {
         Self::invalid(error.to_string())
     }
@@ -230,7 +230,7 @@ mod tests {
     use krita_proto::error::ERRORS;
 
     #[test]
-    fn error_matches_its_row_in_the_table() {
+    fn each_error_has_the_exit_code_and_advice_from_the_error_table() {
         for row in &ERRORS {
             let error = Error::new(row.code, "why");
             assert_eq!(error.code(), row.code);

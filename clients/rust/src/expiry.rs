@@ -1,7 +1,7 @@
-//! The types of keys that expire: how a write sets a deadline, and how a read reports it.
+//! The types for key expiry: how a write sets a deadline, and how a read reports it.
 //!
-//! Released programs construct and destructure [`Entry`] and [`ScanItem`], so those cannot get a deadline. [`Record`]
-//! has one.
+//! Existing programs construct and destructure [`Entry`] and [`ScanItem`], so a deadline field cannot be added to those
+//! types. [`Record`] has that field.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -134,9 +134,9 @@ impl Touch {
 pub struct Deadline {
     /// The time by the cluster's clocks, which may differ from this machine's.
     pub expires_at: SystemTime,
-    /// The time that was left when the key was read, or when its snapshot was taken.
+    /// The key's remaining TTL when it was read, or when the snapshot that it was read from was taken.
     pub expires_in: Duration,
-    /// The key is the lease of a lock, whose holder moves the deadline.
+    /// True if the key is the lease of a lock. The lock's holder extends the deadline with each renewal.
     pub is_lease: bool,
 }
 
@@ -177,7 +177,7 @@ impl Record {
         Self { value, version, deadline: None }
     }
 
-    /// The time that was left when the key was read, or `None` if it does not expire.
+    /// Returns the key's remaining TTL when it was read, or `None` if it does not expire.
     pub fn expires_in(&self) -> Option<Duration> {
         self.deadline.map(|deadline| deadline.expires_in)
     }
@@ -197,7 +197,7 @@ impl Record {
         (detached(item.key), Self::decoded(item.value, item.version, item.deadline))
     }
 
-    /// Converts it into an item of a scan, without the deadline.
+    /// Converts the record into a scan item, without the deadline.
     pub fn into_item(self, key: Bytes) -> ScanItem {
         ScanItem { key, value: self.value, version: self.version }
     }
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn deadline_survives_a_copy() {
+    fn deadline_from_a_read_converts_to_the_same_expiry_time_for_a_put() {
         let deadline = Deadline::from(v1::Deadline { at_ms: 1_234_567, remaining_ms: 5, lease: false });
         let wire = Expiry::At(deadline.expires_at).to_wire().unwrap().unwrap();
         assert_eq!((wire.expiry, deadline.at_ms()), (Some(v1::expiry::Expiry::AtMs(1_234_567)), 1_234_567));

@@ -1,4 +1,4 @@
-//! Closing a client: its closed flag, the snapshots that close with it, and the releases in flight.
+//! The state needed to close a client: its closed flag, its open snapshots, and its release requests in flight.
 //!
 //! A lock, a snapshot or a transaction is released in the background when it is dropped. Those requests are counted
 //! here, so that a program can wait for them before it exits.
@@ -14,15 +14,15 @@ use tokio::task::JoinHandle;
 use crate::client::Client;
 use crate::error::{Error, Result};
 
-/// How long a closing client waits for its releases. Resources that it cannot release in that time expire.
+/// How long a closing client waits for its release requests. Resources that it cannot release in that time expire.
 const RELEASE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl Client {
-    /// Ends everything open-ended that this client or a clone has started, and returns immediately:
+    /// Ends the long-lived operations that this client or a clone has started, and returns immediately:
     ///
-    /// - Waits, watches and waits for a lock fail with [`Error::Unavailable`], and so do later ones.
-    /// - Locks are lost, and no longer renewed. Their holders may still be working, so each lock passes on only when
-    ///   its [`Lock`](crate::Lock) is released or dropped, or after its TTL.
+    /// - Waits for a key, watches and waits for a lock fail with [`Error::Unavailable`], and so do later ones.
+    /// - Locks are lost, and no longer renewed. Their holders may still be working, so the next waiter gets a lock only
+    ///   when its [`Lock`](crate::Lock) is released or dropped, or after its TTL.
     /// - Snapshots are released.
     ///
     /// Calls that end by themselves, such as puts, scans and transactions, still work. A program does not have to call
@@ -58,7 +58,7 @@ pub(crate) struct Lifetime {
     resources: Arc<Mutex<Vec<Weak<dyn Resource>>>>,
 }
 
-/// Counts one release until it is dropped.
+/// A guard that counts as one release in flight until it is dropped.
 struct InFlight(Sender<usize>);
 
 impl Drop for InFlight {
@@ -104,7 +104,8 @@ impl Lifetime {
     /// The client is already closed.
     pub(crate) fn register(&self, resource: Weak<dyn Resource>) -> Result<()> {
         let mut resources = self.resources.lock().unwrap_or_else(PoisonError::into_inner);
-        // Checked under the lock, so that a concurrent `close` either finds the resource or is seen here.
+        // Check while holding the mutex, so that a concurrent `close` either releases the resource or makes this check
+        // fail.
         self.check_open()?;
         resources.retain(|resource| resource.strong_count() > 0);
         resources.push(resource);

@@ -1,4 +1,4 @@
-//! Distributed locks on tokio. The decisions are in [`crate::core::lock`].
+//! Distributed locks on tokio. The state machine is in [`crate::core::lock`].
 //!
 //! One task acquires a lock. It does not depend on the caller's future, so a grant that arrives after the caller was
 //! canceled or timed out is released instead of being left to expire. Further tasks renew and release the lock.
@@ -121,7 +121,8 @@ impl Lock {
         Self { fence, client, runtime: Handle::current(), renewal: Some(renewal) }
     }
 
-    /// The handle for [`Client::transact_fenced`] and for other tasks. It has the fencing number.
+    /// Returns the handle to pass to [`Client::transact_fenced`] or to other tasks. The handle provides the fencing
+    /// number.
     pub fn fence(&self) -> &Fence {
         &self.fence
     }
@@ -222,7 +223,7 @@ impl Fence {
         }
     }
 
-    /// Records a loss that a fenced commit discovered.
+    /// Records that the lock is lost, after a fenced commit has discovered the loss.
     pub(crate) fn end(&self, error: Error) {
         self.lease().end(error);
         self.shared.ended.notify_waiters();
@@ -299,7 +300,8 @@ async fn acquire(
     }
 }
 
-/// Releases any lease that the failed wait is granted once an outage has ended.
+/// After a failed wait, resolves the acquires with an unknown outcome, and releases any lease that they were granted.
+/// It retries during an outage.
 async fn release_late_grants(client: &Client, acquisition: &Acquisition) {
     let until = now().after(RESOLVE_MS_MAX);
     for unknown in acquisition.unresolved() {

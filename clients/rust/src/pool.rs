@@ -1,7 +1,7 @@
 //! The connections of one client: one per node and core, opened on first use and shared by all calls.
 //!
-//! Long polls use further connections. A node stops reading from a connection that has too many open requests, so on a
-//! shared one they could hold up every other call, including the write that would end their wait.
+//! Long polls use separate connections. A node stops reading from a connection that has too many open requests, so on a
+//! shared connection long polls could block every other call, including the write that would end their wait.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn url_is_rejected_as_a_path() {
+    fn profile_and_certificate_paths_must_not_be_urls() {
         let url = "https://example.org/certs";
         let certificates =
             Profile { certificates: Some(url.into()), ..Profile::default() }.options().map(drop);
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_are_searched_in_order() {
+    fn files_in_the_directory_take_precedence_over_the_demo_subdirectory() {
         let here = std::env::temp_dir().join(format!("krita-client-profile-{}", std::process::id()));
         let demo = here.join(DEMO_FOLDER);
         std::fs::create_dir_all(demo.join(CERTIFICATES_FOLDER)).unwrap();

@@ -79,7 +79,7 @@ impl Query {
         Self { prefix: prefix.into(), ..Self::default() }
     }
 
-    /// Selects the keys from `start`, inclusive, to `end`, exclusive. An empty bound is open.
+    /// Selects the keys from `start`, inclusive, to `end`, exclusive. An empty bound leaves that side unbounded.
     pub fn range(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         Self { start: start.into(), end: end.into(), ..Self::default() }
     }
@@ -167,7 +167,7 @@ pub struct Explanation {
 }
 
 impl Explanation {
-    /// Adds the explanation of a later page.
+    /// Merges the explanation of a later page into this one.
     pub(crate) fn add(&mut self, page: &Self) {
         if page.index.is_some() {
             self.index.clone_from(&page.index);

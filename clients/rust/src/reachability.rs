@@ -38,7 +38,7 @@ impl Reachability {
     /// Records that a node of this cluster answers at `address`.
     pub(crate) fn reached(&mut self, address: &str) {
         let history = History { was_reached: true, probe_at: None };
-        // Runs for every request, so it allocates only the first time.
+        // This method runs for every request, so it allocates only for a new address.
         match self.addresses.get_mut(address) {
             Some(known) => *known = history,
             None => drop(self.addresses.insert(address.to_owned(), history)),
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_does_not_erase_an_earlier_success() {
+    fn address_still_counts_as_once_reached_after_a_failure() {
         let mut reachability = Reachability::default();
         reachability.reached("a");
         for address in ["a", "b"] {

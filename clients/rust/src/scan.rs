@@ -1,7 +1,7 @@
 //! A scan over all shards, ordered by key, fetched page by page as it is read.
 //!
-//! The scan has one part for each shard's hash range. If a shard splits during the scan, one part for each new owner
-//! continues at the first key that has not been returned.
+//! The scan has one part for each shard's hash range. If a shard splits during the scan, its part is replaced by one
+//! part per new owner. These parts continue at the first key that has not been returned.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -44,11 +44,11 @@ pub struct Scan {
     /// reads a snapshot.
     scan_id: u64,
     slice_count: u32,
-    /// The number of stale parts when the scan ended.
+    /// How many parts of the scan may have returned stale items, counted when the scan ended.
     stale_parts: usize,
     /// A cache of the versions by slice. Each new page resets it.
     versions: OnceLock<BTreeMap<u32, ShardVersion>>,
-    /// The runtime that sends the releases when the scan is dropped.
+    /// The runtime that releases the pinned views when the scan is dropped.
     runtime: Option<Handle>,
     /// Created by the first call of `next`, so that starting a scan needs no shard map.
     merge: Option<Merge>,
@@ -296,7 +296,7 @@ pub(crate) async fn read_pages(
     pages.into_iter().collect::<Result<Vec<_>>>().map(join_pages)
 }
 
-/// Releases pinned views. A view whose request fails expires later.
+/// Releases pinned views. If a release request fails, its view expires later.
 pub(crate) async fn release(cluster: Arc<Cluster>, requests: Vec<v1::Scan>, timeout: Option<Duration>) {
     let send_one = move |cluster, request| send(cluster, request, timeout);
     in_parallel(requests, RELEASES_IN_FLIGHT_MAX, send_one, &cluster).await;

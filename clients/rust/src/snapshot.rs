@@ -111,8 +111,8 @@ impl Client {
         Ok(snapshot)
     }
 
-    /// Takes a snapshot that outlasts [`Client::close`]. If the caller is canceled, the snapshot is released when it
-    /// arrives.
+    /// Takes a snapshot that [`Client::close`] does not release. If the caller is canceled, the snapshot is released
+    /// when it arrives.
     pub(crate) async fn take_snapshot(&self, range: ScanOptions) -> Result<Snapshot> {
         joined(tokio::spawn(self.clone().request_snapshot(range)).await)
     }

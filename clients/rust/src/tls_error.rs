@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn certificate_outside_its_validity_period_is_not_a_wrong_cluster() {
+    fn certificate_outside_its_validity_period_is_not_reported_as_wrong_cluster() {
         for (reason, text) in [
             (CertificateError::Expired, "has expired;"),
             (

@@ -105,8 +105,8 @@ struct Shared {
     opened: Instant,
     /// The peer's last activity, in milliseconds since `opened`: it sent bytes, or a blocked write to it made progress.
     active_ms: AtomicU64,
-    /// When the first call that timed out after the peer's last activity began. If there is no such call, this is at
-    /// most `active_ms`.
+    /// The start time of the first call that has timed out since the peer's last activity. If there is no such call,
+    /// this is at most `active_ms`.
     unanswered_since_ms: AtomicU64,
     /// The bytes received so far of an incomplete response.
     partial_response_bytes: AtomicUsize,
@@ -158,7 +158,8 @@ impl Shared {
     }
 }
 
-/// How long a handshake without a cluster id is trusted. After that, the node may have joined a cluster.
+/// How long the client believes a handshake that reported no cluster id. After that, the node may have joined a
+/// cluster.
 const UNJOINED_TRUST_MS: u64 = 100;
 
 /// Opens connections to one cluster.
@@ -242,7 +243,8 @@ impl Connector {
         })
     }
 
-    /// Adds advice to a handshake error: where to find a token if none was given, or that this client has TLS disabled.
+    /// Extends a handshake error with advice: where to find a token if none was given, or a note that this client has
+    /// TLS disabled.
     fn explained(&self, error: Error) -> Error {
         match error {
             Error::InvalidRequest(mut detail) if self.tls.is_none() => {
@@ -444,7 +446,7 @@ impl Link {
                 Some(_) | None => break,
             }
         }
-        // The unsent rest of an abandoned large request would delay all later requests.
+        // If a large request times out before it is fully sent, its remaining bytes would delay all later requests.
         let blocks_others = is_large && self.shared.unsent_bytes.load(Ordering::Relaxed) >= LARGE_BYTES;
         if blocks_others || self.shared.is_peer_dead(began_ms) {
             self.close();
@@ -730,7 +732,7 @@ mod tests {
     }
 
     #[test]
-    fn only_addresses_with_a_zone_are_split() {
+    fn only_ipv6_addresses_with_a_zone_are_split_into_host_and_port() {
         assert_eq!(with_zone("[fe80::1%eth0]:8080"), Some(("fe80::1%eth0", 8080)));
         for plain in ["[fe80::1]:8080", "node1:8080", "10.0.0.1:8080", "[fe80::1%eth0]"] {
             assert_eq!(with_zone(plain), None, "{plain}");

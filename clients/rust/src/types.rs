@@ -237,7 +237,7 @@ impl Add {
         Self { ttl: Some(ttl), ..self }
     }
 
-    /// Does not return the sum, for a token without read permission.
+    /// Makes the add return no sum, so that it works with a token that lacks read permission.
     #[must_use]
     pub fn without_value(self) -> Self {
         Self { return_value: false, ..self }
@@ -303,7 +303,7 @@ impl Patch {
         }
     }
 
-    /// Returns the value that the patch makes of `current`, as the servers compute it. It ignores the condition.
+    /// Returns the result of applying the patch to `current`, as the servers compute it. It ignores the condition.
     ///
     /// # Errors
     /// [`Error::PatchFailed`](crate::Error::PatchFailed) if `current` is not JSON, or
@@ -319,7 +319,8 @@ impl Patch {
     }
 }
 
-/// Any operation of a batch. Programs match [`Operation`] exhaustively, so further kinds are added here.
+/// Any operation of a batch. Existing programs match [`Operation`] exhaustively, so new kinds of operation are added to
+/// this enum instead.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum BatchOperation {

@@ -66,8 +66,8 @@ impl WriteId {
         detail.message += &format!(" (write {} of session {:016x})", self.sequence, self.session);
     }
 
-    /// Reads back the id that [`WriteId::attach_to`] wrote, and ignores the rest of the message. For compatibility, the
-    /// id cannot be a field: released programs construct and destructure [`Detail`].
+    /// Parses the id that [`WriteId::attach_to`] wrote into the error message, and ignores the rest of the message. The
+    /// id cannot be a field of [`Detail`], because existing programs construct and destructure that struct.
     fn attached_to(detail: &Detail) -> Option<Self> {
         let (_, id) = detail.message.rsplit_once(" (write ")?;
         let (sequence, session) = id.split_once(')')?.0.split_once(" of session ")?;
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn write_age_includes_suspend() {
+    fn write_age_includes_the_time_that_the_machine_was_suspended() {
         let at =
             |monotonic, wall| Clocks { monotonic: Timestamp(monotonic), wall: Duration::from_millis(wall) };
         let sent = at(5_000, 1_000_000);
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn error_identifies_its_write_until_eviction() {
+    fn unresolved_write_can_be_found_from_its_error_until_it_is_evicted() {
         let mut writes = UnresolvedWrites::default();
         let write = |sequence| UnresolvedWrite {
             slice: 3,

@@ -38,7 +38,7 @@ impl<'a> Waiter<'a> {
     /// Pauses after a failed request.
     ///
     /// # Errors
-    /// `error`, if the time is up or waiting does not help.
+    /// Returns `error` if the time limit leaves no time for a retry, or if a retry cannot help.
     pub(crate) async fn pause_after(&mut self, error: Error) -> Result<()> {
         if !error.is_outage() || !self.limit.allows_retry(self.client.cluster().now()) {
             return Err(error);
@@ -49,8 +49,8 @@ impl<'a> Waiter<'a> {
 
 /// Logs an outage, and distinguishes it from a cluster that has not been upgraded.
 ///
-/// Both a starting node and a cluster whose feature version is too low respond with `NOT_READY`. Only the latter serves
-/// reads meanwhile.
+/// Both a starting node and a cluster whose feature version is too low respond with `NOT_READY`. Only the latter still
+/// serves reads, so a probe read distinguishes them.
 pub(crate) struct Outage<'a> {
     client: &'a Client,
     /// The key of the probe read that distinguishes an outage from a cluster that has not been upgraded.
@@ -69,7 +69,7 @@ impl<'a> Outage<'a> {
     /// Waits for `pause` before a failed request is repeated.
     ///
     /// # Errors
-    /// `error`, if the cluster is up but does not support the request.
+    /// Returns `error` if the cluster is up but does not support the request.
     pub(crate) async fn pause(&mut self, error: Error, pause: Duration) -> Result<()> {
         let is_not_ready = error.code() == ErrorCode::NotReady;
         if is_not_ready && self.serves_reads {

@@ -19,7 +19,7 @@ use kritaclient::{
 use fake::{Fake, Fault, refusal, session_refusal};
 
 #[tokio::test]
-async fn put_get_and_delete() {
+async fn client_puts_gets_and_deletes_a_key() {
     let cluster = Fake::start(3, 4).await;
     let client = cluster.client().await;
     let written = client.put("k", "v").await.unwrap();
@@ -71,7 +71,7 @@ async fn rejected_session_is_replaced_if_nothing_was_applied() {
 }
 
 #[tokio::test]
-async fn rejected_session_after_a_lost_attempt_is_unknown() {
+async fn write_has_an_unknown_outcome_if_its_session_is_rejected_after_a_lost_attempt() {
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await;
     client.put("k", "1").await.unwrap();
@@ -101,7 +101,7 @@ async fn failed_resolve_keeps_the_outcome_unknown() {
 }
 
 #[tokio::test]
-async fn rejection_after_a_lost_attempt_is_unknown_only_for_writes() {
+async fn rejection_after_a_lost_attempt_gives_an_unknown_outcome_only_for_writes() {
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await;
     for code in [ErrorCode::PermissionDenied, ErrorCode::InvalidArgument] {
@@ -115,7 +115,7 @@ async fn rejection_after_a_lost_attempt_is_unknown_only_for_writes() {
 }
 
 #[tokio::test]
-async fn calls_without_a_quorum_time_out_with_the_right_code() {
+async fn timeout_error_code_depends_on_whether_the_nodes_responded() {
     let cluster = Fake::start(3, 1).await;
     let mut options = cluster.options();
     options.timeout = Duration::from_millis(500);
@@ -146,7 +146,7 @@ async fn admin_command_waits_a_limited_time_for_an_election() {
 }
 
 #[tokio::test]
-async fn admin_command_rejected_after_a_lost_attempt_is_unknown() {
+async fn admin_command_has_an_unknown_outcome_if_rejected_after_a_lost_attempt() {
     let cluster = Fake::start(2, 1).await;
     let client = cluster.client().await;
     let gone = Fault::Refuse(refusal(ErrorCode::InvalidArgument));
@@ -458,7 +458,7 @@ async fn first_call_connects_with_retries() {
 }
 
 #[tokio::test]
-async fn connection_attempt_outlives_its_caller() {
+async fn connection_attempt_continues_after_its_caller_times_out() {
     let cluster = Fake::start(1, 1).await;
     cluster.greets.send_replace(false);
     let mut options = cluster.options();
@@ -489,7 +489,7 @@ async fn failed_add_names_its_key_and_position() {
 }
 
 #[tokio::test]
-async fn lost_validation_of_read_only_transaction_is_not_unknown_outcome() {
+async fn read_only_transaction_has_no_unknown_outcome_if_its_validation_is_lost() {
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await;
     for result in [Ok(()), Err(Error::new(ErrorCode::Internal, "the function's verdict"))] {

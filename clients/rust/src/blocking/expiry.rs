@@ -18,7 +18,7 @@ use crate::types::{Condition, ReadOptions, WriteOptions, Written};
 /// warning if the lock had been lost.
 #[derive(Debug)]
 pub struct Lock {
-    /// `None` once it is released.
+    /// The async lock, or `None` once it is released.
     lock: Option<crate::Lock>,
     fence: Fence,
     runtime: Arc<Threads>,

@@ -1,4 +1,4 @@
-//! Sends the groups of a batch, and splits a group again if its keys now belong to several shards.
+//! Sends the groups of operations that make up a batch. Splits a group again if its keys now belong to several shards.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ enum Sent {
 }
 
 impl Client {
-    /// Plans and sends operations. Returns one result per operation, in order.
+    /// Splits operations into groups and sends them. Returns one result per operation, in order.
     pub(super) async fn grouped<O>(
         &self,
         operations: &[O],
@@ -114,7 +114,7 @@ impl Client {
         }
         match (error.code(), self.cluster.ring().and_then(|ring| group.divide(&ring))) {
             (ErrorCode::RangeMoved, Some(groups)) => Sent::Again(groups),
-            // The new groups get new request ids, so the old request must never be applied.
+            // The new groups get new request ids, so first make sure that the old request can never be applied.
             (ErrorCode::UnknownOutcome, Some(groups)) => match Box::pin(self.resolve(&error)).await {
                 Ok(None) => Sent::Again(groups),
                 Ok(Some(version)) => Sent::Done(outcomes_of_puts(group, version).ok_or(error)),

@@ -187,7 +187,7 @@ impl Client {
         Ok(self.verify_index_on(name, shards).await)
     }
 
-    /// Like [`Client::verify_index`], for some shards.
+    /// Like [`Client::verify_index`], but checks only the given shards.
     pub async fn verify_index_on(&self, name: &str, shards: Vec<u32>) -> Vec<(u32, Result<IndexCheck>)> {
         let verify = |_: Arc<Cluster>, shard: u32| {
             let (client, name) = (self.clone(), name.to_owned());

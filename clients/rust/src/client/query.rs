@@ -1,4 +1,4 @@
-//! Queries, reverse scans, counts and range deletes on tokio. The decisions are in [`crate::core::query`].
+//! Queries, reverse scans, counts and range deletes on tokio. The paging logic is in [`crate::core::query`].
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -43,7 +43,8 @@ impl Client {
         self.query(Query::from(options).reverse())
     }
 
-    /// Counts the keys that match a [`Query`] or [`ScanOptions`] on the servers. The time grows with the keys examined.
+    /// Counts the keys that match a [`Query`] or [`ScanOptions`]. The servers do the counting, and its duration grows
+    /// with the number of keys that they examine.
     pub async fn count(&self, query: impl Into<Query>) -> Result<u64> {
         Ok(self.count_explained(query).await?.0)
     }
@@ -53,11 +54,12 @@ impl Client {
         self.results(query.into(), Pager::counting).into_count().await
     }
 
-    /// Deletes all keys that start with `prefix`, which must not be empty, and returns their number. Requires read and
-    /// write permission.
+    /// Deletes all keys that start with `prefix`, which must not be empty, and returns how many were deleted. Requires
+    /// read and write permission.
     ///
-    /// It is not atomic. Every key that existed at the start and was not written meanwhile is deleted, and others may
-    /// be. The timeout applies to each of its requests. The number is too low if one of them had to be repeated.
+    /// The delete is not atomic. Every key that existed at the start and was not written meanwhile is deleted; keys
+    /// written meanwhile may or may not be. The timeout applies to each of its requests. The count is too low if a
+    /// request had to be repeated.
     ///
     /// # Errors
     /// Unlike with other writes, some keys may have been deleted. It is safe to repeat the call.
@@ -66,12 +68,12 @@ impl Client {
     }
 
     /// Like [`Client::delete_prefix`], for the keys from `start`, inclusive, to `end`, exclusive. One of the bounds may
-    /// be empty, which means open.
+    /// be empty, which leaves that side unbounded.
     pub async fn delete_range(&self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Result<u64> {
         self.delete_to_end(RangeDelete::range(start, end)).await
     }
 
-    /// Deletes the next keys of a range with one request, for callers that show progress. Call it until
+    /// Deletes one batch of keys from a range with a single request, for callers that show progress. Call it until
     /// [`RangeDelete::is_done`]. After an error, the next call continues from the same position.
     pub async fn delete_next(&self, delete: &mut RangeDelete) -> Result<()> {
         let Some(request) = delete.request()? else { return Ok(()) };
@@ -131,8 +133,8 @@ impl Snapshot {
     }
 }
 
-/// A query in progress: a [`Stream`] of its items. It holds at most one page, and nothing on the servers. An error ends
-/// it; to resume, start a new query after [`QueryResults::cursor`].
+/// A query in progress: a [`Stream`] of its items. It buffers at most one page, and holds no resources on the servers.
+/// An error ends the stream; to resume, start a new query after [`QueryResults::cursor`].
 pub struct QueryResults {
     cluster: Arc<Cluster>,
     timeout: Option<Duration>,
@@ -181,8 +183,8 @@ impl QueryResults {
     }
 
     /// Returns the cursor from which [`Query::after`] continues without skipping an item, or `None` once the whole
-    /// range has been returned. The cursor is exact at the limit, after a page and after an error. In the middle of a
-    /// page, it points to the start of that page.
+    /// range has been returned. At the query's limit, at the end of a page and after an error, the cursor repeats no
+    /// item. In the middle of a page, it points to the start of that page.
     pub fn cursor(&self) -> Option<&str> {
         self.unread.as_ref().map_or(self.pager.cursor(), |unread| unread.cursor_before.as_deref())
     }
@@ -267,7 +269,7 @@ fn limited(query: Query) -> Query {
     Query { limit: query.limit.or(Some(PAGE_LIMIT_DEFAULT)), ..query }
 }
 
-/// Adds a range delete's progress to an error that may have interrupted it.
+/// Adds the number of keys deleted so far to an error that may have interrupted a range delete.
 fn partly_deleted(error: Error, deleted: u64) -> Error {
     let may_have_deleted = matches!(error, Error::Unavailable(_)) && error.code() != ErrorCode::NotReady;
     if deleted == 0 && !may_have_deleted {

@@ -18,8 +18,9 @@ impl Client {
         Shard::all_in(&status).map_err(|error| Error::new(ErrorCode::NotReady, error.to_string()))
     }
 
-    /// Starts a job that moves the part of a shard's hash range from `position` on to a new shard, and returns the
-    /// job's number. By default the range is halved at a slice boundary. Requires admin permission on all keys.
+    /// Starts a job that splits a shard, and returns the job's number. The part of the hash range that starts at
+    /// `position` moves to a new shard. By default the range is halved at a slice boundary. Requires admin permission
+    /// on all keys.
     ///
     /// # Errors
     /// Those of [`Client::change_cluster`].
@@ -27,8 +28,9 @@ impl Client {
         Ok(self.change_cluster(Change::Split(v1::ClusterSplit { shard, position })).await?.job)
     }
 
-    /// Starts a job that moves a shard's hash range to an adjacent shard and then removes it, and returns the job's
-    /// number. By default the neighbour with the smaller range takes it. Requires admin permission on all keys.
+    /// Starts a job that moves a shard's hash range to an adjacent shard and then removes the emptied shard. Returns
+    /// the job's number. By default the range moves to the neighbour with the smaller range. Requires admin permission
+    /// on all keys.
     ///
     /// # Errors
     /// Those of [`Client::change_cluster`].

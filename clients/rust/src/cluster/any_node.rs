@@ -1,5 +1,5 @@
-//! Sends the requests of queries, range deletes and indexes, which any node serves, and recognizes a node whose release
-//! has none of them.
+//! Sends the requests for queries, range deletes and indexes, which any node can serve. Detects a node that is too old
+//! to support them.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ impl Cluster {
     pub(crate) async fn run_anywhere(&self, request: Request, timeout: Option<Duration>) -> Result<Response> {
         let mut call = self.call(CallKind::Read, timeout);
         if matches!(request, Request::DeleteRange(_)) {
-            // Use long attempts, because keys that an attempt deletes after it has timed out are missing from the
+            // Use a long timeout per attempt. If an attempt times out, the keys that it deletes are missing from the
             // count.
             call = call.with_long_attempts();
         }
@@ -32,13 +32,14 @@ impl Cluster {
         }
     }
 
-    /// Replaces the error of a node that is too old for queries, patches and indexes. An old node rejects them with the
-    /// same code that a newer node uses for a malformed request. A probe that is always valid distinguishes the two.
+    /// Replaces the error with a clearer one if the node is too old for queries, patches and indexes. An old node
+    /// rejects them with the same code that a newer node uses for a malformed request. A probe request that is always
+    /// valid distinguishes the two cases.
     pub(crate) async fn explain_rejection(&self, slice: u32, error: Error) -> Error {
         if !matches!(error, Error::InvalidRequest(_)) {
             return error;
         }
-        // With a name that probably matches no index, the node contacts no shard.
+        // The probe names an index that probably does not exist, so that the node need not contact any shard.
         let probe = Request::ListIndexes(v1::ListIndexes { name: "probe".to_owned(), timeout_ms: 0 });
         let call = self.call(CallKind::Read, Some(PROBE_TIMEOUT));
         // Boxed, so that the futures of successful calls stay small.

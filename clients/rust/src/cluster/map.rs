@@ -64,7 +64,8 @@ impl Cluster {
         let result = match tokio::time::timeout_at(until, self.find_status()).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(error),
-            // The timeout is not cached, because another caller may have a later deadline.
+            // Do not store this timeout as the refresh's shared result, because another caller may have a later
+            // deadline.
             Err(_) => return Err(late()),
         };
         refreshed.last = Some((Instant::now(), result.clone()));

@@ -47,8 +47,8 @@ impl Recipient {
         }
     }
 
-    /// Whether the seed node behind `link` may receive a request for `target`. A seed can stand in for a member only if
-    /// it has identified itself.
+    /// Whether the seed node behind `link` may receive a request for `target`. A seed can receive a request for a
+    /// specific member only if it has identified itself as that member.
     fn accepts_seed(&self, link: &Link, target: &Target) -> bool {
         let is_identified = !matches!(self, Self::Member(_)) || link.node_number().is_some();
         is_identified && self.accepts(link, target)
@@ -88,7 +88,8 @@ impl Cluster {
         self.options.nodes.iter().any(|seed| seed == address)
     }
 
-    /// Resolves an address that the caller named. A member's advertised address stands for that member.
+    /// Returns the target and the recipient for an address that the caller gave. If a member advertises that address,
+    /// the request is for that member.
     pub(crate) fn resolve_address(&self, address: &str) -> (Target, Recipient) {
         let target = |node_number| Target { node_number, address: address.to_owned(), core: None };
         let state = self.state();
@@ -102,7 +103,8 @@ impl Cluster {
     /// Returns a connection for a request to `target`. `time_left` is how long the caller will wait for it.
     ///
     /// # Errors
-    /// Why the target's own address is unusable, if no seed can be used either.
+    /// Neither the target's own address nor a seed can be used. The error describes the failure of the target's
+    /// address.
     pub(super) async fn route(
         &self,
         target: &Target,
@@ -147,7 +149,8 @@ impl Cluster {
         match (own.expect("the target is a candidate").1, on_mismatch) {
             (Unusable::Failed(error), OnMismatch::Send | OnMismatch::Fail) => Err(error),
             (Unusable::Mismatch(link), OnMismatch::Send) => {
-                // A connection that predates the node's membership may just have been closed.
+                // Reconnect if needed: the connection may just have been closed because it was opened before the node
+                // joined the cluster.
                 let link =
                     if link.is_open() { link } else { self.pool.link(&target.address, target.core).await? };
                 Ok(Route { target: target.clone(), link })
@@ -186,7 +189,8 @@ impl Cluster {
         Route { target: target.clone(), link }
     }
 
-    /// The seeds that may stand in for `target`, best first: the target itself, then other connected nodes.
+    /// Returns the seeds that may receive a request for `target`, best first: a seed that leads to the target itself,
+    /// then other connected seeds.
     fn seeds_for(&self, target: &Target, recipient: &Recipient) -> Vec<String> {
         let state = self.state();
         let is_advertised = |seed: &str| {
@@ -195,8 +199,8 @@ impl Cluster {
         let mut seeds = Vec::new();
         for seed in self.options.nodes.iter().filter(|seed| **seed != target.address) {
             let open = self.pool.open_link(seed, None);
-            // A seed with an advertised address is another member. If that seed is not connected, it may be down, and
-            // the caller's failover would find a live member sooner.
+            // A seed whose address the cluster advertises is a member other than the target. If that seed is not
+            // connected, it may be down, and the caller's failover would find a live member sooner.
             let is_candidate = match recipient {
                 Recipient::Address => false,
                 Recipient::AnyNode(_) => open.is_some() || !is_advertised(seed),
@@ -224,7 +228,7 @@ impl Cluster {
             Plan::Bypass => {}
             Plan::BypassAndProbe => {
                 self.connect_in_background(&target.address, target.core);
-                // With one tunnel per node, one of the other seeds is the target.
+                // Connect to all seeds too: if there is one tunnel per node, one of them leads to the target.
                 seeds.iter().for_each(|seed| self.connect_in_background(seed, None));
             }
         }

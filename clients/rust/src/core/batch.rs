@@ -142,7 +142,8 @@ pub fn plan_chunks<O: Plannable>(operations: &[O], slice_count: u32) -> Plan {
             plan.groups.push(group);
         }
     }
-    // The caller's order interleaves the shards, so that the chunks in flight are spread over the cluster.
+    // Sorting by position in the caller's list interleaves the shards, so that the chunks in flight are spread over the
+    // cluster.
     plan.groups.sort_by_key(|group| group.positions[0]);
     plan.refused.sort_by_key(|(position, _)| *position);
     plan
@@ -427,7 +428,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_operation_is_planned_once(keys in prop::collection::vec(0u32..3000, 0..2000), slice_count in 1u32..9) {
+        fn batch_plan_contains_each_operation_exactly_once(
+            keys in prop::collection::vec(0u32..3000, 0..2000),
+            slice_count in 1u32..9
+        ) {
             let operations = puts(&keys, 3);
             let chunks = plan_chunks(&operations, slice_count);
             check(&chunks, &operations, slice_count);
@@ -437,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn only_chunks_of_gets_are_halved() {
+    fn only_non_atomic_groups_of_gets_can_be_split_in_half() {
         let gets: Vec<_> = (0..5).map(|key| Operation::get(key.to_string())).collect();
         let [first, second] = plan_chunks(&gets, 1).groups[0].halves().expect("a chunk of gets can be split");
         assert_eq!((&first.positions[..], &second.positions[..]), (&[0, 1][..], &[2, 3, 4][..]));

@@ -13,8 +13,8 @@ use crate::core::message::ServerError;
 use crate::core::retry::{RetryPolicy, milliseconds};
 use crate::error::{Detail, Error};
 
-/// The number of consecutive redirects that are followed without a backoff. More suggest that the nodes disagree about
-/// the leader, so waiting is better.
+/// The number of consecutive redirects that are followed without a backoff. Further redirects suggest that the nodes
+/// disagree about the leader, so the client waits before it follows them.
 const IMMEDIATE_REDIRECTS_MAX: u32 = 3;
 
 /// The number of quick retries of a misrouted request. A moving hash range has no owner for a few commits, so these
@@ -38,7 +38,7 @@ const STORED_BYTES_PER_MS: u64 = 4 * 1024;
 /// out on the client, and turn a write that is known to be unapplied into an unknown outcome.
 const LOCK_WAIT_MS_MIN: u64 = 500;
 
-/// The advice that follows the name of a contended key in the error of a transaction that timed out.
+/// The advice in the error of a transaction that timed out on a contended key. It follows the key's name.
 pub(crate) const ADD_ADVICE: &str = "if the key is a counter or a balance, use add instead of reading it";
 
 /// The kind of a call.
@@ -93,8 +93,8 @@ pub enum Next {
 pub struct Retry {
     /// The backoff in milliseconds.
     pub pause_ms: u64,
-    /// If set, retry in a new session, opened at this log time of the shard. The old session is known to have applied
-    /// nothing.
+    /// If set, retry in a new session, which is opened with this value as the shard's log time. The write is known not
+    /// to have been applied in the old session.
     pub new_session_at_ms: Option<u64>,
     /// Refresh the shard map first, because the leader is unreachable or unknown.
     pub refresh: bool,
@@ -151,7 +151,8 @@ impl Call {
         }
     }
 
-    /// Lets one attempt use a third of the call's time, for a request that takes the cluster many round trips.
+    /// Lets one attempt use a third of the call's timeout. Use it for a request that needs many round trips inside the
+    /// cluster.
     #[must_use]
     pub fn with_long_attempts(mut self) -> Self {
         let third = std::time::Duration::from_millis(self.deadline.since(self.began) / 3);
@@ -172,7 +173,7 @@ impl Call {
         u32::try_from(self.wait_until.since(now)).unwrap_or(u32::MAX)
     }
 
-    /// Makes the error of a lock wait suggest `add`, for a transaction that reads and writes the same key.
+    /// Makes the error for a lock timeout suggest `add`. Use it for a transaction that reads and writes the same key.
     #[must_use]
     pub(crate) fn with_add_advice(mut self) -> Self {
         self.contention_advice = Some(ADD_ADVICE);
@@ -220,8 +221,8 @@ impl Call {
             Attempt::NotSent(error) => {
                 let is_final = match &error {
                     Error::Unavailable(_) => false,
-                    // Another node has accepted this client, so this one may be an unrelated node at a former member's
-                    // address.
+                    // Another node has already accepted this client's handshake, so the node that rejects it may be an
+                    // unrelated one at a former member's address.
                     Error::Configuration(_) | Error::Denied(_) => {
                         self.refusals += 1;
                         self.refusals >= REFUSALS_MAX
@@ -260,7 +261,8 @@ impl Call {
     /// [`crate::core::routing::is_divided`].
     ///
     /// # Errors
-    /// `RANGE_MOVED` if the caller should plan the request again, or an unknown outcome that it must resolve first.
+    /// `RANGE_MOVED` if the caller should plan the request again. An unknown outcome if the caller must first resolve
+    /// an earlier attempt.
     pub fn check_route(&self, is_divided: impl FnOnce() -> bool) -> Result<(), Error> {
         match self.is_misrouted && is_divided() {
             true => {
@@ -323,7 +325,8 @@ impl Call {
         }
         self.last = Some(last);
         if error.message.contended {
-            // The node is responsive, and a longer attempt does not lose its place in the lock queue as often.
+            // The node is responsive, so double the timeout. Each attempt that times out loses its place in the lock
+            // queue.
             self.policy.attempt_timeout = self.policy.attempt_timeout.saturating_mul(2);
         }
         match error.code {
@@ -425,7 +428,7 @@ impl Call {
         if !has_leader_hint {
             return self.misrouted(error, now, random);
         }
-        // Refresh the map, because the hints may refer to a shard that the map does not show as the owner.
+        // Refresh the map, because the leader hints may refer to a shard that the map does not show as the keys' owner.
         let pause_ms = self.next_pause_ms(random).max(error.message.retry_after_ms.into());
         self.retry(
             Retry { pause_ms, new_session_at_ms: None, refresh: true, avoid: false, is_charged: true },
@@ -433,7 +436,8 @@ impl Call {
         )
     }
 
-    /// The node knows no leader for the request's keys: they are moving, or their shard is electing one.
+    /// Handles a rejection by a node that knows no leader for the request's keys: they are moving, or their shard is
+    /// electing a leader.
     fn misrouted(&mut self, error: &ServerError, now: Timestamp, random: u64) -> Next {
         self.is_misrouted = true;
         if self.brief_pauses == BRIEF_PAUSES_MAX {
@@ -526,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_attempts_determine_the_outcome() {
+    fn sequence_of_failed_attempts_determines_the_retry_or_final_error() {
         use ErrorCode as E;
         // Each case has a name, the kind of call, its failed attempts, and its final error (`None` if it retries).
         let cases: [(&str, CallKind, Vec<Attempt>, Option<E>); 18] = [
@@ -587,7 +591,7 @@ mod tests {
     }
 
     #[test]
-    fn moving_range_is_retried_promptly_with_a_new_map() {
+    fn request_to_a_moving_range_is_retried_promptly_with_a_new_map() {
         for code in [ErrorCode::NotLeader, ErrorCode::RangeMoved] {
             let mut call = Call::new(WRITE, RetryPolicy::default(), Timestamp(0), 60_000);
             for random in 0..u64::from(BRIEF_PAUSES_MAX) {
@@ -604,7 +608,7 @@ mod tests {
     }
 
     #[test]
-    fn divided_write_has_unknown_outcome_after_a_lost_attempt() {
+    fn write_across_a_shard_split_has_an_unknown_outcome_after_a_lost_response() {
         let end = |attempts: Vec<Attempt>| {
             let mut call = Call::new(WRITE, RetryPolicy::default(), Timestamp(0), 60_000);
             attempts.into_iter().for_each(|attempt| drop(call.failed(attempt, Timestamp(1), 0)));
@@ -626,7 +630,7 @@ mod tests {
     }
 
     #[test]
-    fn long_poll_has_its_timeout_on_top_of_the_remaining_wait() {
+    fn long_poll_adds_its_remaining_wait_to_the_timeout() {
         let call = Call::new(CallKind::Read, RetryPolicy::default(), Timestamp(0), 500);
         let call = call.with_wait(30_000, Timestamp(0));
         let times = [0, 20_000, 30_400, 30_500]
@@ -684,7 +688,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ambiguous_write_always_ends_as_unknown(
+        fn write_that_may_have_been_applied_fails_with_an_unknown_outcome(
             attempts in prop::collection::vec((any_attempt(), 0u64..500), 1..100),
             timeout_ms in 1u64..20_000,
             randoms: u64,
@@ -730,7 +734,9 @@ mod tests {
         }
 
         #[test]
-        fn read_never_ends_as_unknown(attempts in prop::collection::vec(any_attempt(), 1..100)) {
+        fn read_never_fails_with_an_unknown_outcome(
+            attempts in prop::collection::vec(any_attempt(), 1..100)
+        ) {
             let mut call = Call::new(CallKind::Read, RetryPolicy::default(), Timestamp(0), 1_000_000);
             for attempt in attempts {
                 if let Next::Fail(error) = call.failed(attempt, Timestamp(1), 1) {

@@ -63,7 +63,7 @@ impl Merge {
     /// Returns the pages to request now, each only once. Pass the responses to [`Merge::page`].
     pub fn fetches(&mut self) -> Vec<Fetch> {
         let mut fetches = self.pages.all_fetches();
-        // With `as_of`, a shard has a version before its first page.
+        // After a call of `as_of`, a shard's version is known before its first page arrives.
         for fetch in &mut fetches {
             fetch.applied_index = self.versions.get(&fetch.shard).map_or(0, |version| version.applied_index);
         }
@@ -93,7 +93,7 @@ impl Merge {
         self.pages.next_item()
     }
 
-    /// The log position of each shard that has responded.
+    /// Returns the log position at which each shard is read, for the shards that have responded.
     pub fn versions(&self) -> &BTreeMap<u32, ShardVersion> {
         &self.versions
     }
@@ -116,7 +116,7 @@ impl Merge {
         by_slice
     }
 
-    /// The shards that are not exhausted.
+    /// Returns the shards that have not been read to the end.
     pub fn open_shards(&self) -> Vec<u32> {
         self.pages.open_shards()
     }
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_version_reports_its_first_key() {
+    fn merge_reports_the_key_at_which_a_shard_switched_to_newer_data() {
         let mut merge = Merge::new(1, &Bytes::new());
         let page = |key: &[u8], applied_index| v1::ScanReply {
             items: vec![item(key)],

@@ -54,11 +54,11 @@ pub enum Request {
     Watch(v1::Watch),
     /// Reads one page of a range across all shards.
     Query(Box<v1::Query>),
-    /// Deletes the next keys of a range. It is safe to retry.
+    /// Deletes one batch of keys from a range. It is safe to retry.
     DeleteRange(v1::DeleteRange),
     /// Lists the secondary indexes.
     ListIndexes(v1::ListIndexes),
-    /// Checks the next keys of a shard against an index.
+    /// Checks one batch of a shard's keys against an index.
     VerifyIndex(v1::VerifyIndex),
 }
 
@@ -466,7 +466,7 @@ impl ServerError {
         self.code == ErrorCode::UnknownOutcome && self.message.log_time_ms != 0
     }
 
-    /// Converts it into a client error.
+    /// Converts the server's error into a client error.
     pub fn to_error(&self) -> Error {
         let detail = Detail {
             code: self.code,

@@ -1,10 +1,10 @@
-//! Reads by hash range: the views of a snapshot, and the pages of a range that several shards share.
+//! Reads by hash range: the per-shard views of a snapshot, and the joining of pages when a range spans several shards.
 
 use krita_proto::ring::{HashRange, slice_at};
 
 use crate::v1::{self, TakeSnapshotReplyExt, ViewExt};
 
-/// One shard's view in a snapshot. It keeps its hash range if shards split or merge later.
+/// One shard's view in a snapshot. Its hash range does not change if shards split or merge later.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct SnapshotPart {
@@ -92,8 +92,8 @@ pub fn page_in(range: HashRange, slice_count: u32, page: &v1::Scan) -> v1::Scan 
     }
 }
 
-/// Combines pages of disjoint hash ranges that have the same start key. The result stops where the earliest unfinished
-/// page ends, because that page's range may have more keys before the later keys of the other pages.
+/// Combines pages that cover disjoint hash ranges and start at the same key. The result stops at the lowest key at
+/// which an unfinished page ends, because the keys that follow in that page's hash range are not known yet.
 pub fn join_pages(mut pages: Vec<v1::ScanReply>) -> v1::ScanReply {
     if pages.len() == 1 {
         return pages.remove(0);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_must_cover_the_ring() {
+    fn snapshot_views_must_cover_the_whole_hash_ring() {
         assert!(snapshot(&[]).is_some() && snapshot(&[(0, 9, 1), (10, u64::MAX, 1)]).is_some());
         assert!(snapshot(&[(0, 8, 1), (10, u64::MAX, 1)]).is_none());
         assert!(snapshot(&[(10, u64::MAX, 1), (0, 9, 1)]).is_none());
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn divided_slice_is_read_from_each_view() {
+    fn slice_shared_by_shards_is_read_from_the_view_of_each_shard() {
         let views = snapshot(&[(0, 9, 7), (10, u64::MAX, 8)]).unwrap();
         let read = |slice| {
             let requests = views.requests(HashRange::of_slice(slice, 2), &v1::Scan::default());

@@ -25,7 +25,7 @@ const STALLS_MAX: u32 = 3;
 pub struct Pager {
     /// The fields that all requests of the query share.
     template: v1::Query,
-    /// Whether the filter is within its limits.
+    /// An error if the filter exceeds a limit.
     validity: Result<()>,
     page_items: u32,
     /// The number of items that the limit still allows.
@@ -108,7 +108,7 @@ impl Pager {
     /// # Errors
     /// The reply has more items than were requested, or the replies make no progress.
     pub fn received(&mut self, reply: v1::QueryReply) -> Result<QueryPage> {
-        // The cursor follows the last item, so dropping the surplus would skip keys.
+        // The cursor points after the reply's last item, so dropping the extra items would skip keys.
         if reply.items.len() > self.items_max() as usize {
             return Err(Error::new(ErrorCode::Internal, "the node returned more items than were requested"));
         }
@@ -137,7 +137,7 @@ impl Pager {
         self.count
     }
 
-    /// The explanation of the pages received so far.
+    /// How the servers evaluated the pages received so far.
     pub fn explanation(&self) -> &Explanation {
         &self.explanation
     }
@@ -163,7 +163,8 @@ impl RangeDelete {
         Self::new(v1::DeleteRange { prefix: prefix.into(), ..v1::DeleteRange::default() })
     }
 
-    /// Deletes the keys from `start`, inclusive, to `end`, exclusive. One of the bounds may be empty, which means open.
+    /// Deletes the keys from `start`, inclusive, to `end`, exclusive. One of the bounds may be empty, which leaves that
+    /// side unbounded.
     pub fn range(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         Self::new(v1::DeleteRange { start: start.into(), end: end.into(), ..v1::DeleteRange::default() })
     }
@@ -219,7 +220,8 @@ impl RangeDelete {
 
 #[derive(Clone, Debug)]
 enum Position {
-    /// An empty cursor is the start of the range. `stalls` replies in a row have returned this cursor again.
+    /// Continue after this cursor; an empty one means the start of the range. `stalls` counts the consecutive replies
+    /// that did not advance it.
     After {
         cursor: String,
         stalls: u32,
@@ -279,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_page_with_a_cursor_continues_after_it() {
+    fn query_continues_from_the_cursor_of_an_empty_page() {
         let mut pager = Pager::new(Query::prefix("a"));
         assert_eq!(pager.received(reply(0, "one")).unwrap().cursor.as_deref(), Some("one"));
         assert_eq!(next(&pager), Some(("one".to_owned(), PAGE_ITEMS_DEFAULT)));
@@ -288,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn last_request_asks_only_for_the_rest_of_the_limit() {
+    fn last_request_fetches_only_the_items_that_the_limit_still_allows() {
         let mut pager = Pager::new(Query::prefix("a").limit(5).after("zero"));
         assert_eq!(next(&pager), Some(("zero".to_owned(), 5)));
         pager.received(reply(3, "one")).unwrap();
@@ -318,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn filter_over_a_limit_is_never_sent() {
+    fn oversized_filter_is_rejected_before_sending() {
         let filter = krita_json::Field::new("a").one_of(0..=krita_json::FILTER_CONSTANTS_MAX as u64);
         let error = Pager::new(Query::prefix("a").filter(filter)).request().unwrap_err();
         assert_eq!(error.code(), ErrorCode::InvalidArgument);
@@ -339,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn range_delete_follows_cursors_and_sums_the_keys() {
+    fn range_delete_follows_cursors_and_counts_the_deleted_keys() {
         let mut delete = RangeDelete::prefix("a");
         for (sent, returned) in [("", "one")].into_iter().chain([("one", "one"); 5]).chain([("one", "")]) {
             assert_eq!(delete.request().unwrap().unwrap().cursor, sent);

@@ -99,7 +99,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pauses_grow_within_their_bounds(pauses in 0u32..100, random: u64) {
+        fn backoff_grows_within_its_bounds(pauses in 0u32..100, random: u64) {
             let policy = RetryPolicy::default();
             let pause = policy.pause_ms(pauses, random);
             let bound = (20u64 << pauses.min(20)).min(500);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn successes_earn_retries() {
+    fn successful_calls_refill_the_retry_budget() {
         let mut budget = RetryBudget::new(Timestamp(0));
         for _ in 0..1_000 {
             assert_eq!(budget.take(Timestamp(0)), 0);

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn data_is_routed_by_anchor_and_admin_requests_by_shard() {
+    fn data_requests_are_routed_by_anchor_and_admin_requests_by_shard_number() {
         let settle = |position| Request::Settle(v1::Settle { shard: 1, position, ..Default::default() });
         let verify = Request::Verify(v1::Verify { shard: 7, timeout_ms: 0 });
         let requests = [put(4), put(9), settle(position_of(&put(9))), settle(None), verify];
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_and_live_scans_can_be_divided() {
+    fn only_batches_and_non_snapshot_scans_are_split_between_shards() {
         let batch = |shards: &[u32]| {
             let get = |shard: &u32| Wire::Get(v1::OperationGet { key: key_on(*shard), shared: false });
             let operations = shards.iter().map(|shard| v1::Operation { operation: Some(get(shard)) });

@@ -27,7 +27,7 @@ pub const REGISTRATION_MS: u64 = 20_000;
 /// minutes.
 const IDLE_MS: u64 = 540_000;
 
-/// A session that is blocked by slow writes is replaced only once it has this age. This limits the number of abandoned
+/// The minimum age at which a session that is blocked by slow writes is replaced. It limits the number of abandoned
 /// sessions that the shard retains.
 const BLOCKED_AGE_MS_MIN: u64 = 1_000;
 
@@ -46,8 +46,8 @@ pub struct LogClock {
 }
 
 impl LogClock {
-    /// Records a log time reported by a server. The estimate never decreases: nodes differ slightly, and the latest
-    /// time is the safe one.
+    /// Records a log time reported by a server. The estimate never decreases: the nodes' times differ slightly, and the
+    /// highest is the safe one to use.
     pub fn learn(&mut self, log_time_ms: u64, now: Timestamp) {
         if log_time_ms > self.estimate(now) {
             *self = Self { reported_ms: log_time_ms, at: now };
@@ -123,7 +123,8 @@ impl Session {
 #[derive(Debug, Default)]
 pub struct Sessions {
     clock: LogClock,
-    /// The log time of each slice whose shard has rejected a session. That time may differ greatly from `clock`.
+    /// A separate log time estimate for each slice whose shard has rejected a session. That shard's time may differ
+    /// greatly from `clock`.
     shard_clocks: BTreeMap<u32, LogClock>,
     /// The current sessions, by scope and lane.
     by_scope: BTreeMap<(SessionScope, u8), Session>,
@@ -199,8 +200,8 @@ impl Sessions {
         })
     }
 
-    /// Returns the request id for an attempt. The session and sequence number are the same for every attempt; the other
-    /// fields only become stricter.
+    /// Returns the request id for an attempt. The session and sequence number are the same for every attempt. A later
+    /// attempt may acknowledge more sequence numbers, or no longer request registration.
     pub fn request_id(&self, ticket: &Ticket) -> v1::RequestId {
         let current = self.current(ticket);
         v1::RequestId {
@@ -232,8 +233,8 @@ impl Sessions {
         }
     }
 
-    /// Records that a write's outcome is unknown. Later writes use a new session, so the shard retains this one's
-    /// record.
+    /// Records that a write's outcome is unknown. Later writes use a new session, so that the shard retains its record
+    /// of this write.
     pub fn leave(&mut self, ticket: &Ticket) {
         if self.current(ticket).is_some() {
             self.by_scope.remove(&(ticket.scope, ticket.lane));
@@ -267,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_request_registration_until_one_succeeds() {
+    fn session_requests_registration_until_a_write_succeeds() {
         let mut sessions = sessions();
         let first = sessions.begin(1, Timestamp(500), 77).unwrap();
         let second = sessions.begin(1, Timestamp(600), 78).unwrap();
@@ -351,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn rejection_opens_only_one_new_session() {
+    fn repeated_rejections_of_a_session_open_only_one_new_session() {
         let mut sessions = sessions();
         let first = sessions.begin(1, Timestamp(0), 77).unwrap();
         let second = sessions.begin(1, Timestamp(0), 78).unwrap();

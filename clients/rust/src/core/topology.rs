@@ -97,7 +97,7 @@ pub struct Topology {
     places: BTreeMap<u32, Placement>,
     /// The nodes that failed recently, each with the time until which the client prefers other nodes.
     suspects: BTreeMap<u32, Timestamp>,
-    /// The length of each node's latest suspicion. It is cleared when the node responds.
+    /// How long each node was last deprioritized after a failure. A node's entry is cleared when it responds.
     suspicions_ms: BTreeMap<u32, u64>,
     /// When the next periodic refresh is due. `None` until the first call of `is_old`.
     old_at: Option<Timestamp>,
@@ -107,7 +107,7 @@ pub struct Topology {
 /// missed all of those changes could no longer find the cluster.
 const AGE_MAX_MS: u64 = 10_000;
 
-/// The initial and the maximum period for which the client prefers other nodes to a failed one. Each attempt on a node
+/// The initial and the maximum period for which the client deprioritizes a node that has failed. Each attempt on a node
 /// that is still down can cost a call two seconds.
 const SUSPICION_MS_MIN: u64 = 1_000;
 const SUSPICION_MS_MAX: u64 = 32_000;
@@ -229,8 +229,8 @@ impl Topology {
         }
         place.leader = hint.node_number;
         place.core = u16::try_from(hint.core).ok();
-        // Another node has just been in contact with this leader. If it is down anyway, the next attempt suspects it
-        // again.
+        // Another node has just been in contact with this leader, so stop avoiding it. If the leader is down anyway,
+        // the next failed attempt makes it a suspect again.
         self.clear_suspicion(hint.node_number);
         is_newer || !self.members.contains_key(&hint.node_number)
     }
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn target_is_the_leader_and_its_core() {
+    fn request_is_routed_to_the_core_of_the_shard_leader() {
         let topology = Topology::new(&status(1, &[2, 3])).unwrap();
         let target = topology.target(1, None, 0, NOW).unwrap();
         assert_eq!(target, Target { node_number: 2, address: "n2".into(), core: Some(1) });
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn suspicion_doubles_with_each_failure() {
+    fn failed_node_is_avoided_twice_as_long_after_each_failure() {
         let mut topology = Topology::new(&status(1, &[2])).unwrap();
         let is_chosen = |topology: &Topology, at| {
             (0..3).any(|rotation| topology.target_of_any(1, None, rotation, at).unwrap().node_number == 3)
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn hints_update_the_map_and_trigger_one_refresh() {
+    fn leader_hints_update_the_shard_map_and_trigger_one_refresh() {
         let mut topology = Topology::new(&status(5, &[2])).unwrap();
         let hint =
             |node_number, epoch| v1::ServedBy { shard: 1, node_number, core: 0, epoch, shard_number: 0 };
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_or_foreign_status_is_ignored() {
+    fn status_from_an_older_epoch_or_another_cluster_is_ignored() {
         let mut topology = Topology::new(&status(5, &[2])).unwrap();
         topology.update(&status(4, &[3])).unwrap();
         assert_eq!(node(&topology, None, 0), 2);

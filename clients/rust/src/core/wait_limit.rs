@@ -25,15 +25,15 @@ pub(crate) const PAUSE_MS: u64 = 250;
 pub(crate) struct WaitLimit {
     /// When the call stops waiting.
     deadline: Timestamp,
-    /// When the call's requests time out, although each gets at least `RESPONSE_GRACE_MS`. Invariant: `deadline <= due
-    /// <= end`.
+    /// When the call's requests time out, although each request gets at least `RESPONSE_GRACE_MS`. Invariant: `deadline
+    /// <= due <= end`.
     due: Timestamp,
     /// When the call fails if it has received no response.
     end: Timestamp,
 }
 
 impl WaitLimit {
-    /// Starts the limit. `None` means no limit.
+    /// Creates a time limit that starts at `now`. `None` means no limit.
     pub(crate) fn new(now: Timestamp, limit: Option<Duration>) -> Self {
         let deadline = now.after(limit.map_or(u64::MAX, rounded_up_ms));
         let due = deadline.max(now.after(if deadline == now { TRY_MS } else { DURATION_MS_MIN }));
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_end_shortly_after_the_limit() {
+    fn requests_time_out_shortly_after_the_wait_limit() {
         let timeout_ms = |limit_ms: Option<u64>, now, wait_ms| {
             let limit = WaitLimit::new(Timestamp(0), limit_ms.map(Duration::from_millis));
             limit.request_timeout_ms(Timestamp(now), wait_ms, 10_000)

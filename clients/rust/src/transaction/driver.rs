@@ -168,8 +168,8 @@ impl TransactionAttempt {
                     shared.decide(|transaction, context| transaction.slept(context))
                 }
                 Step::Send(exchange) => {
-                    // The deadline may have just passed. Send anyway, so that a local timeout error is not mistaken for
-                    // the commit's response.
+                    // The deadline may have just passed. Send the request anyway, so that a local timeout error is not
+                    // mistaken for the commit's response.
                     let response = shared.send(exchange, shared.remaining().unwrap_or_default()).await;
                     shared.decide(|transaction, context| transaction.received(response, context))
                 }
@@ -264,7 +264,8 @@ impl TransactionAttempt {
         Ok(())
     }
 
-    /// Bounds a read by the transaction's deadline. Timeouts alone do not, because each chunk and page has its own.
+    /// Cancels a read at the transaction's deadline. Request timeouts alone cannot ensure this, because each chunk and
+    /// page has its own timeout.
     async fn before_deadline<T>(&self, read: impl Future<Output = Result<T>>) -> Result<T> {
         let remaining = self.shared.remaining().unwrap_or_default();
         let result = tokio::time::timeout(remaining.saturating_add(DEADLINE_GRACE), read).await;
@@ -291,7 +292,7 @@ impl Shared {
         self.transaction.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Calls the state machine, and sends the releases that result.
+    /// Calls the state machine, and sends any lock release requests that it produces.
     fn decide<T>(&self, decide: impl FnOnce(&mut Transaction, &mut Context<'_>) -> T) -> T {
         let mut transaction = self.transaction();
         let cluster = self.client.cluster();

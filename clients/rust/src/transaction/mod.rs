@@ -1,4 +1,4 @@
-//! The async API for transactions and atomic requests. The decisions are in [`crate::core::transaction`].
+//! The async API for transactions and atomic requests. The state machine is in [`crate::core::transaction`].
 
 mod driver;
 
@@ -84,7 +84,7 @@ impl Transaction {
         encode_json(value).map(|value| self.put(key, value))
     }
 
-    /// Reads a key, applies a JSON merge patch to it, and writes the result with the key's deadline; see [`Patch`].
+    /// Reads a key, applies a JSON merge patch to it, and writes the result; see [`Patch`]. The key keeps its deadline.
     ///
     /// # Errors
     /// Those of a read, and [`Error::PatchFailed`](crate::Error::PatchFailed) if the value is not JSON.
@@ -230,8 +230,8 @@ impl Client {
         Transaction::begin(self).run(body).await
     }
 
-    /// Like [`Client::transact`], but succeeds only while a lock is held. The commit itself checks the lock, so no
-    /// clock or pause can let it through after another client has acquired the lock.
+    /// Like [`Client::transact`], but succeeds only while a lock is held. The commit itself checks the lock, so it
+    /// cannot succeed after another client has acquired the lock, despite clock errors or process pauses.
     ///
     /// # Errors
     /// Those of [`Client::transact`], and [`Error::LockLost`](crate::Error::LockLost), which is not retried.

@@ -1,6 +1,6 @@
 //! Typed access to the keys of one prefix: a [`Codec`] encodes the values, and keys are relative to the prefix.
 //!
-//! This file has what the async and blocking APIs share. Each of them adds the methods of its [`Typed`] variants.
+//! This file contains the code that the async and blocking APIs share. Each API adds its own methods to [`Typed`].
 
 mod asynchronous;
 
@@ -47,12 +47,12 @@ impl<S, C> Typed<S, C> {
         Self { store, keys: Keyspace { prefix, codec: Arc::new(codec) } }
     }
 
-    /// Returns the same prefix and codec in a transaction.
+    /// Returns typed access through a transaction, with the same prefix and codec.
     pub fn in_transaction<'t, T>(&self, transaction: &'t mut T) -> Typed<&'t mut T, C> {
         Typed { store: transaction, keys: self.keys.clone() }
     }
 
-    /// Returns the same prefix and codec in a snapshot.
+    /// Returns typed access through a snapshot, with the same prefix and codec.
     pub fn in_snapshot<T: Clone>(&self, snapshot: &T) -> Typed<T, C> {
         Typed { store: snapshot.clone(), keys: self.keys.clone() }
     }
@@ -104,7 +104,7 @@ pub struct Decoded<I, C> {
 }
 
 impl<I, C> Decoded<I, C> {
-    /// The scan, query or watch, for its cursor and other state.
+    /// Returns the underlying scan, query or watch, which provides its cursor and other state.
     pub fn get_ref(&self) -> &I {
         &self.items
     }
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn items_have_relative_keys() {
+    fn keys_of_typed_items_are_relative_to_the_prefix() {
         let item = keyspace(b"a/").item(("a/k".into(), Record::new("7".into(), 3))).unwrap();
         assert_eq!((&item.key[..], item.value, item.version), (&b"k"[..], 7, 3));
     }

@@ -34,8 +34,8 @@ use crate::waiter::Waiter;
 /// The delay before the next request of a paused watch.
 const PAUSE_BACKOFF: Duration = Duration::from_millis(250);
 
-/// The longest wait of a long poll right after changes or a pause. It bounds how long an active watch stays on an
-/// unresponsive node. An idle watch waits longer, and so sends few requests.
+/// The longest wait of a long poll that directly follows changes or a pause. It bounds how long an active watch stays
+/// on an unresponsive node. An idle watch waits longer, and so sends few requests.
 const ACTIVE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl Client {
@@ -258,7 +258,7 @@ impl std::fmt::Debug for Watch {
 struct Poller {
     cluster: Arc<Cluster>,
     options: WatchOptions,
-    /// A random number that spreads the watches of ranges over nodes and cores.
+    /// A random number that spreads range watches over nodes and cores.
     first_choice: u32,
     /// How many times the watch has switched to the next shard's leader.
     moves: u32,

@@ -67,7 +67,7 @@ pub struct WatchOptions {
 }
 
 impl WatchOptions {
-    /// Selects the keys from `start`, inclusive, to `end`, exclusive. An empty bound is open.
+    /// Selects the keys from `start`, inclusive, to `end`, exclusive. An empty bound leaves that side unbounded.
     pub fn range(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         Self {
             start: start.into(),
@@ -160,7 +160,7 @@ pub struct Change {
     pub deadline: Option<Deadline>,
     /// The id that all changes of one transaction or atomic write share, or 0 in the initial state.
     pub transaction: u64,
-    /// Whether this is its transaction's last change in the watched range. The initial state is one transaction.
+    /// Whether this is its transaction's last change in the watched range. The initial state counts as one transaction.
     pub ends_transaction: bool,
     /// Whether this is part of the initial state. A key that changes while that state is read can appear in it more
     /// than once, or as deleted.

@@ -65,13 +65,13 @@ pub(crate) struct World {
     /// The number of accepted connections, and the number of future connections to close immediately.
     pub(crate) connections: u32,
     pub(crate) connections_refused: u32,
-    /// The maximum number of gets in a batch whose values fit in one response.
+    /// The maximum number of gets in one batch. The values of a larger batch do not fit in one response.
     pub(crate) gets_max: Option<usize>,
     /// The maximum number of items per page, to simulate large values.
     pub(crate) page_items_max: Option<usize>,
     /// The scan id of each page request.
     pub(crate) scan_ids: Vec<u64>,
-    /// The number of acquires that wait.
+    /// The number of acquire requests that are waiting for a lock.
     pub(crate) waiters: watch::Sender<usize>,
     /// The replies to the next watch requests.
     pub(crate) pages: VecDeque<v1::WatchReply>,
@@ -140,7 +140,7 @@ async fn accept(
     world: Arc<Mutex<World>>,
     greeting: watch::Receiver<bool>,
 ) {
-    // Dropped with this task, which ends the connections.
+    // This set is dropped with the listener's task, which closes the connections.
     let mut connections = tokio::task::JoinSet::new();
     loop {
         let (stream, _) = listener.accept().await.unwrap();
@@ -308,7 +308,7 @@ impl World {
         }
     }
 
-    /// Grants a free key. A request that would wait is never answered.
+    /// Grants the lock if its key does not exist. A request that would have to wait is never answered.
     fn acquire(&mut self, acquire: v1::Acquire, correlation: u64, out: &mut BytesMut) {
         let is_repeated =
             acquire.request_id.is_some_and(|id| self.answers.contains_key(&(id.session, id.sequence)));

@@ -1,4 +1,4 @@
-//! The driver of locks against fake nodes: lost responses, old nodes, and many waiters.
+//! Tests the lock driver against fake nodes: lost responses, old nodes, and many waiters.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ async fn grant_survives_a_lost_response() {
 }
 
 #[tokio::test]
-async fn old_node_is_reported() {
+async fn lock_request_to_an_old_node_fails_with_advice_to_upgrade() {
     let cluster = Fake::start(1, 1).await;
     cluster.world().always = Some(Fault::Refuse(refusal(ErrorCode::InvalidArgument)));
     let error = cluster.client().await.lock("lock", TTL).await.unwrap_err();
@@ -31,7 +31,7 @@ async fn old_node_is_reported() {
 }
 
 #[tokio::test]
-async fn waiters_do_not_hold_up_the_release() {
+async fn waiting_acquires_do_not_block_the_release_of_the_lock() {
     const WAITERS: usize = IN_FLIGHT_MAX + 100;
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await.with_timeout(Duration::from_secs(30));

@@ -42,7 +42,7 @@ async fn query_resumes_on_another_node_and_skips_empty_pages() {
 }
 
 #[tokio::test]
-async fn query_cursor_never_passes_an_item_that_was_not_returned() {
+async fn query_cursor_never_skips_an_unreturned_item() {
     let cluster = cluster_with([page(&[("a", ""), ("b", "")], "two")]).await;
     let mut results = cluster.client().await.query(Query::default().after("one"));
     results.next().await.unwrap().unwrap();
@@ -55,7 +55,7 @@ async fn query_cursor_never_passes_an_item_that_was_not_returned() {
 }
 
 #[tokio::test]
-async fn query_page_is_filled_from_short_replies() {
+async fn query_page_combines_several_short_replies() {
     let cluster =
         cluster_with([page(&[("a", "")], "one"), page(&[], "two"), page(&[("b", "")], "three")]).await;
     let page = cluster.client().await.query_page(Query::default().limit(2)).await.unwrap();
@@ -93,7 +93,7 @@ async fn node_of_an_older_release_is_reported_without_retries() {
 }
 
 #[tokio::test]
-async fn invalid_query_keeps_the_reason_of_a_current_node() {
+async fn invalid_query_returns_the_original_error_if_the_node_supports_queries() {
     let cluster = cluster_with([]).await;
     cluster.world().faults.push_back(Fault::Refuse(refusal(ErrorCode::InvalidArgument)));
     let error = cluster.client().await.count(Query::default()).await.unwrap_err();

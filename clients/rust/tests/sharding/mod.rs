@@ -9,7 +9,7 @@ use kritaclient::{Client, ErrorCode, Operation, ScanOptions};
 
 use crate::fake::{Fake, Fault};
 
-/// Shards 1 and 5 share the only slice.
+/// Returns a ring in which shards 1 and 5 each own half of the only slice.
 fn halves() -> Option<Ring> {
     Ring::new(1, vec![(0, 1), (1 << 63, 5)])
 }
@@ -18,7 +18,7 @@ fn pairs() -> Vec<(Bytes, Bytes)> {
     (0..40).map(|number| (format!("k{number:02}").into(), "v".into())).collect()
 }
 
-/// A cluster with one slice and one shard, and a client that has this map.
+/// Returns a cluster with one slice and one shard, and a client that has fetched its shard map.
 async fn before_split() -> (Fake, Client) {
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await;
@@ -27,7 +27,7 @@ async fn before_split() -> (Fake, Client) {
 }
 
 #[tokio::test]
-async fn scan_asks_each_shard_once_and_reports_slices() {
+async fn scan_reads_each_shard_once_and_reports_versions_by_slice() {
     let cluster = Fake::start(1, 64).await;
     cluster.world().ring = Ring::new(64, vec![(0, 1), (1 << 62, 7), (1 << 63, 3)]);
     let client = cluster.client().await;
@@ -57,7 +57,7 @@ async fn scan_continues_after_a_split() {
 }
 
 #[tokio::test]
-async fn divided_batch_is_planned_again() {
+async fn batch_is_regrouped_after_its_shard_splits() {
     let (cluster, client) = before_split().await;
     cluster.world().ring = halves();
     assert!(client.put_many(pairs()).await.iter().all(Result::is_ok));
@@ -66,7 +66,7 @@ async fn divided_batch_is_planned_again() {
 }
 
 #[tokio::test]
-async fn divided_batch_is_resolved_before_it_is_planned_again() {
+async fn unknown_outcome_of_a_batch_is_resolved_before_regrouping_after_a_split() {
     for fault in [Fault::Close, Fault::ApplyAndClose] {
         let (cluster, client) = before_split().await;
         cluster.world().faults.push_back(fault.clone());
@@ -79,7 +79,7 @@ async fn divided_batch_is_resolved_before_it_is_planned_again() {
 }
 
 #[tokio::test]
-async fn resolved_batch_whose_results_are_lost_stays_unknown() {
+async fn applied_batch_reports_an_unknown_outcome_if_its_results_are_lost() {
     let (cluster, client) = before_split().await;
     cluster.world().faults.push_back(Fault::ApplyAndClose);
     cluster.world().next_ring = halves();

@@ -20,7 +20,7 @@ async fn cluster_advertising(advertised: Vec<String>) -> (Fake, Vec<String>) {
 async fn connect(cluster: &Fake, seeds: &[String]) -> Client {
     let mut options = cluster.options();
     options.nodes = seeds.to_vec();
-    // Longer than a call's timeout, so a client that waited for a silent address would fail.
+    // The connect timeout is longer than a call's timeout, so a client that waited for a silent address would fail.
     options.connect_timeout = Duration::from_secs(60);
     Client::connect(options).await.unwrap()
 }
@@ -61,14 +61,14 @@ async fn reachable_members(client: &Client) -> Vec<u32> {
 }
 
 #[tokio::test]
-async fn seed_serves_when_advertised_addresses_refuse() {
+async fn client_uses_a_seed_if_advertised_addresses_refuse_connections() {
     let (_reserved, advertised) = closed_ports();
     let (cluster, real) = cluster_advertising(advertised).await;
     assert_serves(&connect(&cluster, &real[1..2]).await).await;
 }
 
 #[tokio::test]
-async fn seed_serves_when_advertised_addresses_time_out() {
+async fn client_uses_a_seed_if_advertised_addresses_time_out() {
     let mut silent = Vec::new();
     for _ in 0..3 {
         silent.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
@@ -90,7 +90,7 @@ async fn different_cluster_at_advertised_addresses_receives_no_requests() {
 }
 
 #[tokio::test]
-async fn closed_tunnel_does_not_switch_to_a_different_cluster() {
+async fn client_does_not_switch_to_another_cluster_when_its_tunnel_closes() {
     let (local, advertised) = local_cluster().await;
     let (mut cluster, real) = cluster_advertising(advertised).await;
     let client = connect(&cluster, &real[1..2]).await;

@@ -20,7 +20,7 @@ fn without_retries(cluster: &Fake) -> Client {
 }
 
 #[tokio::test]
-async fn limit_ends_a_wait_on_a_hung_node() {
+async fn time_limit_ends_a_wait_on_a_hung_node() {
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await.with_timeout(10 * HANG);
     client.put("k", "v").await.unwrap();
@@ -41,7 +41,7 @@ async fn limit_ends_a_wait_on_a_hung_node() {
 }
 
 #[tokio::test]
-async fn call_without_a_limit_outlasts_an_outage_that_has_already_begun() {
+async fn call_without_a_time_limit_waits_through_an_ongoing_outage() {
     let cluster = Fake::start(1, 1).await;
     let client = without_retries(&cluster);
     let outage = || cluster.world().faults.extend(vec![Fault::Refuse(refusal(ErrorCode::Unavailable)); 2]);
@@ -61,7 +61,7 @@ async fn not_ready_error_ends_a_wait_only_if_the_cluster_serves_reads() {
     let cluster = Fake::start(1, 1).await;
     let client = without_retries(&cluster);
     let not_ready = Fault::Refuse(refusal(ErrorCode::NotReady));
-    // A starting node refuses the acquires and the reads between them.
+    // Simulate a starting node, which rejects both the acquires and the probe reads between them.
     cluster.world().faults.extend(vec![not_ready.clone(); 4]);
     assert_eq!(client.lock("lock", TTL).await.unwrap().release().await, Ok(true));
     let read = Fault::Refuse(refusal(ErrorCode::PermissionDenied));
@@ -99,7 +99,7 @@ async fn close_ends_locks_waits_and_watches() {
 }
 
 #[tokio::test]
-async fn dropped_lock_is_released_before_the_wait_for_releases_ends() {
+async fn wait_for_releases_returns_only_after_a_dropped_lock_is_released() {
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await;
     let lock = client.lock("lock", TTL).await.unwrap();

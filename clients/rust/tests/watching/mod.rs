@@ -49,7 +49,7 @@ async fn watch_resumes_on_another_node_with_its_cursor() {
 }
 
 #[tokio::test]
-async fn cursor_never_passes_a_change_that_was_not_returned() {
+async fn watch_cursor_never_skips_an_unreturned_change() {
     let cluster = cluster_with([page(&["a", "b", "c"], "one"), page(&[], "idle")]).await;
     let mut watch = cluster.client().await.watch(WatchOptions::prefix("").initial()).await.unwrap();
     assert_eq!(watch.cursor(), None);

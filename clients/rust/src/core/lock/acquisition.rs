@@ -13,8 +13,9 @@ use crate::core::wait_limit::{PAUSE_MS, WaitLimit};
 use crate::error::{Error, Result};
 use crate::expiry::rounded_up_ms;
 
-/// The minimum wait of one long poll. A poll waits for a third of the TTL, so that a grant at its end is usable without
-/// a renewal. The minimum limits the rate of polls. The maximum limits the time to notice an unresponsive leader.
+/// The minimum wait of one long poll. A poll normally waits for a third of the TTL, so that a lease granted at the end
+/// of the poll is usable without a renewal. The minimum limits the rate of polls. The maximum limits how long it takes
+/// to notice an unresponsive leader.
 const POLL_MS_MIN: u64 = 1_000;
 const POLL_MS_MAX: u64 = 10_000;
 
@@ -35,7 +36,7 @@ pub enum AcquireStep {
     Settle(Error),
     /// Wait this many milliseconds, then call [`Acquisition::step`] again.
     Sleep(u64),
-    /// The wait has ended: with the lease, with `None` because the time is up, or with an error.
+    /// The wait has ended: with the lease, with `None` after the time limit, or with an error.
     Done(Result<Option<Lease>>),
 }
 
@@ -45,11 +46,13 @@ enum Phase {
     Queuing,
     /// An acquire has an unknown outcome.
     Unknown(Error),
-    /// The lock is held, perhaps by the earlier acquire with this error, which could not be resolved during an outage.
+    /// The lock is taken, but this waiter may be its holder: an earlier acquire failed with this error, and an outage
+    /// prevented resolving its outcome.
     Recovering(Error),
     /// The lease with this version was granted so long ago that it must be renewed before use.
     Confirming(u64),
-    /// The lease with this version was granted, but cannot be used. The error ends the wait after the release.
+    /// The lease with this version was granted, but cannot be used. Once it is released, the wait fails with this
+    /// error.
     Releasing(u64, Error),
     Done(Result<Option<Lease>>),
 }
@@ -147,7 +150,7 @@ impl Acquisition {
                 self.failed(Error::new(ErrorCode::Unavailable, message), now)
             }
             (Phase::Unknown(unknown), Err(_)) => self.left_unresolved(unknown, now),
-            // If the lease was granted, it is never renewed and expires after its TTL.
+            // If the unresolved acquire was granted after all, its lease is never renewed and expires after its TTL.
             (Phase::Recovering(_), Ok(None) | Err(_)) => self.keep_waiting(now),
             (Phase::Queuing | Phase::Confirming(_) | Phase::Releasing(..) | Phase::Done(_), _) => {
                 panic!("the acquisition is not resolving an outcome")
@@ -160,8 +163,8 @@ impl Acquisition {
         self.resolved(outcome, now);
     }
 
-    /// The time by which the caller must have its result, shortly after [`LockOptions::wait`]. Later steps only clean
-    /// up.
+    /// The time by which the caller must have its result, shortly after [`LockOptions::wait`] has passed. Steps after
+    /// this time only clean up.
     pub fn end(&self) -> Timestamp {
         self.limit.end()
     }
@@ -227,7 +230,7 @@ impl Acquisition {
         }
     }
 
-    /// The shard granted or renewed the lease in response to the last request.
+    /// Handles a response in which the shard granted or renewed the lease.
     fn granted(&mut self, version: u64, now: Timestamp) -> Phase {
         if now.since(self.sent_at) <= self.ttl_ms / 2 {
             return Phase::Done(Ok(Some(Lease::new(self.key.clone(), version, self.ttl_ms, self.sent_at))));

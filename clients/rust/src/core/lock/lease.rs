@@ -10,15 +10,15 @@ use crate::core::call::CallKind;
 use crate::core::message::{Request, Response};
 use crate::error::{Error, Result};
 
-/// The holder subtracts one tenth of the TTL, to allow for clocks that run at different rates. This matches the default
-/// of the nodes' `max_clock_drift_percent`.
+/// The holder treats its lease as one tenth shorter than the TTL, to allow for clocks that run at different rates. This
+/// matches the default of the nodes' `max_clock_drift_percent`.
 const DRIFT_DIVISOR: u64 = 10;
 
 /// The number of renewals per TTL. With a TTL of 5 s, a lease then outlasts an outage of 3 s, such as an election.
 const RENEWALS_PER_TTL: u64 = 4;
 
-/// The minimum timeout of a renewal. With a longer TTL, a renewal times out when the next one is due, which leaves time
-/// to try another node.
+/// The minimum timeout of a renewal. If the TTL is long enough, a renewal instead times out when the next one is due,
+/// which leaves time to try another node.
 const RENEWAL_TIMEOUT_MS_MIN: u64 = 500;
 
 /// The longest pause after a failed renewal.
@@ -145,7 +145,7 @@ impl Lease {
         }
     }
 
-    /// Records a loss that another request discovered, such as a fenced commit.
+    /// Records that the lease is lost, after another request, such as a fenced commit, has discovered the loss.
     pub fn end(&mut self, error: Error) {
         self.ended.get_or_insert(error);
     }
@@ -177,7 +177,7 @@ impl Lease {
     /// Continues after [`Lease::release`]. Returns whether the lease was valid until then; if not, see [`Lease::loss`].
     ///
     /// # Errors
-    /// The release of a lease that seemed valid has failed.
+    /// The release request failed, and the lease was not known to be lost.
     pub fn released(&mut self, response: Result<Response>, now: Timestamp) -> Result<bool> {
         match response {
             _lost if self.release == Release::None => Ok(false),

@@ -35,7 +35,7 @@ use crate::core::message::Request;
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct LockOptions {
-    /// How long the lock outlives a holder that has stopped renewing it: 100 ms to 24 hours.
+    /// How long the lock stays held after its holder has stopped renewing it: 100 ms to 24 hours.
     pub ttl: Duration,
     /// How long to wait for the lock. `None` means no limit, and zero means one try. In an outage, the wait fails at
     /// most about 500 ms after this limit. However short the limit is, the client gets one second to reach the cluster.

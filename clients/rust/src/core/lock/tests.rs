@@ -106,7 +106,7 @@ fn late_grant_is_renewed_before_use() {
 }
 
 #[test]
-fn late_grant_that_has_expired_queues_again() {
+fn waiter_queues_again_if_its_late_grant_has_expired() {
     let mut waiter = queued(None);
     exchange(&mut waiter, 0, POLL, 9_000, granted());
     exchange(&mut waiter, 9_000, "renew", 9_010, failed(ErrorCode::ConditionFailed));
@@ -125,7 +125,7 @@ fn grant_that_cannot_be_renewed_in_time_is_released() {
 }
 
 #[test]
-fn wait_ends_at_its_limit() {
+fn lock_wait_ends_at_its_time_limit() {
     assert_eq!(step(&mut queued(Some(0)), 0), "timed out");
     let mut waiter = queued(Some(2_500));
     exchange(&mut waiter, 0, POLL, 2_000, busy());
@@ -147,7 +147,7 @@ fn wait_limit_bounds_request_timeouts_during_an_outage() {
 }
 
 #[test]
-fn grant_from_before_an_outage_is_recovered() {
+fn waiter_recovers_a_lease_that_was_granted_before_an_outage() {
     let mut waiter = waiter(None);
     exchange(&mut waiter, 0, FIRST, 10_000, failed(ErrorCode::UnknownOutcome));
     waiter.resolved(failed(ErrorCode::UnknownOutcome), Timestamp(20_000));
@@ -160,7 +160,7 @@ fn grant_from_before_an_outage_is_recovered() {
 }
 
 #[test]
-fn waiter_without_a_limit_outlasts_an_outage() {
+fn waiter_without_a_time_limit_keeps_waiting_through_an_outage() {
     let mut new = waiter(None);
     exchange(&mut new, 0, FIRST, 10_000, failed(ErrorCode::Unavailable));
     exchange(&mut new, 10_250, FIRST, 10_260, failed(ErrorCode::ResourceExhausted));
@@ -174,7 +174,7 @@ fn waiter_without_a_limit_outlasts_an_outage() {
 }
 
 #[test]
-fn unknown_outcome_is_resolved() {
+fn waiter_resolves_an_acquire_with_an_unknown_outcome() {
     let outcomes = [(Ok(Some(7)), "renew"), (Ok(None), POLL), (failed(ErrorCode::UnknownOutcome), POLL)];
     for (outcome, next) in outcomes {
         let mut waiter = queued(None);
@@ -186,7 +186,7 @@ fn unknown_outcome_is_resolved() {
 }
 
 #[test]
-fn canceled_waiter_still_returns_a_grant_to_release() {
+fn canceled_waiter_returns_its_lease_so_that_it_can_be_released() {
     let mut idle = queued(None);
     idle.cancel();
     assert_eq!(step(&mut idle, 0), "timed out");
@@ -214,7 +214,7 @@ fn lease_stays_lost_after_a_late_renewal() {
 }
 
 #[test]
-fn failed_renewal_extends_nothing() {
+fn failed_renewal_does_not_extend_the_lease() {
     let mut lease = holder();
     renew(&mut lease, 2_000, 4_000, failed(ErrorCode::UnknownOutcome));
     assert_eq!(lease.step(Timestamp(4_000)), LeaseStep::Sleep(250));
@@ -231,7 +231,7 @@ fn deleted_lease_is_lost_at_once() {
 }
 
 #[test]
-fn release_reports_a_loss() {
+fn release_reports_that_the_lease_was_lost() {
     let release = |sent, received, response| {
         let mut lease = holder();
         lease.loss(Timestamp(sent));
@@ -252,7 +252,7 @@ fn release_reports_a_loss() {
 
 proptest! {
     #[test]
-    fn holder_stops_before_the_shard_expires_the_lease(
+    fn lease_expires_for_the_holder_before_it_expires_on_the_shard(
         renewals in prop::collection::vec((0u64..4_000, 0u64..4_000, any::<bool>(), any::<bool>()), 1..50),
     ) {
         let (mut lease, mut now, mut expires_at) = (holder(), Timestamp(0), Timestamp(TTL_MS));

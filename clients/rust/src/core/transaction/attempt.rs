@@ -1,4 +1,4 @@
-//! The read set and the write set of one attempt, and the view of the database that they give its function.
+//! The read set and the write set of one attempt. Together they determine what the transaction's function reads.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +37,7 @@ pub struct Attempt {
     writes: BTreeMap<Bytes, Write>,
     /// The caller's conditions on written keys. They refer to the state before the transaction.
     conditions: BTreeMap<Bytes, Condition>,
-    /// The first write that could not be buffered. It fails the commit.
+    /// The error of the first write that could not be buffered. The commit fails with it.
     write_error: Option<Error>,
     snapshot: Option<KeyRange>,
 }
@@ -66,11 +66,10 @@ impl Attempt {
         }
     }
 
-    /// Reads a key that is not [missing](Attempt::missing). The attempt's own writes have version 0 and no
-    /// deadline.
+    /// Reads a key that is not [missing](Attempt::missing). The attempt's own writes have version 0 and no deadline.
     ///
     /// # Errors
-    /// The attempt's adds to the key fail on its current value.
+    /// An add that the attempt has buffered for the key fails on the key's current value.
     pub fn get(&mut self, key: &Bytes) -> Result<Option<Record>> {
         let needs_stored = self.writes.get(key).is_none_or(Write::needs_stored_value);
         let stored = if needs_stored { self.read(key).expect("the key is not missing") } else { None };
@@ -93,7 +92,7 @@ impl Attempt {
     /// Records a complete scan. Returns its items as the function sees them.
     ///
     /// # Errors
-    /// The attempt's adds to a key in the range fail on its current value.
+    /// An add that the attempt has buffered for a key in the range fails on that key's current value.
     pub fn end_scan(&mut self, scan: RangeRead, source: Source) -> Result<Vec<(Bytes, Record)>> {
         let (items, scanned) = scan.finish();
         self.scans.extend(scanned.map(|scanned| (scanned, source)));
@@ -105,7 +104,8 @@ impl Attempt {
         self.put_expiring(key, value, Expiry::Never, condition);
     }
 
-    /// Buffers a put that sets the key's deadline. [`Expiry::Keep`] sees the attempt's earlier writes.
+    /// Buffers a put that sets the key's deadline. [`Expiry::Keep`] keeps the deadline that results from the attempt's
+    /// earlier writes.
     pub fn put_expiring(&mut self, key: Bytes, value: Bytes, expiry: Expiry, condition: Condition) {
         let expiry =
             if expiry == Expiry::Keep { self.kept_expiry(&key) } else { expiry.check().map(|()| expiry) };
@@ -113,7 +113,8 @@ impl Attempt {
         self.record_error(result);
     }
 
-    /// Buffers a put of the current value of a key that is not [missing](Attempt::missing). Returns whether it exists.
+    /// Buffers a put that rewrites a key's current value with a new expiry. The key must not be
+    /// [missing](Attempt::missing). Returns whether the key exists.
     ///
     /// # Errors
     /// Those of [`Attempt::get`].
@@ -123,7 +124,8 @@ impl Attempt {
         Ok(true)
     }
 
-    /// Buffers a put of the patched value of a key that is not [missing](Attempt::missing). The key keeps its deadline.
+    /// Applies a patch to a key's value, and buffers a put of the result. The key must not be
+    /// [missing](Attempt::missing), and keeps its deadline.
     ///
     /// # Errors
     /// Those of [`Attempt::get`] and [`Patch::apply`]. Nothing is buffered then.
@@ -233,8 +235,8 @@ impl Attempt {
         }
     }
 
-    /// Returns the expiry with which a put preserves the key's deadline, taking the attempt's earlier writes into
-    /// account.
+    /// Returns the expiry that a put needs in order to preserve the key's deadline, taking the attempt's earlier writes
+    /// into account.
     fn kept_expiry(&mut self, key: &Bytes) -> Result<Expiry> {
         let Some(earlier) = self.writes.get(key).cloned() else { return Ok(Expiry::Keep) };
         let expiry = earlier.expiry(None).or_else(|| earlier.expiry(Some(self.read(key)?.as_ref())));
@@ -247,7 +249,7 @@ impl Attempt {
         if let Some(Write::Add(pending)) = self.writes.get(&key).cloned()
             && pending.is_bounded()
         {
-            // The bounds must hold even though the sum is discarded.
+            // The buffered add's bounds must hold, even though this write overwrites its sum.
             let stored = self.read(&key).ok_or_else(|| {
                 Error::invalid("cannot overwrite a key after an add with bounds: read the key first")
             })?;

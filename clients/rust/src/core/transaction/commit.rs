@@ -115,7 +115,7 @@ impl Commit {
     /// Interprets the response, and records the keys that it reports as contended.
     ///
     /// # Errors
-    /// The commit's error. A failed add has its key filled in.
+    /// The commit failed. If an add caused the failure, the error includes the add's key.
     pub fn received(&self, response: Result<Response>, hot_keys: &mut HotKeys) -> Result<()> {
         let written = |position: usize| self.subjects[..self.write_count].get(position)?.key();
         let response = response.map_err(|error| error.with_failed_key(written))?;
@@ -136,7 +136,7 @@ impl Commit {
             .or_else(|| coordinator_key(&self.operations))
             .expect("the request is built once, and has an operation")
             .clone();
-        // Checks alone change nothing, so they need no request id and cannot have an unknown outcome.
+        // A commit without writes changes nothing, so it needs no request id and cannot have an unknown outcome.
         let kind = match self.write_count {
             0 => CallKind::Read,
             _ => CallKind::Write { condition_is_remembered: true },

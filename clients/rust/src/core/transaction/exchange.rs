@@ -19,7 +19,7 @@ use crate::expiry::Record;
 #[derive(Clone, PartialEq, Debug)]
 pub struct Exchange {
     message: Message,
-    /// The transaction reads and writes a key, so the error of a lock wait suggests `add`.
+    /// True if the transaction reads and writes the same key. The error for a lock timeout then suggests `add`.
     advises_add: bool,
 }
 

@@ -1,5 +1,6 @@
-//! The lock that a transaction depends on. Its version is checked by every commit, like that of a key that was read.
-//! Unlike a conflict, a failed check ends the transaction, because a lock never returns to an earlier version.
+//! The distributed lock that fences a transaction. Every commit checks the version of the lock's key, as it does for a
+//! key that was read. Unlike a conflict, a failed check ends the transaction, because a lock never returns to an
+//! earlier version.
 
 use bytes::Bytes;
 

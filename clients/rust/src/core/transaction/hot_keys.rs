@@ -1,4 +1,4 @@
-//! A client's bounded memory of contended keys, shared by its transactions.
+//! A bounded cache of recently contended keys, shared by all transactions of a client.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ impl HotKeys {
         self.report(key);
     }
 
-    /// Records that a read-modify-write of `key` conflicted or waited.
+    /// Records that a read-modify-write of `key` conflicted or waited for a lock.
     pub(super) fn lock_for_a_while(&mut self, key: &Bytes, now: Timestamp) {
         self.report(key).lock_until = now.after(LOCK_FOR_MS);
     }
@@ -66,7 +66,7 @@ impl HotKeys {
             self.keys.retain(|_, hot| Some(hot.last_report) != oldest);
         }
         self.reports += 1;
-        // A copy, because the caller's key may be a slice of a large buffer.
+        // Copy the key, because the caller's `Bytes` may be a slice of a large buffer.
         let hot = self.keys.entry(Bytes::copy_from_slice(key)).or_default();
         hot.last_report = self.reports;
         hot

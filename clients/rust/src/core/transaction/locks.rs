@@ -1,7 +1,7 @@
 //! The advisory locks of one transaction: which to request, which it holds, and which to release.
 //!
-//! A lock request is a batch of gets on one shard, which the leader answers when the transaction's turn has come.
-//! Leaders prevent deadlocks by wound-wait, so any order is safe. The order of the ring wastes the least work.
+//! A lock request is a batch of gets on one shard, which the leader answers once it has granted the locks. Leaders
+//! prevent deadlocks by wound-wait, so the shards can safely be locked in any order. Ring order wastes the least work.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ use crate::core::message::Response;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 
-/// The lock lease of the first attempt, and the longest lease that a node grants.
+/// The duration of the first attempt's lock lease, and the maximum duration that a node grants.
 const LEASE_MS_MIN: u64 = 1_000;
 const LEASE_MS_MAX: u64 = 6_000;
 
@@ -62,13 +62,14 @@ struct HeldLocks {
     shards: BTreeSet<HashRange>,
     keys: BTreeMap<Bytes, LockMode>,
     ranges: Vec<KeyRange>,
-    /// The keys of the requests that had to wait.
+    /// The keys whose lock requests had to wait in a queue.
     waited: BTreeSet<Bytes>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Locks {
-    /// The transaction's priority, from the first grant. All attempts use it, so the transaction only gets older.
+    /// The transaction's start time from its first lock grant, which serves as its priority. All attempts reuse it, so
+    /// a retry does not lose priority.
     began_ms: Option<u64>,
     lease_ms: u64,
     scope: Scope,
@@ -146,8 +147,8 @@ impl Locks {
                 self.narrow(plan);
                 return Ok(Default::default());
             }
-            // The request or its values are too large, an old node rejects a batch without gets, or the shard has
-            // split. Plain reads follow.
+            // The request or its values are too large, an old node has rejected a batch without gets, or the shard has
+            // split. Fall back to reads without locks.
             Err(error)
                 if matches!(error, Error::InvalidRequest(_)) || error.code() == ErrorCode::RangeMoved =>
             {
@@ -205,7 +206,7 @@ impl Locks {
         self.lease_ms = self.lease_ms.max(attempt_ms.saturating_mul(2).saturating_add(LEASE_MS_MIN));
     }
 
-    /// Records that a commit has ended the locks on its shards.
+    /// Records that a commit has released the locks on the shards that it involved.
     pub(super) fn committed(&mut self, commit: &Commit) {
         if self.owner().is_none() {
             return;

@@ -64,15 +64,15 @@ use crate::error::{Error, Result};
 /// The maximum backoff between attempts that cannot lock. It starts at 2 ms, doubles, and is randomized by ±50 %.
 const BACKOFF_MS_MAX: u64 = 100;
 
-/// The number of conflicts after which a function that only reads keys gets a snapshot. It also gets one after a third
-/// of its time. The delay exists because a snapshot briefly blocks all writers.
+/// A function that reads only individual keys gets a snapshot after this many conflicts, or after a third of its
+/// timeout. It does not get one sooner because a snapshot briefly blocks all writers.
 const CONFLICTS_BEFORE_SNAPSHOT: u32 = 4;
 
 /// A first attempt locks hot keys only in reads of at most this many keys. A larger read is probably a report, which
 /// would delay the writers for nothing.
 const HOT_READ_KEYS_MAX: usize = 16;
 
-/// The inputs that a decision may need.
+/// The inputs that the transaction's state machine needs from its driver.
 #[derive(Debug)]
 pub struct Context<'a> {
     /// The current time.
@@ -155,7 +155,7 @@ enum SnapshotScope {
     Nothing,
 }
 
-/// Measures a function's own time, which excludes its waits for locks.
+/// Measures how long the transaction's function runs, excluding its waits for locks.
 #[derive(Debug)]
 struct Stopwatch {
     elapsed_ms: u64,
@@ -210,13 +210,13 @@ pub struct Transaction {
     last_conflict: Option<Failure>,
     /// The last read error that the current attempt's function received.
     read_error: Option<Error>,
-    /// The keys whose bound or condition the cluster rejected. Later attempts read them and evaluate it locally,
-    /// because a rejected commit releases the locks that the validation of the other reads would need.
+    /// The keys whose bound or condition the cluster rejected. Later attempts read these keys and evaluate the bound or
+    /// condition locally, because a rejected commit releases its locks before the other reads can be validated.
     rejected: BTreeSet<Bytes>,
     footprint: Footprint,
     locks: Locks,
     fence: Fence,
-    /// True if the last finished attempt deletes the key of the fence.
+    /// True if the last finished attempt deletes the key of the lock that fences the transaction.
     deletes_fence: bool,
 }
 
@@ -348,7 +348,7 @@ impl Transaction {
     /// Records the response to the request that [`Transaction::next_lock`] returned.
     ///
     /// # Errors
-    /// The read must fail, or the attempt has ended.
+    /// The lock request failed with an error that also fails the read, or the attempt has ended.
     pub fn lock_received(
         &mut self,
         number: u32,
@@ -369,7 +369,7 @@ impl Transaction {
         error
     }
 
-    /// Whether the commit deletes the key of the fence, and so releases that lock.
+    /// Whether the commit deletes the key of the lock that fences the transaction, and so releases that lock.
     pub fn deletes_fence(&self) -> bool {
         self.deletes_fence
     }
@@ -518,7 +518,8 @@ impl Transaction {
         };
         match commit.failure(error).and_then(|failure| self.fence.check(failure)) {
             Ok(Failure { subject: Subject::Write(key), error }) if self.attempt.has_reads() => {
-                // The write's arguments may come from reads that were already stale when it was evaluated.
+                // The rejected write may have been computed from stale reads, so validate the reads before reporting
+                // its error.
                 self.rejected.insert(key);
                 self.locks.release();
                 self.send_validation(Err(error), context)
@@ -650,8 +651,8 @@ impl Transaction {
         self.done(Err(error))
     }
 
-    /// Takes the error of a read that exhausted the timeout. It is more informative than the timeout of a later
-    /// request.
+    /// Removes and returns the error of a read that used up the transaction's time. That error is more informative than
+    /// the timeout of a later request.
     fn unavailable_read(&mut self) -> Option<Error> {
         self.read_error.take().filter(|error| matches!(error, Error::Unavailable(_)))
     }

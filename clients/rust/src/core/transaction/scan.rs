@@ -148,7 +148,7 @@ impl RangeRead {
 /// The stored contents of a scanned range.
 #[derive(Debug)]
 pub(super) struct ScannedItems {
-    /// The range before the limit shortened it.
+    /// The range that the function requested, before the scan's limit shortened it.
     requested: KeyRange,
     summary: ScannedRange,
     /// The items, in key order.

@@ -19,8 +19,8 @@ pub(super) enum Write {
     Add(PendingAdd),
 }
 
-/// One or more adds to a key, combined into one. The bounds apply to the final sum, and hold exactly if those of each
-/// add hold for its intermediate sum. The fields are wide enough that combining cannot overflow.
+/// One or more adds to a key, combined into one. The final sum is within the combined bounds if and only if each
+/// intermediate sum is within the bounds of its add. The fields are wide enough that combining cannot overflow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct PendingAdd {
     delta: i128,
@@ -44,14 +44,15 @@ impl Write {
         }
     }
 
-    /// Returns the expiry with which a put leaves the same deadline as this write. `stored` is the key's state, or
-    /// `None` if that is unknown. Returns `None` if the result depends on the unknown state.
+    /// Returns the expiry that a put needs in order to leave the key with the same deadline as this write does.
+    /// `stored` is the key's state, or `None` if that is unknown. Returns `None` if the result depends on the unknown
+    /// state.
     pub(super) fn expiry(&self, stored: Option<Option<&Record>>) -> Option<Expiry> {
         match (self, stored) {
             (Self::Put(_, expiry), _) => Some(*expiry),
             (Self::Delete, _) => Some(Expiry::Never),
             (Self::Add(add), Some(None)) => Some(add.expiry_of_new_key()),
-            // A plain put also works on a cluster that is too old for deadlines.
+            // Prefer a plain put, because it also works on a cluster that is too old for deadlines.
             (Self::Add(_), Some(Some(Record { deadline: None, .. }))) => Some(Expiry::Never),
             (Self::Add(_), Some(Some(_))) | (Self::Add(PendingAdd { ttl: None, .. }), None) => {
                 Some(Expiry::Keep)
@@ -113,7 +114,8 @@ impl PendingAdd {
         }
     }
 
-    /// Converts it into one 64-bit add. Fails if the total overflows, or if no value can satisfy the bounds.
+    /// Converts the combined adds into one 64-bit add. Fails if the total overflows, or if no value can satisfy the
+    /// bounds.
     fn narrowed(self, key: &Bytes) -> Result<Add> {
         let delta = i64::try_from(self.delta).map_err(|_| add_failed(AddError::Overflow, key))?;
         let lowest = self.at_least.map_or(i64::MIN.into(), |bound| bound.max(i64::MIN.into()));

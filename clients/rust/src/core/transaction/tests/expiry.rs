@@ -36,7 +36,7 @@ fn add_to_a_key_that_was_read_keeps_its_deadline() {
 }
 
 #[test]
-fn keep_ttl_sees_earlier_writes() {
+fn put_with_keep_ttl_keeps_the_deadline_from_earlier_buffered_writes() {
     let mut driver = Driver::new();
     driver.attempt().add(&Add::new("added", 1));
     fetch(&mut driver, "created", None);
@@ -54,7 +54,7 @@ fn keep_ttl_sees_earlier_writes() {
 }
 
 #[test]
-fn add_sees_earlier_writes() {
+fn add_with_a_ttl_takes_earlier_buffered_writes_into_account() {
     let mut driver = Driver::new();
     driver.attempt().delete("deleted".into(), Condition::None);
     put_expiring(&mut driver, "expiring", Expiry::After(2 * MINUTE));
@@ -87,7 +87,7 @@ fn touch_rewrites_only_a_key_that_exists() {
 }
 
 #[test]
-fn lost_lock_is_not_retried() {
+fn fenced_transaction_is_not_retried_after_its_lock_is_lost() {
     let mut driver = fenced();
     driver.put("x");
     driver.returns();
@@ -115,7 +115,7 @@ fn read_only_transaction_checks_the_fence() {
 }
 
 #[test]
-fn reading_a_newer_lock_ends_the_transaction() {
+fn fenced_transaction_fails_if_it_reads_a_newer_version_of_its_lock() {
     let mut driver = fenced();
     fetch(&mut driver, "lock", entry(8));
     driver.put("x");

@@ -9,7 +9,7 @@ fn scan_reverse(driver: &mut Driver, options: ScanOptions, stored: &[&str]) -> V
 }
 
 #[test]
-fn reverse_scan_merges_own_writes_and_validates_down_to_its_limit() {
+fn limited_reverse_scan_sees_own_writes_and_validates_only_the_range_it_read() {
     let mut driver = Driver::new();
     driver.attempt().add(&Add::new("b", 1));
     driver.attempt().delete("c".into(), Condition::None);
@@ -23,7 +23,7 @@ fn reverse_scan_merges_own_writes_and_validates_down_to_its_limit() {
 }
 
 #[test]
-fn reverse_scan_below_its_limit_validates_the_whole_range() {
+fn reverse_scan_with_fewer_items_than_its_limit_validates_the_whole_range() {
     let mut driver = Driver::new();
     assert_eq!(
         scan_reverse(&mut driver, ScanOptions::prefix("g").limit(3), &["g2", "g1"]),

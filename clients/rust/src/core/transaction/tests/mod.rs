@@ -304,7 +304,7 @@ fn commit_validates_reads_and_function_sees_its_writes() {
 }
 
 #[test]
-fn first_of_two_concurrent_reads_is_kept() {
+fn attempt_keeps_the_first_result_of_two_concurrent_reads_of_a_key() {
     let mut driver = Driver::new();
     driver.get("a");
     driver.attempt().fetched(vec!["a".into()], vec![entry(9)], Source::Separate);
@@ -314,7 +314,7 @@ fn first_of_two_concurrent_reads_is_kept() {
 }
 
 #[test]
-fn read_of_an_earlier_attempt_is_rejected() {
+fn finished_attempt_rejects_further_reads() {
     let mut driver = Driver::after_conflict();
     driver.respond(Ok(granted(2)));
     assert!(driver.transaction.attempt(0).is_err());
@@ -330,7 +330,7 @@ fn single_read_needs_no_validation() {
 }
 
 #[test]
-fn failure_on_torn_reads_is_retried_on_one_atomic_read() {
+fn function_that_fails_on_inconsistent_reads_is_retried_with_an_atomic_read() {
     let mut driver = Driver::new();
     driver.get("a");
     driver.get("b");
@@ -395,7 +395,7 @@ fn lock_timeout_after_a_conflict_names_the_key() {
 }
 
 #[test]
-fn attempt_after_a_conflict_locks_and_commits_as_the_owner() {
+fn attempt_after_a_conflict_takes_locks_and_commits_as_their_owner() {
     let mut driver = Driver::after_conflict();
     let first = driver.lock_request().owner.unwrap();
     assert_eq!(first.began_ms, 0);
@@ -440,7 +440,7 @@ fn ranges_are_locked_on_every_shard_in_ascending_order() {
 }
 
 #[test]
-fn range_lock_asks_each_shard_once_and_survives_a_split() {
+fn range_lock_is_requested_once_per_shard_and_survives_a_split() {
     let ring = Ring::new(64, vec![(0, 7), (1 << 63, 3)]).unwrap();
     let mut driver = Driver { ring, ..Driver::new() };
     driver.scan(ScanOptions::prefix("g"), &[], Source::Separate);
@@ -488,7 +488,7 @@ fn denied_shared_lock_narrows_locking_to_written_keys() {
 }
 
 #[test]
-fn cluster_without_locks_gets_backoff_instead() {
+fn transaction_backs_off_if_the_cluster_does_not_support_locks() {
     let mut driver = Driver::after_conflict();
     driver.respond(Ok(Response::Batch(v1::BatchReply { results: results(2), ..Default::default() })));
     driver.update_x();
@@ -497,7 +497,7 @@ fn cluster_without_locks_gets_backoff_instead() {
 }
 
 #[test]
-fn read_for_update_locks_and_is_released_without_a_commit() {
+fn lock_of_a_read_for_update_is_released_if_the_function_fails() {
     let mut driver = Driver::new();
     driver.read("x", Intent::Update).unwrap();
     driver.read("x", Intent::Update).unwrap();
@@ -506,7 +506,7 @@ fn read_for_update_locks_and_is_released_without_a_commit() {
 }
 
 #[test]
-fn hot_key_is_locked_from_the_first_attempt_for_a_while() {
+fn recently_contended_key_is_locked_in_the_first_attempt() {
     let mut driver = Driver::after_conflict();
     driver.restart();
     driver.now = Timestamp(1_500);
@@ -557,7 +557,7 @@ fn read_only_scan_is_retried_on_a_snapshot_that_the_token_may_read() {
 }
 
 #[test]
-fn reader_of_changing_keys_prefetches_then_takes_a_snapshot() {
+fn read_only_transaction_takes_a_snapshot_if_prefetching_keeps_conflicting() {
     let mut driver = Driver::new();
     for conflicts in 1..=CONFLICTS_BEFORE_SNAPSHOT as usize {
         driver.get("head");
@@ -573,7 +573,7 @@ fn reader_of_changing_keys_prefetches_then_takes_a_snapshot() {
 }
 
 #[test]
-fn scan_merges_own_writes_and_validates_up_to_its_limit() {
+fn limited_scan_sees_own_writes_and_validates_only_the_range_it_read() {
     let mut driver = Driver::new();
     driver.put("b");
     driver.attempt().delete("c".into(), Condition::None);
@@ -600,7 +600,7 @@ fn adds_are_sent_without_reading() {
 }
 
 #[test]
-fn key_reported_as_contended_becomes_the_coordinator() {
+fn shard_of_a_contended_key_becomes_the_coordinator() {
     let mut driver = Driver { ring: Ring::plain(64), ..Driver::new() };
     for coordinator in [&b"fee"[..], b"shop"] {
         driver.restart();
@@ -626,7 +626,7 @@ fn add_to_a_key_that_is_read_becomes_a_put() {
 }
 
 #[test]
-fn bound_holds_even_if_the_key_is_then_overwritten() {
+fn bound_of_an_add_is_checked_even_if_the_key_is_then_overwritten() {
     for (is_read, expected) in [(true, "OUT_OF_BOUNDS"), (false, "INVALID_ARGUMENT")] {
         let mut driver = Driver::new();
         if is_read {
@@ -640,7 +640,7 @@ fn bound_holds_even_if_the_key_is_then_overwritten() {
 }
 
 #[test]
-fn failed_condition_of_the_caller_is_not_retried() {
+fn transaction_is_not_retried_if_a_write_condition_fails() {
     let mut driver = Driver::new();
     driver.get("price");
     driver.attempt().put("receipt".into(), "5".into(), Condition::IfVersion(0));
@@ -652,7 +652,7 @@ fn failed_condition_of_the_caller_is_not_retried() {
 }
 
 #[test]
-fn bound_is_rechecked_under_locks_after_stale_reads() {
+fn bound_of_an_add_is_rechecked_under_locks_after_stale_reads() {
     let mut driver = Driver::new();
     let pay = |driver: &mut Driver| {
         driver.get("price");
@@ -670,7 +670,7 @@ fn bound_is_rechecked_under_locks_after_stale_reads() {
 }
 
 #[test]
-fn explicit_commit_rejects_what_it_cannot_express() {
+fn commit_rejects_unsupported_operations_and_contradictory_checks() {
     let check = |version| (bytes("a"), version);
     for (checks, operation) in [
         (vec![], crate::Operation::get("a").into()),
@@ -685,7 +685,7 @@ fn explicit_commit_rejects_what_it_cannot_express() {
 
 proptest! {
     #[test]
-    fn combined_adds_succeed_exactly_if_each_would(
+    fn combined_add_succeeds_if_and_only_if_the_separate_adds_would(
         adds in prop::collection::vec((-9i64..9, prop::option::of(-9i64..10), prop::option::of(10i64..29)), 1..5),
     ) {
         let mut driver = Driver::new();

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn contention_timeout_is_not_a_failed_write_condition() {
+fn contention_timeout_is_not_reported_as_a_failed_write_condition() {
     let mut driver = Driver::new();
     driver.attempt().put("receipt".into(), "5".into(), Condition::IfVersion(0));
     driver.update_x();
@@ -13,7 +13,7 @@ fn contention_timeout_is_not_a_failed_write_condition() {
 }
 
 #[test]
-fn slow_commit_leaves_time_for_a_locking_attempt() {
+fn transaction_is_retried_with_locks_after_a_slow_commit_conflicts() {
     let mut driver = Driver::new();
     driver.now = Timestamp(5);
     driver.update_x();
@@ -35,14 +35,14 @@ fn lock_wait_is_not_counted_as_the_functions_time() {
 }
 
 #[test]
-fn lock_request_to_an_unreachable_shard_is_not_contention() {
+fn lock_request_to_an_unreachable_shard_is_not_reported_as_contention() {
     let mut driver = Driver::after_conflict();
     driver.reject(ErrorCode::DeadlineExceeded, 0);
     driver.expect(&["release", "DEADLINE_EXCEEDED"]);
 }
 
 #[test]
-fn read_of_an_unreachable_shard_is_not_contention() {
+fn read_of_an_unreachable_shard_is_not_reported_as_contention() {
     let mut driver = Driver::after_conflict();
     driver.respond(Ok(granted(2)));
     driver.get("price");
@@ -73,7 +73,7 @@ fn denied_snapshots_are_not_requested_again() {
 }
 
 #[test]
-fn add_is_advised_only_if_a_key_is_read_and_written() {
+fn error_suggests_add_only_if_a_key_is_read_and_written() {
     let advises = |exchange: &Exchange| lock_timeout(exchange).to_string().contains(ADD_ADVICE);
     assert!(!advises(&Exchange::atomic_read(&[bytes("x")]).unwrap()));
     let mut driver = Driver::new();
