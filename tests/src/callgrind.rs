@@ -97,7 +97,7 @@ fn allocating_function(function: &str) -> Option<&str> {
 
 /// Whether a function belongs to a node or to the test harness. `None` for a library that both use.
 fn is_node_code(function: &str) -> Option<bool> {
-    // The name of a generic function contains several crates. The first of them defines the function.
+    // The name of a generic function mentions several crates. The first of them defines the function.
     let first = |crates: &[&str]| crates.iter().filter_map(|name| function.find(name)).min();
     match (first(&NODES), first(&OTHERS)) {
         (None, None) => None,

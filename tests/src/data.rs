@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn every_shard_has_keys_and_twins_share_a_shard() {
+    fn every_shard_has_keys_and_each_key_pair_is_on_one_shard() {
         for shards in 1..10 {
             let keys = Keys::new(shards);
             assert_eq!(keys.by_shard.len(), shards as usize);

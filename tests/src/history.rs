@@ -21,7 +21,7 @@ pub type Nanoseconds = u64;
 pub enum Condition {
     /// The write is unconditional.
     None,
-    /// The key's version is this; 0 = the key is absent.
+    /// The key must have this version; 0 means that it must be absent.
     IfVersion(u64),
     /// The key is present with this value.
     IfValue(Bytes),

@@ -39,7 +39,7 @@ pub fn wait_until<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Opt
     }
 }
 
-/// Real time for a [`crate::history::Recorder`].
+/// A clock that supplies real times to a [`crate::history::Recorder`].
 #[derive(Clone, Copy, Debug)]
 pub struct Stopwatch(Instant);
 
@@ -124,8 +124,8 @@ pub fn free_ports(count: u16) -> u16 {
     base
 }
 
-/// Locks a file for each port. Returns `None` if another test holds one of the locks, or a port is in use. A lock file
-/// that belongs to another user is skipped, because users do not share test runs.
+/// Locks a file for each port. Returns `None` if another test holds one of the locks, or a port is in use. Ignores a
+/// lock file that belongs to another user, because users do not share test runs.
 fn take_ports(base: u16, count: u16) -> Option<Vec<Option<File>>> {
     let folder = std::env::temp_dir().join("krita-ports");
     fs::create_dir_all(&folder).expect("the directory for temporary files is writable");
@@ -212,7 +212,7 @@ pub fn run(command: &mut Command, input: &[u8]) -> CommandResult {
 
 fn read_all(pipe: &mut impl Read) -> Vec<u8> {
     let mut bytes = Vec::new();
-    // The output before a read error is still useful.
+    // Ignore a read error, because the output before it is still useful.
     let _ = pipe.read_to_end(&mut bytes);
     bytes
 }
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn large_input_does_not_deadlock() {
+    fn running_a_command_with_large_input_does_not_deadlock() {
         let input = vec![b'x'; 1 << 20];
         assert_eq!(run(&mut Command::new("cat"), &input).expect(0).stdout, input);
     }

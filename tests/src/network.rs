@@ -22,8 +22,8 @@ use tun_rs::{DeviceBuilder, SyncDevice};
 /// The test's own host. The other hosts are numbered from 1.
 pub const TEST_HOST: u16 = 0;
 
-/// The longest time that a packet queues for a host's limited bandwidth. Beyond it the packet is dropped, as in a
-/// router.
+/// The longest time that a packet may queue when a host's bandwidth is limited. A packet that would wait longer is
+/// dropped, as in a router.
 const QUEUE_MAX: Duration = Duration::from_millis(50);
 
 /// The maximum number of packets in flight. Further packets are dropped, as in a switch.

@@ -43,7 +43,7 @@ pub fn run(command: &mut Command, log: &Path, limit: Duration) -> Result<String,
     }
 }
 
-/// The directory for Python builds and downloads. The value holds a file lock for one build step.
+/// The directory for Python builds and downloads. Holds a file lock for the duration of one build step.
 struct BuildDirectory {
     base: PathBuf,
     _lock: File,

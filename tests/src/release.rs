@@ -55,7 +55,7 @@ pub fn clients(commit: &str) -> Option<PathBuf> {
 }
 
 /// Removes the server from the package's dependencies, because it takes longer to compile than the clients. The lock
-/// file still fixes every version.
+/// file still pins every version.
 fn omit_server(work: &Path) -> std::io::Result<()> {
     let path = work.join("bin/krita/Cargo.toml");
     let manifest = fs::read_to_string(&path)?;

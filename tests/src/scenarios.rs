@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn passing_scenarios_all_run() {
+    fn every_scenario_runs_if_none_fails() {
         let mut calls = 0;
         run_scenarios! {
             passes(&mut calls);

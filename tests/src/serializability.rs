@@ -267,13 +267,13 @@ mod tests {
         check_script(&[(0, 1, "a= | a+1"), (2, 3, "a=1 | a+2")]).unwrap();
         // Concurrent transactions may take either order.
         check_script(&[(0, 9, "a= | b+1"), (0, 9, "b=1 | a+1"), (10, 11, "a=1 b=1 |")]).unwrap();
-        // An unknown outcome that a later read shows to be applied.
+        // A later read shows that a transaction with an unknown outcome was applied.
         check_script(&[(0, 1, "?a= | a+1"), (2, 3, "a= |"), (4, 5, "a=1 |")]).unwrap();
         check_script(&[(0, 1, "!a= | a+1"), (0, 1, "a= | a+2"), (2, 3, "a=2 |")]).unwrap();
     }
 
     #[test]
-    fn anomalies_are_detected() {
+    fn isolation_anomalies_are_detected() {
         for (name, history) in [
             ("a lost update", &[(0, 9, "a= | a+1"), (0, 9, "a= | a+2"), (10, 11, "a=1,2 |")][..]),
             ("write skew", &[(0, 9, "a= b= | a+1"), (0, 9, "a= b= | b+1"), (10, 11, "a=1 b=1 |")]),

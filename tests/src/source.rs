@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn names_matches_whole_identifiers_only() {
+    fn identifier_search_matches_only_whole_identifiers() {
         assert!(names("unsafe {", "unsafe") && names("(unsafe)", "unsafe"));
         assert!(!names("unsafe_code", "unsafe") && !names("not_unsafe", "unsafe"));
     }

@@ -9,7 +9,8 @@ pub enum Work {
     Put,
     /// Each client gets its key again and again.
     Get,
-    /// As [`Self::Put`], over gRPC. Clients are spread over the nodes, which forward what they do not lead.
+    /// Like [`Self::Put`], over gRPC. Clients are spread over the nodes, which forward requests for shards that they do
+    /// not lead.
     GrpcPut,
     /// As [`Self::Get`], over gRPC.
     GrpcGet,
@@ -35,11 +36,11 @@ impl Work {
 /// A number of clients, each with one call in flight at a time.
 #[derive(Clone, Copy, Debug)]
 pub struct Stage {
-    /// What they do.
+    /// The operation that the clients repeat.
     pub work: Work,
-    /// How many there are.
+    /// The number of clients.
     pub clients: usize,
-    /// How many calls each makes.
+    /// The number of calls that each client makes.
     pub calls_each: usize,
 }
 

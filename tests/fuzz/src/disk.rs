@@ -17,7 +17,7 @@ use krita_runtime::sim::{SimRuntime, Simulation, SimulationOptions};
 use krita_runtime::{Disk, File, OpenOptions};
 use twox_hash::XxHash3_64;
 
-/// The files of a log by their names.
+/// The contents of a log's files, by file name.
 type Image = BTreeMap<String, Vec<u8>>;
 
 const BLOCK: usize = 4096;
@@ -211,7 +211,7 @@ async fn write(runtime: &SimRuntime, name: &str, content: &[u8]) {
     }
 }
 
-/// Opens changed files as a node does, reads everything, writes, and takes a checkpoint.
+/// Opens the mutated files as a node does, reads everything, writes, and takes a checkpoint.
 pub fn open(input: &[u8]) {
     let image = changed(input);
     let is_sound = input.is_empty();

@@ -70,7 +70,7 @@ impl FuzzedNode {
     }
 }
 
-/// Connects, sends the bytes, and returns what arrives until the timeout or the close.
+/// Connects, sends the bytes, and returns what arrives until the timeout expires or the connection closes.
 async fn exchange(runtime: &SimRuntime, bytes: Vec<u8>) -> Vec<u8> {
     let Ok(mut stream) = runtime.connect(ADDRESS, RESPONSE_TIMEOUT).await else { return Vec::new() };
     let mut response = Vec::new();
@@ -80,7 +80,7 @@ async fn exchange(runtime: &SimRuntime, bytes: Vec<u8>) -> Vec<u8> {
             read_response(&mut stream, &mut response).await;
         }
     };
-    // Most connections stay open, so a timeout is the usual end.
+    // The node leaves most connections open, so the exchange usually ends with a timeout.
     let _ = timeout(runtime, RESPONSE_TIMEOUT, talk).await;
     response
 }
@@ -143,7 +143,7 @@ pub fn stranger_examples() -> Vec<Vec<u8>> {
         call("/krita.v1.Krita/Get", &get.encode_to_vec()),
         [hello(None), framed(FrameKind::Get, &get)].concat(),
         [hello(Some(other_node())), framed(FrameKind::Identify, &v1::Identify::default())].concat(),
-        // A TLS client's hello, cut short.
+        // A truncated TLS ClientHello.
         [&[22, 3, 1, 2, 0, 1, 0, 1, 252, 3, 3][..], &[7; 40]].concat(),
     ]
 }
@@ -342,7 +342,7 @@ pub fn rest(input: &[u8]) {
     send_input(request);
 }
 
-/// Requests for keys, batches, scans, conditions and cluster administration.
+/// Example inputs: requests for keys, batches, scans, conditions and cluster administration.
 pub fn rest_examples() -> Vec<Vec<u8>> {
     let texts = [
         "GET /v1/kv/here?consistency=any&timeout_ms=100\naccept: application/json\n\n",

@@ -36,7 +36,7 @@ pub fn json(input: &[u8]) {
     assert_eq!(projected.is_some_and(|projected| is_json(&projected)), is_json(value));
 }
 
-/// Filters in both forms and a patch, each with a value.
+/// Example inputs: filters in both forms and a patch, each with a value.
 pub fn json_examples() -> Vec<Vec<u8>> {
     let value = r#"{"a": 1, "b": {"c": "\u00e9\ud800x", "d": [null, {"e": true}]}, "\u0061": -12.50e+1}"#;
     let filter = concat!(

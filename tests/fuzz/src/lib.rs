@@ -29,7 +29,7 @@ pub struct Target {
     pub run: fn(&[u8]),
     /// Generates valid example inputs.
     pub examples: fn() -> Vec<Vec<u8>>,
-    /// The number of mutations that the ordinary tests run, in about a second.
+    /// How many mutations the ordinary tests run on this target. They take about a second.
     pub tries: u32,
 }
 
@@ -68,7 +68,7 @@ pub const TARGETS: [Target; 21] = [
     Target { name: "server", run: wire::server, examples: wire::server_examples, tries: 10_000 },
 ];
 
-/// The target of this name.
+/// Returns the target with this name.
 ///
 /// # Panics
 /// If there is none.

@@ -8,7 +8,7 @@ use crate::mutation::{any_number, change};
 /// The deepest nesting that is mutated.
 const DEPTH_MAX: u32 = 6;
 
-/// A field: its number, and what it holds.
+/// A field's number and value.
 type Field = (u64, Value);
 
 #[derive(Clone)]

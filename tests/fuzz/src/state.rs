@@ -229,7 +229,7 @@ fn index_steps() -> [IndexStep; 8] {
     ]
 }
 
-/// A machine that has sessions, and takes part in transactions.
+/// Builds a state machine that has sessions and takes part in transactions.
 fn machine_with_all() -> Machine {
     let mut machine = Machine::new();
     for (index, command) in (2..).zip(commands().iter().take(7)) {
@@ -313,7 +313,7 @@ pub fn meta(input: &[u8]) {
     }
 }
 
-/// A cluster's state, and some commands.
+/// Example inputs: a cluster's metadata, and some commands.
 pub fn meta_examples() -> Vec<Vec<u8>> {
     let node = NodeDescription {
         node_id: "n4".to_owned(),

@@ -74,7 +74,7 @@ pub fn backup(input: &[u8]) {
     parsers::reads_part(input);
 }
 
-/// A manifest and a part.
+/// Example inputs: a backup's manifest and one of its parts.
 pub fn backup_examples() -> Vec<Vec<u8>> {
     let manifest = "{\"krita_backup\": 1, \"cluster_name\": \"shop\", \"cluster_id\": \"0a\", \"taken_at\": \"\", \
                     \"keys\": 1, \"shards\": [{\"spans\": [{\"end\": \"Yg==\", \"applied_index\": 9}], \"parts\": \

@@ -15,7 +15,7 @@ use prost::Message;
 
 const SECOND: u64 = 1_000_000_000;
 
-/// A frame with this message.
+/// Encodes the message as a frame.
 pub(crate) fn framed(kind: FrameKind, message: &impl Message) -> Vec<u8> {
     let mut out = BytesMut::new();
     frame::encode_message(&mut out, kind, Flags::default(), 7, message).expect("examples are short");
@@ -74,7 +74,7 @@ pub fn gossip(input: &[u8]) {
     }
 }
 
-/// One message of each kind.
+/// Example inputs: one gossip message of each kind.
 pub fn gossip_examples() -> Vec<Vec<u8>> {
     let (node, sequence) = (NodeUuid([3; 16]), 5);
     let mut sender = gossiping().own().clone();
@@ -143,7 +143,7 @@ pub fn raft(input: &[u8]) {
     }
 }
 
-/// Elections, appends, and the responses that a leader receives.
+/// Example inputs: elections, appends, and the responses that a leader receives.
 pub fn raft_examples() -> Vec<Vec<u8>> {
     use v1::raft_message::Body as Wire;
     let entry = |kind, payload: Vec<u8>| v1::RaftEntry { term: 2, kind, payload: payload.into() };
@@ -246,7 +246,7 @@ pub fn membership(input: &[u8]) {
     }
 }
 
-/// Simple and joint configurations.
+/// Example inputs: simple and joint Raft configurations.
 pub fn membership_examples() -> Vec<Vec<u8>> {
     let plain = Configuration::new((1..=3).map(ReplicaId), [ReplicaId(9)]);
     let mut joint = plain.clone();

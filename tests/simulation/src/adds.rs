@@ -25,7 +25,7 @@ pub(super) fn operations(operations: impl IntoIterator<Item = Wire>) -> Vec<v1::
     operations.into_iter().map(|operation| v1::Operation { operation: Some(operation) }).collect()
 }
 
-/// A single add that returns its sum.
+/// Builds a request with a single add, whose response includes the new sum.
 fn single(shard: u32, delta: i64, request_id: Option<v1::RequestId>) -> Request {
     let add =
         v1::OperationAdd { return_value: true, ..Addition::new(delta, Some(0), None).to_wire(key(shard)) };
@@ -131,7 +131,7 @@ pub fn pipelined_adds_stop_at_the_bound(seed: u64) {
     });
 }
 
-/// Transfers between the coordinator's shard and another one, with and without a range check.
+/// Transfers an amount between the coordinator's shard and another shard, with and without a range check.
 ///
 /// # Panics
 /// If a transfer is not atomic, or its error does not name the add that failed.
@@ -205,7 +205,7 @@ pub fn adds_are_refused_on_a_full_disk(seed: u64) {
     });
 }
 
-/// A batch whose adds follow a get.
+/// Sends a batch in which a get precedes the adds.
 ///
 /// # Panics
 /// If results or errors have the wrong position, or a sum is returned that was not requested.

@@ -27,14 +27,14 @@ use krita_tests::data;
 const HOSTS: usize = 8;
 const READERS: usize = 8;
 
-/// The cost of a poll: high enough that CPU time limits the readers.
+/// The virtual CPU time charged for each poll of a task. It is high enough that CPU time limits the readers.
 const POLL_TIME: Latency = Latency::micros(10, 50);
 
 /// The duration of the capacity measurement, and of each latency measurement.
 const PROBED: Duration = Duration::from_secs(1);
 const WATCHED: Duration = Duration::from_secs(10);
 
-/// The clients that keep overwriting all values, and the pause between their writes.
+/// The number of clients that keep overwriting all values, and the pause between their writes.
 const WRITERS: usize = 8;
 const WRITE_EVERY: Duration = Duration::from_millis(20);
 
@@ -133,7 +133,8 @@ fn p99(times: &[Duration]) -> Duration {
 }
 
 impl ReadLoad {
-    /// Runs for `time`, and returns the sorted latencies of the reads that were scheduled in it.
+    /// Runs the simulation for `time`, and returns the sorted latencies of the reads that were scheduled in that
+    /// period.
     fn watch(&self, cluster: &LoadedCluster, time: Duration) -> Vec<Duration> {
         let from = self.simulation.now();
         cluster.world.run(time);

@@ -1,5 +1,5 @@
-//! Moves a replica while its shard takes many writes: more entries arrive during the move than a log normally retains
-//! before its checkpoint.
+//! Moves a replica while its shard takes many writes. The entries that arrive during the move outnumber those that a
+//! log normally retains before its checkpoint.
 
 use std::cell::Cell;
 use std::rc::Rc;

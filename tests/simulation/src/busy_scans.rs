@@ -22,10 +22,10 @@ const SCANS: u32 = 10;
 /// How long a scan may take.
 const TAKES_MAX: Duration = Duration::from_secs(1);
 
-/// Scans a shard repeatedly.
+/// Scans a shard repeatedly while payments lock its keys.
 ///
 /// # Panics
-/// If a scan takes long, or payments stop.
+/// If a scan takes too long, or the payments stop.
 pub fn scans_are_not_starved(seed: u64) {
     let cluster = SingleNode::begin(seed, 0);
     cluster.run_script(|mut node, runtime| async move {

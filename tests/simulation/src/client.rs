@@ -56,9 +56,10 @@ pub(crate) struct Lane {
     options: Rc<ClientOptions>,
     shared: Rc<RefCell<Shared>>,
     links: BTreeMap<(String, Option<u16>), Link>,
-    /// Set if the map may be stale although calls succeed. The real client refreshes it in the background.
+    /// True if the shard map may be stale although calls succeed. The real client refreshes the map in the background.
     wants_map: bool,
-    /// The last write whose outcome stayed unknown: the request that settles it, and when it was first sent.
+    /// The request that settles the last write with an unknown outcome, and the time at which that write was first
+    /// sent.
     unsettled: Option<(v1::Settle, Moment)>,
     /// The ID and the views of the last snapshot that the lane took.
     snapshot: Option<(u64, SnapshotViews)>,
@@ -119,7 +120,7 @@ impl Lane {
         self.run_within(kind, slice, request, timeout_ms).await
     }
 
-    /// Like [`Self::run`], with a timeout of its own.
+    /// Like [`Self::run`], with a custom timeout.
     pub(crate) async fn run_within(
         &mut self,
         kind: CallKind,

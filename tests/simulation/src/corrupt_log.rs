@@ -1,4 +1,5 @@
-//! A lagging node needs log entries from the only up-to-date node. That node has applied them, but its copy is corrupt.
+//! A lagging node needs log entries from the only up-to-date node. That node has applied the entries, but its log's
+//! copy of them is corrupt.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use super::trace::{self, EventLog};
 /// How long writes may wait for a leader.
 const SERVES_WITHIN: Duration = Duration::from_secs(20);
 
-/// More entries than a leader caches for lagging followers.
+/// The number of writes. It exceeds the number of entries that a leader caches for lagging followers.
 const WRITES: usize = 400;
 const VALUE_BYTES: usize = 1_000;
 

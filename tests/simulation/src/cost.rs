@@ -32,7 +32,7 @@ const SEED: u64 = 1;
 const SHARDS: u32 = 8;
 const VALUE_BYTES: usize = 100;
 
-/// The pause after a stage. It is long enough for the leader's next message to make the followers apply the last
+/// The pause after a stage. During it, the leader sends another message, which makes the followers apply the last
 /// writes.
 const REST: Duration = Duration::from_millis(300);
 
@@ -96,7 +96,7 @@ pub fn run(stages: &[Stage]) {
     }
 }
 
-/// Called where a stage begins, and again where it ends.
+/// Marks the start or the end of a stage for the profiler.
 #[inline(never)]
 pub fn begin_or_end() {
     black_box(());
@@ -117,7 +117,7 @@ struct Client {
     grpc: Option<(GrpcClient, SimStream)>,
     shard: u32,
     key: Bytes,
-    /// A second key of the same shard.
+    /// A second key on the shard of the client's main key.
     other: Bytes,
     /// A key of the next shard.
     remote: Bytes,
@@ -187,7 +187,7 @@ impl Client {
         Request::Transact(v1::Transact { shard: self.shard, operations, ..v1::Transact::default() })
     }
 
-    /// Puts both keys.
+    /// Builds a request that puts the client's two keys on one shard, as a batch or a transaction.
     fn both(&self, is_transaction: bool) -> Request {
         let put = |key: &Bytes| {
             let put = v1::OperationPut {

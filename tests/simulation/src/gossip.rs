@@ -117,7 +117,7 @@ pub fn detect_kill(seed: u64, nodes: usize) -> Result<DetectionTimes, String> {
     let more = gossip.until(Duration::from_secs(8), |views| {
         GossipCluster::states_of(views, victim).iter().all(|state| state == "dead")
     })?;
-    // The others must also detect its restart, and then its clean shutdown.
+    // The other nodes must also detect that the killed node restarts, and that it then shuts down cleanly.
     gossip.cluster.boot(victim);
     gossip.until(Duration::from_secs(20), |views| {
         GossipCluster::states_of(views, victim).iter().all(|state| state == "alive")

@@ -27,7 +27,8 @@ use super::meta::call_any_node;
 use super::plan::Plan;
 use krita_tests::data;
 
-/// Enough shards to balance within 10 %: with three replicas each, five nodes hold 24 replicas each.
+/// The number of shards. It is high enough to balance the nodes within 10 %: with three replicas per shard, each of
+/// five nodes holds 24 replicas.
 pub(super) const SHARDS: u32 = 40;
 
 /// The number of clients, and the interval between each client's calls.
@@ -102,7 +103,7 @@ pub(super) struct Pace {
 }
 
 impl Load {
-    /// A client that writes and reads a key, which is in the given slice, until the load ends.
+    /// Returns a client that writes and reads one key until the load ends. The key must be in the given slice.
     pub(super) fn client(
         self: &Rc<Self>,
         simulation: &Simulation,
@@ -323,7 +324,7 @@ struct Paced {
     load: Rc<Load>,
     key: Bytes,
     slice: u32,
-    /// The last number that was acknowledged, and the last that was tried.
+    /// The last number whose write was acknowledged, and the last number whose write was attempted.
     certain: u64,
     tried: u64,
 }

@@ -23,7 +23,8 @@ const WINDOW_BYTES: u32 = 1 << 30;
 /// HPACK (RFC 7541): `:method: POST`, `:scheme: http`, and the name `:path`.
 const BEFORE_PATH: &[u8] = b"\x83\x86\x04";
 
-/// `:authority`, `content-type` and `te`. The first call adds them to the dynamic table, and later calls index them.
+/// The HPACK encoding of `:authority`, `content-type` and `te`. The first call adds them to the dynamic table, and
+/// later calls refer to them by index.
 const FIELDS_LITERAL: &[u8] = b"\x41\x04node\x5f\x10application/grpc\x40\x02te\x08trailers";
 const FIELDS_INDEXED: &[u8] = b"\xc0\xbf\xbe";
 

@@ -29,7 +29,8 @@ const HOT: u32 = 1;
 const HOT_HOSTS: usize = 8;
 const HOT_CLIENTS: usize = 8;
 
-/// The cost of a poll: high enough that the hot clients saturate the core that leads the shard.
+/// The virtual CPU time charged for each poll of a task. It is high enough that the hot clients saturate the core that
+/// leads the shard.
 const POLL_TIME: Latency = Latency::micros(10, 50);
 
 /// The duration of each latency measurement, without and with the hot load.
@@ -95,7 +96,7 @@ pub fn run(seed: u64, hot_spot: HotSpot) -> Result<HotLoadLatency, String> {
     };
     let hot_clients: Rc<HotClients> = Rc::default();
     for host in 0..HOT_HOSTS {
-        // Separate hosts, so that the hot clients delay the others only through the nodes.
+        // Put the hot clients on their own hosts, so that they can delay the other clients only by loading the nodes.
         let host = steady.world.simulation.add_host(&format!("hot{host}"));
         for client in 0..HOT_CLIENTS {
             let (lane, hot_clients, keys) = (steady.lane_on(host), hot_clients.clone(), keys.clone());

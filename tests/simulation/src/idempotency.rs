@@ -148,8 +148,8 @@ impl Ledger {
                 Request { is_bounded: true, ..request("POST /v1/batch", body, vec![(a, -5), (b, 5)]) }
             }
             5 if random.chance(0.5) => {
-                // A transaction cannot return these results, so in a divided slice the node applies the writes one by
-                // one.
+                // A transaction cannot return the results of these adds, so in a divided slice the node applies them
+                // one by one.
                 let deltas: Vec<_> = (0..COUNTERS).map(|number| (format!("counter/{number}"), 1)).collect();
                 let adds: Vec<_> =
                     deltas.iter().map(|(key, _)| add(key, r#"1,"return_value":true"#)).collect();

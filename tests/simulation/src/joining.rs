@@ -1,4 +1,4 @@
-//! A cluster that nodes join: new nodes, wiped nodes, and nodes that must be rejected.
+//! A simulated cluster for tests of joining, with new nodes, wiped nodes, and nodes that must be rejected.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ impl JoiningCluster {
         Self::of(seed, &plan)
     }
 
-    /// Like [`Self::formed`], from a plan.
+    /// Like [`Self::formed`], with the parameters in `plan`.
     pub(super) fn of(seed: u64, plan: &Plan) -> Self {
         Self::in_world(Simulation::new(seed, plan.options()), plan)
     }

@@ -116,10 +116,10 @@ use workload::{Scene, Worker};
 pub use scenario::Counts;
 pub use totals::{Report, Totals};
 
-/// Within this time after the faults, every key must be readable and writable.
+/// The time limit after the faults for every key to be readable and writable.
 const SERVES_WITHIN: Duration = Duration::from_secs(15);
 
-/// Within this time after the last write all replicas are equal.
+/// The time limit after the last write for all replicas to become equal.
 const EQUAL_WITHIN: Duration = Duration::from_secs(20);
 
 /// Replaces [`EQUAL_WITHIN`] in runs in which a replica may have to be rebuilt, or may have missed its removal.
@@ -128,15 +128,15 @@ const HEALED_WITHIN: Duration = Duration::from_secs(60);
 /// Within this time after the faults, all replica moves must end.
 const MOVED_WITHIN: Duration = Duration::from_secs(60);
 
-/// Within this time after the faults, all transfers end, and two more complete.
+/// The time limit after the faults for all running transfers to end, and for two new ones to complete.
 const RESHARDED_WITHIN: Duration = Duration::from_secs(90);
 
 /// The snapshot TTL in runs that reshard. It is short, because an emptied shard is removed only after its snapshots
 /// have ended, and the clients do not release them.
 const RESHARDED_SNAPSHOT_TTL: Duration = Duration::from_secs(6);
 
-/// Within this time after the cluster serves again, elections are over and all requests that faults affected have
-/// ended.
+/// The time allowed, once the cluster serves again, for elections to finish and for all requests that the faults
+/// affected to end.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(4);
 
 /// Within this time after [`RECOVERS_WITHIN`], every client of the hot keys must complete its requests.
@@ -152,7 +152,7 @@ struct Run {
     nemesis: Nemesis,
     /// The movers' shared state, in runs that move replicas.
     moves: Option<Rc<Moves>>,
-    /// The clerks' shared state, in runs with transactions.
+    /// The shared state of the clients that move money, in runs with transactions.
     bank: Option<Rc<Bank>>,
     /// The contending clients' shared state, in runs with hot keys.
     market: Option<Rc<Market>>,

@@ -1,5 +1,5 @@
-//! Transactions that read and append to a few lists on several shards. From their reads, `serializability` finds a
-//! serial order, or shows that none exists.
+//! Transactions that read and append to a few lists on several shards. The `serializability` checker uses their reads
+//! to find a serial order, or to show that none exists.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! A single node with a run that is unreadable or corrupt.
+//! Tests a single node on which one run (an index file) is unreadable or corrupt.
 
 use std::path::Path;
 use std::time::Duration;

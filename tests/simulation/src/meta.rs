@@ -20,7 +20,7 @@ use super::plan::Plan;
 const PAUSE: Duration = Duration::from_millis(50);
 const CALL: Duration = Duration::from_secs(3);
 
-/// The number of the setting that these runs change: the limit on concurrent moves.
+/// The numeric ID of the setting that these runs change, which limits concurrent moves.
 const MOVES_MAX: u32 = 5;
 
 /// A cluster without any other load.

@@ -19,7 +19,7 @@ use super::{Run, checks, installing};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// The duration of a slow write: long enough that a replica without a leader checks whether it was removed.
+/// The duration of a slow write. It is long enough that a replica without a leader checks whether it was removed.
 const SLOW_WRITE: Duration = Duration::from_secs(60);
 
 /// Retries an admin command with the current configuration index until it succeeds.
@@ -124,7 +124,7 @@ pub fn run_with_slow_write() {
         script(&mut run, move |mut mover| async move {
             retry_command(&mut mover, 1, swap(enters, leaves.replica_id)).await
         });
-        // The write in flight stays slow.
+        // Restore the disk's speed. The write that is already in flight keeps its delay.
         disk.slow(Duration::ZERO);
         script(&mut run, move |mut mover| async move {
             retry_command(&mut mover, 1, Action::RemoveLearner(leaves.replica_id)).await
@@ -153,7 +153,7 @@ pub fn run_with_old_snapshot() {
         (0..run.cluster.nodes.len()).for_each(|position| run.cluster.boot_on(position, 1));
         let shards = run.cluster.plan.shards;
         script(&mut run, move |mut mover| async move { installing::fill(&mut mover, shards).await });
-        // Let the pending checkpoints finish, so that the next one is far away.
+        // Let the pending checkpoints finish, so that no new one starts soon.
         run.nemesis.settle(Duration::from_secs(10));
         let position = script(&mut run, move |mut mover| async move {
             let (enters, leaves) = successor(&mut mover).await;

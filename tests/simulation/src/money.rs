@@ -27,7 +27,8 @@ use super::lists::{self, Lists};
 use super::tills::{self, Tills};
 use super::workload::Worker;
 
-/// Two clerks for each of the seven roles: teller, auditor, writer, observer, incrementer, appender and cashier.
+/// The number of clerks: two for each of the seven roles (teller, auditor, writer, observer, incrementer, appender and
+/// cashier).
 pub(crate) const CLERKS: usize = 14;
 
 const ACCOUNTS: usize = 6;
@@ -94,7 +95,7 @@ fn account(number: usize) -> Bytes {
     format!("acct/{number}").into()
 }
 
-/// Whether the key belongs to this workload, and so is unknown to the ordinary load.
+/// Whether the key belongs to this workload. The ordinary load does not track such keys.
 pub(crate) fn is_of_bank(key: &[u8]) -> bool {
     [&b"acct/"[..], b"together/", b"order/", b"seen/", lists::PREFIX, tills::PREFIX, tills::SUMS]
         .iter()
@@ -260,8 +261,8 @@ async fn audit_together(bank: &Bank, worker: &mut Worker) -> bool {
     true
 }
 
-/// Keeps setting three keys to the next number. Returns if an outcome stays unknown, because that write may still be
-/// applied; the next call uses new keys.
+/// Repeatedly sets three keys to the next number. Stops when a write's outcome stays unknown, because that write may
+/// still be applied; the next call uses new keys.
 async fn write_together(bank: &Bank, worker: &mut Worker, clerk: usize, round: &mut u64) {
     let (mut newest, mut next) = (0, 0);
     let generation = *round;
@@ -323,7 +324,7 @@ async fn observe(bank: &Bank, worker: &mut Worker, (clerk, round): (usize, u64))
     }
 }
 
-/// Reads the numbers of all clerks from one snapshot, by key.
+/// Reads the numbers that all clerks have written from one snapshot, and returns them by key.
 async fn read_snapshot(worker: &mut Worker, shards: u32) -> Result<BTreeMap<Bytes, u64>, Error> {
     let shard = 1 + worker.lane.random.index(shards as usize) as u32;
     let take_snapshot = Request::Moment(v1::Moment { shard, ..v1::Moment::default() });

@@ -19,7 +19,7 @@ use super::workload::Scene;
 enum Act {
     /// Inject a random fault.
     Strike,
-    /// A fault that every run has.
+    /// Inject a fault that is required in every run.
     Must(Fault),
     Boot(usize),
     Join(usize),
@@ -78,7 +78,8 @@ const WEIGHTS: [(Fault, u64); 17] = [
     (Fault::WallClock, 2),
 ];
 
-/// The faults of every full run, each between two percentages of its duration.
+/// The faults that every full run injects. The two numbers bound the start of each fault, as percentages of the run's
+/// duration.
 const REQUIRED: [(u64, u64, Fault); 5] = [
     (5, 40, Fault::Away),
     (5, 45, Fault::CutOffLeader),
@@ -101,7 +102,7 @@ pub(crate) struct Nemesis {
     /// The scheduled actions, sorted by time and then by the order in which they were scheduled.
     acts: BTreeMap<(Duration, u64), Act>,
     scheduled: u64,
-    /// Whether a disk failure was injected on each node, which permits a fatal error there.
+    /// For each node, whether a disk failure was injected. Only then may the node exit with a fatal error.
     excused: Vec<bool>,
     /// The node with a bad disk, if the run has one.
     rot: Option<Rot>,

@@ -18,7 +18,7 @@ use super::workload::Scene;
 const INTERVAL: Duration = Duration::from_millis(250);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// What has been observed.
+/// What the nodes have reported so far.
 #[derive(Default)]
 pub(crate) struct Observed {
     /// The position of the node that reported itself as leader, by shard and term.

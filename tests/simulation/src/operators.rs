@@ -30,7 +30,8 @@ use krita_tests::seeds;
 const SHARDS: u32 = 6;
 const REPLICAS: usize = 3;
 
-/// Within this time after a step, every shard must serve again. It allows for an earlier call that must time out first.
+/// The time limit after a step for every shard to serve again. It includes the timeout of an earlier call that may
+/// still be pending.
 const SERVES_WITHIN: Duration = Duration::from_secs(8);
 
 /// How long the nodes may report good health while a shard is unavailable, including a call's timeout.
@@ -47,7 +48,7 @@ const BETWEEN_MOVES: Duration = Duration::from_secs(20);
 
 const STEP: Duration = Duration::from_millis(200);
 
-/// One thing that an operator does.
+/// An operator's action, or a fault of a machine.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Action {
     /// Waits, so that the Raft groups become idle.
@@ -76,7 +77,7 @@ pub enum Action {
     LoseDisk,
     /// A machine is lost. A new one takes its place, under another name and address.
     Replace,
-    /// A node is drained, and then recommissioned or the job is cancelled.
+    /// A node is drained. Then the operator recommissions the node or cancels the drain job.
     Drain,
     /// A node is decommissioned. It then restarts with its old data, and again with an empty disk.
     Decommission,
@@ -89,7 +90,7 @@ use Action::{
     LosePower, Move, Replace, Restart, Retire, SetClock, Wait,
 };
 
-/// The actions that may run without a health check first, because they remove no replica.
+/// The actions that remove no replica, and may therefore run without a prior health check.
 const HASTY: [Action; 11] = [
     Wait,
     Restart,

@@ -89,7 +89,7 @@ impl Scanner {
         (runtime.now().since(began), taken.get())
     }
 
-    /// Sends a release for a scan, which need not exist, and returns the number of items in the reply.
+    /// Releases a scan, which need not exist, and returns the number of items in the reply.
     pub async fn items_on_release(&mut self, scan_id: u64, consistency: v1::Consistency) -> usize {
         let consistency = consistency as i32;
         let scan = v1::Scan { shard: SHARD, scan_id, release: true, consistency, ..v1::Scan::default() };

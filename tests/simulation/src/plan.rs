@@ -14,7 +14,8 @@ pub(crate) struct Plan {
     pub(crate) cores_max: u16,
     /// Whether leaders may answer reads by their lease.
     pub(crate) leader_lease: bool,
-    /// Whether the nodes have different election timeouts, so that other nodes' timeouts limit a leader's lease.
+    /// Whether the nodes have different election timeouts. A leader's lease is then limited by the other nodes'
+    /// timeouts.
     pub(crate) has_uneven_timeouts: bool,
     pub(crate) segment_bytes: u64,
     pub(crate) checkpoint_after_bytes: u64,

@@ -33,13 +33,13 @@ pub(super) struct Probes {
     served: RefCell<BTreeMap<u32, Duration>>,
     /// The error of the last failed call on each shard.
     failures: RefCell<BTreeMap<u32, String>>,
-    /// Answers that were wrong.
+    /// Descriptions of the wrong responses so far.
     pub(super) violations: RefCell<Vec<String>>,
     pub(super) calls: Cell<u64>,
     known: RefCell<Vec<Rc<RefCell<Known>>>>,
 }
 
-/// What is known of one key.
+/// What the prober knows about one key's value.
 #[derive(Clone, Default)]
 struct Known {
     /// The last number that was acknowledged.
@@ -131,7 +131,7 @@ impl Probe {
 
     async fn only_read(mut self) {
         loop {
-            // Only the writer tracks availability.
+            // Ignore a failed read, because only the writing client tracks availability.
             let _ = self.get().await;
             self.lane.runtime.sleep(PAUSE / 3).await;
         }

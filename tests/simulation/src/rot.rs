@@ -44,15 +44,16 @@ const WEIGHTS: [(Fault, u64); 13] = [
     (Fault::Hang, 3),
 ];
 
-/// The node with the bad disk. It has its own random generator, so that it does not change the random choices in other
-/// runs.
+/// The node with the bad disk. It has its own random generator, so that its draws do not change the other random
+/// choices of a seed.
 pub(crate) struct Rot {
     pub(crate) position: usize,
     random: Random,
 }
 
-/// Whether a file is exempt from faults, because it cannot be restored or is the second copy of a duplicated file. With
-/// both copies corrupt, the node would rightly refuse to start. A file that is being replaced has the suffix `.new`.
+/// Whether a file is exempt from faults. A file is exempt if it cannot be restored, or if it is the second copy of a
+/// duplicated file: with both copies corrupt, the node would rightly refuse to start. A file that is being replaced has
+/// the suffix `.new`.
 fn is_exempt(path: &Path) -> bool {
     let name = path.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
     let name = name.strip_suffix(".new").unwrap_or(&name);
@@ -128,7 +129,7 @@ impl Rot {
     }
 }
 
-/// Ends the lasting faults. Corrupted data stays corrupt.
+/// Ends the faults that have a duration. Corrupted data stays corrupt.
 pub(crate) fn calm(disk: &DiskControl) {
     disk.set_faults(DiskFaultOptions::default());
     disk.set_capacity(None);

@@ -73,7 +73,7 @@ pub fn replay_after(situation: Situation) -> u64 {
     })
 }
 
-/// Even entries put some keys, and odd ones delete them again.
+/// Builds the batch of one entry. Even-numbered entries put some keys, and odd-numbered entries delete them again.
 fn batch(entry: u64) -> v1::Batch {
     let operation = |number| {
         let key = Bytes::from(format!("{}/{number}", entry / 2));

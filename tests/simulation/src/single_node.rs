@@ -29,7 +29,7 @@ pub(super) fn with_one_node<F: Future<Output = ()> + 'static>(
     script: impl FnOnce(NodeClient) -> F + 'static,
 ) {
     let mut plan = Plan::draw(&Random::new(7));
-    // Large segments, so that log space is never the limit.
+    // Use large segments, so that log space is never the limit.
     (plan.nodes, plan.shards, plan.cores_max, plan.segment_bytes) = (1, 1, 1, 64 << 20);
     plan.value_cache_bytes = value_cache_bytes;
     // The memory budget scales with the block cache, and must be large enough for one connection to reach its own
@@ -73,7 +73,7 @@ impl NodeClient {
         Link::open(runtime, address, &greeting, LIMIT).await.ok().map(|(link, _)| link)
     }
 
-    /// Connects, if the node serves.
+    /// Connects to the node. Returns `None` if it does not serve.
     pub(super) async fn reach(runtime: &SimRuntime, address: &str) -> Option<Self> {
         let link = Self::connect(runtime, address).await?;
         Some(Self { runtime: runtime.clone(), address: address.to_owned(), link })

@@ -206,20 +206,20 @@ impl Site {
         self.machines[machine].is_up
     }
 
-    /// Changes the node's address, with effect from its next start.
+    /// Changes the node's address. The change takes effect at the node's next start.
     pub(super) fn move_away(&mut self, machine: usize) {
         self.machines[machine].port += 1;
         self.addresses.borrow_mut()[machine] = self.machines[machine].address();
     }
 
-    /// A new node takes the machine's place: its disk is empty, and it has a name and an address of its own.
+    /// Replaces the machine's node with a new one, which has an empty disk, a new name and a new address.
     pub(super) fn replace(&mut self, machine: usize) {
         self.disk(machine).wipe();
         self.machines[machine].renamed += 1;
         self.move_away(machine);
     }
 
-    /// Changes the node's settings, with effect from its next start.
+    /// Changes the node's settings. The change takes effect at the node's next start.
     pub(super) fn set(&mut self, machine: usize, settings: String) {
         self.machines[machine].settings = settings;
     }

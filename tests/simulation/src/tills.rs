@@ -1,5 +1,6 @@
-//! Money in tills that open and close: a till's key exists only while it holds money. A count must see all the money,
-//! so no till may appear, disappear or change unnoticed between a scan and the transaction that depends on it.
+//! A workload that moves money between tills. A till is an account whose key exists only while it holds money. A count
+//! must see all the money, so no till may appear, disappear or change unnoticed between a scan and the transaction that
+//! depends on it.
 
 use std::cell::Cell;
 use std::fmt;

@@ -54,9 +54,9 @@ macro_rules! counts {
 }
 
 counts! {
-    /// Pairs of a shard and a term that had a leader.
+    /// The number of distinct (shard, term) pairs that had a leader.
     elections,
-    /// Log truncations, in which a new leader's entries replaced a replica's.
+    /// Log truncations, in which a new leader overwrote a replica's entries.
     conflicts,
     /// Snapshots installed.
     snapshots,
@@ -66,7 +66,7 @@ counts! {
     moves,
     /// Successful membership commands that changed the voters.
     swaps,
-    /// Replicas that were opened empty.
+    /// Replicas that were created with an empty state.
     opened,
     /// Replicas that were removed and dropped.
     dropped,

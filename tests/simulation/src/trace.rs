@@ -44,7 +44,7 @@ pub(crate) struct EventCounts {
     pub(crate) opened: u64,
     pub(crate) dropped: u64,
     pub(crate) missed_removals: u64,
-    /// Replicas that were opened empty more than once.
+    /// Replicas that were created with an empty state more than once.
     pub(crate) opened_again: Vec<u64>,
     /// Shards and terms that had more than one leader.
     pub(crate) double_leaders: Vec<(u64, u64)>,

@@ -30,10 +30,10 @@ const SHARDS: u32 = 2;
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE_MS: i64 = 60_000;
 
-/// Longer than a new leader waits before it stops recordings.
+/// A wait that exceeds the grace period after which a new leader stops recordings.
 const AFTER_GRACE: Duration = Duration::from_secs(65);
 
-/// A watch that has not polled for 55 minutes continues. After a pause longer than the retention, its recording has
+/// A watch can resume after 55 minutes without a poll. After a pause longer than the retention, its recording has
 /// stopped.
 pub fn paused_watch_continues_within_the_retention(seed: u64) {
     let scene = WatchCluster::start(seed, 1);
@@ -49,8 +49,8 @@ pub fn paused_watch_continues_within_the_retention(seed: u64) {
     assert_eq!(scene.keys_after(0, &cursor), Err(ErrorCode::HistoryGone));
 }
 
-/// With one of three disks full, no history is dropped. With two full, history is dropped, because every quorum then
-/// needs the space.
+/// With one of three disks full, no history is dropped. With two full, history is dropped to free space, because every
+/// quorum then includes a full disk.
 pub fn history_outlasts_one_full_disk(seed: u64) {
     let scene = WatchCluster::start(seed, 3);
     let cursor = scene.on_node(2, start_watch);

@@ -362,7 +362,7 @@ impl Worker {
         }
     }
 
-    /// A batch of a get, a put and perhaps a condition on another key of the shard.
+    /// Sends a batch with a get, a put, and sometimes a condition on another key of the shard.
     async fn mixed_batch(&mut self, key: &Bytes) {
         let scene = self.scene.clone();
         let shard = scene.keys.shard_of(key);

@@ -211,11 +211,11 @@ fn put_as(id: v1::RequestId) -> Request {
     Request::Put(v1::Put { key: key(1), request_id: Some(id), ..v1::Put::default() })
 }
 
-/// A session's first write never reached its shard, and the shard may then have had no leader for any length of time.
-/// For half a minute after the session's registration deadline, log time proves that the write was not applied.
+/// A session's first write never reaches its shard, which may then have no leader for any length of time. During the
+/// half minute after the session's registration deadline, log time proves that the write was not applied.
 ///
 /// # Panics
-/// Unless the write is settled as not applied during that half minute, and only then.
+/// If `Settle` does not report the write as not applied during that half minute, or does so outside it.
 pub fn lost_first_write_is_settled_by_log_time(seed: u64) {
     let cluster = SingleNode::begin(seed, 0);
     cluster.run_script(|mut node, runtime| async move {

@@ -27,7 +27,7 @@ pub struct Operation {
 /// A number, followed by filler. An add fails on a value with filler.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Value {
-    /// Unique among the puts of a run.
+    /// The number. Each put in a run writes a different one.
     pub number: i64,
     /// The length of the filler.
     pub filler_bytes: usize,
@@ -161,7 +161,7 @@ struct Stored {
 struct Expiry {
     earliest: Duration,
     latest: Duration,
-    /// The TTL plus the tolerance.
+    /// The longest time for which the key may exist: the TTL plus the tolerance.
     lifetime_max: Duration,
     deadline_ms: Option<u64>,
 }
@@ -263,7 +263,7 @@ impl Operation {
 }
 
 impl Stored {
-    /// The same state with what the read has revealed, or `None` if the read contradicts it.
+    /// Returns this state, refined by what the read has revealed, or `None` if the read contradicts the state.
     fn read_as(self, item: Item, received: Duration) -> Option<Self> {
         let expiry = match (self.expiry, item.deadline_ms) {
             (None, None) => None,
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_expires_within_its_window() {
+    fn key_must_expire_one_ttl_after_its_put() {
         assert!(is_legal(&[absent(90)]) && is_legal(&[found(110, FIVE, Some(1)), absent(121)]));
         assert!(!is_legal(&[absent(89)]), "early");
         assert!(!is_legal(&[found(111, FIVE, Some(1))]), "late");
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn only_some_writes_keep_the_deadline() {
+    fn add_and_keep_ttl_put_preserve_the_deadline_but_put_and_touch_replace_it() {
         for keeps in [Action::PutKeepingTtl(SIX), Action::Increment(TTL)] {
             let then = |read| is_legal(&[found(20, FIVE, Some(1)), write(40, keeps), read]);
             assert!(then(found(60, SIX, Some(1))) && then(absent(95)));
@@ -352,13 +352,13 @@ mod tests {
     }
 
     #[test]
-    fn first_read_bounds_the_expiry_of_a_transactional_put() {
+    fn put_without_a_version_must_expire_within_one_ttl_of_its_first_read() {
         let then = |read| is_legal(&[write(20, Action::Put(SIX, TTL)), found(500, SIX, Some(1)), read]);
         assert!(then(found(610, SIX, Some(1))) && !then(found(611, SIX, Some(1))));
     }
 
     #[test]
-    fn an_unknown_write_is_applied_at_most_once_at_any_time() {
+    fn write_with_an_unknown_outcome_may_apply_late_but_only_once() {
         let unknown = at(20, Action::Put(SIX, TTL), Outcome::Unknown);
         assert!(is_legal(&[unknown, absent(500), found(900, SIX, Some(1))]));
         assert!(!is_legal(&[unknown, found(300, SIX, Some(1)), absent(500), found(900, SIX, Some(1))]));

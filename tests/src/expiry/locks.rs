@@ -11,7 +11,8 @@ pub struct Grant {
     pub fence: u64,
     /// When the holder received the grant.
     pub granted: Duration,
-    /// When the holder sent the acquire or its last successful renewal, plus the TTL.
+    /// The time until which the holder may rely on the lease: when it sent the acquire or its last successful renewal,
+    /// plus the TTL.
     pub valid_until: Duration,
     /// When the holder sent its release.
     pub released: Option<Duration>,
@@ -19,7 +20,7 @@ pub struct Grant {
     pub lost: Option<Duration>,
     /// When each acknowledged fenced transaction was sent.
     pub commits: Vec<Duration>,
-    /// Whether one more fenced transaction has an unknown outcome.
+    /// Whether a further fenced transaction, besides those in `commits`, has an unknown outcome.
     pub has_unknown_commit: bool,
 }
 
@@ -78,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn holders_must_not_overlap() {
+    fn two_clients_must_not_hold_the_lock_at_the_same_time() {
         assert!(check(&[grant(1, 0), grant(2, 100)], &[]).is_ok());
         assert!(check(&[grant(1, 0), grant(2, 99)], &[]).is_err());
         assert!(check(&[Grant { released: Some(ms(50)), ..grant(1, 0) }, grant(2, 60)], &[]).is_ok());
@@ -97,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn the_journal_has_exactly_the_commits_in_order() {
+    fn journal_must_list_exactly_the_committed_transactions_in_order() {
         let committing = |fence, at_ms| Grant { commits: vec![ms(at_ms + 5)], ..grant(fence, at_ms) };
         let grants = [committing(1, 0), committing(2, 200)];
         assert!(check(&grants, &[1, 2]).is_ok());

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::history::{Action, Condition, Nanoseconds, Operation, Outcome};
 
-/// A value, by its number within one [`Problem`].
+/// Identifies a value by its number within one [`Problem`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct ValueId(u32);
 
@@ -17,7 +17,8 @@ impl ValueId {
     }
 }
 
-/// Stands for every written value that appears in no response and no condition. They are indistinguishable.
+/// The ID shared by all written values that appear in no response and no condition, because the checker cannot
+/// distinguish them.
 const UNSEEN: ValueId = ValueId(0);
 
 /// What the register holds after some operations.
@@ -50,7 +51,7 @@ impl Register {
     }
 }
 
-/// A condition over numbered values.
+/// A write's condition, with values replaced by their IDs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Requirement {
     None,
@@ -156,7 +157,7 @@ pub(super) struct Call {
     pub(super) responded_at: Option<Nanoseconds>,
     /// The call's position in the list of operations from which the problem was built.
     pub(super) source: usize,
-    /// If this is an unknown write: the latest earlier unknown write with the same effect.
+    /// For a write with an unknown outcome, the latest earlier such write that has the same effect.
     pub(super) twin_before: Option<usize>,
 }
 
@@ -203,7 +204,7 @@ fn answered_at(operation: &Operation, until: Nanoseconds) -> Option<Nanoseconds>
     }
 }
 
-/// Gives numbers to values.
+/// Assigns an ID to each value.
 struct Numbers<'a> {
     numbers: BTreeMap<&'a Bytes, ValueId>,
 }

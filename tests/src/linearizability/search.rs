@@ -8,7 +8,7 @@ use super::register::{Call, Problem, Register, Step};
 /// How a search ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Found {
-    /// There is an order.
+    /// A valid order exists.
     Order,
     /// No order exists.
     Nothing,
@@ -22,7 +22,7 @@ pub(super) struct Longest {
     pub(super) register: Register,
 }
 
-/// Searches, and also returns the number of steps.
+/// Searches for a valid order. Returns the result and the number of steps.
 pub(super) fn search(problem: &Problem, limits: Limits) -> (Found, u64) {
     let mut search = Search::new(problem, limits);
     let found = search.run();
@@ -109,7 +109,8 @@ impl Timeline {
     }
 }
 
-/// The known operations whose responses report a version. Tracks the lowest version among those not ordered yet.
+/// The operations whose responses report a version. Tracks the lowest such version among the operations that are not
+/// ordered yet.
 struct Stated {
     /// Pairs of a version and an operation, in ascending order.
     by_version: Vec<(u64, usize)>,
@@ -167,8 +168,8 @@ enum Attempt {
     Chosen,
     /// The operation does not fit here, or leads to a state that was already visited.
     Passed,
-    /// The operation fits and changes nothing, but leads to no valid order. Then no other operation leads to one
-    /// either.
+    /// The operation fits and changes nothing, but leads to no valid order. This proves that no other choice leads to a
+    /// valid order either.
     DeadEnd,
 }
 
@@ -187,15 +188,15 @@ struct Search<'a> {
     limits: Limits,
     timeline: Timeline,
     ordered: Vec<bool>,
-    /// Known operations that are not ordered yet.
+    /// The number of operations with a known outcome that are not ordered yet.
     known_left: usize,
     /// The known operations that state a version, sorted by that version. Versions grow, so the register's version must
     /// not exceed the lowest remaining one.
     stated: Stated,
     choices: Vec<Choice>,
     register: Register,
-    /// Set directly after an unknown write, to the register before that write. The next operation must be one that
-    /// needs the write.
+    /// If the last ordered operation is a write with an unknown outcome, the register before that write. The next
+    /// operation must then be one that needs the write.
     needed: Option<Register>,
     /// Identifies the set of ordered operations: the XOR of a pseudo-random 128-bit number for each. A collision is far
     /// less likely than a memory fault.
@@ -338,9 +339,9 @@ impl<'a> Search<'a> {
     }
 }
 
-/// Whether `step` could equally be ordered before an unknown write. `without` is the register before that write. The
-/// step must be possible there, and must either overwrite the write, or leave the register unchanged without revealing
-/// its version.
+/// Whether `step` could be ordered before an unknown write just as well as after it. `without` is the register before
+/// that write. The step must be possible there, and must either overwrite the write, or leave the register unchanged
+/// without revealing its version.
 fn fits_as_well(step: Step, without: Register) -> bool {
     match step.apply(without) {
         None => false,

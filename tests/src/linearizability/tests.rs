@@ -74,7 +74,7 @@ fn empty_and_sequential_histories_pass() {
 }
 
 #[test]
-fn concurrent_operations_may_take_either_order() {
+fn concurrent_operations_may_take_effect_in_either_order() {
     legal("0 0..10 put a\n 1 0..10 put b\n 2 11..12 get a");
     legal("0 0..10 put a\n 1 0..10 put b\n 2 11..12 get b");
     legal("0 0..10 put a\n 1 2..3 get -\n 2 4..5 get a");
@@ -82,7 +82,7 @@ fn concurrent_operations_may_take_either_order() {
 }
 
 #[test]
-fn operations_that_share_an_instant_are_concurrent() {
+fn operation_that_starts_as_another_ends_is_concurrent_with_it() {
     legal("0 0..5 put a\n 1 5..9 get -");
     illegal("0 0..5 put a\n 1 6..9 get -");
 }
@@ -101,20 +101,20 @@ fn later_read_must_not_see_an_older_value() {
 }
 
 #[test]
-fn a_lost_update_is_found() {
+fn lost_update_is_reported() {
     illegal("0 0..1 put a\n 1 2..3 get -");
     illegal("0 0..1 put a\n 0 2..3 delete\n 1 4..5 get a");
 }
 
 #[test]
-fn a_value_that_was_never_written_is_found() {
+fn read_of_a_value_that_was_never_written_is_reported() {
     illegal("0 0..1 get z");
     illegal("0 0..1 put a\n 1 0..9 get z");
     illegal("0 0..1 put z x\n 1 2..9 get z");
 }
 
 #[test]
-fn an_unknown_write_may_appear_late_or_never() {
+fn write_with_an_unknown_outcome_may_take_effect_late_or_never() {
     legal("0 0..1 put a\n 1 2..3 put b ?\n 2 4..5 get a\n 2 6..7 get a\n 2 800..801 get b");
     legal("0 0..1 put a\n 1 2..3 put b ?\n 2 4..5 get a");
     legal("0 0..1 put a\n 1 2..3 delete ?\n 2 4..5 get a\n 2 6..7 get -");
@@ -122,20 +122,20 @@ fn an_unknown_write_may_appear_late_or_never() {
 }
 
 #[test]
-fn an_unknown_write_does_not_disappear() {
+fn write_with_an_unknown_outcome_must_stay_visible_once_it_was_read() {
     illegal("0 0..1 put a\n 1 2..3 put b ?\n 2 4..5 get b\n 2 6..7 get a");
     illegal("0 0..1 put a\n 1 2..3 delete ?\n 2 4..5 get -\n 2 6..7 get a");
 }
 
 #[test]
-fn an_unknown_write_appears_only_once() {
+fn write_with_an_unknown_outcome_must_not_take_effect_twice() {
     let back_again = "2 4..5 get b\n 0 6..7 put c\n 2 8..9 get c\n 2 10..11 get b";
     illegal(&format!("0 0..1 put a\n 1 2..3 put b ?\n {back_again}"));
     legal(&format!("0 0..1 put a\n 1 2..3 put b ?\n 3 2..3 put b ?\n {back_again}"));
 }
 
 #[test]
-fn unknown_writes_may_build_on_each_other() {
+fn write_with_an_unknown_outcome_may_depend_on_another_such_write() {
     legal("0 0..1 put a ?\n 0 2..3 cas a b ?\n 0 4..5 cas b c ?\n 1 6..7 get -\n 1 8..9 get c");
     illegal("0 0..1 put a ?\n 0 2..3 cas b c ?\n 1 6..7 get c");
     legal("0 0..1 put a ?\n 1 2..3 put b ?\n 2 4..5 get b\n 2 6..7 get a");
@@ -152,7 +152,7 @@ fn two_compare_and_swaps_from_one_value_do_not_both_succeed() {
 }
 
 #[test]
-fn condition_that_holds_must_not_fail() {
+fn conditional_write_must_not_fail_if_its_condition_holds() {
     illegal("0 0..1 put a\n 1 2..3 cas a b !");
     illegal("0 0..1 if 0 a !");
     illegal("0 0..1 put a @3\n 0 2..3 if 3 b !");
@@ -160,7 +160,7 @@ fn condition_that_holds_must_not_fail() {
 }
 
 #[test]
-fn versions_never_go_back() {
+fn versions_of_a_key_must_not_decrease() {
     illegal("0 0..1 put a @5\n 0 2..3 put b @4");
     illegal("0 0..1 put a @5\n 0 2..3 put b @5");
     illegal("0 0..1 put a @5\n 0 2..3 delete @6\n 0 4..5 put a @6");
@@ -169,7 +169,7 @@ fn versions_never_go_back() {
 }
 
 #[test]
-fn reads_must_agree_on_the_version() {
+fn reads_of_the_same_write_must_return_the_same_version() {
     illegal("0 0..1 put a @5\n 0 2..3 get a @6");
     legal("0 0..1 put a @5\n 1 2..3 put a ?\n 0 2..3 get a @8\n 0 4..5 get a @8");
     illegal("0 0..1 put a @5\n 1 2..3 put a ?\n 0 2..3 get a @8\n 0 4..5 get a @9");
@@ -190,7 +190,7 @@ fn failed_condition_must_report_the_current_version() {
 }
 
 #[test]
-fn existed_flag_must_match_the_register() {
+fn write_must_report_correctly_whether_the_key_existed() {
     let with = |script: &str, existed: bool| {
         let mut history = history(script);
         let last = history.operations.last_mut().expect("operations");
@@ -220,7 +220,7 @@ fn report_starts_at_the_earliest_unexplained_response() {
 }
 
 #[test]
-fn exceeding_the_step_limit_is_undetermined() {
+fn verdict_is_undetermined_if_the_search_exceeds_its_step_limit() {
     let limits = Limits { steps_max: 3, cache_entries_max: 10 };
     let script = "0 0..9 put a\n 1 0..9 put b\n 2 0..9 put c\n 3 10..11 get a";
     assert!(matches!(check_with(&history(script), limits), Verdict::Undetermined { operations: 4, .. }));
@@ -273,7 +273,7 @@ fn simulate(seed: u64, shape: Shape) -> History {
         let kind = random.below(10);
         let value = Bytes::from(format!("v{}", random.below(shape.values)));
         let unknown = random.chance(shape.unknown_percent);
-        // An unknown write happens much later, or never.
+        // A write with an unknown outcome may take effect much later, or never.
         let effect_at = match (unknown, random.below(3)) {
             (true, 0) => None,
             (true, 1) => Some(effect_at + 500),
@@ -355,7 +355,7 @@ fn histories_of_a_correct_register_pass() {
 }
 
 #[test]
-fn the_naive_search_agrees_on_small_histories() {
+fn checker_agrees_with_an_exhaustive_search_on_small_histories() {
     let (mut passed, mut failed) = (0, 0);
     for seed in 0..3_000 {
         let shape = Shape { operations: 9, keys: 1, unknown_percent: 20, ..SMALL };
@@ -419,7 +419,7 @@ fn large_history_is_checked_in_bounded_steps() {
 }
 
 #[test]
-fn hot_key_with_many_unknown_writes_stays_within_the_limits() {
+fn checker_handles_a_hot_key_with_many_unknown_outcomes_within_its_limits() {
     let shape = Shape { operations: 5_000, clients: 16, keys: 1, values: 1 << 40, unknown_percent: 10 };
     let effort = assert_linearizable(&simulate(3, shape));
     assert!(effort.unknown > 200, "{effort:?}");

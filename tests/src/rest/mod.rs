@@ -60,7 +60,7 @@ impl Response {
         self
     }
 
-    /// The version that `ETag` names.
+    /// Returns the version in the `ETag` header.
     ///
     /// # Panics
     /// If there is none.
@@ -146,7 +146,7 @@ impl Rest {
         with_retries(method, headers, || self.connect()?.call(method, target, headers, body))
     }
 
-    /// `GET`.
+    /// Sends a `GET` request.
     ///
     /// # Panics
     /// If no response arrives.
@@ -155,7 +155,7 @@ impl Rest {
         self.call("GET", target, &[], b"")
     }
 
-    /// `PUT` of bytes.
+    /// Sends a `PUT` request with this body.
     ///
     /// # Panics
     /// If no response arrives.
@@ -191,7 +191,7 @@ fn with_retries(
     last.unwrap_or_else(|| panic!("{method}: {settled:?}"))
 }
 
-/// Whether enough time has passed for a leader to report an unknown outcome.
+/// Whether a request has waited so long that a leader may legitimately report its outcome as unknown.
 pub fn is_late(since: Stopwatch) -> bool {
     since.elapsed() >= SETTLED_WITHIN
 }

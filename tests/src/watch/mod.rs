@@ -79,7 +79,7 @@ pub enum Origin {
     Now,
     /// The watch starts with the current state of its keys.
     Initial,
-    /// After this version.
+    /// The watch starts after this version.
     After(u64),
 }
 
@@ -117,8 +117,8 @@ pub fn check(writes: &[Write], streams: &[Stream], state: &[v1::ScanItem]) -> Re
     Ok(())
 }
 
-/// Checks that the counters `accounts` add up to 0 at the end of each transaction, once the stream has delivered all of
-/// them.
+/// Checks that the counters in `accounts` add up to 0 at the end of each transaction. The check starts once the stream
+/// has delivered every counter.
 ///
 /// # Errors
 /// The first transaction after which the sum is not 0.
@@ -182,8 +182,8 @@ impl Stream {
         self.changes().map(|change| (&change.key, change.version)).collect()
     }
 
-    /// Checks that the stream has every known change in its covered versions, and between its initial state and those
-    /// versions.
+    /// Checks that the stream has every known change in the range of versions that it covers, and every known change
+    /// between its initial state and the start of that range.
     fn check_complete(&self, known: &BTreeSet<(&Bytes, u64)>) -> Result<(), String> {
         let Some((after, through)) = self.covered_versions() else { return Ok(()) };
         let initial = self.changes().filter(|change| change.initial);

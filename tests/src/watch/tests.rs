@@ -74,9 +74,10 @@ fn a_correct_history_passes() {
 }
 
 #[test]
-fn gaps_are_caught() {
+fn checker_detects_changes_missing_from_a_stream() {
     assert_caught("is missing in", |it| drop(it.stream.events.drain(3..5)));
-    // The watch starts at a version above that of a write which began after the watch.
+    // The watch misses a write that began after the watch, because the write's version is below the watch's starting
+    // version.
     assert_caught("sent at", |it| drop(it.stream.events.splice(..3, [Event::Resolved(15)])));
 }
 
@@ -89,7 +90,7 @@ fn repeated_and_reordered_events_are_caught() {
 }
 
 #[test]
-fn broken_transactions_are_caught() {
+fn checker_detects_transactions_that_are_not_delivered_intact() {
     assert_caught("has ended", |it| it.change(1).ends_transaction = true);
     assert_caught("interrupts", |it| it.change(2).ends_transaction = false);
     assert_caught("is open", |it| it.change(4).ends_transaction = false);
@@ -99,7 +100,7 @@ fn broken_transactions_are_caught() {
 }
 
 #[test]
-fn initial_state_without_an_end_marker_needs_a_resolved_version() {
+fn resolved_version_ends_an_initial_state_that_has_no_end_marker() {
     let put = change(ChangeKind::Put, "a", "1", 10);
     let initial = Event::Change(v1::Change { initial: true, transaction: 0, ends_transaction: false, ..put });
     let later = Event::Change(change(ChangeKind::Put, "b", "2", 20));
@@ -109,7 +110,7 @@ fn initial_state_without_an_end_marker_needs_a_resolved_version() {
 }
 
 #[test]
-fn invented_changes_are_caught() {
+fn checker_detects_changes_that_match_no_write() {
     assert_caught("no write", |it| drop(it.writes.remove(1)));
     assert_caught("no write", |it| (it.change(3).value, it.change(3).value_omitted) = (Bytes::new(), true));
     assert_caught("differs from its write", |it| it.change(3).version = 21);
@@ -117,7 +118,7 @@ fn invented_changes_are_caught() {
 }
 
 #[test]
-fn a_wrong_replay_is_caught() {
+fn checker_detects_a_stream_that_disagrees_with_the_final_state() {
     assert_caught("the key is absent", |it| drop(it.state.pop()));
     assert_caught("does not end with", |it| it.state[1].value = "4".into());
     assert_caught("does not end with", |it| {
@@ -127,7 +128,7 @@ fn a_wrong_replay_is_caught() {
 }
 
 #[test]
-fn watchers_must_agree() {
+fn checker_detects_watchers_that_disagree_about_a_change() {
     let (first, mut second) = (history(), history());
     second.change(3).transaction = 7;
     let problem =

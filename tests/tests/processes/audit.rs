@@ -64,7 +64,7 @@ fn audit_log_records_denials_admin_changes_and_writes() {
     writes_are_audited_once_enabled(&world);
     write_is_audited_after_its_client_disconnects(&world);
     let text = world.text();
-    // A client's port may contain the same digits as the value.
+    // Remove client ports first, because a port may contain the digits of the value that must stay hidden.
     let text = text.replace("127.0.0.1:4711", "").replace("4711\",\"door", "");
     for hidden in [world.cluster.token(), &secret, "krita_wrong", "4711"] {
         assert!(!text.contains(hidden), "{hidden}: {text}");

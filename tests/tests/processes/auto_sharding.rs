@@ -19,9 +19,9 @@ fn shard_count_follows_new_nodes() {
     resize_under_load(|cluster, client| grow(cluster, client, 3, 3));
 }
 
-/// It takes minutes, because a merge needs a minute of statistics.
+/// This test takes minutes, because a merge needs a minute of statistics.
 #[test]
-fn long_shard_count_follows_growth_and_shrinkage() {
+fn long_shard_count_adapts_when_nodes_join_and_leave() {
     resize_under_load(|cluster, client| {
         grow(cluster, client, 3, 3);
         // With five nodes, each holds only a part of the data, so the cluster has two shards per node.

@@ -131,7 +131,7 @@ fn reshard(client: &Client, start: impl Fn() -> kritaclient::Result<u64>) {
 }
 
 #[test]
-fn backups_scans_and_snapshots_span_splits_and_merges() {
+fn backups_scans_and_snapshots_stay_correct_across_splits_and_merges() {
     if std::env::var("KRITA_LONG").as_deref() != Ok("1") {
         return;
     }
@@ -198,7 +198,7 @@ fn backup_commands_follow_symlinks_and_detect_missing_files() {
     client.put("key", "third").expect("the cluster is available");
     control(&["backup", "restore", path(&linked), "--mix"]).expect(OK);
     assert_eq!(client.get("key").expect("the cluster is available").expect("it exists").value, "second");
-    // If a backup was moved and replaced by a link, its base backups are found next to the link.
+    // If a backup was moved and replaced by a symlink, its base backups are looked up next to the symlink.
     let moved = directory.path().join("moved");
     fs::rename(&second, &moved).expect("it can be moved");
     symlink(&moved, &second).expect("a link can be made");
@@ -257,7 +257,7 @@ fn interrupted_full_backup_explains_how_to_resume() {
 }
 
 #[test]
-fn a_backup_that_outlives_its_snapshots_is_consistent_and_keeps_deadlines() {
+fn backup_stays_consistent_and_preserves_ttls_if_its_snapshots_expire() {
     let cluster = Cluster::start_empty_with(1, 3, 4, &[("KRITA_SNAPSHOT_TTL_MS", "1000")]);
     let client = Client::connect(cluster.client_options()).expect("the cluster is available");
     let directory = TestDirectory::new("long-backup");

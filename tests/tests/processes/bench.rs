@@ -19,7 +19,7 @@ fn command(cluster: &Cluster, words: &str, seconds: u32) -> Command {
     command
 }
 
-/// The options that workloads and scenarios share.
+/// Builds a command with the options that workloads and scenarios share.
 fn connected(cluster: &Cluster, words: &str, seconds: u32) -> Command {
     let mut command = Command::new(command_path("krita-bench"));
     command.args(words.split_whitespace());
@@ -78,7 +78,7 @@ fn every_workload_and_protocol_reads_correct_values() {
 
 /// The benchmark itself fails if the balances do not match the acknowledged payments.
 #[test]
-fn payments_keep_their_totals_over_every_protocol() {
+fn payment_workload_ends_with_correct_balances_over_every_protocol() {
     let cluster = Cluster::start(1);
     let mut scenarios = Scenarios::default();
     for line in [
@@ -98,7 +98,7 @@ fn payments_keep_their_totals_over_every_protocol() {
 }
 
 #[test]
-fn values_from_an_earlier_run_verify_despite_other_sizes() {
+fn verification_accepts_values_that_an_earlier_run_wrote_with_another_size() {
     let cluster = Cluster::start(1);
     row(&cluster, "put --clients 4 --keys 2000 --value-size 1000");
     // The first run reloads half of the keys, and also reads the older half.
@@ -110,7 +110,7 @@ fn values_from_an_earlier_run_verify_despite_other_sizes() {
 }
 
 #[test]
-fn native_target_retries_across_a_leader_handover() {
+fn benchmark_retries_native_requests_during_a_leader_handover() {
     let mut cluster = Cluster::start(3);
     let client = kritaclient::blocking::Client::connect(cluster.client_options()).expect("the cluster is up");
     let mut command = command(&cluster, "put --clients 16 --no-load", 4);
@@ -132,8 +132,8 @@ fn run_writes_a_histogram_log_and_a_chart() {
     let directory = TestDirectory::new("bench");
     let (log, chart) = (directory.path().join("run.hlog"), directory.path().join("run.svg"));
     let line = format!("mixed --clients 2,4 --hdr-log {} --plot {}", log.display(), chart.display());
-    // Expect two operations for each of two client counts. On a busy machine, one of them may not complete within a
-    // second.
+    // Expect a histogram for gets and one for puts, for each of two client counts. On a busy machine, an operation may
+    // not complete within a second.
     let wanted = BTreeSet::from(["Tag=2-get", "Tag=2-put", "Tag=4-get", "Tag=4-put"].map(str::to_owned));
     let mut found = BTreeSet::new();
     let is_whole = [1, 4, 16].into_iter().any(|seconds| {
@@ -159,7 +159,7 @@ fn closed_stdout_does_not_fail_the_benchmark() {
 }
 
 #[test]
-fn scenarios_deliver_every_change_and_hand_over_locks() {
+fn benchmark_scenarios_deliver_every_watched_change_and_hand_over_locks() {
     let cluster = Cluster::start_empty(1, 3, 4);
     for (words, result) in
         [("watch --watchers 3 --writers 4 --rate 100", "events_per_second"), ("lock-handover", "handovers")]

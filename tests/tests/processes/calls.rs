@@ -91,7 +91,7 @@ impl Channel {
 }
 
 async fn final_status(response: Response<RecvStream>) -> Result<u32, Box<dyn Error>> {
-    // A call that fails at once has its status among the headers.
+    // A call that fails at once has its status in the headers instead of the trailers.
     let mut status = status(response.headers());
     let mut body = response.into_body();
     while let Some(chunk) = body.data().await {

@@ -163,7 +163,7 @@ fn rejected_commands_and_dry_runs_change_no_file() {
 }
 
 #[test]
-fn renewal_updates_all_copies_and_keeps_keys_by_default() {
+fn renewal_updates_every_copy_of_a_certificate_and_keeps_its_key_by_default() {
     let setup = InitDirectory::new("certificates-renewed");
     // Unrelated files, which the command must leave alone.
     for name in ["web.crt", "web.key"] {
@@ -194,7 +194,7 @@ fn renewal_updates_all_copies_and_keeps_keys_by_default() {
 }
 
 #[test]
-fn expiring_certificate_fails_show_and_doctor_suggests_the_fix() {
+fn cert_show_fails_and_doctor_suggests_renewal_if_a_certificate_expires_soon() {
     let setup = InitDirectory::of("certificates-end", &format!("--no-examples --port {}", free_ports(1)));
     setup.cert("show").expect(OK);
     for (expires, word) in [("20d12h", "expires in 20 days"), ("0s", "expired on")] {
@@ -229,7 +229,7 @@ fn ca_rotation_enforces_the_order_of_its_steps() {
 
     setup.cert("renew --yes").expect(OK);
     assert_eq!(setup.shown("node1/certs/node.crt")["authority"], "Krita certificate authority 2");
-    // `cert show` reports a renewed certificate on a node that does not trust the new CA yet.
+    // `cert show` reports the problem if a node has a renewed certificate but does not trust the new CA yet.
     fs::copy(setup.0.path().join("certs/node.crt"), setup.0.path().join("moved.crt")).unwrap();
     fs::write(setup.0.path().join("ca.crt"), &old).unwrap();
     let shown = setup.cert("show moved.crt -o json").expect(UNHEALTHY).json_lines();

@@ -215,7 +215,7 @@ fn data_survives_killing_all_nodes() {
 }
 
 #[test]
-fn minority_returns_unavailable() {
+fn node_without_a_quorum_returns_unavailable() {
     let mut cluster = Cluster::start(3);
     cluster.client(1, &["put", "quorum", "before"]).expect(OK);
     cluster.kill(2);
@@ -261,7 +261,7 @@ fn node_stops_cleanly_on_sigterm() {
 }
 
 #[test]
-fn a_history_under_kills_is_linearizable() {
+fn history_stays_linearizable_while_nodes_are_killed() {
     let mut cluster = Cluster::start(3);
     let (recorder, watch, done) = (Recorder::new(), Stopwatch::start(), AtomicBool::new(false));
     let names = spread_keys("history");

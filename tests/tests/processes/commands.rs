@@ -230,7 +230,7 @@ fn export_and_import_round_trip(world: &World) {
     world.client(&["import", &first]).expect(OK);
     world.client(&["export", &second, "--prefix", "bin/"]).expect(OK);
     assert!(pairs(&first) == pairs(&second), "what comes back is what was exported");
-    // An export that was interrupted within a line resumes and produces the same file.
+    // An export that was interrupted in the middle of a line can be resumed, and produces the same file.
     let whole = fs::read(&second).expect("it was written");
     let third = world.file("third.jsonl");
     let half = whole.iter().position(|byte| *byte == b'\n').expect("it has lines") + 20;

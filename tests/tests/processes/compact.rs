@@ -15,7 +15,7 @@ use serde_json::Value;
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 #[test]
-fn compact_command_and_route_work() {
+fn compaction_can_be_started_from_kritactl_and_over_rest() {
     let directory = TestDirectory::new("compact");
     let audit_file = directory.path().join("audit.log");
     let settings = [("KRITA_AUDIT_FILE", audit_file.to_str().expect("it is UTF-8")), ("KRITA_CORES", "2")];

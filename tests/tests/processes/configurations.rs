@@ -73,7 +73,7 @@ fn check(folder: &Path, content: &[u8], format: &str) -> CommandResult {
 }
 
 #[test]
-fn wrong_configurations_are_explained() {
+fn config_check_explains_each_invalid_configuration() {
     let folder = TestDirectory::new("configurations");
     let mut transcript =
         format!("Each file begins with these lines, unless it is wrong as a whole:\n\n{VALID}");
@@ -151,7 +151,7 @@ fn second_init_reports_options_that_it_ignores() {
 }
 
 #[test]
-fn second_init_completes_an_interrupted_one() {
+fn second_init_completes_an_interrupted_init() {
     let folder = TestDirectory::new("init-interrupted");
     let port = free_ports(1).to_string();
     let init = |more: &[&str]| run(command(&folder, "kritad").arg("init").args(more), b"");

@@ -6,7 +6,7 @@
 use krita_tests::process::{Cluster, CommandResult, TestDirectory, run};
 use krita_tests::rest::await_token;
 
-/// `kritactl` commands for which permissions on some keys are not enough.
+/// The `kritactl` commands that are denied to a token whose only permissions are on some keys.
 const CONTROL: [&str; 34] = [
     "status",
     "slow",
@@ -81,7 +81,7 @@ fn is_denied(answer: &CommandResult) -> bool {
 }
 
 #[test]
-fn denied_commands_report_it_and_exit_with_4() {
+fn commands_without_permission_report_the_denial_and_exit_with_code_4() {
     let cluster = Cluster::start_empty(1, 1, 2);
     let backups = TestDirectory::new("denied");
     let tenant = create_token(&cluster, &["tenant", "--read", "other/", "--write", "other/"]);

@@ -27,7 +27,7 @@ fn request(mut stream: &TcpStream, target: &str, body: &[u8]) -> io::Result<Stri
 }
 
 #[test]
-fn idle_clients_leave_descriptors_for_storage() {
+fn idle_clients_cannot_use_up_the_file_descriptors_that_storage_needs() {
     let (directory, port) = (TestDirectory::new("descriptors"), free_ports(1));
     let mut command = Command::new("sh");
     command.args(["-c", &format!("ulimit -n {OPEN_FILES} && exec \"$@\""), "sh"]).arg(command_path("kritad"));

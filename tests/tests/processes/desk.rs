@@ -92,14 +92,14 @@ pub(crate) fn document(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// Returns the fenced code blocks of a Markdown text, in order. Each is a pair of the mark after the opening fence and
-/// the code.
+/// Returns the fenced code blocks of a Markdown text, in order. Each is a pair of the info string (the text after the
+/// opening fence) and the code.
 pub(crate) fn fences(text: &str) -> impl Iterator<Item = (&str, &str)> {
     // Opening and closing fences alternate, so every second part is a block.
     text.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').expect("a block has lines"))
 }
 
-/// The blocks of a text that have one of these marks, in order.
+/// Returns the code blocks whose info string is one of `marks`, in order.
 pub(crate) fn blocks(text: &str, marks: &[&str]) -> Vec<String> {
     let found: Vec<String> =
         fences(text).filter(|(mark, _)| marks.contains(mark)).map(|(_, code)| code.to_owned()).collect();

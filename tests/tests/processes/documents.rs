@@ -35,7 +35,7 @@ const VARYING: [&str; 4] = ["version ", "\"version\":", "leads ", "after "];
 /// The wildcard that the manual uses for output that differs between runs.
 const ANYTHING: &str = "...";
 
-/// Stands in for `cargo` and `pip`.
+/// A stub that replaces `cargo` and `pip`.
 const INSTALLER: &str = "#!/bin/bash
 [ \"$1\" = install ] || { echo \"unsupported command: $0 $*\" >&2; exit 127; }
 ";
@@ -264,7 +264,7 @@ impl Reader {
         Some(Self { first: None, second: Terminal::open(&desk, "second", None), _namespace: namespace, desk })
     }
 
-    /// A reader whose `python3` has Krita's client, and the packages in `extra`.
+    /// Creates a reader whose `python3` has Krita's client, and the packages in `extra`.
     fn with_python(extra: Option<PathBuf>) -> Option<Self> {
         let (python, reader) = (with_package()?, Self::new()?);
         let (python, extra) = (python.display(), extra.unwrap_or_default());
@@ -315,21 +315,21 @@ impl Reader {
 }
 
 #[test]
-fn the_readme_runs_as_shown() {
+fn readme_examples_print_the_documented_output() {
     let Some(mut reader) = Reader::with_python(None) else { return };
     reader.follow("README.md");
     reader.finish();
 }
 
 #[test]
-fn the_quick_start_runs_as_shown() {
+fn quick_start_examples_print_the_documented_output() {
     let Some(mut reader) = Reader::new() else { return };
     reader.follow("docs/start/quick_start.md");
     reader.finish();
 }
 
 #[test]
-fn the_develop_pages_run_as_shown() {
+fn developer_guide_examples_print_the_documented_output() {
     let Ok(grpc) = python_packages().inspect_err(|reason| println!("SKIP: {reason}")) else { return };
     let Some(mut reader) = Reader::with_python(Some(grpc)) else { return };
     reader.run_commands("the demo", "$ kritad demo\n...\nready\n...\n");

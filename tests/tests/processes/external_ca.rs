@@ -67,7 +67,7 @@ fn for_each_defect(service: &Service, check: impl Fn(&str)) {
 }
 
 #[test]
-fn commands_and_node_startup_reject_what_peers_would_reject() {
+fn commands_and_node_startup_reject_certificates_that_peers_would_reject() {
     let Some(service) = with_ca("external-commands", 3) else { return };
     service.run("kritactl config check node1/krita.yaml").expect(0);
     service.run("kritactl cert show").expect(0);
@@ -84,7 +84,7 @@ fn commands_and_node_startup_reject_what_peers_would_reject() {
 }
 
 #[test]
-fn reload_and_doctor_reject_what_peers_would_reject() {
+fn reload_and_doctor_reject_certificates_that_peers_would_reject() {
     let Some(mut service) = with_ca("external-reload", 1) else { return };
     service.start("");
     for_each_defect(&service, |message| {
@@ -110,7 +110,7 @@ fn certificates_that_only_openssl_rejects_are_used_with_a_warning() {
 }
 
 #[test]
-fn single_node_starts_and_renews_without_client_auth() {
+fn single_node_accepts_a_certificate_that_lacks_the_client_auth_usage() {
     let Some(mut service) = with_ca("external-single", 1) else { return };
     issue(&service, "issuing", "serverAuth", NAMES);
     assert!(service.run("kritactl config check krita.yaml").expect(0).text().contains("warning: "));
@@ -121,7 +121,7 @@ fn single_node_starts_and_renews_without_client_auth() {
 }
 
 #[test]
-fn doctor_warns_of_an_intermediate_that_expires_first() {
+fn doctor_warns_if_an_intermediate_ca_expires_before_the_node_certificate() {
     let Some(service) = with_ca("external-expiry", 1) else { return };
     create(&service, "short", &format!("{EC} -days 2 -CA root.crt -CAkey root.key"));
     issue(&service, "short", BOTH, NAMES);
@@ -130,7 +130,7 @@ fn doctor_warns_of_an_intermediate_that_expires_first() {
 }
 
 #[test]
-fn expired_certificate_is_logged_and_fails_health() {
+fn expired_certificate_is_logged_and_fails_the_health_check() {
     let mut service = Service::new("expired", 1);
     // Only the CA expires. Krita's own client does not check the CA's expiry, so it can still request the node's
     // health.
@@ -150,7 +150,7 @@ fn expired_certificate_is_logged_and_fails_health() {
 }
 
 #[test]
-fn ca_with_repeated_name_attributes_signs_with_any_key_format() {
+fn ca_with_repeated_subject_attributes_can_sign_with_a_key_in_any_format() {
     let Some(service) = with_ca("external-signing", 1) else { return };
     for (kind, label) in [(EC, "BEGIN EC PRIVATE KEY"), ("-newkey rsa:2048", "BEGIN RSA PRIVATE KEY")] {
         create(&service, "ca", &format!("{kind} -days 900"));
@@ -164,7 +164,7 @@ fn ca_with_repeated_name_attributes_signs_with_any_key_format() {
 }
 
 #[test]
-fn certificate_outside_the_name_constraints_is_not_written() {
+fn certificate_that_violates_the_ca_name_constraints_is_not_issued() {
     let Some(service) = with_ca("external-constraints", 1) else { return };
     create(&service, "ca", &format!("{EC} -days 900 -addext nameConstraints=permitted;DNS:corp.example"));
     let refused = service.run("kritactl cert node new --host a.corp.example --authority .").expect(1);

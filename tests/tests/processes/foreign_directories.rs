@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use krita_tests::process::{Cluster, TestDirectory, command_path, free_ports, run, wait_until};
 
-/// Longer than a starting node waits for the directory lock.
+/// The time limit for a node to refuse to start. It exceeds the time that a starting node waits for the directory lock.
 const REFUSED_MAX: Duration = Duration::from_secs(60);
 
 /// Everything below a directory, with the content of files.
@@ -48,7 +48,7 @@ fn refused(cluster: &mut Cluster, directory: &Path) -> String {
 }
 
 #[test]
-fn foreign_newer_or_corrupt_directory_is_refused_unchanged() {
+fn node_refuses_a_foreign_newer_or_corrupt_directory_without_changing_it() {
     let mut cluster = Cluster::start(1);
     cluster.client(1, &["put", "key", "value"]).expect(0);
     assert_eq!(cluster.stop(1, Duration::from_secs(20)), Some(0));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use krita_tests::process::{Cluster, Stopwatch, wait_until};
 use kritaclient::blocking::Client;
 
-/// Detection takes 5 s in the simulator, but longer on a busy machine.
+/// The time limit for detecting a dead node. Detection takes 5 s in the simulator, but longer on a busy machine.
 const DEAD_MAX: Duration = Duration::from_secs(60);
 
 /// How long a node may take to stop.

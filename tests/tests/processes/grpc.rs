@@ -90,7 +90,7 @@ fn python_stubs(packages: &Path, into: &Path) -> Result<(), String> {
     run(protoc.args(PROTO_FILES))
 }
 
-/// The arguments that name the cluster.
+/// Returns the command-line arguments that identify the cluster to a client.
 fn names(cluster: &Cluster) -> [String; 3] {
     let ca = cluster.certificates().join("ca.crt").display().to_string();
     [ca, cluster.token().to_owned(), cluster.cluster_name().to_owned()]

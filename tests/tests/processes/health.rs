@@ -1,5 +1,5 @@
-//! Health probes on real nodes: `/readyz` follows what the node can serve, and `/healthz` agrees with
-//! `kritactl status`.
+//! Health probes on real nodes: `/readyz` reflects what the node can serve, and `/healthz` agrees with `kritactl
+//! status`.
 
 #![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
@@ -62,7 +62,7 @@ fn survivors_stay_ready_with_two_of_five_nodes_down() {
 }
 
 #[test]
-fn scrub_fails_on_a_node_without_open_logs() {
+fn scrub_fails_on_a_node_that_is_still_waiting_to_join_a_cluster() {
     let cluster = Cluster::start_waiting(1, 1, &[("KRITA_WAIT_FOR_ORDER", "true")]);
     await_probe(&Rest::of(&cluster, 1), "/livez", |answer| answer.status == 200);
     let refused = cluster.control(1, &["--timeout", "2s", "scrub"]).expect(5);

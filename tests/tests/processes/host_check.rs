@@ -12,7 +12,7 @@ use krita_tests::process::{TestDirectory, command_path, free_ports, wait_until};
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
-fn local_node_rejects_unknown_host_names() {
+fn node_without_tokens_rejects_an_unknown_host_header() {
     let (directory, port) = (TestDirectory::new("host-check"), free_ports(1));
     let mut command = Command::new(command_path("kritad"));
     command.args(["--cluster-name=hosts", "--node-id=one", "--data-directory=data", "--insecure"]);

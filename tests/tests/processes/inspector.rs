@@ -174,7 +174,7 @@ fn corruption_is_reported_with_its_exit_code_and_offset() {
 }
 
 #[test]
-fn unreadable_input_fails_and_is_named() {
+fn debug_commands_report_the_path_that_they_cannot_read() {
     let directory = sample_log();
     let path = directory.path();
     fs::create_dir(path.join("empty")).unwrap();

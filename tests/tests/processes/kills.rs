@@ -42,7 +42,7 @@ const WORKERS: u64 = 8;
 /// The threads that increment the counters.
 const COUNTERS: u64 = 3;
 
-/// The workers share few keys, so that they conflict.
+/// The number of keys that the workers share. It is small, so that their writes conflict.
 const KEYS: usize = 20;
 
 /// The number of writes that the survivors must acknowledge before the killed node restarts.

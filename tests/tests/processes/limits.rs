@@ -58,7 +58,7 @@ fn too_many_connections_are_refused(cluster: &Cluster) {
     };
     let text = String::from_utf8_lossy(&refused.body).into_owned();
     assert!(refused.status == 429 && text.contains("connections_per_address_max"), "{text}");
-    // A connection that has just closed may still have been counted.
+    // Allow some slack, because the node may still have counted a connection that had just closed.
     assert!(held.len() + 3 > CONNECTIONS_MAX, "{}", held.len());
     for connection in &mut held {
         assert_eq!(request(connection, "/v1/kv/calm").status, 200, "existing connections are still served");
@@ -87,7 +87,7 @@ fn wrong_tokens_are_delayed(cluster: &Cluster) {
     let first = Stopwatch::start();
     wrong.get("/v1/kv/calm").expect(401);
     assert!(first.elapsed() < Duration::from_secs(5));
-    // Send wrong tokens much faster than their count decays.
+    // Send wrong tokens much faster than the node's count of failed attempts decays.
     let held_back = wait_until("refusals take longer", SETTLED_WITHIN, || {
         (0..20).for_each(|_| drop(wrong.get("/v1/kv/calm").expect(401)));
         (reached(&rest, "wrong_tokens") > 0).then_some(())

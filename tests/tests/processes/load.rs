@@ -98,7 +98,7 @@ fn idle_connections_use_bounded_memory_and_stay_usable() {
         println!("a connection takes {each} bytes");
         assert!(each <= CONNECTION_BYTES_MAX, "a connection takes {each} bytes");
         for connection in &mut held {
-            // Retry during a leader change. A closed connection fails every retry.
+            // Retry, because a leader may be changing. If the node has closed the connection, every retry fails.
             let answer = || connection.ask(&get("capital:France")).ok();
             let answer = wait_until("it is answered", HANG_TIMEOUT / 4, answer);
             assert!(matches!(answer, Ok(Response::Get(reply)) if reply.value == "Paris"));

@@ -90,7 +90,7 @@ impl Drop for Site {
     }
 }
 
-/// Returns the manual's code blocks with the given mark.
+/// Returns the manual's code blocks whose info string is `mark`.
 fn blocks(mark: &str) -> Vec<String> {
     let pages = PAGES.map(|page| desk::document(&format!("docs/operate/{page}.md")));
     desk::blocks(&pages.concat(), &[mark])

@@ -44,7 +44,7 @@ impl Scrape {
 }
 
 #[test]
-fn metrics_pass_promtool_and_count_exactly() {
+fn metrics_pass_promtool_and_counters_match_the_work_done() {
     let cluster = Cluster::start(3);
     let nodes: Vec<Rest> = cluster.numbers().map(|node| Rest::of(&cluster, node)).collect();
     promtool_accepts_the_metrics(&nodes[0]);

@@ -35,7 +35,7 @@ struct Count {
     /// The last number known to be stored, and its version.
     number: u64,
     version: u64,
-    /// An increment has an unknown outcome, so the next number may be stored instead.
+    /// True if an increment has an unknown outcome, so that the stored number may be one higher.
     is_unsure: bool,
 }
 
@@ -116,7 +116,7 @@ fn writes_survive_packet_loss_delay_and_partitions() {
         network.disturb(lost_per_mille, delay);
         let (mut rounds, slowest) = counter.count(FAULT_DURATION);
         if rounds == 0 {
-            // One failed call may have used the whole period.
+            // One failed call may have taken the whole period, so wait for a complete round.
             let done = wait_until("a round completes", HEALTH_MAX, || counter.round().ok());
             rounds += u32::from(done.is_ok());
         }

@@ -104,7 +104,7 @@ fn a_node_reports_the_release_and_commit_of_its_program() {
 }
 
 #[test]
-fn the_debian_package_never_touches_data() {
+fn upgrading_or_removing_the_debian_package_preserves_the_data() {
     let folder = TestDirectory::new("package");
     let may_mount =
         run(Command::new("unshare").args(["--mount", "--pid", "--fork", "true"]), b"").code == Some(0);

@@ -7,7 +7,7 @@ use std::fs;
 use krita_tests::process::{Cluster, TestDirectory};
 
 #[test]
-fn commands_report_what_they_did_not_do() {
+fn commands_report_skipped_or_incomplete_work() {
     let cluster = Cluster::start_empty(1, 1, 4);
     import_names_ignored_columns(&cluster);
     csv_export_guards_inner_formulas_and_imports_unchanged(&cluster);

@@ -13,7 +13,7 @@ use krita_tests::process::{CommandResult, TestDirectory, command_path, end, free
 use krita_tests::source::root;
 use serde_json::{Value, json};
 
-/// Longer than a node needs to start.
+/// The time limit for a node to start.
 const START_MAX: Duration = Duration::from_secs(60);
 
 /// The release whose data has a role, a token, a setting, a feed and an index.
@@ -70,7 +70,7 @@ fn line_of(item: &Value) -> String {
 }
 
 #[test]
-fn data_of_released_versions_opens_intact() {
+fn data_directories_of_earlier_releases_open_without_data_loss() {
     let folder = root().join("tests/released");
     let releases =
         fs::read_dir(folder).expect("it exists").map(|entry| entry.expect("it can be listed").path());
@@ -119,7 +119,7 @@ fn without_version(line: &str) -> String {
         .collect()
 }
 
-/// Uses each piece of the metadata of [`WITH_METADATA`].
+/// Runs commands that use the role, token, setting, feed and index in the data of [`WITH_METADATA`].
 fn metadata(folder: &Path, port: u16) -> [CommandResult; 5] {
     let token = fs::read_to_string(folder.join("reader.token")).expect("it exists");
     let run_client = |arguments: &[&str]| run(&mut command("kritaclient", folder, port, arguments), &[]);
@@ -148,12 +148,12 @@ fn check_metadata([permitted, denied, by_index, feeds, settings]: [CommandResult
 }
 
 #[test]
-fn backups_of_format_1_are_continued_and_restored() {
+fn format_1_backups_can_be_extended_incrementally_and_restored() {
     continue_and_restore("68267a6", "backups/2026-12-25T21-43-16Z");
 }
 
 #[test]
-fn backups_of_format_3_are_continued_and_restored() {
+fn format_3_backups_can_be_extended_incrementally_and_restored() {
     continue_and_restore(WITH_METADATA, "backups/2026-12-26T23-00-40Z");
 }
 

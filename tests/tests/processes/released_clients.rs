@@ -114,7 +114,8 @@ impl Drop for StopFile {
 }
 
 impl Released<'_> {
-    /// Uses the clients for `transfers_min` splits and merges. Returns the final listing of `cli/`.
+    /// Runs the released clients until `transfers_min` splits and merges have happened. Returns the final listing of
+    /// `cli/`.
     fn work_during_transfers(&self, transfers_min: usize) -> String {
         let client = Client::connect(self.cluster.client_options()).expect("the cluster is available");
         let (transfers, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
@@ -255,8 +256,8 @@ impl Released<'_> {
         });
     }
 
-    /// The released `kritactl` refuses to recover a data shard by a slice's number. The current `kritactl` recovers the
-    /// shard.
+    /// Checks that the released `kritactl` refuses to recover a data shard by its slice number, and that the current
+    /// `kritactl` recovers the shard.
     fn recover(&self) {
         let line = "shard recover --lost node2 --lost node3 --accept-data-loss";
         let is_refused = |answer: &CommandResult| {

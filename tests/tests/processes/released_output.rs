@@ -89,7 +89,7 @@ fn matches(pattern: &str, text: &str) -> bool {
 }
 
 #[test]
-fn released_results_and_json_fields_are_unchanged() {
+fn cli_output_and_json_fields_stay_compatible_with_the_earlier_release() {
     let (cluster, files) = (Cluster::start_empty(1, 1, 4), TestDirectory::new("released-output"));
     let execute = |line: &str, input: &str| -> CommandResult {
         let words: Vec<&str> = line.split(' ').collect();

@@ -6,7 +6,7 @@ use kritaclient::Error;
 use kritaclient::blocking::Client;
 
 #[test]
-fn a_node_sends_the_text_that_released_clients_match() {
+fn node_still_sends_the_strings_that_released_clients_depend_on() {
     let cluster = Cluster::start_empty(1, 1, 2);
     let client = Client::connect(cluster.client_options()).expect("the node is up");
 
@@ -16,7 +16,7 @@ fn a_node_sends_the_text_that_released_clients_match() {
     assert_eq!(status.shards.iter().map(|shard| shard.role.as_str()).collect::<Vec<_>>(), ["leader"; 3]);
     assert_eq!(status.sightings[0].state, "alive");
 
-    // Clients add advice to an error that mentions TLS.
+    // Released clients add advice to an error if its text mentions TLS.
     let plain = Client::connect(cluster.client_options().insecure()).and_then(|plain| plain.cluster_status());
     let refused = plain.expect_err("the port requires TLS");
     assert!(matches!(&refused, Error::InvalidRequest(detail) if detail.message.contains("TLS")), "{refused}");

@@ -589,7 +589,7 @@ fn admin_routes_change_the_cluster(nodes: &[Rest]) {
     let plan = post(&nodes[1], "/v1/shards/9/merge?dry_run=true", "{}").expect(200).json();
     assert!(plan["steps"].as_array().is_some_and(|steps| !steps.is_empty()), "{plan}");
     for (path, body, status) in [
-        // Shard 9 is a single slice, so the split fails. Shard 20 is not its neighbor, so the merge fails.
+        // Shard 9 consists of a single slice, so the split fails. Shard 20 is not its neighbor, so the merge fails.
         ("/v1/shards/9/split", "{}", 400),
         ("/v1/shards/9/merge", r#"{"into": 20}"#, 400),
         ("/v1/nodes/missing/drain", "", 404),
@@ -616,7 +616,8 @@ fn await_ok(node: &Rest, target: &str) -> Response {
     result.unwrap_or_else(|error| panic!("{target}: {error}"))
 }
 
-/// Health lists every member, even an unreachable one. Routes that need no quorum still work without one.
+/// The health report lists every member, even an unreachable one. Routes that need no quorum still work after the
+/// quorum is lost.
 fn health_reports_lost_nodes_and_lost_quorum(cluster: &mut Cluster, nodes: &[Rest]) {
     assert_eq!(await_ok(&nodes[0], "/healthz").json()["healthy"], true);
     nodes[0].put("/v1/kv/survivor", &[], b"4").expect(200);
@@ -672,7 +673,7 @@ fn parse(line: &[u8]) -> Value {
     serde_json::from_slice(line).expect("each line is JSON")
 }
 
-/// RFC 4648, section 5, without padding.
+/// Encodes bytes as base64url without padding (RFC 4648, section 5).
 fn base64url(bytes: &[u8]) -> String {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let digits = |chunk: &[u8]| -> String {

@@ -8,7 +8,7 @@ use krita_tests::run_scenarios;
 const JSON: (&str, &str) = ("Content-Type", "application/json");
 
 #[test]
-fn rest_rejects_what_it_would_misread() {
+fn rest_rejects_requests_that_it_would_misinterpret_or_partly_ignore() {
     let cluster = Cluster::start_automatic(1);
     let node = Rest::of(&cluster, 1);
     node.put("/v1/kv/owner", &[], b"bob").expect(200);

@@ -102,7 +102,7 @@ fn admin_restore_includes_metadata_and_assigns_new_versions() {
 }
 
 #[test]
-fn restore_by_non_admin_or_with_mix_flag_omits_metadata_until_resumed() {
+fn non_admin_or_mix_restore_skips_metadata_until_an_admin_resumes_it() {
     let source = SourceCluster::start().into_backup();
     let (backup, target) = (source.path.clone(), empty_cluster());
     let writer = token(&target, &["writer", "--read=", "--write="]);
@@ -135,7 +135,7 @@ fn non_admin_backup_omits_metadata_but_updates_the_last_backup_time() {
 }
 
 #[test]
-fn a_backup_fails_with_the_reason_while_the_feature_version_is_held_back() {
+fn backup_fails_with_an_explanation_if_the_feature_version_is_too_low() {
     let cluster = Cluster::start_empty_with(1, 1, 3, &[("KRITA_FEATURE_VERSION_MAX", "2")]);
     let directory = TestDirectory::new("restores-held-back");
     wait_until("the node has reported its feature version", Duration::from_secs(60), || {
@@ -151,7 +151,7 @@ fn a_backup_fails_with_the_reason_while_the_feature_version_is_held_back() {
 }
 
 #[test]
-fn only_an_admin_advances_versions_far_into_the_future() {
+fn advancing_versions_far_into_the_future_requires_admin_permission() {
     let cluster = empty_cluster();
     let mut options = cluster.client_options();
     options.token = token(&cluster, &["writer", "--read=", "--write="]);

@@ -156,8 +156,8 @@ impl World {
         }
     }
 
-    /// Runs every operation on every front end. They run concurrently, because the node delays repeated denials
-    /// increasingly. `wanted` returns the expected exit code, HTTP status and gRPC status.
+    /// Runs every operation on every front end. The operations run concurrently, because the node delays each repeated
+    /// denial for longer. `wanted` returns the expected exit code, HTTP status and gRPC status.
     fn check(&self, name: &str, token: &str, wanted: impl Fn(&str) -> (i32, u16, u32)) {
         thread::scope(|scope| {
             for (operation, needed) in OPERATIONS {
@@ -234,7 +234,7 @@ fn batch_with_one_denied_key_is_rejected_entirely(world: &World) {
         let refused = rest.call("POST", "/v1/batch", &json, body.to_string().as_bytes()).expect(403).json();
         assert!(refused.to_string().contains("may write keys that begin with \\\"shop/"), "{refused}");
     }
-    // A check would reveal a key's state, so write permission is not enough for it.
+    // A `check` operation would reveal a key's state, so write permission is not enough for it.
     for line in [
         r#"{"op":"put","key":"till/batched","value":"1"}"#,
         r#"{"op":"check","key":"shop/a","if_absent":true}"#,

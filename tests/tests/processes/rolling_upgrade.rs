@@ -23,7 +23,7 @@ fn feature(client: &Client) -> u32 {
 }
 
 #[test]
-fn rolling_upgrade_fails_no_request() {
+fn no_request_fails_during_a_rolling_upgrade() {
     let mut cluster = Cluster::start_empty_with(3, 3, SHARDS, &[(OLDER, "1")]);
     let client = Client::connect(cluster.client_options()).expect("the cluster is available");
     let (is_over, calls) = (AtomicBool::new(false), AtomicU64::new(0));

@@ -1,5 +1,5 @@
-//! Changes every key that `docs/reference/configuration.md` marks as *running* in a running node's configuration file.
-//! Each change must take effect, and the manual must mark no other key.
+//! Edits a running node's configuration file, changing every key that `docs/reference/configuration.md` marks as
+//! *running*. Each change must take effect, and the manual must mark no other key.
 
 #![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 

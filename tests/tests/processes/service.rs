@@ -99,7 +99,7 @@ impl Drop for Service {
 }
 
 #[test]
-fn first_node_is_ready_without_a_quorum() {
+fn first_node_reports_readiness_to_systemd_before_it_has_a_quorum() {
     Service::new("ready", 3).start("--config node1/krita.yaml");
 }
 
@@ -127,7 +127,7 @@ fn reload_reports_a_refused_configuration() {
 }
 
 #[test]
-fn sighup_reopens_logs_despite_a_typo() {
+fn sighup_reopens_the_log_files_even_if_the_configuration_is_invalid() {
     let mut service = Service::new("logrotate", 1);
     service.configure("log_file: node.log\naudit_file: audit.log\naudit_writes: true");
     service.start("");

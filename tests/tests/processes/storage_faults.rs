@@ -48,7 +48,7 @@ const SHARED_RESERVE_BYTES: u64 = 4 * RESERVE_BYTES;
 
 const MIB: u64 = 1 << 20;
 
-/// Runs a command of the system.
+/// Runs an external program.
 fn system(program: &str, arguments: &[&str]) -> Result<(), String> {
     let output = Command::new(program).args(arguments).output();
     let output = output.map_err(|error| format!("{program}: {error}"))?;
@@ -85,7 +85,7 @@ fn can_mount() -> bool {
 /// A small ext4 file system in an image file. Unmounted and removed when dropped.
 struct SmallDisk {
     mount: PathBuf,
-    // The directory that holds the image, so it is removed only after the unmount.
+    // The directory that holds the image. It is a field so that it is removed only after the unmount.
     _directory: TestDirectory,
 }
 
@@ -106,7 +106,7 @@ impl SmallDisk {
         &self.mount
     }
 
-    /// Fills the disk except for `leave_bytes`, until the result is dropped.
+    /// Fills the disk except for `leave_bytes`. Dropping the result frees the space.
     fn fill(&self, leave_bytes: u64) -> Ballast {
         let path = self.mount.join("ballast");
         let ballast = Ballast { path: path.clone() };
@@ -275,7 +275,7 @@ impl Workload {
             if self.is_done.load(Ordering::Relaxed) {
                 return;
             }
-            // The counters record failed puts.
+            // Ignore the result, because `put` counts its own failures.
             let _ = self.put(client, writer * KEYS + round % KEYS);
         }
     }
@@ -351,7 +351,7 @@ fn assert_healed(cluster: &Cluster, workload: &Workload) {
 fn full_disk_rejects_puts_until_space_is_freed() {
     /// The size of the values that grow the data.
     const GROWTH_BYTES: usize = 256 << 10;
-    /// How many of these values are put at once, and how many are put before the disk is filled.
+    /// How many of the large values are put concurrently, and how many are put before the disk is filled.
     const GROWTH_AT_ONCE: u64 = 32;
     const GROWTH_BEFORE: u64 = 4 * GROWTH_AT_ONCE;
     if !can_mount() {

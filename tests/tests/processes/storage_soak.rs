@@ -45,7 +45,7 @@ const CHECKING: &str = "checking";
 /// The shards of the log.
 const SHARDS: u32 = 8;
 
-/// All entries are of this term.
+/// The Raft term of all entries.
 const TERM: Term = Term(1);
 
 /// The number of entries in one batch, over all shards.
@@ -70,7 +70,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 const LIVE_FACTOR: u64 = 2;
 const SEGMENTS_ABOVE: u64 = 4;
 
-/// How large the log is.
+/// The size parameters of the soak test.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Scale {
     keys: u64,
@@ -465,7 +465,7 @@ impl Writer {
         println!("{MARK}{line}");
     }
 
-    /// Hands a batch to the log.
+    /// Submits a batch to the log.
     async fn submit(&mut self) {
         let mut batch = self.store.batch();
         let mut entries = Entries::new();

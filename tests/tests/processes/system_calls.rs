@@ -72,8 +72,8 @@ const CALL_BOUNDS: [(Stage, Calls); 6] = [
     ),
 ];
 
-/// The allowance for background calls, such as polling the configuration files and disk space. Three nodes make about
-/// 20 per second, which matters when a busy machine makes a stage slow.
+/// The allowance per second for background system calls, such as polling the configuration files and disk space. Three
+/// nodes make about 20 per second, which matters when a busy machine makes a stage slow.
 const OTHERS_EACH_SECOND: f64 = 40.0;
 
 /// Other load on the machine only adds calls, so the test takes the minimum of this many rounds.

@@ -70,7 +70,7 @@ fn signal_reaches_the_command_and_the_data_is_deleted() {
 }
 
 #[test]
-fn next_run_deletes_the_data_of_a_killed_one() {
+fn temporary_demo_deletes_the_data_that_a_killed_demo_left_behind() {
     let parent = TestDirectory::new("temporary-killed");
     assert_eq!(Running::start(&parent).signal("-KILL"), None);
     assert_eq!(directories(&parent), 1);

@@ -22,7 +22,7 @@ const TELLERS: u64 = 8;
 const TRANSFERS_PER_KILL: u64 = 100;
 const AUDITS_PER_KILL: u64 = 3;
 
-/// Enough writes that some have an unknown outcome.
+/// The maximum number of writes. It is high enough that some of them have an unknown outcome.
 const WRITES_MAX: u32 = 20_000;
 
 const HEALTH_MAX: Duration = Duration::from_secs(60);

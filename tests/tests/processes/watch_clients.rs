@@ -37,7 +37,7 @@ fn watch_continues_without_a_gap_while_each_node_is_killed() {
 }
 
 #[test]
-fn command_resumes_from_a_printed_cursor() {
+fn watch_command_resumes_from_a_cursor_that_it_printed() {
     let cluster = Cluster::start_empty(1, 1, 4);
     let run = |line: &str| cluster.client(1, &line.split(' ').collect::<Vec<_>>());
     run("put flag/a on").expect(0);

@@ -9,14 +9,14 @@ use krita_tests::process::run;
 use krita_tests::source::root;
 
 #[test]
-fn console_passes_its_checks() {
+fn console_passes_type_checks_lints_and_unit_tests() {
     let Some(console) = with_tools() else { return };
     let answer = run(Command::new("npm").args(["run", "check"]).current_dir(console), &[]);
     assert_eq!(answer.code, Some(0), "npm run check:\n{}{}", answer.text(), answer.stderr);
 }
 
 #[test]
-fn lock_file_names_no_registry() {
+fn npm_lock_file_contains_no_registry_urls() {
     let lock = std::fs::read_to_string(root().join("console/package-lock.json")).expect("it is committed");
     assert!(
         !lock.contains("\"resolved\""),

@@ -1,5 +1,5 @@
 //! Testing one crate must use the same dependency features as testing the workspace, so that nothing is compiled twice.
-//! The crate `krita-features` ensures that; this test reports the features that it lacks.
+//! The crate `krita-features` ensures that; this test reports the features that are missing from that crate.
 
 #![allow(clippy::disallowed_methods, reason = "it asks cargo")]
 

@@ -169,7 +169,7 @@ fn manifests() -> BTreeMap<String, SourceFile> {
 }
 
 #[test]
-fn crates_depend_downward_only() {
+fn crates_depend_only_on_lower_layers() {
     let manifests = manifests();
     let mut findings = Vec::new();
     for (folder, allowed, reason) in MAY_DEPEND_ON {
@@ -240,7 +240,7 @@ fn only_the_runtime_has_unsafe_code() {
 }
 
 #[test]
-fn only_the_runtime_names_glommio() {
+fn only_the_runtime_crate_refers_to_glommio() {
     let mut findings = Vec::new();
     for file in files(&[".rs"]) {
         let path = &file.path;
@@ -261,7 +261,7 @@ fn only_the_runtime_names_glommio() {
 }
 
 #[test]
-fn product_code_does_not_name_the_simulator() {
+fn product_code_does_not_refer_to_the_simulator() {
     let mut findings = Vec::new();
     for file in files(&[".rs"]) {
         let path = &file.path;

@@ -1,5 +1,5 @@
-//! The minimum Rust version in `Cargo.toml` is true for the locked dependencies, and is the same in every manifest.
-//! `cargo xtask test --long` also builds with that version.
+//! Checks that the locked dependencies support the minimum Rust version in `Cargo.toml`, and that every manifest states
+//! the same version. `cargo xtask test --long` also builds with that version.
 
 #![allow(clippy::disallowed_methods, reason = "it runs cargo")]
 
@@ -40,7 +40,7 @@ fn no_locked_dependency_needs_a_newer_rust() {
 }
 
 #[test]
-fn all_manifests_state_the_same_minimum() {
+fn all_manifests_state_the_same_minimum_rust_version() {
     let expected = format!("rust-version = \"{MINIMUM}\"");
     let mut findings = Vec::new();
     for file in files(&["Cargo.toml"]) {

@@ -1,4 +1,4 @@
-//! The layers of `krita-node`: each folder uses only earlier ones, and only the last three know `Core`.
+//! The layers of `krita-node`: each folder may use only lower layers, and only the top three may refer to `Core`.
 //!
 //! The checks read the source text: the imports of a file, and its calls to methods of `Core` and `Replica`, whose
 //! `impl` blocks can be in several folders.
@@ -70,7 +70,7 @@ fn layers_use_only_lower_layers() {
 }
 
 #[test]
-fn every_exception_is_needed() {
+fn every_listed_exception_to_the_layering_is_still_needed() {
     let uses = upward_uses(&sources());
     let unused: Vec<String> = EXCEPTIONS
         .iter()
@@ -82,7 +82,7 @@ fn every_exception_is_needed() {
 }
 
 #[test]
-fn components_do_not_name_core() {
+fn lower_layers_do_not_refer_to_the_core_type() {
     let findings: Vec<String> = sources()
         .iter()
         .filter(|(path, code)| !WIRING.contains(&folder(path)) && names_core(code))
@@ -105,7 +105,7 @@ fn the_parser_finds_every_impl_block() {
 }
 
 #[test]
-fn the_parser_finds_planted_violations() {
+fn parser_detects_deliberate_layering_violations() {
     let block = |method: &str| format!("\nimpl<R: Runtime> Core<R> {{\n    fn {method}\n}}");
     let sources = Sources::from([
         ("peers/a.rs".to_owned(), "use crate::cluster::Gossip;\nuse crate::{query, peers};".to_owned()),

@@ -80,7 +80,7 @@ fn block<'a>(text: &'a str, opening: &str) -> impl Iterator<Item = &'a str> + us
 }
 
 #[test]
-fn every_operation_is_listed() {
+fn every_api_operation_is_classified_as_data_or_non_data() {
     let (table, proto) =
         (text_under("node/api/src/operation"), text_under("proto/proto/krita/v1/data.proto"));
     let rows = block(&table, "\noperations! {\n").filter_map(|line| Some(line.split_once(':')?.0));
@@ -97,7 +97,7 @@ fn every_operation_is_listed() {
 }
 
 #[test]
-fn every_data_operation_exists_everywhere() {
+fn every_data_operation_exists_in_every_protocol_and_client() {
     let mut findings = Vec::new();
     for (column, (path, before, after)) in COLUMNS.into_iter().enumerate() {
         let text = text_under(path);

@@ -89,7 +89,7 @@ fn no_placeholder_macros_or_comments_remain() {
 }
 
 #[test]
-fn no_ignored_tests_or_unlisted_sleeps() {
+fn no_test_is_ignored_and_only_allowed_files_call_sleep() {
     let ignored = concat!("#[ign", "ore]");
     let sleeps = [concat!("thread::sl", "eep"), concat!("thread::pa", "rk_timeout")];
     let mut findings = Vec::new();
@@ -112,7 +112,7 @@ fn no_ignored_tests_or_unlisted_sleeps() {
 }
 
 #[test]
-fn whitespace_line_width_and_paths_are_clean() {
+fn files_have_no_stray_whitespace_long_lines_or_machine_specific_paths() {
     let machine =
         [concat!("/ho", "me/"), concat!("/ro", "ot/"), concat!("/Us", "ers/"), concat!("/wo", "rk/")];
     let mut findings = Vec::new();
@@ -142,7 +142,7 @@ fn whitespace_line_width_and_paths_are_clean() {
 }
 
 #[test]
-fn no_random_select_or_hash_iteration_order() {
+fn code_avoids_nondeterministic_select_and_hash_iteration() {
     let select = concat!("sele", "ct!");
     let excepted = ["clients/", "bin/client/", "tests/", "xtask/"];
     let fixed = |path: &str, line: &str| path == "runtime/src/lib.rs" && line.contains("FixedState");
@@ -236,13 +236,13 @@ fn the_index_lists_every_page_of_the_manual() {
 }
 
 #[test]
-fn anchors_are_found() {
+fn anchor_parser_derives_anchors_from_markdown_headings() {
     let text = "# One two\n```sh\n# a comment\n```\n### A node's `join_list`, re-read\n";
     assert_eq!(anchors(text), ["one-two", "a-nodes-join_list-re-read"]);
 }
 
 #[test]
-fn links_are_found() {
+fn link_parser_extracts_markdown_link_targets() {
     let text = "[a](b.md#c) and [d](https://e)\n```\n[no](no)\n```\n![f](g.png \"title\")\n";
     let found: Vec<String> = links(text).into_iter().map(|(_, target)| target).collect();
     assert_eq!(found, ["b.md#c", "https://e", "g.png"]);

@@ -35,14 +35,14 @@ pub(super) struct Driver<'a> {
     snapshot: Option<v1::MomentReply>,
 }
 
-/// How a transaction ended. The inner error is the one that the transaction's function returned.
+/// How a transaction ended. The inner error comes from the closure that ran as the transaction.
 pub(super) struct Ended<T, E> {
     pub(super) result: Result<Result<T, E>, Error>,
     pub(super) attempts: u32,
 }
 
 impl Session {
-    /// Runs a function as a transaction. The function reports a failed read as its outer error.
+    /// Runs a closure as a transaction. The closure returns a failed read as the outer error of its nested result.
     pub(super) async fn transact<T, E>(
         &mut self,
         timeout_ms: u64,
@@ -78,7 +78,7 @@ impl Driver<'_> {
         Ok(self.attempt().get(key)?.map_or(0, |entry| number_of(&entry.value)))
     }
 
-    /// Reads the counters with a prefix.
+    /// Reads all counters whose keys start with `prefix`.
     pub(super) async fn scan(&mut self, prefix: &'static str) -> Result<Vec<(Bytes, i64)>, Error> {
         let options = ScanOptions::prefix(prefix);
         let (number, range) = (self.number, KeyRange::of_scan(&options));
@@ -110,7 +110,7 @@ impl Driver<'_> {
         let mut step = self.decide(|transaction, context| transaction.function_ended(outcome, context));
         loop {
             for release in self.transaction.take_releases() {
-                // If the release fails, the lease expires.
+                // If the release fails, the lock's lease expires by itself.
                 let _ = self.exchange(release, RELEASE_TIMEOUT_MS).await;
             }
             step = match step {

@@ -67,9 +67,9 @@ pub(crate) enum Role {
     SlowTeller,
     /// Reads and writes all accounts, by key or by scan.
     Rotator,
-    /// Reads all money, by key or by scan, and fails if the sum is wrong.
+    /// Reads all balances, by key or by scan, and fails if their sum is wrong.
     Auditor,
-    /// Puts the price, which the buyers read.
+    /// Writes the price that the buyers read.
     Pricer,
     /// Adds to a counter outside a transaction.
     Visitor,
@@ -102,24 +102,24 @@ pub(crate) struct Market {
     healthy_requests: RefCell<Option<[u32; CLIENTS.len()]>>,
     /// Whether each receipt must exist. Receipts of payments with an unknown outcome are not listed.
     receipts: RefCell<BTreeMap<Bytes, bool>>,
-    /// The sums that adds to the counter have returned, and the adds with an unknown outcome.
+    /// The sums that adds to the counter have returned, and the number of adds with an unknown outcome.
     visits: RefCell<BTreeSet<i64>>,
     unknown_visits: Cell<i64>,
     pub(crate) counts: RefCell<Counts>,
 }
 
-/// What a run has exercised.
+/// Statistics that show which cases a run has exercised.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Counts {
     /// Transactions that committed.
     pub commits: u64,
     /// Committed transactions that needed several attempts.
     pub retried: u64,
-    /// Transactions that failed because of a bound.
+    /// Transactions that failed because an add exceeded its bound.
     pub out_of_bounds: u64,
     /// Requests with an unknown outcome.
     pub unknown: u64,
-    /// The longest request after the faults.
+    /// The highest latency of a request after the faults ended.
     pub slowest: Duration,
 }
 
@@ -134,7 +134,7 @@ impl fmt::Display for Counts {
     }
 }
 
-/// An error that a transaction's function returns by itself.
+/// An error with which a transaction's closure aborts the transaction.
 #[derive(Debug)]
 enum Refusal {
     InsufficientFunds,
@@ -333,7 +333,7 @@ impl Client {
         }
     }
 
-    /// Runs a transaction, and records its outcome. A refusal or a failed bound is a valid outcome.
+    /// Runs a transaction, and records its outcome. A `Refusal` or an add that exceeds its bound is a valid outcome.
     async fn transact(
         &mut self,
         receipt: Option<&Bytes>,

@@ -47,7 +47,7 @@ impl World {
         }
     }
 
-    /// Whether some leader has counted a divergence.
+    /// Whether the leader of some shard has detected a divergence.
     fn has_found_it(&mut self) -> bool {
         let storage = (0..self.cluster.nodes.len()).filter_map(|position| self.status_of(position)?.storage);
         storage.map(|storage| storage.divergences).sum::<u64>() > 0

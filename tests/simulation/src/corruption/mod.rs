@@ -21,7 +21,7 @@ pub use spot::{Damage, Location};
 use crate::trace::{self, EventLog};
 use world::World;
 
-/// Within this virtual time after the corruption, the replicas must be equal or the node must have refused to start.
+/// The virtual time from the corruption until the replicas must be equal, unless the node has refused to start.
 pub(crate) const HEALS_WITHIN: Duration = Duration::from_secs(60);
 
 /// The longest time for which a shard may be unavailable while a node is corrupt.
@@ -59,7 +59,7 @@ pub struct Case {
 }
 
 impl Case {
-    /// Every case.
+    /// Returns all cases of the matrix.
     pub fn all() -> Vec<Self> {
         let mut cases = Vec::new();
         for location in Location::ALL {
@@ -117,7 +117,7 @@ impl Outcome {
         match self {
             Self::Heals { restarts } if *restarts > 1 => Some(format!("it took {restarts} restarts")),
             Self::Heals { .. } => None,
-            // The marker is an empty file.
+            // The `Created` marker is an empty file, so some kinds of corruption cannot change it.
             Self::Absent if location == Location::Created => None,
             Self::Absent => Some("the location does not exist in this cluster's files".to_owned()),
             Self::Refuses { message } => Some(format!("the node refuses to run: {message}")),
@@ -175,7 +175,7 @@ pub fn run(case: Case, seed: u64, shown: bool) -> Result<Outcome, String> {
         let mut outcome = world.play(case);
         let mut violations = world.finish();
         if violations.iter().any(|violation| violation.contains("CORRUPTION:")) {
-            // The error is truthful, but another replica should have served the read.
+            // The corruption error is correct, but another replica should have served the read.
             outcome = Outcome::ReadsFail;
             violations
                 .retain(|violation| !violation.contains("CORRUPTION:") && violation != world::NOT_SERVED);

@@ -27,7 +27,7 @@ pub enum Location {
     LastBatch,
     /// The last batch of a node that was killed before sealing it. Corruption there looks like a torn write.
     UnsealedBatch,
-    /// A segment that waits to be used.
+    /// A spare segment, which the log does not use yet.
     Spare,
     /// The manifest's first frame, which holds the full state at the time of the file's creation.
     ManifestFirst,
@@ -56,7 +56,7 @@ pub enum Location {
 }
 
 impl Location {
-    /// Every kind.
+    /// All locations.
     pub const ALL: [Self; 18] = [
         Self::SegmentHeader,
         Self::ReplayBatch,
@@ -112,7 +112,7 @@ pub enum Damage {
     Zeroed,
     /// The block holds another block's content.
     Misplaced,
-    /// The file is cut at the start of the block. A file shorter than a block is cut in half.
+    /// The file is truncated at the start of the block. A file shorter than a block is truncated to half its length.
     Truncated,
     /// The file is gone.
     Missing,
@@ -121,7 +121,7 @@ pub enum Damage {
 }
 
 impl Damage {
-    /// Every kind.
+    /// All kinds of corruption.
     pub const ALL: [Self; 6] =
         [Self::Flipped, Self::Zeroed, Self::Misplaced, Self::Truncated, Self::Missing, Self::Unreadable];
 
@@ -145,7 +145,7 @@ pub(crate) struct Target {
     pub(crate) cold_value: Bytes,
 }
 
-/// One byte of one file.
+/// The position of one byte in a file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct FilePosition {
     pub(crate) path: PathBuf,

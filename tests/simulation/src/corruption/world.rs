@@ -28,7 +28,7 @@ const SHARDS: u32 = 4;
 /// The shard that is corrupted.
 pub(super) const TARGET: u32 = 1;
 
-/// Keys of each shard that are written once, in one batch: enough for several blocks of a run.
+/// The number of small keys per shard. They are written once, in one batch, and fill several blocks of a run.
 const SMALL_KEYS: usize = 100;
 
 /// The number and size of the writes to each shard's hot key. Together they fill several segments.
@@ -41,7 +41,8 @@ const SESSIONS: usize = 400;
 /// How long the clients run after the corruption.
 const LOAD: Duration = Duration::from_secs(4);
 
-/// Limits both the attempts to make the corrupted node the leader, and the leaders that one attempt pauses.
+/// The maximum number of attempts to make the corrupted node the leader. It also limits how many other leaders one
+/// attempt pauses.
 const LEADS_MAX: usize = 4;
 
 /// A node that still exits after this many restarts counts as refusing to start.
@@ -308,8 +309,8 @@ impl World {
         is_over.set(true);
     }
 
-    /// Writes to the target until the node's log has entries after its checkpoint. The last checkpoint may have covered
-    /// all earlier writes.
+    /// Writes to the target shard until the node's log has entries after its checkpoint. The last checkpoint may have
+    /// covered all earlier writes.
     pub(super) fn write_after_checkpoint(&mut self, victim: usize) {
         let target = self.target();
         self.write_until(victim, move |disk| spot::find(disk, Location::ReplayBatch, &target).is_some());

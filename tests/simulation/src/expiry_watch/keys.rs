@@ -22,10 +22,11 @@ pub(super) const CLIENTS: usize = 4;
 const RANGE: (Bytes, Bytes) = (Bytes::from_static(b"ttl/"), Bytes::from_static(b"ttl0"));
 const TTLS_MS: [u64; 7] = [1, 20, 100, 250, 500, 1_200, 3_000];
 
-/// The gap between the numbers that puts write. It is so large that adds never turn one put's number into another's.
+/// The gap between the numbers that puts write. It is large enough that adds never raise one put's number to the next
+/// put's number.
 const NUMBER_STEP: i64 = 10_000;
 
-/// On a healthy cluster, a waiter is woken this soon after its key has changed.
+/// The maximum time from a key's change until its waiter wakes, on a healthy cluster.
 pub(super) const WOKEN_WITHIN: Duration = Duration::from_secs(1);
 
 /// The keys and their histories.
@@ -157,7 +158,7 @@ impl Keys {
         let (sent, wait_ms) = (client.now(), client.pick(&[0, 100, 800]));
         if let Ok(reply) = client.wait(key, version, wait_ms).await {
             self.record_get(client, key, sent, &reply);
-            // The margin is for the drift of the node's clock.
+            // Allow 1 % for the drift of the node's clock.
             if reply.version == version && client.now() - sent < Duration::from_micros(990) * wait_ms {
                 client.violation(format!(
                     "a wait of {wait_ms} ms, sent at {sent:?}, returned early: {reply:?}"

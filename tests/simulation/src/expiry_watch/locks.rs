@@ -35,7 +35,7 @@ const EXTENSION_MAX: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct Locks {
     grants: RefCell<[Vec<Grant>; LOCKS]>,
-    /// For each contender, whether it has acquired its lock after the faults.
+    /// For each contender, whether it has acquired its lock since the faults ended.
     has_progressed: RefCell<[bool; CONTENDERS]>,
 }
 
@@ -80,7 +80,8 @@ impl Locks {
             let (mut available, mut probed) = (Duration::ZERO, client.now());
             client.pause(100, 150).await;
             while let Some(fence) = fence.filter(|_| client.phase() == Phase::Faults) {
-                // This delete goes through the log, and always fails.
+                // Probe whether the shard commits writes: this delete goes through the log, but its condition always
+                // fails.
                 let commits =
                     matches!(client.delete(&key, money::condition(1)).await, Err(Failure::Condition(_)));
                 match client.get(&key).await {
@@ -214,7 +215,8 @@ impl<'a> Holder<'a> {
         }
     }
 
-    /// Returns whether the request succeeded, and records it if the outcome shows that the lease has ended.
+    /// Returns whether the request succeeded. If the outcome shows that the lease has ended, records the loss of the
+    /// lease.
     fn succeeded<T>(&mut self, outcome: Result<T, Failure>) -> bool {
         if matches!(outcome, Err(Failure::Condition(_))) && self.grant.lost.is_none() {
             self.client.count("leases lost");

@@ -20,15 +20,15 @@ use crate::scenario::client::{Client, put};
 use crate::scenario::clocks::Clocks;
 use crate::scenario::{LOAD, Phase, World};
 
-/// What one watcher follows.
+/// Which keys one watcher watches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Role {
-    /// All keys, including those of the other workload. This watcher may start late, so that other watches are the ones
-    /// that start recordings.
+    /// Watches all keys, including those of the other workload. This watcher may start late, so that other watches are
+    /// the ones that start recordings.
     Everything,
-    /// The bank's prefix.
+    /// Watches the prefix of the bank's keys.
     Bank,
-    /// One short watch after another, each of a prefix, a range or one key.
+    /// Runs one short watch after another, each on a prefix, a range or one key.
     Roaming,
 }
 
@@ -46,7 +46,7 @@ pub(super) struct Watchers {
 /// The state after the last change.
 struct End {
     state: Vec<v1::ScanItem>,
-    /// No write has a higher version.
+    /// An upper bound on the versions of all writes.
     version: u64,
 }
 

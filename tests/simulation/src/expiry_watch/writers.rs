@@ -54,8 +54,8 @@ impl Writers {
                 5 => self.add(&mut client).await,
                 _ => self.put(&mut client, key).await,
             }
-            // Sometimes pause for long, because the resolved version advances differently on idle shards than on busy
-            // ones.
+            // Sometimes take a long pause, because the resolved version advances differently on idle shards than on
+            // busy ones.
             let pause_ms_max = if client.random().chance(0.03) { 2_500 } else { 100 };
             client.pause(0, pause_ms_max).await;
         }

@@ -30,7 +30,7 @@ pub(super) struct Freeze {
     pub(super) granted: Duration,
 }
 
-/// Which keys are always on the same shard.
+/// How keys are assigned to shards, which determines whether two keys always share a shard.
 #[derive(Clone, Copy)]
 pub(super) enum Layout {
     /// The ring has this many slices, and the keys of one slice are always on the same shard.
@@ -54,13 +54,13 @@ pub(super) struct Write {
 pub(super) enum Effect {
     Put(Document),
     PutExpiring(Document, Duration),
-    /// A patch of a key that may have a TTL, which the patch keeps.
+    /// A patch of a key that may have a TTL. The patch does not change the TTL.
     PatchExpiring(Document),
     Delete,
 }
 
-/// A read and its time span: a query from its first page to its last, or the opening of the snapshot that the query
-/// read.
+/// A read and its time span. The span runs from a query's first page to its last. For a query on a snapshot, it is the
+/// time that opening the snapshot took.
 #[derive(Debug)]
 pub(super) struct Read {
     pub(super) selection: Selection,
@@ -73,8 +73,8 @@ pub(super) struct Read {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Source {
     Current,
-    /// A snapshot. It does not wait for an older freeze, and a key does not expire while a freeze that began before its
-    /// deadline lasts.
+    /// A read from a snapshot. It does not wait for an older freeze. Such a freeze keeps a key from expiring if the
+    /// freeze began before the key's deadline.
     Snapshot,
 }
 
@@ -111,7 +111,8 @@ impl History {
         self.freezes.borrow_mut().push(freeze);
     }
 
-    /// Returns how many keys the queries had to return, which shows that the check was not vacuous.
+    /// Checks the history. Returns how many keys the queries were required to return, which shows that the check was
+    /// not vacuous.
     pub(super) fn check(&self, tolerance: Tolerance, layout: Layout) -> Result<u64, String> {
         self.check_versions()?;
         let check = |read: &Read| {
@@ -188,8 +189,8 @@ impl History {
         })
     }
 
-    /// Whether a query between `deadline` and `now` shows that the document has expired. The query would otherwise have
-    /// returned the document, and so has waited for its locks.
+    /// Whether a query between `deadline` and `now` shows that the document has expired. The query counts only if it
+    /// would have returned the unexpired document, because only then has it waited for the document's locks.
     fn is_seen_expired(&self, key: &Bytes, document: Document, deadline: Duration, now: Duration) -> bool {
         self.reads.borrow().iter().any(|read| {
             read.source == Source::Current
@@ -316,13 +317,13 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_may_contain_an_expired_key_only_during_an_older_freeze() {
+    fn snapshot_may_hold_an_expired_key_only_if_an_earlier_snapshot_locks_it() {
         assert!(late_snapshot(50).check(EXACT, Layout::Slices(1)).is_ok());
         assert!(late_snapshot(120).check(EXACT, Layout::Slices(1)).is_err());
     }
 
     #[test]
-    fn a_put_to_the_same_shard_proves_that_the_freeze_has_ended() {
+    fn put_to_the_same_shard_proves_that_a_snapshot_no_longer_blocks_writes() {
         let history = late_snapshot(50);
         write(&history, model::key(model::TEMPORARY_PREFIX, 0), 70, Effect::Put(document(2)));
         assert!(history.check(EXACT, Layout::Slices(1)).is_err());

@@ -66,7 +66,7 @@ pub(super) async fn work(mut client: Client) {
 /// Creates the missing indexes, waits until all are ready, and verifies them on every shard.
 pub(super) async fn build_and_verify(mut client: Client) {
     for index in INDEXES {
-        // An index that is built only now has no stale entries, so it does not test their removal.
+        // An index that is first built here has no stale entries, so it does not test their removal.
         let mut is_old = index.prefix != BULK_PREFIX;
         loop {
             match find(&mut client, index).await {
@@ -103,7 +103,7 @@ impl Index {
     }
 }
 
-/// Writes keys that never change to shard 1. If the write fails, the run continues without them.
+/// Writes the bulk keys, which never change, to shard 1. If the write fails, the run continues without them.
 async fn put_bulk_keys(client: &mut Client) {
     let (random, shard_count) = (client.random(), client.world.shard_count);
     let keys = (0_u32..).map(|number| Bytes::from(format!("{BULK_PREFIX}{number}")));

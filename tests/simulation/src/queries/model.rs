@@ -8,8 +8,8 @@ use kritaclient::{Direction, Filter, Path, Query};
 
 pub(super) const PREFIX: &str = "doc/";
 
-/// Only keys with the first prefix are deleted by range, and only keys with the second get TTLs. Any other key is
-/// absent only after a delete.
+/// Only keys with the first prefix are deleted by range, and only keys with the second get TTLs. Any other key
+/// disappears only through a delete of that key.
 pub(super) const TEMPORARY_PREFIX: &str = "doc/temporary/";
 pub(super) const EXPIRING_PREFIX: &str = "doc/expiring/";
 
@@ -41,7 +41,7 @@ pub(super) struct Document {
 #[derive(Clone, Debug)]
 pub(super) struct Selection {
     pub(super) prefix: &'static str,
-    /// The conditions that a document must all meet.
+    /// A document matches if it meets all of these conditions.
     conditions: Vec<(Field, Condition)>,
     pub(super) order_by: Option<Field>,
     pub(super) direction: Direction,
@@ -80,7 +80,7 @@ impl Field {
         Path::new([self.name()]).expect("the name is valid")
     }
 
-    /// A value in JSON syntax.
+    /// Formats a value of this field as JSON.
     fn literal(self, value: u64) -> String {
         match self {
             Self::Rank => value.to_string(),
@@ -128,7 +128,7 @@ impl Document {
 }
 
 impl Selection {
-    /// All documents.
+    /// Returns a query that matches all documents.
     pub(super) fn all(order_by: Option<Field>) -> Self {
         Self { prefix: PREFIX, conditions: Vec::new(), order_by, direction: Direction::Forward }
     }
@@ -155,7 +155,8 @@ impl Selection {
         query
     }
 
-    /// Returns the value by which a document sorts before its key breaks ties. `None` if the document does not match.
+    /// Returns the value by which the query sorts a document; the key breaks ties. Returns `None` if the document does
+    /// not match.
     pub(super) fn term(&self, document: Document) -> Option<u64> {
         let matches = self
             .conditions

@@ -1,6 +1,7 @@
 //! The clients that query the documents, through the client library's pager.
 //!
-//! On a snapshot, they compare the query with an index, the query without one, its count, and a filtered scan.
+//! On a snapshot, they check that four reads agree: the query with an index, the query without one, its count, and a
+//! filtered scan.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -36,7 +37,7 @@ pub(super) async fn work(history: Rc<History>, mut client: Client) {
     }
 }
 
-/// Reads all documents in each order. Every index must be ready.
+/// Reads all documents once in each sort order. Every index must be ready.
 pub(super) async fn read_final_state(history: Rc<History>, mut client: Client) {
     for order_by in Field::ALL.map(Some).into_iter().chain([None]) {
         while query(&history, &mut client, Selection::all(order_by)).await.is_none() {
@@ -55,7 +56,7 @@ pub(super) async fn read_pages(client: &mut Client, pager: &mut Pager) -> Option
         {
             Ok(Response::Query(reply)) => pager.received(reply),
             Ok(other) => panic!("unexpected response to a query: {other:?}"),
-            // The index does not exist now.
+            // The index that the query is ordered by does not currently exist.
             Err(Error::InvalidRequest(_)) if is_ordered => return None,
             Err(error) => Err(error),
         };

@@ -90,7 +90,7 @@ async fn delete_range(history: &History, client: &mut Client) {
     }
 }
 
-/// A put or a delete.
+/// Plans a put or a delete of the key.
 fn plan_write(history: &History, client: &Client, key: &Bytes) -> (Wire, Effect) {
     let random = client.random();
     if random.chance(0.12) {

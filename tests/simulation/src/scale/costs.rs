@@ -30,11 +30,11 @@ const AFTERMATH: Duration = Duration::from_secs(3);
 pub struct Cost {
     /// The number of the client's requests, plus the steps that a coordinator sends to shards.
     pub requests: u64,
-    /// The entries in the logs of all data shards. Each is replicated.
+    /// The number of entries that the operation adds to the logs of all data shards. Each entry is replicated.
     pub log_entries: u64,
 }
 
-/// The costs of the operations on all shards.
+/// The costs of the operations that involve every shard.
 #[derive(Clone, Copy, Debug)]
 pub struct Costs {
     /// The baseline: the cost of an idle cluster over the same time.

@@ -22,7 +22,7 @@ use crate::trace::{self, EventLog};
 pub use costs::{Cost, Costs};
 use world::{FOUNDERS, SLICES, World, owners};
 
-/// The keys that are written once, and must be intact after every change.
+/// The number of keys that are written once, and must be intact after every change.
 const COLD_KEYS: usize = 1_000;
 
 /// The number of clients in the light load, and the interval between each client's calls.
@@ -53,7 +53,7 @@ pub fn logged<T>(scenario: impl FnOnce() -> T) -> T {
     trace::listen(&EventLog::default(), krita_tests::seeds::one().is_some(), scenario)
 }
 
-/// A cluster that has settled at one size.
+/// The measurements of a cluster that has become stable at one size.
 #[derive(Clone, Debug)]
 pub struct Size {
     /// The number of nodes.
@@ -64,9 +64,9 @@ pub struct Size {
     pub imbalance: f64,
     /// The simulated time since the previous size.
     pub took: Duration,
-    /// The longest call of the load since the previous size.
+    /// The highest latency of a call since the previous size.
     pub longest_call: Duration,
-    /// What the operations on all shards cost.
+    /// The costs of the operations that involve every shard.
     pub costs: Costs,
 }
 
@@ -127,15 +127,16 @@ fn imbalance(state: &v1::MetaSnapshot) -> f64 {
 /// The latency of the longest call in one period, grouped by the location of the call's key.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Longest {
-    /// For keys in the range that moves.
+    /// The highest latency for keys in the range that moves.
     pub moved: Duration,
-    /// For keys in a shard whose leadership the planner moves, to balance the leaders.
+    /// The highest latency for keys in a shard whose leadership the planner moves to balance the leaders.
     pub rebalanced: Duration,
-    /// For all other keys, including those that stay on the shard that is split and merged again.
+    /// The highest latency for all other keys, including those that stay on the shard that is split and merged again.
     pub other: Duration,
 }
 
-/// Splits a shard and merges it again. Returns the longest calls before, during the split, and during the merge.
+/// Splits a shard and merges it again. Returns the highest latencies of three periods: before the split, during the
+/// split, and during the merge.
 pub fn pauses(seed: u64) -> [Longest; 3] {
     let world = World::form(seed);
     world.set(Setting::AutoShard, 0);

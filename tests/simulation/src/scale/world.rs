@@ -32,7 +32,7 @@ pub(super) const WRITE: CallKind = CallKind::Write { condition_is_remembered: tr
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The maximum number of times that a change is sent until the cluster accepts it.
+/// How many times a change is sent at most, while the cluster rejects it.
 const CHANGE_ATTEMPTS_MAX: usize = 600;
 
 const COLD_VALUE_BYTES: usize = 500;

@@ -159,7 +159,7 @@ impl Client {
     }
 }
 
-/// A put, with a TTL or without.
+/// Builds a put, with an optional TTL and an optional condition.
 pub(crate) fn put(key: &Bytes, value: Bytes, ttl_ms: Option<u64>, condition: Option<v1::Condition>) -> Wire {
     match ttl_ms {
         Some(ttl_ms) => put_expiring(key, value, v1::expiry::Expiry::TtlMs(ttl_ms), condition),

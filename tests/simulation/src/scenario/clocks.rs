@@ -1,4 +1,4 @@
-//! Wrong wall clocks, and how far each kind of error may move an expiry.
+//! Injects wall clock errors, and computes how far each kind of error may shift a key's expiry time.
 
 use std::time::Duration;
 
@@ -38,9 +38,9 @@ impl Clocks {
         [Self::Right, Self::MinorityWrong, Self::MajorityWrong][random.index(3)]
     }
 
-    /// Returns how far the clock errors may move an expiry. An isolated node moves its time towards its own clock, by a
-    /// tenth of the elapsed time. A node that starts with only one peer takes the earlier of the two clocks, however
-    /// wrong it is.
+    /// Returns how far the clock errors may shift an expiry time. An isolated node adjusts its time towards its own
+    /// clock, by a tenth of the elapsed time. A node that starts with only one peer uses the earlier of the two clocks,
+    /// even if that clock is wrong.
     pub(crate) fn tolerance(self, errors: Errors, restarts: u64) -> Tolerance {
         match self {
             Self::Right => Tolerance { early: SKEW_MAX, late: SKEW_MAX },

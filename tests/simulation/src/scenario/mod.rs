@@ -81,13 +81,13 @@ pub(crate) struct World {
     pub(crate) clocks: Clocks,
     clock_errors: Cell<clocks::Errors>,
     pub(crate) has_bad_disk: bool,
-    /// A retention so short that slow watchers fall behind it.
+    /// If set, a history retention that is so short that slow watchers fall behind it.
     pub(crate) history_retain_ms: Option<u64>,
     pub(crate) phase: Cell<Phase>,
     pub(crate) counts: RefCell<Counts>,
 }
 
-/// The number of a group's clients that are still running.
+/// The number of clients in one group that are still running.
 pub(crate) type Running = Rc<Cell<usize>>;
 
 /// One run's cluster, faults and operator.

@@ -21,7 +21,8 @@ const SECOND: Duration = Duration::from_secs(1);
 const HOUR_MS: i64 = 3_600_000;
 const WRITE: CallKind = CallKind::Write { condition_is_remembered: true };
 
-/// One node is killed, stopped or loses power every second. Its wall clock jumps forward each time.
+/// Checks that leases expire although one node is killed, stopped or loses power every second. The node's wall clock
+/// jumps forward each time.
 pub fn lease_ends_despite_restarts_every_second() {
     scripted::run(1, |cluster| {
         require_end(cluster, TTL, 4 * SECOND, |cluster, round| {
@@ -31,7 +32,8 @@ pub fn lease_ends_despite_restarts_every_second() {
     });
 }
 
-/// Each lease is in a hash range that keeps moving, or on a shard that keeps receiving a range.
+/// Checks that transfers do not extend leases. Each lease is in a hash range that keeps moving, or on a shard that
+/// keeps receiving a range.
 pub fn transfers_extend_no_lease() {
     scripted::run(1, |cluster| {
         cluster.merge(2, 1);
@@ -43,7 +45,8 @@ pub fn transfers_extend_no_lease() {
     });
 }
 
-/// Restarts of all nodes alternate with transfers, and with moves after which the new replica leads.
+/// Checks that leases expire while three events alternate: a restart of all nodes, a transfer, and a move after which
+/// the new replica leads.
 pub fn lease_ends_despite_a_mix_of_events() {
     scripted::run(4, |cluster| {
         cluster.merge(2, 1);
@@ -125,7 +128,7 @@ async fn acquire(lane: &mut Lane, key: Bytes, ttl: Duration) {
     assert!(matches!(&reply, Ok(Response::Acquire(reply)) if reply.acquired), "{reply:?}");
 }
 
-/// Takes every node down, and makes its wall clock jump. The nodes start again as time passes.
+/// Takes every node down, and makes its wall clock jump. The nodes restart when the test next lets time pass.
 fn restart_all(cluster: &Scripted, round: u32, step_ms: i64) {
     let cluster = &cluster.run.cluster;
     for (position, node) in cluster.nodes.iter().enumerate() {

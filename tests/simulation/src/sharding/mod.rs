@@ -1,7 +1,7 @@
-//! The other scenarios' workloads, faults and checkers, while shards split and merge all the time.
+//! Runs the other scenarios' workloads, faults and checkers while shards continually split and merge.
 //!
-//! The seed selects the workload, and whether shards may end inside a slice. The clients address slices, as released
-//! clients do; a lane adds the hash ranges that a divided slice needs.
+//! The seed selects the workload, and whether a shard boundary may lie inside a slice. The clients address slices, as
+//! released clients do; a lane adds the hash ranges that a divided slice needs.
 
 pub mod leases;
 mod resharder;

@@ -58,7 +58,7 @@ pub(super) fn run(nodes: usize, script: impl FnOnce(&mut Scripted)) {
 }
 
 impl Scripted {
-    /// Runs a client to its end.
+    /// Runs a client script to completion.
     pub(super) fn call<T: 'static>(&mut self, script: impl AsyncFnOnce(&mut Lane) -> T + 'static) -> T {
         let result = Rc::new(RefCell::new(None));
         let slot = result.clone();

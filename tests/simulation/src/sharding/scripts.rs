@@ -49,8 +49,8 @@ pub fn retry_and_settle_follow_a_merge() {
     });
 }
 
-/// After a merge, a snapshot is still read by slice from the slice's former owner, which is on another core. A running
-/// scan continues at the new owner.
+/// After a merge, reads of a slice from an earlier snapshot still go to the slice's former owner, which is on another
+/// core. A running scan continues at the new owner.
 pub fn snapshot_and_scan_survive_a_merge() {
     run(async |node| {
         let mut keys = [key_in(3), key_in(4)];
@@ -240,7 +240,8 @@ async fn merge(node: &mut NodeClient, shard: u32, neighbour: u32, ranges: usize)
     await_shards(node, ranges).await;
 }
 
-/// Waits until the status lists this many ranges. It lists none if shard n owns exactly slice n, for every n.
+/// Waits until the cluster status lists this many hash ranges. The list is empty while each shard n owns exactly slice
+/// n.
 pub(crate) async fn await_shards(node: &mut NodeClient, ranges: usize) {
     for _ in 0..ATTEMPTS_MAX {
         let status = call!(node, ClusterStatus -> ClusterStatus, v1::ClusterStatus::default());

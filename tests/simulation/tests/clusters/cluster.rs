@@ -8,7 +8,8 @@ use krita_tests::seeds;
 /// Seeds of the ordinary suite.
 const SEEDS: std::ops::Range<u64> = 0..8;
 
-/// In a run of at least this many seeds, most seeds must be eventful. A smaller sample may miss that share by chance.
+/// If at least this many seeds run, most of them must be eventful (see `Report::is_eventful`). A smaller sample may
+/// miss that share by chance.
 const MANY: u64 = 200;
 
 /// Seeds that found a bug once; the ordinary suite always runs them.
@@ -19,11 +20,12 @@ const REGRESSIONS: &[u64] = &[
     69,
     // A write to a recycled segment was lost, and a read of that location returned an older, intact value of the key.
     181,
-    // The marker that makes a log's shards suspect was on a bad sector, and the node never started again.
+    // The marker file that flags a log's shards as suspect was on a bad sector, and the node never started again.
     257,
     // While a read waited for a value's repair, an older snapshot replaced the state, and the read used that state.
     16,
-    // On a full disk, a batch was retried from its start after its log truncation had been applied. That left a gap.
+    // On a full disk, a batch was retried from its start after its log truncation had been applied. That left a gap in
+    // the log.
     1396,
 ];
 

@@ -7,7 +7,7 @@ use krita_tests::seeds;
 const REGRESSIONS: [u64; 2] = [42, 68];
 
 #[test]
-fn hot_key_transactions_are_safe_and_finish() {
+fn transactions_on_hot_keys_keep_their_invariants_and_make_progress() {
     let seeds = seeds::chosen((0..4).chain(REGRESSIONS));
     let runs = seeds::all(&seeds, ("contention::", "KRITA_SEED"), |seed| {
         krita_simulation::run_with_contention(*seed, seeds::one().is_some())

@@ -51,7 +51,7 @@ fn corruption_on_one_node_is_repaired_and_never_served() {
 }
 
 #[test]
-fn unreadable_run_loses_only_its_shard() {
+fn unreadable_run_file_does_not_affect_other_shards() {
     lost_run::loses_only_its_shard();
 }
 
@@ -70,7 +70,7 @@ fn diverged_replica_is_detected_and_rebuilt() {
 }
 
 #[test]
-fn suspect_replica_stays_suspect_in_another_log() {
+fn suspect_replica_stays_suspect_after_it_moves_to_another_log() {
     corruption::move_suspect_replicas(SEED, environment("KRITA_SHOW").is_some())
         .unwrap_or_else(|error| panic!("{error}"));
 }

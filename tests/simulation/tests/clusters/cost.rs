@@ -111,7 +111,7 @@ fn a_simulated_cluster_puts_and_gets() {
 }
 
 #[test]
-fn instructions_and_allocations_are_within_bounds() {
+fn instructions_and_allocations_per_request_stay_within_bounds() {
     let Some(stages) = callgrind::count("cost::a_simulated_cluster_puts_and_gets", "cost::begin_or_end")
     else {
         println!("SKIP: valgrind is not installed: Debian's package valgrind has it");
@@ -131,7 +131,7 @@ fn instructions_and_allocations_are_within_bounds() {
         for (function, count) in most(&counted.allocations) {
             println!("  {:6.2} {function}", *count as f64 / operations);
         }
-        // A count of zero means that the counted functions have been renamed.
+        // A count of zero also fails, because it means that the counted functions have been renamed.
         let is_within = |figure: f64, max: f64| figure > 0.0 && figure <= max;
         if !is_within(instructions, bound.instructions_max) || !is_within(allocations, bound.allocations_max)
         {

@@ -10,7 +10,7 @@ use krita_tests::seeds;
 const RESUME_MAX: Duration = Duration::from_secs(3);
 
 #[test]
-fn batch_of_gets_needs_a_quorum() {
+fn batch_of_gets_fails_on_a_node_without_a_quorum() {
     krita_simulation::isolated_reads::a_batch_of_gets_needs_a_quorum();
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use krita_simulation::gossip::{detect_kill, run_with_packet_loss};
 
 #[test]
-fn killed_node_is_suspected_in_two_seconds_and_dead_in_five() {
+fn killed_node_is_suspected_within_2_s_and_declared_dead_within_5_s() {
     for (seed, nodes) in [(1, 3), (2, 3), (3, 4), (4, 5), (5, 7)] {
         let times =
             detect_kill(seed, nodes).unwrap_or_else(|error| panic!("seed {seed}, {nodes} nodes: {error}"));

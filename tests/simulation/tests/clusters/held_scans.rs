@@ -46,7 +46,7 @@ fn active_scan_view_expires_after_five_minutes() {
 }
 
 #[test]
-fn view_limit_evicts_only_idle_scans() {
+fn scan_at_the_view_limit_evicts_only_the_view_of_an_idle_scan() {
     const VIEWS_MAX: u64 = 4096;
     with_a_node(|mut scanner| async move {
         let first = scanner.begin(1).await;

@@ -243,12 +243,12 @@ fn scan_pages_ignore_concurrent_writes() {
 }
 
 #[test]
-fn expired_scan_continues_and_reports_a_newer_index() {
+fn scan_continues_at_a_newer_applied_index_after_its_view_expires() {
     with_cluster(4, |runtime| async move {
         put_all(&runtime, "old").await;
         let first = page(&runtime, 1, b"").await;
         put_all(&runtime, "new").await;
-        // An idle scan's views expire in this time.
+        // Wait long enough for the idle scan's views to expire.
         runtime.sleep(Duration::from_secs(90)).await;
         let second = page(&runtime, 2, &first.cursor).await;
         assert!(second.items.iter().all(|item| &item.value[..] == b"new"));
@@ -263,7 +263,7 @@ fn expired_scan_continues_and_reports_a_newer_index() {
 }
 
 #[test]
-fn stale_reads_work_without_a_leader_and_are_marked() {
+fn stale_reads_succeed_without_a_leader_and_are_marked_as_stale() {
     let simulation = Simulation::new(5, SimulationOptions::default());
     let mut hosts = Vec::new();
     for node in 1..=NODES {
@@ -347,7 +347,7 @@ fn client_connection_limit_does_not_block_peers() {
         let mut held = Vec::new();
         take_all_connections(&runtime, 1, &mut held).await;
         boot_with(&world, 3, hosts[2], LIMIT);
-        // Nodes 1 and 3 are the quorum.
+        // This put succeeds only if nodes 1 and 3 form a quorum.
         let put = v1::Put { key: "after".into(), value: "value".into(), ..Default::default() };
         let _: v1::WriteReply = call(&runtime, 3, "/krita.v1.Krita/Put", &put).await;
         assert!(

@@ -6,9 +6,9 @@ use std::time::Duration;
 use krita_simulation::joining::JoiningCluster;
 use krita_tests::seeds;
 
-/// A leader transfer delays concurrent writes, and the first clients arrive right after the start. So the first node
-/// that is ready must not take nearly all leaderships and then transfer two thirds of them. In about one seed in ten, a
-/// node whose disk takes 20 ms per operation is so late that the others elect leaders for some of its shards.
+/// The first node that is ready must not take nearly all leaderships and then transfer two thirds of them, because a
+/// transfer delays writes and the first clients arrive right after the start. In about one seed in ten, a node whose
+/// disk takes 20 ms per operation is so late that the others elect leaders for some of its shards.
 #[test]
 fn new_cluster_starts_with_balanced_leaders() {
     for (disk_delay, uneven_seeds_max, most) in [(0, 0, 4), (5, 0, 4), (20, 2, 4), (40, 4, 5)] {
@@ -43,7 +43,7 @@ fn new_node_joins_and_survives_a_restart() {
 }
 
 #[test]
-fn a_cluster_of_one_grows_to_three() {
+fn single_node_cluster_grows_to_three_nodes() {
     let world = JoiningCluster::formed(3, 1);
     let newcomers = ["node2", "node3"].map(|name| world.start(name, "simulated", name));
     // The node whose request arrives first gets the lower number.
@@ -63,7 +63,7 @@ fn a_cluster_of_one_grows_to_three() {
     is_known().unwrap_or_else(|error| panic!("after a restart of all: {error}"));
 }
 
-/// Whichever nodes crash, each new node is admitted exactly once, and they get the next two numbers.
+/// Whichever nodes crash, each of the two new nodes is admitted exactly once, and they get the next two member numbers.
 #[test]
 fn concurrent_joins_survive_crashes() {
     for seed in seeds::chosen(10..16) {
@@ -80,7 +80,7 @@ fn concurrent_joins_survive_crashes() {
 }
 
 #[test]
-fn wiped_node_rejoins_under_a_new_number() {
+fn wiped_node_rejoins_with_a_new_member_number() {
     let world = JoiningCluster::formed(4, 3);
     world.wipe_founder(2);
     let all = ["node1:8080", "node2:8080", "node3:8080"];
@@ -91,7 +91,7 @@ fn wiped_node_rejoins_under_a_new_number() {
 /// The new node joins with the name and address of a running member. The cluster must not conclude that this member was
 /// wiped.
 #[test]
-fn copied_configuration_does_not_retire_the_original_node() {
+fn node_with_a_copied_configuration_does_not_replace_the_original_node() {
     let world = JoiningCluster::formed(7, 3);
     world.start_copy_of_founder(0);
     world.run(Duration::from_secs(15));
@@ -140,9 +140,9 @@ fn wiped_founder_detects_its_old_cluster_after_a_restart() {
     assert!(failures.len() == 1 && failures[0].contains("Erase this data directory"), "{failures:?}");
 }
 
-/// The disks may merely be unmounted. Retiring both nodes would make their data permanently unusable.
+/// The disks might just be unmounted. Retiring both nodes would make their data permanently unusable.
 #[test]
-fn wiped_node_waits_if_its_retirement_would_lose_a_quorum() {
+fn wiped_node_does_not_rejoin_if_retiring_its_old_member_would_break_a_quorum() {
     let world = JoiningCluster::formed(12, 5);
     [3, 4].into_iter().for_each(|position| world.wipe_founder(position));
     world.run(Duration::from_secs(20));
@@ -155,7 +155,7 @@ fn wiped_node_waits_if_its_retirement_would_lose_a_quorum() {
 
 /// Idle groups have no heartbeats, so they must be notified when their leader has lost its disk.
 #[test]
-fn idle_shards_replace_a_wiped_leader() {
+fn idle_shards_elect_a_new_leader_after_the_leaders_disk_is_wiped() {
     for seed in [5, 6] {
         let world = JoiningCluster::formed(seed, 3);
         world.run(Duration::from_secs(25));

@@ -204,7 +204,7 @@ fn stalled_uploads_block_only_large_requests_and_only_briefly() {
 }
 
 #[test]
-fn unread_responses_stay_within_the_budget() {
+fn unread_responses_stay_within_the_memory_budget() {
     with_cluster(1, 1, async |runtime| {
         let client = Client::new(&runtime, 1, ADMIN);
         client.put("large", VALUE_BYTES).await.unwrap();
@@ -226,7 +226,7 @@ fn unread_responses_stay_within_the_budget() {
 }
 
 #[test]
-fn token_that_pins_all_views_loses_only_its_own_snapshots() {
+fn token_that_exhausts_the_view_limit_does_not_block_other_tokens_snapshots() {
     with_cluster(3, 2, async |runtime| {
         let (app, other) = (tenant(&runtime, "app").await, tenant(&runtime, "other").await);
         let earlier = other[0].snapshot().await.unwrap();
@@ -246,8 +246,8 @@ fn token_that_pins_all_views_loses_only_its_own_snapshots() {
     });
 }
 
-/// Runs 60 range transactions at once through all nodes, with a timeout that they only meet if they run concurrently.
-/// Returns how many were rejected.
+/// Runs 60 range transactions at once through all nodes, and returns how many were rejected. They finish within their
+/// timeout only if they run concurrently.
 async fn range_transactions_rejected(app: &[Client; 3]) -> usize {
     let outcomes = join_all((0..60).map(|number| app[number % app.len()].lock_range(200))).await;
     assert!(
@@ -265,7 +265,7 @@ fn range_transactions_run_concurrently_if_only_one_token_is_active() {
 }
 
 #[test]
-fn range_transactions_above_the_share_are_rejected_while_another_token_is_active() {
+fn token_cannot_exceed_its_share_of_range_transactions_while_another_is_active() {
     with_cluster(3, 2, async |runtime| {
         let (app, other) = (tenant(&runtime, "app").await, tenant(&runtime, "other").await);
         other[0].lock_range(0).await.unwrap();

@@ -11,8 +11,8 @@ const SLOWER_MAX: u32 = 3;
 
 #[test]
 fn requests_with_unread_responses_are_dropped() {
-    // With so few requests, each waits until its deadline. Four scans fill the send buffer. Depending on the order,
-    // which the seed decides, a get then either closes the connection or waits.
+    // With so few requests, each is dropped only at its deadline. Four scans fill the send buffer. A get then either
+    // makes the node close the connection or waits, depending on the order that the seed decides.
     for scans in [3, 4] {
         unread::requests_are_dropped(7, scans, 4, Duration::from_secs(10));
     }

@@ -32,7 +32,7 @@ fn replicas_move_without_violating_linearizability() {
 }
 
 #[test]
-fn a_seed_replays() {
+fn same_seed_produces_the_same_run() {
     let run =
         |_| krita_simulation::run_with_moves(3, false).unwrap_or_else(|violations| panic!("{violations}"));
     let [one, other] = [0, 1].map(run);
@@ -45,22 +45,22 @@ fn stale_replica_removes_itself_after_a_full_restart() {
 }
 
 #[test]
-fn removed_replica_waits_for_its_pending_writes() {
+fn removed_replica_is_deleted_only_after_its_pending_disk_writes_finish() {
     krita_simulation::missed_removal::run_with_slow_write();
 }
 
 #[test]
-fn lagging_peer_cannot_remove_a_new_replica() {
+fn new_replica_does_not_delete_itself_when_a_lagging_peer_does_not_know_it() {
     krita_simulation::missed_removal::run_with_lagging_peer();
 }
 
 #[test]
-fn voter_survives_a_snapshot_from_before_its_addition() {
+fn voter_is_not_removed_by_a_snapshot_taken_before_it_was_added() {
     krita_simulation::missed_removal::run_with_old_snapshot();
 }
 
 #[test]
-fn a_snapshot_is_installed_during_elections() {
+fn replica_installs_a_snapshot_while_its_group_keeps_changing_leaders() {
     seeds::all(&seeds::chosen(1..9), ("moves::a_snapshot", "KRITA_SEED"), |seed| {
         krita_simulation::installing::run(*seed)
     });

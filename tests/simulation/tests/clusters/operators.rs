@@ -22,7 +22,7 @@ fn operator_actions_keep_shards_available_and_health_accurate() {
 }
 
 #[test]
-fn forced_recovery_restores_a_lost_majority() {
+fn forced_recovery_restores_service_after_a_majority_loses_its_disks() {
     for seed in seeds::chosen(1..5) {
         operators::recover(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }

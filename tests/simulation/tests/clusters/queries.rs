@@ -4,7 +4,7 @@ use krita_simulation::{Counts, queries};
 use krita_tests::seeds;
 
 #[test]
-fn queries_match_the_writes_while_indexes_are_built_and_dropped() {
+fn queries_return_correct_results_while_indexes_are_built_and_dropped() {
     let seeds = seeds::chosen(0..3);
     let runs =
         seeds::all(&seeds, ("queries::", "KRITA_SEED"), |seed| queries::run(*seed, seeds::one().is_some()));

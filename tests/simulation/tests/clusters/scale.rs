@@ -6,7 +6,7 @@ use std::time::Duration;
 use krita_simulation::scale::{self, Costs, Longest, Size};
 use krita_tests::seeds;
 
-/// Calls outside a moved range may take this many times as long as without a transfer.
+/// During a transfer, the latency of calls outside the moved range may rise by at most this factor.
 const SLOWDOWN_MAX: u32 = 3;
 
 /// How long a call may wait while its shard's leadership moves, including the client's backoff.
@@ -31,7 +31,7 @@ fn shards_follow_the_nodes_and_stay_balanced() {
 }
 
 #[test]
-fn transfer_pauses_only_its_range_and_briefly() {
+fn split_or_merge_briefly_delays_only_calls_in_the_moved_range() {
     for seed in seeds::chosen(1..2) {
         let [calm, split, merge] = scale::logged(|| scale::pauses(seed));
         println!("seed {seed}: calm {calm:.1?}, split {split:.1?}, merge {merge:.1?}");

@@ -1,15 +1,15 @@
-//! The checkpoints of a clean shutdown.
+//! Tests the checkpoints that a node writes during a clean shutdown.
 
 use krita_simulation::shutdown::{ENTRIES, Situation, replay_after};
 
 #[test]
 fn a_clean_shutdown_leaves_almost_nothing_to_replay() {
-    // A leadership transfer adds an entry.
+    // The bound is not zero, because a leadership transfer adds an entry.
     assert!(replay_after(Situation::Healthy) <= 2);
 }
 
 #[test]
-fn a_shutdown_keeps_the_log_for_a_replica_that_is_down() {
+fn shutdown_retains_the_log_entries_that_an_offline_replica_needs() {
     assert!(replay_after(Situation::PeerDown) >= ENTRIES);
 }
 

@@ -18,6 +18,6 @@ fn a_page_separates_earlier_from_later_versions() {
 }
 
 #[test]
-fn a_snapshot_succeeds_at_400_ms_round_trips() {
+fn snapshot_succeeds_with_a_400_ms_round_trip_time_between_nodes() {
     distant_nodes::a_snapshot_succeeds(1);
 }

@@ -103,7 +103,7 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         names.sort();
         names.first().unwrap_or(&log.join(prefix)).display().to_string()
     };
-    // The node is running, and a concurrent write can look like corruption, so use files that it has finished writing.
+    // Use files that the running node has finished writing, because a concurrent write can look like corruption.
     let (manifest, segment) = (file("manifest-"), file("segment-"));
     let (log, manual) = (log.display().to_string(), world.file("pages"));
     // Without `--force`, these fail in every format because the node is running. `inspector.rs` tests their output.
@@ -131,7 +131,7 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         ("node-status", vec!["node", "status"], b"", OK),
         ("node-may-stop", vec!["node", "may-stop", "node3"], b"", OK),
         ("node-drain", vec!["node", "drain", "node3", "--dry-run"], b"", OK),
-        // These fail as the real commands would: three replicas need three nodes, and node2 is running.
+        // These dry runs fail as the real commands would: three replicas need three nodes, and node2 is still running.
         ("node-decommission", vec!["node", "decommission", "3", "--dry-run"], b"", FAILED),
         ("node-retire", vec!["node", "retire", "node2", "--dry-run"], b"", FAILED),
         // The remaining two nodes are a majority, so there is nothing to recover.

@@ -24,7 +24,7 @@ const GO_LIBRARIES: &str = "/usr/share/gocode";
 /// How long an example may run on a busy machine, as an argument of `timeout`.
 const TIME_MAX: &str = "90s";
 
-/// A watch, which ends when this is dropped.
+/// A running watch example, which is stopped when this value is dropped.
 struct Watch(Child);
 
 impl Drop for Watch {

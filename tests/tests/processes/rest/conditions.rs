@@ -1,4 +1,4 @@
-//! `If-Match` and `If-None-Match` on every write of one key.
+//! Tests `If-Match` and `If-None-Match` on every REST operation that writes a single key.
 
 use krita_tests::rest::Rest;
 

@@ -65,7 +65,7 @@ impl Drop for Proxy {
 }
 
 #[test]
-fn console_api_works_through_the_proxy_until_one_node_is_left() {
+fn console_api_works_through_the_proxy_even_with_only_one_node_left() {
     const OVERVIEW: &str = "GET /v1/cluster/overview";
     let mut cluster = Cluster::start_empty(3, 3, 2);
     let proxy = Proxy::start(&cluster, 1);

@@ -190,16 +190,18 @@ fn responses_match_the_document(cluster: &Cluster, checker: &Path, directory: &P
     command.args(["--exclude-operation-id", "deleteRange"]);
     // Random locks would make the other writes wait for their leases.
     command.args(["--exclude-operation-id", "readForUpdate"]);
-    // Each snapshot would block writes, and stay open.
+    // Each snapshot would block writes, and would never be closed.
     command.args(["--exclude-operation-id", "openSnapshot"]);
     // A watch's response never ends; `watches` tests that operation.
     command.args(["--exclude-operation-id", "watch"]);
-    // The coverage phase tries each parameter's boundary values. Random requests take minutes more.
+    // The coverage phase tries each parameter's boundary values. The fuzzing phase, which sends random requests, takes
+    // several more minutes.
     let phases = if std::env::var_os("KRITA_LONG").is_some() { "coverage,fuzzing" } else { "coverage" };
     command.args(["--phases", phases, "--generation-deterministic", "--no-shrink", "--no-color"]);
     let mut answer = run(&mut command, b"");
     if answer.code != Some(0) && answer.text().contains("503") {
-        // A leader may have changed. The second run sends the same requests, so a real failure repeats.
+        // Run again, in case a leader change caused the failure. The second run sends the same requests, so a real
+        // failure repeats.
         answer = run(&mut command, b"");
     }
     // Truncate the lines, because a printed request may contain a key of several kilobytes.

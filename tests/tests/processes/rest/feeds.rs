@@ -10,7 +10,7 @@ use super::contention::post;
 use super::{WAIT_MAX, assert_error};
 
 #[test]
-fn the_admin_of_a_prefix_manages_its_feeds_only() {
+fn prefix_admin_can_manage_only_the_feeds_under_that_prefix() {
     let cluster = Cluster::start_empty(1, 3, 2);
     let admin = Rest::of(&cluster, 1);
     let put = |node: &Rest, prefix: &str, retain_ms: u64| {

@@ -1,4 +1,4 @@
-//! Snapshots over REST, read through other nodes than the one that opened them.
+//! Opens snapshots over REST on one node, and reads them through other nodes.
 
 use krita_tests::rest::Rest;
 use serde_json::{Value, json};
