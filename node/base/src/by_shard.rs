@@ -27,6 +27,11 @@ impl<T> ByShard<T> {
         self.all.len()
     }
 
+    /// Whether no shard has a value.
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
     /// The shard's value.
     pub fn get(&self, shard: ShardNumber) -> Option<&T> {
         let position = *self.positions.get(shard.0 as usize)?;

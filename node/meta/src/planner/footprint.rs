@@ -41,8 +41,7 @@ pub(super) fn footprints(input: &Input<'_>) -> BTreeMap<ShardNumber, Footprint> 
 }
 
 fn final_ranges(state: &MetaState) -> BTreeMap<ShardNumber, HashRange> {
-    let mut ranges: BTreeMap<ShardNumber, HashRange> =
-        state.map().ring().shards().map(|(number, range)| (number, range)).collect();
+    let mut ranges: BTreeMap<ShardNumber, HashRange> = state.map().ring().shards().collect();
     for (_, transfer) in state.transfers().filter(|(_, transfer)| transfer.phase == TransferPhase::Copying) {
         let Transfer { source, target, range, .. } = transfer;
         let owned = ranges.remove(&source).expect("the source owns the range until the ring is switched");
