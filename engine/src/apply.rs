@@ -58,7 +58,7 @@ impl<R: Runtime> Store<R> {
         }
     }
 
-    /// A key's version and deadline, if they are in memory.
+    /// Returns a key's version and deadline, if they are in memory.
     pub fn state_now(&self, shard: ShardId, key: &[u8]) -> StateNow {
         match self.with(shard, |shard| shard.index.state_now(key).filter(|_| shard.damaged.is_none())) {
             Some(Some(state)) => StateNow::Known(state),
@@ -72,7 +72,8 @@ impl<R: Runtime> Store<R> {
         self.with(shard, |shard| shard.index.slot_now(key).filter(|_| shard.damaged.is_none()))?
     }
 
-    /// Loads these keys for [`Store::state_now`]. Only the latest few thousand keys, or 4 MiB of them, are kept.
+    /// Loads these keys for [`Store::state_now`]. Only the latest few thousand keys, up to 4 MiB in total, stay in
+    /// memory.
     pub async fn prefetch(&self, shard: ShardId, keys: Vec<Bytes>) -> Result<(), ReadError> {
         self.prefetch_with(shard, keys, |slot| slot.state(), ShardIndex::remember_states).await
     }

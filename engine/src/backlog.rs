@@ -27,8 +27,9 @@ impl<R: Runtime> Shard<R> {
         self.applied.0 - self.checkpoint.applied.0
     }
 
-    /// The replay work that the memtable budget does not bound. An entry that added a value to the memtable counts
-    /// against that budget instead, so inserts never cause more checkpoints than their size demands.
+    /// The replay work that the memtable budget does not limit. Entries that added a value to the memtable are
+    /// excluded, because they count against that budget. So inserts never cause more checkpoints than their size
+    /// requires.
     pub(crate) fn replay_work(&self) -> u64 {
         let memtables = self.index.memtable_counts();
         self.entries_to_replay().saturating_sub(memtables.puts()) + memtables.tombstones * WORK_PER_DELETE
@@ -53,7 +54,7 @@ impl<R: Runtime> Store<R> {
         let mut left: u64 = able.iter().map(|(_, shard)| shard.total_replay_work()).sum();
         let mut due = Vec::new();
         for (id, shard) in able {
-            // A single old entry makes recovery read every later segment.
+            // Even one entry to replay in an old segment makes recovery read every later segment.
             let is_old = shard.first_needed().is_some_and(|place| place.segment < head);
             if left > SHUTDOWN_WORK_MAX || is_old {
                 left -= shard.total_replay_work();

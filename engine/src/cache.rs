@@ -22,7 +22,7 @@ type ValueLocation = Extent;
 const ENTRY_BYTES: usize = 96;
 /// Values up to this length are copied into the cache, so that they do not pin the buffer that they were read into.
 const COPY_BYTES_MAX: usize = 64 << 10;
-/// Estimated mean item size. It only determines how many evicted keys the cache remembers.
+/// Estimated mean item size, in bytes. It affects only how many evicted keys the cache remembers.
 const MEAN_BYTES: usize = 4 << 10;
 
 /// The most bytes that a cache evicts in one step when its budget shrinks.
@@ -61,7 +61,7 @@ impl<K: Eq + Hash> Bounded<K> {
         item.len() + ENTRY_BYTES <= self.budget / 4 && self.items.peek(key).is_none()
     }
 
-    /// Moves the capacity one step towards `budget`. Returns true once it is reached.
+    /// Moves the capacity one step towards `budget`. Returns true once the capacity equals `budget`.
     fn approach(&mut self, budget: usize) -> bool {
         let next = budget.max(self.budget.min(self.bytes()).saturating_sub(STEP_BYTES));
         if self.budget == 0 {
@@ -92,8 +92,8 @@ impl ValueCache {
         Self(Bounded::new(budget))
     }
 
-    /// Moves the capacity one step towards `budget`, so that eviction does not stall the core. Returns true once it is
-    /// reached.
+    /// Moves the capacity one step towards `budget`. Small steps keep eviction from stalling the core. Returns true
+    /// once the capacity equals `budget`.
     pub(crate) fn approach(&mut self, budget: usize) -> bool {
         self.0.approach(budget)
     }
@@ -152,8 +152,8 @@ impl BlockCache {
         Self(Bounded::new(budget))
     }
 
-    /// Moves the capacity one step towards `budget`, so that eviction does not stall the core. Returns true once it is
-    /// reached.
+    /// Moves the capacity one step towards `budget`. Small steps keep eviction from stalling the core. Returns true
+    /// once the capacity equals `budget`.
     pub(crate) fn approach(&mut self, budget: usize) -> bool {
         self.0.approach(budget)
     }
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn stays_within_its_budget_and_survives_a_scan() {
+    fn cache_stays_within_its_budget_and_keeps_hot_items_during_a_scan() {
         let mut cache = ValueCache::new(100_000);
         let value = Bytes::from(vec![7; 1000]);
         let sum = value_checksum(b"k", &value);
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn budget_shrinks_in_steps() {
+    fn cache_shrinks_to_a_lower_budget_in_steps() {
         let mut cache = ValueCache::new(20 << 20);
         let value = Bytes::from(vec![7; 1000]);
         let fill =

@@ -36,7 +36,7 @@ pub(crate) struct Gap {
     pub(crate) corruption: Corruption,
 }
 
-/// How far the chain of batches has been followed.
+/// The current position of a walk along the chain of batches.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Chain {
     pub(crate) segment: SegmentId,
@@ -92,7 +92,7 @@ pub(crate) struct Walker<'a, R: Runtime> {
     pub(crate) log: LogId,
     pub(crate) nonce: u64,
     pub(crate) segment_bytes: u32,
-    /// Whether to treat an unreadable block as corrupt. Otherwise it makes opening the log fail.
+    /// Whether to treat an unreadable block as corrupt. If false, such a block makes opening the log fail.
     pub(crate) unreadable_is_corrupt: bool,
 }
 
@@ -190,7 +190,8 @@ impl<R: Runtime> Walker<'_, R> {
             chain = Some(next);
         }
         let chain = chain.unwrap_or(nothing);
-        // The batch right after the end may be torn and still have a valid header. No later batch may exist.
+        // The batch right after the end of the chain may be torn and still have a valid header. Any later batch proves
+        // that data was lost.
         let open = is_truncated
             || sequence_max > chain.sequence
             || expected.sequence >= chain.sequence
@@ -223,7 +224,7 @@ impl<R: Runtime> Walker<'_, R> {
         Corruption { file, offset: u64::from(offset), what, sequences: Some(sequences) }
     }
 
-    /// The start of the chain in a segment; `None` if the segment does not continue the chain.
+    /// Returns the chain's position at the start of a segment; `None` if the segment does not continue the chain.
     fn enter(
         &self,
         chain: Option<Chain>,

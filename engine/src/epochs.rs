@@ -49,7 +49,7 @@ impl Epochs {
     }
 }
 
-/// A guard that keeps an epoch from passing.
+/// A guard that an open view holds, so that its epoch does not count as passed.
 pub(crate) struct Epoch {
     epochs: Rc<Epochs>,
     number: u64,
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn epoch_passes_once_its_guards_are_dropped() {
+    fn closed_epoch_ends_once_all_its_guards_are_dropped() {
         let epochs = Rc::new(Epochs::default());
         let (first, second) = (epochs.enter(), epochs.enter());
         let closed = epochs.close();

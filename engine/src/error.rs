@@ -38,7 +38,7 @@ fn is_any_of(error: &io::Error, numbers: &[i32]) -> bool {
     os_error(error).is_some_and(|number| numbers.contains(&number))
 }
 
-/// Returns the operating system's error number, also if `error` wraps the original error.
+/// Returns the operating system's error number, even if `error` only wraps the original error.
 fn os_error(error: &io::Error) -> Option<i32> {
     let Some(wrapper) = error.get_ref() else { return error.raw_os_error() };
     match wrapper.downcast_ref::<IoFailure>() {
@@ -85,7 +85,7 @@ pub struct Corruption {
 /// Corruption found by [`crate::Store::scrub`] or by a read, grouped by how it is repaired.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CorruptionReport {
-    /// A value. [`crate::Store::repair_value`] repairs it with a copy from a peer.
+    /// A value is corrupt. [`crate::Store::repair_value`] repairs it with a copy from a peer.
     Value {
         /// The shard.
         shard: ShardId,
@@ -96,14 +96,15 @@ pub enum CorruptionReport {
         /// Where the corruption is.
         corruption: Corruption,
     },
-    /// The state of a shard's last checkpoint: a run of its index, or its metadata. The replica needs a new snapshot.
+    /// A shard's last checkpoint is corrupt: either a run of its index, or its metadata. The replica needs a new
+    /// snapshot.
     State {
         /// The shard.
         shard: ShardId,
         /// Where the corruption is.
         corruption: Corruption,
     },
-    /// A part of the log that the shard's recovery needs. After a checkpoint, that part is no longer needed. If the
+    /// A part of the log that the shard's recovery needs is corrupt. A checkpoint makes that part unnecessary. If the
     /// corrupt entries are not applied yet, the replica becomes suspect instead.
     Log {
         /// The shard.
@@ -186,7 +187,7 @@ impl OpenError {
     }
 }
 
-/// Why something was not written.
+/// Why a write to the store failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LogError {
     /// A write failed, now or earlier. Whether its data is on disk is unknown, and all later writes to this log fail.
@@ -228,7 +229,7 @@ impl ReadError {
     }
 }
 
-/// Why something was not read.
+/// Why a read from the store failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ReadError {
     /// The data is corrupt. Corrupt data is never returned.
@@ -266,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_bad_sector_errors_are_unreadable() {
+    fn bad_sector_error_numbers_are_classified_as_unreadable_blocks() {
         for number in UNREADABLE {
             let error = io::Error::from_raw_os_error(number);
             assert!(

@@ -30,7 +30,8 @@ const RESERVE_BYTES_MIN: u64 = 256 << 20;
 /// The segments of a new log: the head and its spares.
 const SEGMENTS_AT_START: u64 = 3;
 
-/// How many more segments must fit on the disk for values. Without them, the disk would be full from the start.
+/// How many segments must fit on the disk in addition to those of a new log. Without this space for values, the disk
+/// would be full from the start.
 const SEGMENTS_FOR_VALUES: u64 = 2;
 
 /// How long the memtables' total size is cached. Near a full disk every write needs it, and there may be thousands of
@@ -67,7 +68,7 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// How many bytes were free beyond the reserve at the last check.
+    /// How many bytes were free in addition to the reserve at the last check of the disk.
     pub(crate) fn bytes_above_reserve(&self) -> u64 {
         self.available.get().saturating_sub(self.options.reserve_bytes)
     }
@@ -91,13 +92,14 @@ impl<R: Runtime> Inner<R> {
         bytes
     }
 
-    /// The bytes that the largest merge may still write, less what a running merge has already written.
+    /// The maximum output of the largest merge in bytes, minus what a running merge has already written.
     pub(crate) fn merge_bytes_to_come(&self) -> u64 {
         let taken = self.merge_began_with.get().map_or(0, |free| free.saturating_sub(self.available.get()));
         self.merge_bytes.get().saturating_sub(taken)
     }
 
-    /// Refreshes the free space and the size of the largest merge. If the query fails, the previous free space stays.
+    /// Refreshes the free space and the size of the largest merge. If the file system query fails, the previous value
+    /// of the free space is kept.
     pub(crate) async fn refresh_free_space(&self) {
         let largest_of = |shard: &Shard<R>| {
             shard.spaces.tables().map(|(_, table)| table.run_bytes()).fold(shard.index.run_bytes(), u64::max)
@@ -126,8 +128,8 @@ impl<R: Runtime> Inner<R> {
         Ok(())
     }
 
-    /// Fails if the last check found no space beyond the reserve, and this write may not use the reserve. With inline
-    /// values, a spare segment is not enough, because the values end up in runs.
+    /// Fails if only the reserve was free at the last check and `space_limit` excludes the reserve. With inline values,
+    /// it fails even if a spare segment exists, because the values also need space in runs.
     pub(crate) fn check_reserve(&self, space_limit: SpaceLimit) -> Result<(), LogError> {
         let available = self.available.get();
         let must_keep_reserve = space_limit == SpaceLimit::Ordinary && self.manifest.allows_values();
@@ -138,8 +140,8 @@ impl<R: Runtime> Inner<R> {
         Ok(())
     }
 
-    /// Returns the shard that may free the most bytes by merging the layers that `which` selects. `None` unless the
-    /// disk is nearly full, compaction can free nothing, and all merges together may free a segment.
+    /// Returns the shard that may free the most bytes by merging the layers that `which` selects. Returns a shard only
+    /// if the disk is nearly full, compaction can free nothing, and all merges together may free a segment.
     pub(crate) fn hides_most(
         &self,
         may: impl Fn(ShardId) -> bool,
@@ -164,9 +166,9 @@ impl<R: Runtime> Inner<R> {
         hiding.filter(|(hidden, _)| *hidden > 0).max().map(|(_, id)| id)
     }
 
-    /// Returns the table of these shards whose full merge frees the most bytes, among the merges that fit on the disk.
-    /// `None` unless compaction has requested merges, and merging all tables would free a segment or a quarter of their
-    /// size.
+    /// Returns the table whose full merge frees the most bytes, among these shards' tables whose merge fits on the
+    /// disk. Returns a table only if compaction has requested merges, and merging all tables would free a segment or a
+    /// quarter of their size.
     pub(crate) fn table_to_shrink<'a>(
         &self,
         shards: impl Iterator<Item = (&'a ShardId, &'a Shard<R>)>,

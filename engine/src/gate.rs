@@ -55,8 +55,8 @@ impl Drop for GateGuard {
                 gate.held.set(false);
                 return;
             };
-            // Hand the gate over without releasing it. If the waiter was cancelled, disarm its guard and try the next
-            // one.
+            // Pass the lock directly to the next waiter, without releasing it. If that waiter was cancelled, disarm its
+            // guard and try the next waiter.
             match next.send(GateGuard { gate: Some(gate.clone()) }) {
                 Ok(()) => return,
                 Err(mut refused) => refused.gate = None,

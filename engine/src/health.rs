@@ -48,7 +48,7 @@ impl CorruptionReports {
         self.is_watched.get()
     }
 
-    /// Waits until the queue has capacity, unless no task drains it. Only one task may wait.
+    /// Waits until the queue has capacity. Returns at once if no task drains the queue. Only one task may wait.
     pub(crate) async fn wait_for_capacity(&self) {
         while self.is_watched() && self.found.borrow().len() >= REPORTS_MAX {
             self.taken.notified().await;
@@ -83,8 +83,8 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// Reports a value that a walk over the runs or over an old view could not read, if the key still points to it. If
-    /// a newer layer has replaced the slot, nothing is lost. A checkpoint then becomes due, because the next Raft
+    /// Reports a value that could not be read through the runs or an old view, if the key still points to that value.
+    /// If a newer layer has replaced the slot, nothing is lost. A checkpoint then becomes due, because the next Raft
     /// snapshot would otherwise read the corrupt location.
     pub(crate) async fn report_value(
         &self,
@@ -111,7 +111,7 @@ impl<R: Runtime> Inner<R> {
         None
     }
 
-    /// The corruption, if any, that explains why the value of a live slot cannot be read.
+    /// Returns the corruption that made the read of a live slot's value fail, if corruption was the cause.
     pub(crate) fn value_corruption(
         &self,
         shard: ShardId,
@@ -166,7 +166,7 @@ impl<R: Runtime> Store<R> {
         self.set_suspect(shard, None).await
     }
 
-    /// Why this replica is suspect, if it is, as recorded durably.
+    /// Returns the durably recorded reason why this replica is suspect; `None` if it is not suspect.
     pub fn suspect(&self, shard: ShardId) -> Option<String> {
         self.inner.shards.borrow().get(&shard).and_then(|shard| shard.suspect.clone())
     }
@@ -193,7 +193,7 @@ impl<R: Runtime> Store<R> {
         self.detached(TaskClass::Foreground, "suspicion", set).await
     }
 
-    /// How much space is left.
+    /// How much disk space is left for this log.
     pub fn headroom(&self) -> Headroom {
         self.inner.headroom()
     }
@@ -221,7 +221,8 @@ impl<R: Runtime> Store<R> {
         self.inner.available.get()
     }
 
-    /// Updates the free bytes. The store does not notice when other programs use or free space.
+    /// Sets the file system's free bytes to a value that the caller has measured. The store itself does not notice when
+    /// other programs use or free space.
     pub fn set_available_bytes(&self, bytes: u64) {
         self.inner.available.set(bytes);
     }

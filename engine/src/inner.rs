@@ -53,22 +53,22 @@ pub(crate) struct Inner<R: Runtime> {
     pub(crate) run_caches: Rc<RunCaches>,
     /// Wakes the merge task.
     pub(crate) merging_wake: Notify,
-    /// Held during a merge: free space is only set aside for one at a time.
+    /// Held during a merge, because disk space is set aside for only one merge at a time.
     pub(crate) merging: Rc<Gate>,
-    /// The chunk that the next inline values are copied into when they are read.
+    /// The shared buffer into which reads copy inline values.
     pub(crate) inline_copies: RefCell<BytesMut>,
     pub(crate) reclaiming: RefCell<Reclaiming>,
     pub(crate) compaction: RefCell<Compaction>,
     /// The epochs of the open index views.
     pub(crate) epochs: Rc<Epochs>,
-    /// The log retention of each installation with entries on disk, and of each outgoing snapshot. Each needs the log
-    /// from some segment on.
+    /// The oldest segment that each outgoing snapshot needs, and that each snapshot installation with entries on disk
+    /// needs. The log is retained from these segments on.
     pub(crate) floors: RefCell<BTreeMap<u64, Floor>>,
     pub(crate) cache: RefCell<ValueCache>,
     /// The memory budgets. A cache may still exceed its budget while it shrinks.
     pub(crate) budgets: Cell<Budgets>,
     poison: RefCell<Option<IoFailure>>,
-    /// The number for the next checkpoint file or floor.
+    /// The number to assign to the next checkpoint file or [`Floor`].
     pub(crate) next_number: Cell<u64>,
     pub(crate) statistics: RefCell<Statistics>,
     /// Corruption reports that the node has not fetched yet.
@@ -81,8 +81,8 @@ pub(crate) struct Inner<R: Runtime> {
     pub(crate) merge_bytes: Cell<u64>,
     /// The free bytes when the current merge began.
     pub(crate) merge_began_with: Cell<Option<u64>>,
-    /// The shard of each snapshot installation in progress. The installation will free the log that the shard retains,
-    /// so that part of the log does not cause write throttling.
+    /// The shards that are installing a snapshot. The log that such a shard retains does not cause write throttling,
+    /// because the installation will free it.
     pub(crate) installing: RefCell<Vec<ShardId>>,
     /// See `Store::set_disk_low`.
     pub(crate) is_disk_low: Cell<bool>,
@@ -90,9 +90,9 @@ pub(crate) struct Inner<R: Runtime> {
     inline_value_bytes: Cell<Option<usize>>,
     /// The format version that the applied changes need. The next checkpoint converts the log to it.
     pub(crate) format_needed: Cell<u16>,
-    /// The last handle was dropped.
+    /// True once the store's last handle was dropped.
     pub(crate) closed: Cell<bool>,
-    /// Tasks that may still change files of this log; `task_ended` is notified when one ends.
+    /// The number of tasks that may still change files of this log. `task_ended` is notified when one ends.
     tasks: Cell<u32>,
     task_ended: Notify,
 }
@@ -108,7 +108,7 @@ pub(crate) struct Floor {
     pub(crate) is_extended: bool,
 }
 
-/// The parts that recovery provides.
+/// The parts of a store's state that recovery provides.
 pub(crate) struct Parts<R: Runtime> {
     pub(crate) shards: BTreeMap<ShardId, Shard<R>>,
     pub(crate) log: Log<R>,
@@ -179,7 +179,7 @@ impl<R: Runtime> Inner<R> {
             task.await;
             inner.tasks.set(inner.tasks.get() - 1);
             inner.task_ended.notify();
-            // The writer exits after all other tasks.
+            // Wake the writer, which exits only after all other tasks have ended.
             inner.log_wake.notify();
         });
     }
@@ -219,7 +219,7 @@ impl<R: Runtime> Inner<R> {
         self.format_needed.set(self.format_needed.get().max(version));
     }
 
-    /// Converts the log to a format version, unless it has that or a later one. Durable on return.
+    /// Converts the log to this format version, unless it already has this version or a later one. Durable on return.
     pub(crate) async fn upgrade_format(&self, version: u16) -> Result<(), LogError> {
         if self.manifest.version() >= version {
             return self.check_poison();
@@ -311,7 +311,7 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// The shard's replay record for a manifest frame that is written now.
+    /// Returns the shard's replay record as it would be written to the manifest now.
     pub(crate) fn tail_now(&self, id: ShardId, shard: &Shard<R>) -> ReplayRecord {
         self.tail_after(id, shard, shard.checkpoint.applied)
     }
@@ -356,8 +356,8 @@ impl<R: Runtime> Inner<R> {
         Ok(true)
     }
 
-    /// Creates the handle of a shard's current or new checkpoint file. The file is deleted when a retired handle is
-    /// dropped.
+    /// Creates a handle to a shard's current or new checkpoint file. Once the handle is marked as retired, dropping it
+    /// deletes the file.
     pub(crate) fn checkpoint_file(
         self: &Rc<Self>,
         shard: ShardId,
@@ -379,7 +379,7 @@ impl<R: Runtime> Inner<R> {
         Rc::new(CheckpointFile { record, retired: Cell::new(false), remove })
     }
 
-    /// A segment for the writer: a spare one, a reused one, or a new one.
+    /// Returns a segment file for the writer: a spare, a reclaimed file, or a newly created one.
     pub(crate) async fn take_spare(
         self: &Rc<Self>,
         space_limit: SpaceLimit,
@@ -436,9 +436,10 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// Pauses between two slices of zeroing a new segment. Normally it sleeps for as long as the slice took, to leave
-    /// the device to the log. If the writer may soon need the segment, it only yields: without another spare, the
-    /// segment should be ready when the head segment is half full. `zeroed` is the number of bytes written so far.
+    /// Pauses between two slices of zeroing a new segment. Normally it sleeps for as long as the last slice took, so
+    /// that log writes can use the device. If the writer may soon need the segment, it only yields. Unless another
+    /// spare exists, the goal is to finish by the time the head segment is half full. `zeroed` is the number of bytes
+    /// written so far.
     async fn rest_from_zeroing(&self, zeroed: u32, took: Duration) {
         let is_ahead = !self.segments.borrow().spare.is_empty() || self.log.borrow().head.offset < zeroed / 2;
         if is_ahead && !self.closed.get() {
@@ -469,7 +470,7 @@ impl<R: Runtime> Inner<R> {
     }
 }
 
-/// Keeps segments ready ahead of the writer. Runs until the store is closed.
+/// Preallocates spare segments before the writer needs them. Runs until the store is closed.
 pub(crate) async fn maintain<R: Runtime>(inner: Rc<Inner<R>>) {
     let mut was_short = false;
     loop {

@@ -29,7 +29,7 @@ use crate::types::{
     EntryRecord, Extent, Extents, HardState, Index, LogPosition, ReplicaId, SegmentId, ShardId, Term,
 };
 
-/// The shortest chunk that is cut to fill the end of a segment.
+/// The minimum length of a chunk that is split off a payload to fill the end of a segment.
 pub(crate) const CHUNK_BYTES_MIN: usize = 16 << 10;
 
 /// How often the writer checks whether entries are still throttled.
@@ -79,12 +79,12 @@ impl Work {
         !matches!(self, Self::Barrier)
     }
 
-    /// Whether it is an entry, which must not be written if an earlier entry of its shard failed.
+    /// Whether this work is an entry. An entry must not be written if an earlier entry of its shard failed.
     fn is_entry(&self) -> bool {
         matches!(self, Self::Entry(_) | Self::StagedEntry(..))
     }
 
-    /// Kind, entry kind, term and index of the record; none for a barrier.
+    /// Returns the record kind, entry kind, term and index of this work's record; `None` for a barrier.
     fn describe(&self) -> Option<(RecordKind, u8, Term, Index)> {
         match self {
             Self::Entry(entry) | Self::StagedEntry(entry, _) => {
@@ -129,14 +129,15 @@ impl Submission {
     }
 }
 
-/// The work for one record in the queue.
+/// A queued operation that writes one record.
 struct Item {
     space_limit: SpaceLimit,
     shard: ShardId,
     replica: ReplicaId,
     work: Work,
     submission: Rc<Submission>,
-    /// How many payload bytes are durable. The next two fields hold their extents and the batch with the first chunk.
+    /// How many payload bytes are durable. `extents` holds the location of those bytes, and `first` the batch with the
+    /// first chunk.
     written: usize,
     extents: Vec<Extent>,
     first: Option<LogPosition>,
@@ -177,14 +178,14 @@ pub(crate) struct Log<R: Runtime> {
     large: Option<Item>,
     /// When the current throttling delay began.
     throttled_since: Option<Instant>,
-    /// The sum of the delays that were too short to sleep for.
+    /// The sum of the throttling delays that are still pending because each was too short for a sleep.
     owed: Duration,
 }
 
 /// Which work is throttled so that compaction can catch up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Throttled {
-    /// Entries, and work that must not overtake them.
+    /// Entries are throttled, and so is work that must stay ordered after them.
     Entries,
     /// Everything in the queue is throttled for this long.
     All(Duration),
@@ -192,12 +193,12 @@ enum Throttled {
 
 /// A record and its position in the batch that is being built.
 struct Placed {
-    /// `None` means the next chunk of `Log::large`.
+    /// The record's queue item; `None` if the record is the next chunk of `Log::large`.
     item: Option<Item>,
     /// Which part of the payload it holds.
     from: usize,
     length: usize,
-    /// Where its header goes, from the beginning of the batch.
+    /// The offset of the record's header from the start of the batch.
     offset: u32,
 }
 
@@ -222,7 +223,7 @@ impl<R: Runtime> Log<R> {
         self.queue_bytes
     }
 
-    /// The first batch that holds a chunk of an unfinished entry of `shard`.
+    /// The first batch that holds a chunk of the shard's partly written entry, if it has one.
     pub(crate) fn unfinished(&self, shard: ShardId) -> Option<LogPosition> {
         self.large.as_ref().filter(|item| item.shard == shard).and_then(|item| item.first)
     }
@@ -296,8 +297,8 @@ impl<R: Runtime> Log<R> {
         }
     }
 
-    /// Fails the work that may not use the reserve, and later entries of the same shards. Returns whether any remaining
-    /// work needs disk space.
+    /// Fails all queued work that is not allowed to use the reserve, and all later entries of the same shards. Returns
+    /// whether any remaining work needs disk space.
     fn fail_ordinary(&mut self, error: &LogError) -> bool {
         let mut failed: BTreeSet<ShardId> = BTreeSet::new();
         let waiting: Vec<Item> = self.large.take().into_iter().chain(self.queue.drain(..)).collect();
@@ -338,7 +339,7 @@ impl<R: Runtime> Log<R> {
         let mut blocked: BTreeSet<ShardId> = self.large.iter().map(|item| item.shard).collect();
         let mut waiting_shards: BTreeSet<ShardId> = BTreeSet::new();
         let is_large = |item: &Item| item.work.payload_bytes() > chunk_bytes;
-        // Reserve space for one chunk, or small records could starve a large one.
+        // Reserve space for one chunk. Otherwise small records could starve a large payload.
         let has_large = self.large.is_some() || self.queue.iter().any(is_large);
         let limit = if has_large { capacity.saturating_sub(record_bytes(chunk_bytes)) } else { capacity };
         let mut position = 0;
@@ -378,8 +379,8 @@ impl<R: Runtime> Log<R> {
     }
 }
 
-/// Runs until the store is closed, the queue is empty, and all other tasks of the log have ended: compaction may be
-/// halfway through a segment, waiting for its copies.
+/// Runs the writer until the store is closed, the queue is empty, and all other tasks of the log have ended. It waits
+/// for those tasks because compaction may still need its copies to be written.
 pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
     loop {
         if let Some(reason) = inner.poisoned() {
@@ -457,8 +458,8 @@ async fn handle_no_segment<R: Runtime>(inner: &Rc<Inner<R>>, error: LogError) {
 /// Writes a batch whose only purpose is to prove that the one before it is durable.
 pub(crate) async fn seal<R: Runtime>(inner: &Rc<Inner<R>>) {
     if capacity(inner) < BLOCK as usize {
-        // The next segment's header is an equivalent proof. If there is no space for a segment, skip the seal; only the
-        // proof is lost.
+        // The next segment's header also proves that the last batch is durable. If there is no space for a new segment,
+        // skip the seal: that loses the proof, but no data.
         if next_segment(inner, SpaceLimit::Ordinary).await.is_err() {
             inner.log.borrow_mut().head.sealed = true;
         }

@@ -151,7 +151,8 @@ struct State<R: Runtime> {
     offset: usize,
     sequence: u64,
     previous: u64,
-    /// Set if the last frame was read from its copy. The original must be repaired before any other write.
+    /// Set if the last frame was corrupt and had to be read from its copy. The original must be repaired before any
+    /// other write.
     repair: Option<FrameRepair>,
     /// The file's contents as read at startup, and the offset of its last frame. Kept until [`Manifest::secure`]
     /// rewrites the file.
@@ -208,14 +209,15 @@ impl<R: Runtime> Manifest<R> {
         }
     }
 
-    /// Reads the manifest without changing any file. Returns `None` for a new log: one with no files, or with only an
+    /// Reads the manifest without changing any file. Returns `None` for a new log, which has no files or only an
     /// incomplete first manifest.
     pub(crate) async fn load(runtime: &R, directory: &Path) -> Result<Option<Self>, OpenError> {
         let names = runtime.list_directory(directory).await.map_err(|e| OpenError::io(directory, e))?;
         let mut numbers: Vec<u64> =
             names.iter().filter_map(|name| number_after(name, MANIFEST_PREFIX)).collect();
         numbers.sort_unstable();
-        // The first manifest is durable before any other file is created.
+        // The first manifest is made durable before any other file is created, so any later file proves that the log is
+        // not new.
         let has_later_files = numbers.last().is_some_and(|number| *number > 1)
             || names.iter().any(|name| {
                 number_after(name, crate::format::SEGMENT_PREFIX).is_some()
@@ -273,7 +275,7 @@ impl<R: Runtime> Manifest<R> {
                 tracing::error!(%log, offset, "the manifest's last frame was corrupt; restoring it from its copy");
                 buffer[offset..offset + bytes.len()].copy_from_slice(&bytes);
             }
-            // Rewrite the last frame's copy too, because a crash may have torn the copy alone.
+            // Rewrite the last frame's copy too, because a crash may have torn the copy and left the original intact.
             let end = next.offset as usize;
             if 2 * end - last <= buffer.len() {
                 buffer.copy_within(last..end, end);
@@ -343,7 +345,7 @@ pub(crate) enum AppendError {
     /// The next file could not be created, for lack of space or file descriptors. Nothing was written, and the frame
     /// may be retried.
     NotWritten(io::Error),
-    /// Whether the frame was written is unknown until the next recovery.
+    /// It is unknown until the next recovery whether the frame was written.
     Unknown(io::Error),
 }
 
@@ -380,8 +382,8 @@ impl<R: Runtime> Appender<'_, R> {
         Ok(())
     }
 
-    /// Reads the file back. If it is corrupt, writes a new file from memory and returns false. The last frame's copy
-    /// only needs to be readable, because the next frame overwrites it.
+    /// Verifies the manifest file by reading it back. If it is corrupt, writes a new file from memory and returns
+    /// false. The last frame's copy only needs to be readable, because the next frame overwrites it.
     pub(crate) async fn verify(&self, runtime: &R) -> Result<bool, AppendError> {
         let manifest = self.manifest;
         let next = manifest.state.borrow().next(manifest.identity);
@@ -404,7 +406,7 @@ impl<R: Runtime> Appender<'_, R> {
         self.roll(runtime, FrameHeader { version, ..header }, Vec::new()).await
     }
 
-    /// Starts the next file with the state after `changes`.
+    /// Creates the next manifest file, which holds the full state after `changes`.
     async fn roll(
         &self,
         runtime: &R,
@@ -450,7 +452,7 @@ fn loses_writes() -> io::Error {
     io::Error::other("the disk loses writes: the manifest differs from what was written")
 }
 
-/// Length of a file whose first frame takes this many bytes, padding included.
+/// The length of a manifest file whose first frame takes `first_frame` bytes, padding included.
 pub(crate) fn file_bytes(first_frame: usize) -> usize {
     (first_frame * 4).next_power_of_two().max(FILE_BYTES_MIN)
 }
@@ -513,8 +515,8 @@ async fn preallocate<R: Runtime>(runtime: &R, path: &Path, bytes: usize) -> Resu
     }
 }
 
-/// Runs `work`, and retries while it lacks a file descriptor. A frame may already be durable, so a failure would poison
-/// the log.
+/// Runs `work`, and retries it while it fails for lack of file descriptors. Returning that error would poison the log,
+/// because a frame may already be durable.
 async fn with_descriptor<R: Runtime, T>(runtime: &R, work: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
     for _ in 0..DESCRIPTOR_ATTEMPTS {
         match work().await {
@@ -567,7 +569,7 @@ mod tests {
     use crate::types::{HardState, Index, LogPosition, ReplicaId, Space, Term};
 
     #[test]
-    fn lack_of_descriptors_is_retried() {
+    fn operation_is_retried_if_it_runs_out_of_file_descriptors() {
         let simulation = Simulation::new(1, SimulationOptions::default());
         let host = simulation.add_host("node1");
         let attempts = |error: i32, failures: u32| {
@@ -589,7 +591,7 @@ mod tests {
     }
 
     #[test]
-    fn every_change_round_trips() {
+    fn every_manifest_change_round_trips_through_the_codec() {
         let tail = ReplayRecord {
             hard_state: HardState { term: Term(3), vote: Some(9), commit: Index(7) },
             hard_state_sequence: 12,

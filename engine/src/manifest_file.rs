@@ -62,7 +62,7 @@ pub(crate) async fn read<F: File>(
     }
 }
 
-/// Reads all complete blocks, one by one if a single read fails.
+/// Reads all complete blocks of a file. If reading them all at once fails, reads them one by one.
 async fn image<F: File>(file: &F) -> io::Result<Image> {
     let length = usize::try_from(file.length().await?).unwrap_or(usize::MAX);
     let length = length - length % BLOCK as usize;
@@ -133,7 +133,7 @@ fn parse(image: &Bytes, path: &Path, number: u64) -> Result<Option<ParsedFile>, 
             None => Ok(None),
         };
     };
-    // A file is valid only once it has its full length.
+    // A file that is shorter than its full length was not completely created, so it is not valid.
     if bytes.len() < file_bytes(padded(first.length)) {
         return Ok(None);
     }

@@ -11,14 +11,14 @@ use crate::types::{
     CheckpointMeta, HardState, Index, LogPosition, ReplicaId, SegmentId, ShardId, Space, Term,
 };
 
-/// Where a checkpoint's metadata is: the membership and the state machine's part.
+/// Where a checkpoint's metadata is stored. The metadata consists of the membership and the state machine's own state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum MetaLocation {
     /// In the manifest itself.
     Inline {
         /// Membership.
         configuration: Bytes,
-        /// The state machine's part.
+        /// The state machine's metadata.
         machine: Bytes,
     },
     /// In a file, because it is too long for the manifest.
@@ -52,7 +52,7 @@ pub(crate) struct ShardRecord {
     pub(crate) tail: ReplayRecord,
     /// Why the replica is suspect, if it may have lost acknowledged data.
     pub(crate) suspect: Option<String>,
-    /// Whether the checkpoint is corrupt. Its files are unusable, and stay until it is replaced.
+    /// Whether the checkpoint is corrupt. Its files are then unusable, but are kept until the checkpoint is replaced.
     pub(crate) damaged: bool,
 }
 
@@ -77,7 +77,7 @@ impl Settled {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ReplayRecord {
     pub(crate) hard_state: HardState,
-    /// A durable batch. `hard_state` reflects all hard-state records up to this batch.
+    /// The sequence number of a durable batch. `hard_state` reflects all hard-state records up to this batch.
     pub(crate) hard_state_sequence: u64,
     /// The first batch that may hold a record which the shard still needs.
     pub(crate) replay: LogPosition,
@@ -98,7 +98,7 @@ pub(crate) enum ManifestChange {
     Runs(ShardId, Vec<RunRecord>),
     /// Marks the shard's replica as suspect for this reason; `None` clears the mark.
     Suspect(ShardId, Option<String>),
-    /// Adds segments that are now in use, and removes those that are about to be reused.
+    /// Adds the segments that are newly in use, and removes those that are about to be reused.
     Generations {
         /// The segments that are newly in use, in ascending order. All have higher IDs than any segment recorded
         /// before.
@@ -350,8 +350,8 @@ impl ShardRecord {
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Contents {
     pub(crate) shards: BTreeMap<ShardId, ShardRecord>,
-    /// The segments in use. The newest is never removed before a newer one is added. So an unlisted segment is new if
-    /// its ID is above the newest listed one, and has been reclaimed otherwise.
+    /// The segments in use. The newest segment is removed from this set only after a newer one is added. So an unlisted
+    /// segment is new if its ID is above all listed IDs, and has been reclaimed otherwise.
     pub(crate) generations: BTreeSet<SegmentId>,
 }
 

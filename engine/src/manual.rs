@@ -38,11 +38,11 @@ impl<R: Runtime> Store<R> {
         DiskUsage { run_bytes: statistics.run_bytes, segment_bytes }
     }
 
-    /// Merges the runs of each key space of a shard into one run without tombstones, after any merge that is in
-    /// progress. In a queue, it only drops the trimmed keys. Durable on return. Writes nothing if the shard is in that
-    /// state already.
+    /// Merges the runs of each key space of a shard into one run without tombstones. It first waits for any merge that
+    /// is in progress. In a queue space, it only drops the trimmed keys. Durable on return. Writes nothing if there is
+    /// nothing to merge or drop.
     ///
-    /// Fails with [`LogError::DiskFull`], before it writes anything, if the new run may not fit.
+    /// Fails with [`LogError::DiskFull`], before it writes anything, if the new run might not fit on the disk.
     pub async fn merge_all_runs(&self, shard: ShardId) -> Result<(), LogError> {
         let inner = self.inner.clone();
         let merge = async move { merging::merge_all(&inner, shard).await };
@@ -55,7 +55,7 @@ impl<R: Runtime> Store<R> {
     pub async fn compact_log(&self) -> Result<(), LogError> {
         let inner = self.inner.clone();
         let compact = async move {
-            // Idle shards may still have an old replay position.
+            // Advance the replay positions first, because an idle shard may still retain old segments.
             inner.advance().await?;
             inner.reclaim().await?;
             let end = inner.oldest_needed();
@@ -68,7 +68,8 @@ impl<R: Runtime> Store<R> {
     }
 }
 
-/// Waits until the compaction task has nothing more to do for the segments before `end`, and they are free.
+/// Waits until the compaction task has finished with the segments before `end`, and the collected ones are free for
+/// reuse.
 async fn wait_until_collected<R: Runtime>(inner: &Rc<Inner<R>>, end: SegmentId) -> Result<(), LogError> {
     let collected = || inner.statistics.borrow().segments_compacted;
     let (mut seen, mut since) = (collected(), inner.runtime.now());
@@ -82,7 +83,7 @@ async fn wait_until_collected<R: Runtime>(inner: &Rc<Inner<R>>, end: SegmentId) 
         let is_pending =
             inner.compaction.borrow().is_requested() || inner.reclaiming.borrow().has_leaving(end);
         if !is_pending {
-            // This deletes the segment files that are surplus now.
+            // Measuring the log also deletes the segment files that are no longer needed.
             compact::evaluate(inner).await;
             return inner.compaction.borrow().has_failed_before(end).then(failed).map_or(Ok(()), Err);
         }

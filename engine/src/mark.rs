@@ -1,4 +1,5 @@
-//! A log's durable position, in a form that peers can remember. It detects a log that lost its tail but looks complete.
+//! A log's durable position, in a form that peers can store. Comparing positions detects a log that has lost its tail
+//! but looks complete.
 
 use krita_runtime::Runtime;
 
@@ -21,7 +22,7 @@ impl<R: Runtime> Store<R> {
 
     /// The log's durable position when it was opened. Call it before the first write.
     pub fn mark_at_open(&self) -> LogMark {
-        // Opening a log may append a seal.
+        // Subtract the batches written since the log was opened, because opening may append a seal.
         let (mark, written) = (self.log_mark(), self.statistics().batches);
         LogMark { sequence: mark.sequence.saturating_sub(written), ..mark }
     }

@@ -22,7 +22,7 @@ use crate::types::{ShardId, Space};
 
 /// Merges runs whenever the merge policy requires it. Ends when the store is closed.
 pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
-    // A shard whose merge failed is skipped until the next wakeup, which a checkpoint causes.
+    // A shard whose merge failed is skipped until a checkpoint next wakes this task.
     let mut failed: Vec<(ShardId, LogError)> = Vec::new();
     loop {
         if inner.closed.get() {
@@ -104,8 +104,8 @@ async fn merge_space<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId, space: Sp
     merge(inner, shard, space, 0..runs).await
 }
 
-/// Chooses the runs to merge next. Runs that a trim has made obsolete come first. After them comes the key space with
-/// the most runs, among those that are due for a merge.
+/// Chooses the runs to merge next. It prefers runs that a trim has made obsolete. Otherwise it chooses the key space
+/// with the most runs among those that are due for a merge.
 fn due<R: Runtime>(
     inner: &Inner<R>,
     failed: &[(ShardId, LogError)],

@@ -54,7 +54,7 @@ impl Packer {
         self.items.is_empty()
     }
 
-    /// Whether a value can be added without the payload growing beyond `bytes_max`. The first one always can.
+    /// Whether a value can be added without the payload growing beyond `bytes_max`. Always true for the first value.
     pub(crate) fn fits(&self, key: &[u8], region_bytes: u64, bytes_max: usize) -> bool {
         let more = (PACKED_ITEM_BYTES + key.len()) as u64 + region_bytes;
         self.is_empty() || self.payload.len() as u64 + more <= bytes_max as u64
@@ -81,7 +81,8 @@ impl Packer {
     }
 }
 
-/// The values in a record's payload, or those that start in its first chunk. `None` if it does not parse.
+/// Returns the values in a record's payload. Given only the first chunk, returns the values that start in it. Returns
+/// `None` if the payload is malformed.
 pub(crate) fn unpack(payload: &Bytes, total: u32) -> Option<Vec<PackedItem>> {
     let mut reader = ByteReader::new(payload);
     let count = reader.u32()?;
@@ -107,8 +108,8 @@ pub(crate) fn unpack(payload: &Bytes, total: u32) -> Option<Vec<PackedItem>> {
     (position == total as usize).then_some(items)
 }
 
-/// Values that are durable at a new location. Their segments are pinned until this is dropped, so the caller must point
-/// slots to them first.
+/// Values that are durable at a new location. Their segments stay pinned until this is dropped, so the caller must
+/// point slots to the values before dropping it.
 pub(crate) struct RelocatedValues {
     /// The keys and their new slots. The slots have no deadlines, because only the index stores those.
     pub(crate) slots: Vec<(Bytes, Slot)>,
@@ -121,8 +122,8 @@ impl<R: Runtime> Inner<R> {
         self.options.chunk_bytes as usize
     }
 
-    /// Queues one record of copies of existing values, which is durable once the future completes. It may use the disk
-    /// reserve. If the future is dropped, the copies become garbage.
+    /// Queues one record that holds copies of existing values. The record is durable once the future completes, and may
+    /// use the disk reserve. If the future is dropped, the copies become garbage.
     pub(crate) fn relocate(
         self: &Rc<Self>,
         shard: ShardId,

@@ -25,7 +25,7 @@ pub struct PinnedView<R: Runtime> {
     shard: ShardId,
     applied: Index,
     view: IndexView<R>,
-    /// The secondary spaces that were in use.
+    /// Views of the secondary spaces that were in use when this view was taken.
     spaces: Vec<SpaceView<R>>,
 }
 
@@ -50,8 +50,8 @@ impl<R: Runtime> Store<R> {
         if waits_for_views { self.garbage_pressure() } else { 0.0 }
     }
 
-    /// How far the log's garbage collection is behind. At 0 or below it keeps up. From 1 on it runs at full speed and
-    /// writers are throttled, so a bulk delete should slow down before that.
+    /// How far the log's garbage collection lags behind writes. At 0 or below, it keeps up. At 1 or above, it runs at
+    /// full speed and writers are throttled, so a bulk delete should slow down before the value reaches 1.
     pub fn garbage_pressure(&self) -> f64 {
         self.inner.compaction.borrow().pressure(self.inner.used_bytes()).unwrap_or_default()
     }
@@ -136,8 +136,8 @@ impl<R: Runtime> PinnedView<R> {
         RetainedMemory(self.view.generation(), flushes)
     }
 
-    /// An upper bound of the bytes that are retained only by this view and by views with the same [`RetainedMemory`].
-    /// It is 0 until the view's memtables are flushed.
+    /// An upper bound of the memory, in bytes, that would be freed by dropping this view and all views with the same
+    /// [`RetainedMemory`]. It is 0 until the view's memtables are flushed.
     pub fn retained_bytes(&self) -> usize {
         let shards = self.inner.shards.borrow();
         let is_current = |view: &IndexView<R>| {

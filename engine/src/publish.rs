@@ -108,7 +108,7 @@ impl<R: Runtime> Store<R> {
 pub(crate) struct StartedCheckpoint {
     shard: ShardId,
     meta: CheckpointMeta,
-    /// What the checkpoint has to write as new runs: by key space, and oldest first.
+    /// The memtables that the checkpoint must write as new runs, ordered by key space and then oldest first.
     memtables: Vec<(Space, Rc<Memtable>)>,
     floors: BTreeMap<Space, Bytes>,
     /// Garbage-collected segments whose reuse waits for this checkpoint.
@@ -139,7 +139,7 @@ pub(crate) fn start<R: Runtime>(
     Ok(StartedCheckpoint { shard, meta, memtables, floors, evacuated, _pass: pass })
 }
 
-/// A run that is durable but not yet published. Its file is removed on drop, unless it is kept.
+/// A run that is durable but not yet published. Its file is deleted on drop unless [`NewRun::keep`] was called.
 pub(crate) struct NewRun<R: Runtime> {
     run: Option<Rc<Run<R>>>,
 }
@@ -167,7 +167,7 @@ impl<R: Runtime> Drop for NewRun<R> {
     }
 }
 
-/// Where a new run belongs.
+/// The position of a new run in its key space.
 pub(crate) struct RunDestination<'a, R: Runtime> {
     pub(crate) shard: ShardId,
     pub(crate) space: Space,
@@ -197,7 +197,8 @@ pub(crate) async fn new_run<R: Runtime>(
                     run.set_sample(sample);
                 }
             });
-            // A bad output does not mean that the input is corrupt, so report an I/O error. A retry writes a new file.
+            // The new run could not be opened, but its input may be intact. So report an I/O error and not corruption.
+            // A retry writes a new file.
             opened.map_err(|error| WriteError::Io(io::Error::other(error)))
         }
         Err(error) => Err(error),
@@ -304,7 +305,7 @@ pub(crate) async fn run<R: Runtime>(
             applied: started.meta.applied,
             term: started.meta.term,
             meta: meta.place.clone(),
-            // The runs as they are now: they may have been merged meanwhile.
+            // Use the shard's current runs, because they may have been merged since the checkpoint started.
             runs: new.chain(state.run_records()).collect(),
             floors: started.floors.clone(),
             tail: inner.tail_after(shard, state, started.meta.applied),

@@ -27,10 +27,10 @@ pub struct ScanRange<'a> {
 /// One page of a scan. The work per page is bounded, so a page can be short or empty although the range has more keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScanPage<T> {
-    /// In the order of the scan.
+    /// The page's items, in the order of the scan.
     pub items: Vec<T>,
-    /// The last key that was examined, which may be a deleted one; `None` if the range is finished. Continue forward
-    /// from this key followed by a zero byte, or backward with this key as the end.
+    /// The last key that was examined, which may be a deleted one; `None` if the range is finished. To continue a
+    /// forward scan, start at this key with a zero byte appended. To continue a backward scan, use this key as the end.
     pub examined_to: Option<Bytes>,
 }
 

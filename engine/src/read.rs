@@ -76,8 +76,8 @@ impl<R: Runtime> Inner<R> {
         Ok(self.page(shard, Space::DATA, view, range, PageLimits::items(items_max)).await?.items)
     }
 
-    /// Reads a page from a view of a key space. Reports corruption, and counts the skipped tombstones towards a
-    /// checkpoint or a merge.
+    /// Reads a page from a view of a key space. Reports corruption, and records the skipped tombstones, which may
+    /// trigger a checkpoint or a merge.
     pub(crate) async fn page(
         &self,
         shard: ShardId,
@@ -92,7 +92,7 @@ impl<R: Runtime> Inner<R> {
         Ok(page)
     }
 
-    /// Counts the tombstones that a scan has skipped towards a checkpoint or a merge.
+    /// Records the tombstones that a scan has skipped. Enough of them trigger a checkpoint or a merge.
     pub(crate) fn record_skips(&self, shard: ShardId, space: Space, skipped: Skipped) {
         let tombstones = skipped.total();
         if tombstones > 0 {

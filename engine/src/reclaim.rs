@@ -20,8 +20,8 @@ use crate::inner::Inner;
 use crate::manifest::ManifestChange;
 use crate::types::{Extents, SegmentId, ShardId};
 
-/// Multiplies the log retention limit of a snapshot whose previous attempt failed because the later entries were
-/// discarded.
+/// The factor by which a snapshot's log retention limit is raised if the previous attempt failed because the entries
+/// after the snapshot were discarded.
 const RETRY_RETENTION_FACTOR: u64 = 8;
 
 /// A garbage-collected segment: all its live values have been moved.
@@ -41,7 +41,7 @@ pub(crate) struct Reclaiming {
     dead: BTreeMap<SegmentId, EpochNumber>,
     /// Garbage-collected segments that cannot be reused yet.
     evacuated: BTreeMap<SegmentId, Evacuation>,
-    /// Segments that a slot points to or has pointed to, and that a view may therefore need.
+    /// The segments that a slot points to or once pointed to. An open view may still need them.
     pointed: BTreeSet<SegmentId>,
 }
 
@@ -72,7 +72,7 @@ impl Reclaiming {
         waiting.find(|shard| may(**shard)).copied()
     }
 
-    /// Whether any segment waits only for readers to finish.
+    /// Whether any segment can be reused as soon as its readers finish.
     pub(crate) fn is_waiting(&self) -> bool {
         !self.dead.is_empty() || self.evacuated.values().any(|evacuation| evacuation.since.is_some())
     }
@@ -141,8 +141,9 @@ impl<R: Runtime> Inner<R> {
         self.floors.borrow().values().map(|floor| floor.segment).fold(oldest, SegmentId::min)
     }
 
-    /// Counts the segments that neither a checkpoint nor compaction can free. They are retained for a snapshot in
-    /// transit or for a replica's unapplied entries, or they are dead or garbage-collected but pinned by a reader.
+    /// Counts the segments that neither a checkpoint nor compaction can free. These are the segments retained for a
+    /// snapshot in transit or for a replica's unapplied entries, and the dead or garbage-collected segments that a
+    /// reader has pinned.
     pub(crate) fn kept_segments(&self) -> u64 {
         let head = self.log.borrow().head.segment;
         let shards = self.shards.borrow();
@@ -235,7 +236,7 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// Segments that nothing needs.
+    /// Returns the segments that are no longer needed and can be reused.
     fn dead_segments(&self) -> Vec<SegmentId> {
         let oldest = self.oldest_needed();
         let unfinished = self.log.borrow().unfinished_segments();
@@ -272,7 +273,7 @@ impl<R: Runtime> Inner<R> {
                 free.push(segment);
             }
         }
-        // Forget segments that the manifest no longer lists and no file holds.
+        // Stop tracking segments that have neither a manifest record nor a file.
         dead.retain(|segment, _| candidates.contains(segment));
         evacuated.retain(|segment, _| candidates.contains(segment));
         pointed.retain(|segment| candidates.contains(segment));

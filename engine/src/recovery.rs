@@ -122,7 +122,7 @@ pub(crate) struct Recovery<'a, R: Runtime> {
     pub(crate) manifest: Manifest<R>,
     epochs: Rc<Epochs>,
     run_caches: Rc<RunCaches>,
-    /// The newest segment to which anything durable can point.
+    /// The newest segment that any durable data can refer to.
     newest_known: SegmentId,
 }
 
@@ -132,7 +132,7 @@ struct SegmentFiles<R: Runtime> {
     spare: VecDeque<SegmentFile<R>>,
     /// Files whose header is invalid, and their lengths.
     unidentified: Vec<(SegmentFile<R>, u64)>,
-    /// Files in use that are too short.
+    /// The files of segments in use that are shorter than the segment size.
     short: Vec<SegmentFile<R>>,
     /// Reconstructed headers, which will overwrite the invalid ones.
     headers: Vec<(SegmentFile<R>, SegmentHeader)>,
@@ -147,7 +147,7 @@ impl<R: Runtime> Recovery<'_, R> {
         let mut replaying = self.load_checkpoints(self.manifest.shards()).await?;
         self.newest_known = self.newest_referred(&replaying);
         let end = self.scan(&found, &mut replaying).await?;
-        // Nothing has been written yet.
+        // Check this now, while recovery has not yet changed the disk.
         if self.options.refuses_corrupt_state {
             self.refuse_corrupt(&found, &replaying).await?;
         }
@@ -156,7 +156,7 @@ impl<R: Runtime> Recovery<'_, R> {
         self.finish(found, end, evaluated, orphans).await
     }
 
-    /// The newest segment to which anything durable can point.
+    /// Returns the newest segment that any durable data can refer to.
     pub(crate) fn newest_known(&self) -> SegmentId {
         self.newest_known
     }
@@ -234,8 +234,8 @@ impl<R: Runtime> Recovery<'_, R> {
         Ok(())
     }
 
-    /// Classifies the files with invalid headers: each is a segment in use, or was left by a crash during its creation
-    /// or reuse.
+    /// Classifies the files with invalid headers. Each either holds a segment in use, or was being created or reused
+    /// when the node crashed.
     async fn identify(&self, found: &mut SegmentFiles<R>) -> Result<(), OpenError> {
         let generations = self.manifest.generations();
         let mut unknown = Vec::new();
@@ -274,7 +274,7 @@ impl<R: Runtime> Recovery<'_, R> {
         Ok(())
     }
 
-    /// Removes files that nothing refers to: an interrupted merge or installation may have left gigabytes.
+    /// Removes files that nothing refers to. An interrupted merge or installation may have left gigabytes of them.
     async fn remove(&self, orphans: &[PathBuf]) -> io::Result<()> {
         for orphan in orphans {
             match self.runtime.remove_file(orphan).await {
@@ -379,8 +379,8 @@ impl<R: Runtime> Recovery<'_, R> {
         Ok(Replaying::new(shard, record))
     }
 
-    /// Fails if a checkpoint is newly found to be corrupt. A missing file is exempt: deleting it is taken as consent to
-    /// discard the replica.
+    /// Fails if a checkpoint is newly found to be corrupt. A missing file does not cause a failure, because deleting
+    /// the file is how an operator agrees to discard the replica.
     async fn refuse_corrupt(
         &self,
         found: &SegmentFiles<R>,
@@ -514,7 +514,7 @@ impl<R: Runtime> Recovery<'_, R> {
         Ok(orphans)
     }
 
-    /// Finishes opening the log. From here on the disk may be changed.
+    /// Finishes opening the log. This is the first step of recovery that may change the disk.
     async fn finish(
         self,
         found: SegmentFiles<R>,

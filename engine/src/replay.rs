@@ -20,8 +20,8 @@ pub(crate) struct Replaying<R: Runtime> {
     is_lossy: bool,
     /// Set once records of the shard may be missing.
     pub(crate) loss: Option<PossibleLoss>,
-    /// The batch with the first entry that skipped an index. Cleared when a later record truncates that entry; see
-    /// `Shard::gap`.
+    /// The batch that holds the first replayed entry whose index leaves a gap after the previous entry. Cleared when a
+    /// later record truncates that entry; see `Shard::gap`.
     pub(crate) ahead_since: Option<u64>,
 }
 
@@ -77,7 +77,8 @@ impl<R: Runtime> Replaying<R> {
             return;
         }
         if let Err(what) = self.take(header, payload, place) {
-            // The checksum is valid, so this is not disk corruption. None of this shard's records can be trusted.
+            // The record is invalid although its checksum matches, so this is not disk corruption. None of this shard's
+            // records can be trusted.
             let (file, offset) = (std::path::PathBuf::new(), u64::from(header.offset));
             let what = format!("{}: {what} in {}", self.record.shard, header.segment);
             let sequences = Some((place.sequence, place.sequence));

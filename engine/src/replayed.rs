@@ -10,7 +10,7 @@ use crate::types::Index;
 /// The memory overhead of a cached payload.
 const OVERHEAD_BYTES: usize = 64;
 
-/// Payloads of one shard's entries, without gaps.
+/// The cached payloads of consecutive entries of one shard.
 #[derive(Default)]
 pub(crate) struct Replayed {
     first: Index,
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn payloads_stay_until_applied_or_truncated() {
+    fn replayed_payloads_stay_cached_until_applied_or_truncated() {
         let (mut replayed, mut budget) = (Replayed::default(), 1_000);
         for index in 5..9 {
             replayed.keep(Index(index), &[index as u8], &mut budget);

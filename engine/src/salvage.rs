@@ -39,7 +39,7 @@ use crate::segment::{self, SEGMENT_BODY, SegmentFile, SegmentHeader, Segments};
 use crate::shard::{EntryLocation, Shard};
 use crate::types::{Index, LogPosition, SegmentId};
 
-/// How far the sequence number jumps when a log's tail is lost, in order to pass any batch that may have existed.
+/// How far the sequence number jumps when a log's tail is lost, so that it exceeds the number of any lost batch.
 const SEQUENCE_JUMP: u64 = 1 << 20;
 /// The reason for a suspect mark is truncated to this length.
 pub(crate) const REASON_BYTES_MAX: usize = 512;
@@ -54,7 +54,7 @@ pub(crate) struct LogBounds {
 /// Tracks whether a shard has recovered from a gap that may have held its records.
 pub(crate) struct PossibleLoss {
     corruption: Corruption,
-    /// The first batch whose records are ignored if the entries stay unproven.
+    /// If the entries after the gap stay unproven, the shard's records are ignored from this batch on.
     from: u64,
     /// The shard's entries before batch `from`.
     kept: VecDeque<EntryLocation>,
@@ -85,8 +85,8 @@ impl PossibleLoss {
         is_hard_state_known: bool,
         image: impl FnOnce() -> VecDeque<EntryLocation>,
     ) {
-        // An entry that was unproven after an earlier gap cannot prove anything after this one, so `first_unproven`
-        // stays.
+        // Keep `first_unproven` if it is set: an entry that was unproven after an earlier gap cannot prove anything
+        // after the new gap.
         if self.is_proven {
             (self.from, self.kept, self.first_unproven) = (from, image(), None);
         }
@@ -119,8 +119,8 @@ impl PossibleLoss {
 enum Cut {
     /// There was no corruption.
     None,
-    /// There was corruption, but no record is ignored. The missing records either do not matter or have made the shard
-    /// suspect.
+    /// There was corruption, but no record is ignored. Either the shard does not need the missing records, or it has
+    /// been marked suspect.
     Nothing,
     /// Records from this batch on are ignored.
     From(u64),
@@ -160,7 +160,8 @@ pub(crate) fn evaluate<R: Runtime>(replaying: Replaying<R>) -> EvaluatedShard<R>
     if matches!(cut, Cut::From(_)) {
         let settled = record.tail.settled;
         if settled.from < settled.to && settled.to > record.tail.replay.sequence {
-            // The manifest can record only one cut.
+            // The manifest can record only one range of ignored batches per shard, so ignore all of the shard's
+            // records.
             shard.restore(VecDeque::new());
             cut = Cut::All;
         }
@@ -204,7 +205,8 @@ impl<R: Runtime> EvaluatedShard<R> {
 }
 
 impl<R: Runtime> Recovery<'_, R> {
-    /// Persists the verdicts, if there was corruption. Returns the new head if the log must continue in a new segment.
+    /// Persists each shard's recovery verdict, if there was corruption. Returns the new head if the log must continue
+    /// in a new segment.
     pub(crate) async fn salvage(
         &self,
         segments: &mut Segments<R>,
@@ -311,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unproven_entry_proves_nothing_after_a_second_gap() {
+    fn entry_between_two_corrupt_log_ranges_cannot_validate_later_entries() {
         let corruption = Corruption { file: "log".into(), offset: 0, what: String::new(), sequences: None };
         let last = |last| LogBounds { applied: Index(10), last: Index(last) };
         let mut loss = PossibleLoss::new(corruption, 2, true, VecDeque::new());
@@ -320,7 +322,7 @@ mod tests {
         loss.again(4, true, VecDeque::new);
         loss.entry(Index(22), true, last(21));
         assert!(!loss.is_proven && loss.from == 2);
-        // This one has the same term as entry 20.
+        // This replacement of entry 21 has the same term as entry 20.
         loss.entry(Index(21), true, last(22));
         assert!(loss.is_proven);
     }

@@ -43,7 +43,7 @@ struct CorruptRange {
     segment: SegmentId,
     from: u32,
     to: u32,
-    /// The batches that are missing, if some are known to be.
+    /// The first and the last sequence number of the missing batches, if any are known to be missing.
     batches: Option<(u64, u64)>,
 }
 
@@ -86,7 +86,8 @@ impl<R: Runtime> ScrubPass<R> {
         self.inner.shards.borrow().keys().copied().collect()
     }
 
-    /// False once the store is closed, or the report queue is full and no task drains it.
+    /// Whether scrubbing should continue. False once the store is closed, or if the report queue is full and no task
+    /// drains it.
     fn should_continue(&self) -> bool {
         let is_taken = self.corruptions.len() < REPORTS_MAX || self.inner.corruptions.is_watched();
         is_taken && !self.inner.closed.get()
@@ -139,7 +140,7 @@ impl<R: Runtime> ScrubPass<R> {
             let is_named = names
                 .as_ref()
                 .map_or(true, |names| names.iter().any(|name| name.file_name() == path.file_name()));
-            // A run that was merged away in the meantime may be gone.
+            // If a merge has replaced the run in the meantime, its file may have been deleted.
             let is_current = inner
                 .shards
                 .borrow()
@@ -301,7 +302,7 @@ impl<R: Runtime> ScrubPass<R> {
         Some((checked, is_intact))
     }
 
-    /// Bytes of a segment, or `None` if they cannot be read. Earlier bytes are dropped from memory.
+    /// Reads bytes of a segment; `None` if they are unreadable. Buffered bytes before `position` are discarded.
     async fn read(&self, reader: &mut SegmentReader<R>, position: u32, length: usize) -> Option<Bytes> {
         let position = position as usize;
         if position < reader.start || position > reader.start + reader.buffer.len() {
@@ -370,8 +371,8 @@ impl<R: Runtime> ScrubPass<R> {
         }
     }
 
-    /// The entries after the checkpoint that overlap corrupt ranges, and the corruption that replay would cross, if
-    /// any.
+    /// Returns the entries after the checkpoint that overlap corrupt ranges. Also returns the corruption that replay
+    /// would encounter, if any.
     fn affected_entries(&self, id: ShardId) -> (Vec<Index>, Option<Corruption>) {
         let shards = self.inner.shards.borrow();
         let (Some(state), Some(tail)) = (shards.get(&id), self.inner.manifest.tail(id)) else {

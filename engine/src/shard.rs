@@ -32,9 +32,9 @@ use crate::types::{
 pub(crate) struct EntryLocation {
     pub(crate) term: Term,
     pub(crate) kind: u8,
-    /// The payload's extents, each directly preceded by its record header. A sole extent may be empty.
+    /// The payload's extents, each directly preceded by its record header. An empty payload has one empty extent.
     pub(crate) payload: Extents,
-    /// The batch with its first record.
+    /// The batch that holds the entry's first record.
     pub(crate) place: LogPosition,
 }
 
@@ -71,18 +71,19 @@ pub(crate) struct Shard<R: Runtime> {
     /// Payload bytes after the checkpoint.
     pub(crate) bytes_since_checkpoint: u64,
     pub(crate) applied: Index,
-    /// The last entry, counting those still in the queue.
+    /// The index of the last entry, including entries that are still in the write queue.
     pub(crate) last_queued: Index,
     /// The index of the shard's data. Its runs belong to the durable checkpoint, and its memtables hold the newer
     /// changes.
     pub(crate) index: ShardIndex<R>,
     /// The secondary key spaces, each layered like `index`.
     pub(crate) spaces: Spaces<R>,
-    /// For each run of the index, by number: the segments to which its slots point.
+    /// Pins on the segments that each run's slots point to, keyed by run number.
     run_pins: BTreeMap<u64, Pin>,
     /// For each outgoing snapshot, the index after which entries stay readable.
     holds: BTreeMap<u64, Index>,
-    /// Set if replay found an entry that skips an index. That is valid only if a later record truncates it.
+    /// Set if replay found an entry whose index leaves a gap after the previous entry. That is valid only if a later
+    /// record truncates the entry.
     pub(crate) gap: bool,
     /// True while the shard is being replaced or removed. Writes are then refused.
     pub(crate) closing: bool,
@@ -97,7 +98,7 @@ pub(crate) struct Shard<R: Runtime> {
 }
 
 impl<R: Runtime> Store<R> {
-    /// The durable entries of this kind that can be read, in order. Answered from memory.
+    /// Returns the indexes of the durable, still readable entries of this kind, in order. Needs no I/O.
     pub fn entries_of_kind(&self, shard: ShardId, kind: u8) -> Vec<Index> {
         let shards = self.inner.shards.borrow();
         shards.get(&shard).map(|shard| shard.entries_of_kind(kind)).unwrap_or_default()
@@ -252,7 +253,7 @@ impl<R: Runtime> Shard<R> {
         self.entries.push_back(entry);
     }
 
-    /// A copy of the entries, which recovery takes for [`Shard::restore`].
+    /// Returns a copy of the entries' locations, which recovery can later pass to [`Shard::restore`].
     pub(crate) fn image(&self) -> VecDeque<EntryLocation> {
         self.entries.clone()
     }
@@ -298,8 +299,8 @@ impl<R: Runtime> Shard<R> {
         self.truncate_after(index.max(self.checkpoint.applied));
     }
 
-    /// Records that a newer checkpoint is durable. Up to `kept` of the entries that it covers stay readable. Returns
-    /// the previous checkpoint's file.
+    /// Records that a newer checkpoint is durable. Up to `kept` entries from before the new checkpoint stay readable.
+    /// Returns the previous checkpoint's file.
     pub(crate) fn checkpointed(
         &mut self,
         meta: CheckpointMeta,

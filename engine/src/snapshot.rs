@@ -30,12 +30,13 @@ use crate::types::{
 
 /// How many values are read at the same time.
 const READS_MAX: usize = 16;
-/// The default number of keys per installed run. A Bloom filter must be sized in advance, and the total may be unknown.
+/// The default number of keys per run that a snapshot installation writes. A Bloom filter must be sized in advance, and
+/// the snapshot's total number of keys may be unknown.
 const RUN_ITEMS_MAX: u64 = 1 << 20;
 /// An installation checks the free space each time it has written `1 / SPACE_CHECK_DIVISOR` of a segment to runs. A
 /// smaller snapshot may use the reserve, because its group may need this replica in order to delete data.
 const SPACE_CHECK_DIVISOR: u64 = 16;
-/// The approximate bytes of an item besides its key and value, if it has a deadline or is in a secondary space.
+/// The approximate overhead in bytes of an item that has a deadline or is in a secondary space.
 const ITEM_OVERHEAD_BYTES: u64 = 24;
 
 /// Streams a shard's last durable checkpoint. It pins the segments that it needs, and retains the entries after the
@@ -52,10 +53,10 @@ pub struct SnapshotSource<R: Runtime> {
     floor: u64,
 }
 
-/// The rest of one key space in a snapshot.
+/// The unread part of one key space in a snapshot.
 struct Section<R: Runtime> {
     space: Space,
-    /// The space's floor, until it is returned; empty if there is none.
+    /// The space's floor, if it has not been returned yet; otherwise empty.
     floor: Bytes,
     cursor: MergeCursor<R>,
     /// An item that did not fit into the previous chunk.
@@ -190,7 +191,7 @@ async fn read_items<R: Runtime>(
                     let (key, version, deadline) = (key.clone(), slot.version, slot.deadline);
                     items.push(SnapshotItem { space, key, version, deadline, checksum, value });
                 }
-                // Only data keys can be repaired one by one.
+                // Report the entire index as corrupt, because only data keys can be repaired individually.
                 Err(error) if space != Space::DATA => {
                     inner.report_index(shard, &error);
                     return Err(error);
@@ -214,7 +215,8 @@ pub struct Installer<R: Runtime> {
     inner: Rc<Inner<R>>,
     shard: ShardId,
     replica: ReplicaId,
-    /// `None` during a call, and permanently after a call that failed or was dropped.
+    /// The installation's state. It is `None` while a call is in progress, and stays `None` if that call fails or is
+    /// dropped.
     staged: Option<Box<Staged<R>>>,
     /// The ID of the floor that retains the log from the first added entry on.
     floor: Option<u64>,
@@ -245,7 +247,7 @@ struct Writing<R: Runtime> {
     writer: RunWriter<R>,
     identity: RunIdentity,
     items: u64,
-    /// In a queue, the run ends after this many more bytes of keys and values.
+    /// For a queue space, how many more bytes of keys and values this run may take.
     bytes_left: u64,
 }
 
@@ -299,7 +301,8 @@ impl<R: Runtime> Staged<R> {
         item.space != Space::DATA || self.inner.is_inline_length(item.value.len())
     }
 
-    /// Periodically checks that the runs do not use the disk reserve. The log makes its own check.
+    /// Periodically checks that the installed runs do not use the disk reserve. Writes to the log are checked
+    /// separately.
     async fn check_free_space(&mut self, items: &[SnapshotItem]) -> Result<(), LogError> {
         let inline = items.iter().filter(|item| self.is_inline(item));
         let bytes: u64 = inline.map(|item| (item.key.len() + item.value.len()) as u64).sum();
@@ -329,7 +332,7 @@ impl<R: Runtime> Staged<R> {
         if !packer.is_empty() {
             written.push(inner.relocate_in(SpaceLimit::Ordinary, self.shard, replica, packer));
         }
-        // `in_log` pins the values' segments until `add_slot` does.
+        // `in_log` pins the values' segments until `add_slot` pins them.
         let in_log = try_join_all(written).await?;
         let mut in_log = in_log.iter().flat_map(|values| &values.slots).peekable();
         for item in items.into_iter().filter(|item| !item.is_floor()) {
@@ -524,7 +527,7 @@ fn check<R: Runtime>(
 ) -> Result<(), LogError> {
     let shards = installer.inner.shards.borrow();
     if let Some(state) = shards.get(&installer.shard)
-        // A suspect's state may be corrupt, so even an older snapshot may replace it.
+        // A suspect replica's state may be corrupt, so even an older snapshot may replace it.
         && ((meta.applied <= state.applied && state.suspect.is_none())
             || hard_state.term < state.hard_state.term)
     {

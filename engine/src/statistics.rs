@@ -37,9 +37,9 @@ pub struct Statistics {
     pub run_bytes_written: u64,
     /// Runs that make up the indexes.
     pub runs: u64,
-    /// Bytes of these runs on disk.
+    /// Bytes on disk of all runs.
     pub run_bytes: u64,
-    /// Memory taken by their filters and block indexes, in bytes.
+    /// Memory taken by the runs' filters and block indexes, in bytes.
     pub run_memory_bytes: u64,
     /// The part of `run_memory_bytes` that the filters take.
     pub filter_bytes: u64,

@@ -82,7 +82,7 @@ pub async fn open<R: Runtime>(
         segments.for_each(|segment| inner.reclaiming.borrow_mut().point_to(*segment));
     }
     let failed = |error| OpenError::io(&directory, error);
-    // Seal the log, so that later corruption of its tail is not mistaken for a torn write.
+    // Seal the log, so that if its last batch becomes corrupt later, recovery does not mistake it for a torn write.
     if !inner.log.borrow().head.sealed {
         log::seal(&inner).await;
         if let Some(cause) = inner.poison_cause() {
@@ -91,7 +91,7 @@ pub async fn open<R: Runtime>(
             )));
         }
     }
-    // Start throttling before the first write, or a log that restarts repeatedly would grow each time.
+    // Start throttling before the first write. Otherwise a log that restarts repeatedly would grow after each restart.
     if inner.poisoned().is_none() {
         compact::evaluate(&inner).await;
     }
@@ -176,8 +176,8 @@ impl<R: Runtime> Clone for Store<R> {
 }
 
 impl<R: Runtime> Store<R> {
-    /// Closes the store and waits until it no longer touches the log's files, so that the log may be opened again.
-    /// All other handles, and everything made from the store, must have been dropped.
+    /// Closes the store and waits until it no longer touches the log's files, so that the log may be opened again. The
+    /// caller must first drop all other handles, and all views and other objects obtained from the store.
     pub async fn close(self) {
         let inner = self.inner.clone();
         drop(self);
@@ -247,8 +247,8 @@ impl<R: Runtime> Store<R> {
         done.await.unwrap_or_else(|_| Err(LogError::Poisoned("the node is shutting down".to_owned())))
     }
 
-    /// Durable entries `from..=through` in order: at least one, then as many as fit into `bytes_max` bytes of
-    /// payload. Empty if `from` is after the last entry.
+    /// Reads the durable entries `from..=through` in order. Returns at least one entry, and more while their payloads
+    /// fit into `bytes_max` bytes. The result is empty if `from` is after the last entry.
     pub async fn read_entries(
         &self,
         shard: ShardId,
@@ -273,7 +273,7 @@ impl<R: Runtime> Store<R> {
         self.with(shard, Shard::last)
     }
 
-    /// The term of a durable entry, known from `first_index - 1` on.
+    /// The term of a durable entry. Terms are known for `first_index - 1` and all later entries.
     pub fn term_at(&self, shard: ShardId, index: Index) -> Option<Term> {
         self.with(shard, |shard| shard.term_at(index)).flatten()
     }
@@ -316,7 +316,7 @@ impl<R: Runtime> Store<R> {
 
     /// The slot of each key, all as of the first poll.
     pub async fn get_many(&self, shard: ShardId, keys: &[&[u8]]) -> Result<Vec<Option<Slot>>, ReadError> {
-        // Usually all are in memory, and no view is needed.
+        // Usually all keys are in memory, so no view is needed.
         let known = self.with(shard, |shard| keys.iter().map(|key| known_slot(shard.get_now(key))).collect());
         match known.ok_or(ReadError::UnknownShard(shard))? {
             Some(slots) => Ok(slots),
@@ -353,8 +353,8 @@ impl<R: Runtime> Store<R> {
         read
     }
 
-    /// Up to `items_max` keys in order, from `start` up to but not including `end`, or to the last key without an
-    /// `end`. As of the first poll.
+    /// Returns up to `items_max` keys in order, as of the future's first poll. The scan covers `start` up to but not
+    /// including `end`, or up to the last key if `end` is `None`.
     pub async fn scan(
         &self,
         shard: ShardId,
@@ -376,8 +376,8 @@ impl<R: Runtime> Store<R> {
         self.with(shard, |shard| shard.index.items_estimate_within(start, end)).unwrap_or(0)
     }
 
-    /// About how many bytes a shard's live keys and values take. No I/O. It errs low during a checkpoint, and until
-    /// [`Store::sample_runs`] has completed.
+    /// About how many bytes a shard's live keys and values take. No I/O. The result may be too low during a checkpoint,
+    /// and until [`Store::sample_runs`] has completed.
     pub fn data_bytes(&self, shard: ShardId) -> u64 {
         self.with(shard, |shard| shard.index.bytes_estimate()).unwrap_or(0)
     }
@@ -423,9 +423,9 @@ impl<R: Runtime> Store<R> {
         Ok(Installer::new(self.inner.clone(), shard, replica))
     }
 
-    /// Enables inline values, up to [`Options::inline_value_bytes`]. Reading one takes one disk read less, and
-    /// compaction never moves it. This permanently converts the log to format 4, which older releases cannot open.
-    /// Durable on return, and idempotent.
+    /// Enables inline values, up to [`Options::inline_value_bytes`]. An inline value needs one disk read fewer than a
+    /// value in the log, and compaction never moves it. This permanently converts the log to format 4, which older
+    /// releases cannot open. Durable on return, and idempotent.
     pub async fn enable_inline_values(&self) -> Result<(), LogError> {
         let inner = self.inner.clone();
         let allow = async move { inner.upgrade_format(VALUES_VERSION).await };
@@ -442,7 +442,7 @@ impl<R: Runtime> Store<R> {
         self.inner.poisoned()
     }
 
-    /// Counters.
+    /// Returns the store's counters and current sizes.
     pub fn statistics(&self) -> Statistics {
         let inner = &self.inner;
         let (segments, shards) = (inner.segments.borrow(), inner.shards.borrow());
@@ -556,7 +556,7 @@ pub(crate) async fn close_shard<R: Runtime>(
     Ok((gate, pass))
 }
 
-/// Lets a shard be written again if the operation that closed it failed.
+/// Accepts writes to a shard again if the operation that closed the shard has failed.
 pub(crate) fn reopen_on_error<R: Runtime, T>(
     inner: &Inner<R>,
     shard: ShardId,

@@ -50,8 +50,8 @@ impl Batch {
         }
     }
 
-    /// Removes all entries after `index`. Removed entries of this batch are never written. A partly failed batch is
-    /// retried from its start, and writing them then would leave a gap in the already truncated log.
+    /// Removes all entries after `index`. Entries that this removes from the batch itself are never written. Otherwise,
+    /// retrying a partly failed batch from its start would write them after the log was truncated, and leave a gap.
     pub fn truncate_after(&mut self, shard: ShardId, index: Index) {
         self.changes.retain(|(of, change)| match change {
             Change::Entry(entry) if *of == shard && entry.index > index => {

@@ -50,7 +50,7 @@ fn check(heading: &str, length: usize, bytes: &[u8], fields: &[(&str, u64)]) {
 }
 
 #[test]
-fn constants() {
+fn documented_constants_match_the_code() {
     let constants = [
         ("FORMAT_VERSION", FORMAT_VERSION as usize),
         ("VALUES_VERSION", VALUES_VERSION as usize),
@@ -97,7 +97,7 @@ fn constants() {
 }
 
 #[test]
-fn kinds_of_run_blocks() {
+fn documented_run_block_kinds_match_the_code() {
     for kind in BlockKind::ALL {
         let name = match kind {
             BlockKind::Data => "data",
@@ -114,7 +114,7 @@ fn kinds_of_run_blocks() {
 }
 
 #[test]
-fn headers() {
+fn documented_header_layouts_match_the_code() {
     let segment = SegmentHeader {
         log: LogId(0x11),
         file: 0x22,

@@ -104,7 +104,7 @@ pub struct Options {
     /// The length of a segment file in bytes: a multiple of 4 KiB, and at least `batch_bytes_max` plus 4 KiB. It
     /// applies only to a new log; an existing one keeps its length.
     pub segment_bytes: u32,
-    /// How many ready (zero-filled or recycled) segments are kept ahead of the writer.
+    /// How many spare segments (zero-filled or recycled) are kept ready for the writer.
     pub segments_spare: usize,
     /// Most bytes in one write to the log: a multiple of 4 KiB, and at least twice `chunk_bytes` plus 4 KiB. It is
     /// reduced for an existing log with shorter segments.
@@ -124,13 +124,15 @@ pub struct Options {
     /// work is due for a checkpoint.
     pub replay_work_max: u64,
     /// How many applied entries from before its checkpoint a shard keeps readable, for followers that lag a little.
-    /// Best effort: they never keep a segment from being reused, and a restart forgets them.
+    /// This is best effort: these entries never keep a segment from being reused, and they are not readable after a
+    /// restart.
     pub entries_retained: usize,
     /// How long the log must be idle before it is sealed: a seal after the last batch proves that the batch was
     /// durable.
     pub seal_after: Duration,
-    /// The bytes of the file system that ordinary writes must leave free; they fail with `DiskFull` otherwise. Work
-    /// that frees space may use them. Opening a log needs this much free space, or one segment if that is less.
+    /// How many bytes of the file system ordinary writes must leave free. A write that would use them fails with
+    /// `DiskFull`, unless it is work that frees space. Opening a log needs this much free space, or one segment if that
+    /// is less.
     pub reserve_bytes: u64,
     /// Budget of all memtables of the log together, in bytes. Beyond it a shard is due for a checkpoint.
     pub memtable_bytes: usize,
@@ -139,10 +141,10 @@ pub struct Options {
     /// Budget of the runs' filters, in bytes. A run that is opened after the budget is used up does not load its
     /// filter.
     pub filter_bytes: usize,
-    /// While a snapshot is being sent, this many bytes of the log after it are kept for the receiver.
+    /// The most bytes of log after a snapshot that are retained for its receiver while the snapshot is being sent.
     pub snapshot_floor_bytes: u64,
-    /// Finds the values in an entry's payload. Without it, compaction is off, and a segment is reused only once all its
-    /// values are dead.
+    /// A function that finds the values in an entry's payload. If `None`, compaction is off, and a segment is reused
+    /// only once all its values are dead.
     pub regions_of: Option<RegionsOf>,
     /// How large the log may grow before compaction, as a multiple of the bytes that are certainly live.
     pub compaction_factor: f32,
@@ -154,8 +156,8 @@ pub struct Options {
     /// The longest inline value, once [`crate::Store::enable_inline_values`] was called. At most
     /// [`INLINE_VALUE_BYTES_MAX`].
     pub inline_value_bytes: usize,
-    /// Whether recovery treats an unreadable run, checkpoint or log block as corrupt. Otherwise it fails, because the
-    /// error may be transient.
+    /// Whether recovery treats an unreadable run, checkpoint or log block as corrupt. If false, recovery fails on such
+    /// a block, because the error may be transient.
     pub unreadable_is_corrupt: bool,
     /// Whether a corrupt checkpoint makes recovery fail with [`crate::OpenError::StateCorrupt`], without changing the
     /// disk. Otherwise the shard waits for a Raft snapshot, and its values in the log may be discarded.
@@ -176,7 +178,7 @@ pub struct Budgets {
 /// The longest value that can be stored inline.
 pub const INLINE_VALUE_BYTES_MAX: usize = 4096;
 
-/// Given an entry's kind and payload, returns where the keys and values that it puts are in the payload.
+/// Given an entry's kind and payload, returns the position in the payload of each key and value that the entry writes.
 pub type RegionsOf = fn(kind: u8, payload: &[u8]) -> Vec<KeyRegion>;
 
 /// A key and its value's region inside an entry's payload, in bytes from the payload's start.
@@ -195,9 +197,9 @@ pub struct KeyRegion {
 /// How compaction finds the live values of a segment. Tests force a specific method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LiveValueSearch {
-    /// Whichever is less work.
+    /// Use whichever of the other two methods needs less work.
     Cheaper,
-    /// Walk the index for slots that point there.
+    /// Walk the index to find the slots that point into the segment.
     ByIndex,
     /// Read the segment and look up the keys that were written there.
     BySegment,
@@ -304,8 +306,8 @@ pub struct RecoveredShard {
     pub hard_state: HardState,
     /// The checkpoint from which the index was loaded; `applied` is 0 if there was none yet.
     pub checkpoint: CheckpointMeta,
-    /// The terms of the entries after the checkpoint, run-length coded: each pair is the first index of a run and its
-    /// term.
+    /// The terms of the entries after the checkpoint. Each pair holds the first index of a sequence of entries with the
+    /// same term, and that term.
     pub terms: Vec<(Index, Term)>,
     /// The last entry, or `checkpoint.applied` if there is none after it.
     pub last_index: Index,
@@ -462,7 +464,7 @@ pub struct Extent {
 /// The location of a region of bytes: one extent, or several if it was written in chunks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Extents {
-    /// The usual case.
+    /// The region is contiguous, which is the usual case.
     One(Extent),
     /// The extents of a region that was written in chunks, in order; never empty.
     Many(Rc<[Extent]>),
@@ -548,8 +550,8 @@ impl SlotContent {
 pub struct Slot {
     /// The version with which the key was last changed; see [`crate::Store::apply_at`].
     pub version: Index,
-    /// The value's checksum ([`value_checksum`]). The log also stores it before the value, but that copy cannot detect
-    /// a lost or misdirected write that leaves an intact older value of the same key.
+    /// The value's checksum ([`value_checksum`]). The log also stores a checksum before the value, but only this copy
+    /// detects a lost or misdirected write that leaves an intact older value of the same key in place.
     pub checksum: u32,
     /// The value, or where it is.
     pub content: SlotContent,

@@ -30,9 +30,9 @@ const FACTOR_OF_ESTIMATE: f64 = 1.25;
 const OVERSHOOT: f64 = 2.0;
 /// The documented bound: the files take at most twice the live bytes, plus this many segments.
 const SEGMENTS_ABOVE: u64 = 4;
-/// Above this pressure no spare file is kept.
+/// No spare segment file is kept while [`Sizes::pressure`] is above this value.
 const PRESSURE_WITH_SPARES: f64 = 4.0;
-/// A segment with a larger share of live bytes is not worth collecting.
+/// A segment is not worth garbage-collecting if more than this share of its bytes is live.
 const LIVE_SHARE_MAX: f64 = 0.9;
 /// The minimum duty cycle of compaction while it has work.
 const URGENCY_MIN: f64 = 0.1;
@@ -46,8 +46,8 @@ const WRITE_DELAY_MAX: Duration = Duration::from_secs(4);
 const COPIES_SHARE: f64 = 1.0 / 32.0;
 /// The longest pause, so that compaction notices soon when the store is closed.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Walking an index is cheaper than reading its blocks at random if it has fewer than this many items per key to look
-/// up.
+/// A full walk of an index is cheaper than random lookups if the index has fewer than this many items for each key to
+/// look up.
 pub(super) const WALK_ITEMS_PER_KEY: u64 = 128;
 /// Examining one index item takes as long as reading this many bytes of a segment.
 const ITEM_BYTES: u64 = 256;
@@ -59,9 +59,9 @@ const WALK_SEGMENTS_MAX: u64 = 16;
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Sizes {
     pub(crate) segment: u64,
-    /// Segments in use, including the head but excluding the garbage-collected ones.
+    /// Bytes of the segments in use, including the head but excluding garbage-collected segments.
     pub(crate) used: u64,
-    /// Garbage-collected segments that cannot be reused yet.
+    /// Bytes of the garbage-collected segments that cannot be reused yet.
     pub(crate) leaving: u64,
     /// The part of `leaving` that readers have pinned.
     pub(crate) read: u64,
@@ -71,11 +71,11 @@ pub(crate) struct Sizes {
     /// Live bytes that were copied out of the garbage-collected segments. Copies from pinned segments count only on a
     /// full disk.
     pub(crate) copies: u64,
-    /// Spare segment files.
+    /// Bytes of the spare segment files.
     pub(crate) spare: u64,
     /// Estimated live bytes in the used segments.
     pub(crate) live: u64,
-    /// The most bytes by which `live` may be too high.
+    /// The maximum error by which `live` may overestimate the live bytes.
     pub(crate) uncertainty: u64,
     /// How large the log may grow, as a multiple of the bytes that are certainly live.
     pub(crate) factor: f64,
@@ -103,8 +103,9 @@ impl Sizes {
         base - self.taken_by_runs() as f64 + self.kept as f64
     }
 
-    /// The bytes of the allowed size that are charged to runs with inline values, if the log also has live values: at
-    /// most one segment. The runs count twice, because a merge writes its output before it deletes its inputs.
+    /// The part of the log's allowed size that is set aside for runs with inline values, in bytes. It is at most one
+    /// segment, and 0 unless the log also holds live values. The runs count twice, because a merge writes its output
+    /// before it deletes its inputs.
     fn taken_by_runs(&self) -> u64 {
         let live_min = self.live.saturating_sub(self.uncertainty);
         let most = live_min.saturating_sub(self.segment).min(self.segment);
@@ -136,13 +137,14 @@ impl Sizes {
     }
 
     fn urgency_at(&self, used: u64) -> f64 {
-        // Segments get cheaper to collect as they age, so start only close to the allowed size.
+        // An older segment has fewer live bytes to copy, so start garbage collection only when the log is close to its
+        // allowed size.
         let span = self.segment as f64 / 2.0 + self.live as f64 / 32.0;
         2.0 + (used as f64 - self.allowed()) / span
     }
 
-    /// Whether to checkpoint now in order to free segments. If checkpoints free most of the log, they start early
-    /// enough that no writer waits for them.
+    /// Whether to checkpoint now in order to free segments. In a log whose segments are freed mainly by checkpoints,
+    /// this becomes true early, so that no writer has to wait for a checkpoint.
     pub(crate) fn wants_checkpoints(&self) -> bool {
         let is_large = if self.uncovered() > 0 { self.pressure() >= 0.0 } else { self.pressure() > 1.0 };
         is_large || self.is_over() || self.needs_disk_space()
@@ -212,12 +214,13 @@ impl Overhead {
     }
 }
 
-/// Estimates how many bytes of older index layers are hidden by newer ones, from the results of full merges. Only a
-/// merge reveals whether a key in a newer layer is new or overwrites an older slot.
+/// Estimates how many bytes of older index layers are hidden by newer layers. The estimate is based on earlier full
+/// merges, because only a merge reveals whether a key in a newer layer is new or overwrites an older slot.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub(crate) struct Hidden {
-    /// `None` before the first full merge. Until then, each key is assumed to hide an average value of the oldest
-    /// layer. At worst, compaction then searches for dead bytes that do not exist.
+    /// The estimated bytes that each newer key hides; `None` before the first full merge. Until then, each key is
+    /// assumed to hide an average value of the oldest layer. At worst, compaction then searches for dead bytes that do
+    /// not exist.
     bytes_per_item: Option<f64>,
 }
 
@@ -263,7 +266,7 @@ impl Layers {
         self.hidden_max(newer.items) + self.inline_bytes_freed(newer.tombstones) + overwritten
     }
 
-    /// The bytes that the newer keys hide if each replaces a value of the same length.
+    /// Estimates the bytes that the newer keys hide, assuming that each replaces a value of the same length.
     fn replaced(&self) -> u64 {
         let tombstones = self.in_memory.tombstones + self.young.tombstones;
         self.in_memory.points_to + self.young.points_to + self.hidden_max(tombstones)
@@ -292,15 +295,17 @@ impl Hidden {
         }
     }
 
-    /// Estimates the bytes of the oldest layer that newer keys hide: the learned amount per key, capped by
-    /// [`Layers::replaced`]. Without the cap, many small values would be charged with the size of a few large ones.
+    /// Estimates the bytes of the oldest layer that newer keys hide. It uses the bytes per key seen in earlier merges,
+    /// capped by [`Layers::replaced`]. Without the cap, each of many small values would be assumed to hide as much as a
+    /// few large values did.
     pub(crate) fn estimate(&self, layers: Layers) -> u64 {
         let per_item = self.bytes_per_item.unwrap_or(layers.average());
         let shown = (layers.items_above() as f64 * per_item) as u64;
         shown.min(layers.replaced()).min(layers.oldest_bytes)
     }
 
-    /// By how much the estimate may be too low, if each newer key hides an average value of the oldest layer.
+    /// The number of bytes by which [`Hidden::estimate`] may be too low, assuming that each newer key hides at most an
+    /// average value of the oldest layer.
     pub(crate) fn uncertainty(&self, layers: Layers) -> u64 {
         layers.hidden_max(layers.items_above()).saturating_sub(self.estimate(layers))
     }
@@ -363,7 +368,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn spares_are_kept_for_reuse() {
+    fn small_log_keeps_freed_segments_as_spares() {
         // A log with few keys uses three segments, and then two of them are freed.
         let of = |used, live| Sizes { used: used * SEGMENT, ..sizes(0, live) };
         for live in [0, SEGMENT / 5, SEGMENT] {
@@ -409,7 +414,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn victim_has_the_fewest_live_bytes(live in proptest::collection::vec(0u64..SEGMENT + 1, 0..40)) {
+        fn garbage_collection_chooses_the_segment_with_the_fewest_live_bytes(
+            live in proptest::collection::vec(0u64..SEGMENT + 1, 0..40),
+        ) {
             let candidates: Vec<Candidate> = (1..).zip(&live)
                 .map(|(segment, live)| Candidate { segment: SegmentId(segment), live: *live })
                 .collect();
@@ -425,7 +432,7 @@ mod tests {
         }
 
         #[test]
-        fn pauses_are_bounded_and_fall_with_urgency(
+        fn compaction_pauses_are_bounded_and_shrink_as_urgency_grows(
             took in 0u64..10_000_000, bytes in 0u64..1 << 24, one in -1.0f64..3.0, other in -1.0f64..3.0,
         ) {
             let took = Duration::from_micros(took);
@@ -439,7 +446,7 @@ mod tests {
         }
 
         #[test]
-        fn urgency_grows_with_used_space(used in 1u64..1000, live in 0u64..1000) {
+        fn compaction_urgency_grows_with_the_log_size(used in 1u64..1000, live in 0u64..1000) {
             let (used, live) = (used * SEGMENT, live * SEGMENT);
             let now = sizes(used, live);
             prop_assert!(now.urgency() < sizes(used + SEGMENT, live).urgency());
@@ -456,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn indexes_are_walked_if_that_is_cheaper() {
+    fn compaction_walks_the_indexes_if_cheaper_than_reading_the_segment() {
         const SEGMENT: u64 = 64 << 20;
         let is_walked = |items, live, here| {
             is_walking_cheaper(items, live, Candidate { segment: SegmentId(1), live: here }, SEGMENT)
@@ -471,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn hidden_bytes_are_learned_and_bounded() {
+    fn estimate_of_overwritten_bytes_adapts_to_merge_results_up_to_a_cap() {
         let above = |items| Layers {
             young: Newer { items, points_to: items * (1 << 20) / 10_000, ..Newer::default() },
             oldest_items: 10_000,
@@ -526,7 +533,7 @@ mod tests {
                 live.retain(|id, count| *id == head || *count > 0);
                 let bytes = |slots: u64| slots * SEGMENT / SLOTS;
                 let used = live.len() as u64 * SEGMENT;
-                // The index overestimates the live bytes.
+                // Simulate an index that overestimates the live bytes.
                 let known = |slots: u64| ((bytes(slots) as f64) * shadowed) as u64;
                 let sizes = sizes(used, known(keys));
                 if sizes.urgency() <= 0.0 {
@@ -550,13 +557,13 @@ mod tests {
     }
 
     #[test]
-    fn uniform_overwrites_stay_within_twice_the_live_bytes() {
+    fn log_stays_within_twice_the_live_bytes_under_uniform_overwrites() {
         for (live, shadowed) in [(4, 1.0), (20, 1.0), (20, 1.25), (40, 1.2)] {
             let (amplification, used_max) = overwrite(live, 8, shadowed);
             println!(
                 "{live} live segments, estimated as {shadowed} times: written {amplification:.2} times, used {used_max}"
             );
-            // This does not count the two spare segments.
+            // `used_max` does not include the two spare segments.
             assert!(used_max <= 2 * live + 2, "{used_max} segments for {live}");
             assert!(amplification < 2.2);
         }

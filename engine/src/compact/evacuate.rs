@@ -45,8 +45,8 @@ const SLOT_BYTES: u64 = 32;
 /// Reads of values are coalesced across gaps of up to `GAP_BYTES_MAX`, into reads of up to `READ_BYTES_MAX`.
 const GAP_BYTES_MAX: u32 = 32 << 10;
 const READ_BYTES_MAX: u32 = 512 << 10;
-/// The bytes of values per write, and the longest record with several values. Both are small, so that compaction's
-/// batches delay other writes little.
+/// The bytes of values that compaction copies per write. The next constant limits the length of a record with several
+/// values. Both are small, so that compaction's batches barely delay other writes.
 const SLICE_BYTES: u64 = 512 << 10;
 const RECORD_BYTES_MAX: usize = 128 << 10;
 /// How many bytes of batches are scanned between two pauses.
@@ -57,7 +57,7 @@ const PAUSE_BYTES: u64 = 64 << 10;
 pub(super) enum Failure {
     /// The store is being closed.
     Closed,
-    /// The log does not accept the copies.
+    /// Writing the copies to the log failed.
     Log(LogError),
     /// An index cannot be read.
     Index(ShardId, ReadError),
@@ -87,7 +87,7 @@ pub(super) struct Outcome {
     /// The live bytes that the moved values accounted for, and the size of their copies in the log.
     pub(super) live_bytes: u64,
     pub(super) packed_bytes: u64,
-    /// The size of all copies, including those that became inline.
+    /// The total bytes of all copied values, including values that were moved into the index as inline values.
     pub(super) copied_bytes: u64,
     /// Corrupt values, which were not moved.
     pub(super) corruptions: Vec<CorruptionReport>,
@@ -97,16 +97,16 @@ pub(super) struct Outcome {
 pub(super) struct Pass<R: Runtime> {
     inner: Rc<Inner<R>>,
     victim: Candidate,
-    /// The next segment's first sequence number, if known. A scan that ends earlier has hit corruption.
+    /// The next segment's first sequence number, if known. A scan that ends before this number has hit corruption.
     end_sequence: Option<u64>,
-    /// Copies not yet written, with their originals.
+    /// The copied values that are not yet written to the log, each with its original, grouped by shard.
     packers: Vec<(ShardId, Packer, Vec<LiveValue>)>,
     packed_bytes: u64,
     outcome: Outcome,
     /// The log's estimated live bytes and their uncertainty, measured before the pass.
     live: (u64, u64),
-    /// When the current slice of work began. The next two fields hold the bytes that the slice has read and written,
-    /// now and at the last pause.
+    /// When the current slice of work began. `slice_bytes` counts the bytes that the slice has read and written, and
+    /// `bytes_at_pause` is that count at the last pause.
     slice_began: Instant,
     slice_bytes: u64,
     bytes_at_pause: u64,
@@ -351,7 +351,7 @@ impl<R: Runtime> Pass<R> {
         self.write().await
     }
 
-    /// Copies values that are close together.
+    /// Copies values that are stored close together in the segment.
     async fn copy_near(
         &mut self,
         start: u32,
@@ -393,7 +393,8 @@ impl<R: Runtime> Pass<R> {
                     Ok(())
                 }
                 Err(error) if self.is_current(&live).await? => Err(Failure::Value(error)),
-                // The value was overwritten meanwhile, and another of its segments was reused.
+                // This is not corruption: the value was overwritten meanwhile, and another segment that held part of it
+                // was reused.
                 Err(_) => Ok(()),
             },
         }
@@ -425,7 +426,7 @@ impl<R: Runtime> Pass<R> {
         Ok(())
     }
 
-    /// Adds a value to the copies to write.
+    /// Adds a copy of a value to the next write to the log.
     async fn pack(&mut self, live: LiveValue, value: &[u8]) -> Result<(), Failure> {
         let region: &[&[u8]] = &[&live.slot.checksum.to_le_bytes(), value];
         let length = live.slot.value_length() + u64::from(VALUE_CHECKSUM_BYTES);
@@ -510,7 +511,8 @@ impl<R: Runtime> Pass<R> {
         }
     }
 
-    /// Paces the pass: sleeps once `slice` bytes are done, and yields in between.
+    /// Paces the pass. Sleeps once it has processed `slice` bytes since the last sleep, and yields to other tasks in
+    /// between.
     async fn pace(&mut self, slice: u64) -> Result<(), Failure> {
         if self.inner.closed.get() {
             return Err(Failure::Closed);
@@ -558,7 +560,7 @@ fn items<R: Runtime>(inner: &Inner<R>, shards: &BTreeSet<ShardId>) -> u64 {
     shards.iter().filter_map(|shard| all.get(shard)).map(|shard| shard.index.items()).sum()
 }
 
-/// The shards with slots in this segment, in any layer.
+/// Returns the shards whose index has a slot that points into this segment, in any layer.
 fn holders<R: Runtime>(inner: &Inner<R>, segment: SegmentId) -> BTreeSet<ShardId> {
     let shards = inner.shards.borrow();
     let holders = shards.iter().filter(|(_, shard)| shard.index.holds(segment));

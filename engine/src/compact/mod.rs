@@ -22,7 +22,8 @@ use choose::{Candidate, Sizes};
 pub(crate) use choose::{Layers, Newer};
 use evacuate::{Failure, Outcome, Pass};
 
-/// The delay before a segment is retried after a failed pass, and after a pass that found corruption.
+/// The delay before garbage collection retries a segment after a failed pass. The next constant is the delay after a
+/// pass that found corruption.
 const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(5);
 const RETRY_AFTER_CORRUPTION: Duration = Duration::from_secs(60);
 /// The polling interval for events that send no notification: a view is dropped, or a retry delay ends.
@@ -42,9 +43,10 @@ pub(crate) struct Compaction {
     ends: BTreeMap<SegmentId, u64>,
     /// True if the log is too large because recovery still needs old segments.
     wants_checkpoint: bool,
-    /// True if the disk is nearly full, and garbage-collecting segments would free nothing.
+    /// True if runs should be merged, because the disk is nearly full and garbage-collecting segments would free
+    /// nothing.
     wants_merges: bool,
-    /// The space that small values take in the log, relative to their live bytes.
+    /// The ratio of the log space that small values take to their live bytes.
     overhead: choose::Overhead,
     /// Estimate of the old slots that newer layers of the indexes hide.
     pub(crate) hidden: choose::Hidden,
@@ -67,7 +69,7 @@ impl Compaction {
         self.requested.is_some()
     }
 
-    /// Ends the request for the segments before `end`, unless a later request has replaced it.
+    /// Marks the manual compaction of the segments before `end` as finished, unless a later request has replaced it.
     pub(crate) fn finish_request(&mut self, end: SegmentId) {
         self.requested.take_if(|requested| *requested == end);
     }
@@ -103,15 +105,16 @@ impl Compaction {
         Some(Sizes { used, leaving: 0, ..self.seen? })
     }
 
-    /// How many of the `wanted` spare segments to preallocate, with `used` bytes in segments. Spares count towards the
-    /// size limit, and near the limit writers wait for compaction anyway.
+    /// Returns how many of the `wanted` spare segments to preallocate while the segments in use take `used` bytes.
+    /// Spares count towards the log's size limit, and near that limit writers wait for compaction anyway.
     pub(crate) fn spares(&self, wanted: usize, used: u64) -> usize {
         let spares_max = self.seen_with(used).map_or(wanted, |seen| seen.spares_max());
         let is_pressed = self.pressure(used).is_some_and(|pressure| pressure > 1.0);
         wanted.min(spares_max).min(if is_pressed { 1 } else { wanted })
     }
 
-    /// How long to delay a write of `bytes`, with `used` bytes in segments. Compaction's own writes are exempt.
+    /// Returns how long to delay a write of `bytes` while the segments in use take `used` bytes. Compaction's own
+    /// writes are exempt.
     pub(crate) fn write_delay(&self, bytes: usize, used: u64) -> Duration {
         self.pressure(used).map_or(Duration::ZERO, |pressure| choose::write_delay(pressure, bytes))
     }
@@ -129,7 +132,7 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
             }
         }
         if is_waiting(&inner) {
-            // A notification and a timeout both lead to a new evaluation.
+            // Ignore the result: the loop measures the log again after both a notification and a timeout.
             let _ = timeout(&inner.runtime, POLL_INTERVAL, wake.notified()).await;
             // If this fails, the log is poisoned.
             let _ = inner.reclaim().await;
@@ -141,7 +144,8 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
 
 /// Measures the log and updates the write throttle. Returns the segment to garbage-collect, if one is due.
 pub(crate) async fn evaluate<R: Runtime>(inner: &Rc<Inner<R>>) -> (Option<Candidate>, Sizes) {
-    // Read the request first, so that a survey that began before a request cannot mark it as finished.
+    // Read the manual compaction request first, so that a measurement that began before the request cannot mark it as
+    // finished.
     let requested = inner.compaction.borrow().requested;
     learn_ends(inner).await;
     let (sizes, candidates) = survey(inner).await;
@@ -161,7 +165,8 @@ pub(crate) async fn evaluate<R: Runtime>(inner: &Rc<Inner<R>>) -> (Option<Candid
         }
         next.filter(|_| !sizes.has_enough_copies())
     });
-    // On a full disk, a segment with a few large values may qualify for garbage collection and still free no file.
+    // On a full disk, a segment with a few large values may qualify for garbage collection although collecting it would
+    // free no file.
     let wants_merges = sizes.is_disk_low && (worth.is_none() || !sizes.needs_disk_space());
     let wanted_merges = std::mem::replace(&mut compaction.wants_merges, wants_merges);
     if wants_merges && !wanted_merges {
@@ -180,8 +185,8 @@ fn is_waiting<R: Runtime>(inner: &Inner<R>) -> bool {
     !inner.compaction.borrow().not_before.is_empty() || inner.reclaiming.borrow().is_waiting()
 }
 
-/// Returns an upper bound of each segment's live bytes over all shards, an estimate of the bytes among them that newer
-/// slots hide, and the uncertainty of that estimate.
+/// Returns three values: an upper bound of each segment's live bytes over all shards, an estimate of how many of those
+/// bytes newer slots hide, and the uncertainty of that estimate.
 async fn live<R: Runtime>(inner: &Inner<R>) -> (BTreeMap<SegmentId, u64>, u64, u64) {
     let (mut live, mut hidden, mut uncertainty) = (BTreeMap::new(), 0, 0);
     let shards: Vec<ShardId> = inner.shards.borrow().keys().copied().collect();
@@ -199,7 +204,7 @@ async fn live<R: Runtime>(inner: &Inner<R>) -> (BTreeMap<SegmentId, u64>, u64, u
     (live, hidden, uncertainty)
 }
 
-/// Returns the log's sizes, given `live` bytes of which `uncertainty` may be dead.
+/// Returns the log's sizes, given an estimate of `live` bytes that may be too high by up to `uncertainty`.
 fn sizes<R: Runtime>(inner: &Inner<R>, (live, uncertainty): (u64, u64)) -> Sizes {
     let segment = u64::from(inner.segment_bytes());
     let kept = inner.kept_segments() * segment;
@@ -243,8 +248,8 @@ async fn survey<R: Runtime>(inner: &Inner<R>) -> (Sizes, Vec<Candidate>) {
     for segment in segments.used.keys().copied().filter(|segment| !inner.is_evacuated(*segment)) {
         let live = compaction.overhead.apply(live.get(&segment).copied().unwrap_or(0));
         total += live;
-        // A segment without live bytes is reused without a pass. Skip one with part of an unfinished installation or
-        // payload, because slots may soon point into it.
+        // A segment without live bytes is reused without garbage collection. Also skip a segment that holds part of an
+        // unfinished snapshot installation or payload, because slots may soon point into it.
         let is_open = inner.staged.is_pinned(segment) || unfinished.contains(&segment);
         if segment < oldest && live > 0 && !is_open && !compaction.not_before.contains_key(&segment) {
             candidates.push(Candidate { segment, live });
@@ -254,7 +259,7 @@ async fn survey<R: Runtime>(inner: &Inner<R>) -> (Sizes, Vec<Candidate>) {
     (sizes(inner, (everything.saturating_sub(hidden).min(total), uncertainty)), candidates)
 }
 
-/// Caches the sequence number that follows each segment, while the next segment's header still exists.
+/// Caches the sequence number of the batch that follows each segment, while the next segment's header still exists.
 async fn learn_ends<R: Runtime>(inner: &Inner<R>) {
     let unknown: Vec<(SegmentId, SegmentFile<R>)> = {
         let segments = inner.segments.borrow();
@@ -307,11 +312,11 @@ async fn evacuate<R: Runtime>(inner: &Rc<Inner<R>>, victim: Candidate, live: (u6
     inner.compaction.borrow_mut().not_before.insert(segment, inner.runtime.now() + retry_after);
 }
 
-/// Removes spare segment files beyond those needed soon.
+/// Deletes the spare segment files that will not be needed soon.
 async fn trim<R: Runtime>(inner: &Rc<Inner<R>>, before: Sizes) {
     while inner.poisoned().is_none() {
         let now = sizes(inner, (before.live, before.uncertainty));
-        // Another log on the same disk may need the space more.
+        // Keep fewer spares on a nearly full disk, because another log on that disk may need the space.
         let spares = if now.is_over() || now.is_disk_low { inner.spares_wanted() } else { usize::MAX };
         let spares = spares.min(now.spares_max());
         let file = {

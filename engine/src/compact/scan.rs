@@ -18,7 +18,7 @@ pub(super) struct SegmentScan<R: Runtime> {
     file: SegmentFile<R>,
     segment: SegmentId,
     nonce: u64,
-    /// The offset of the next batch. The next field is its sequence number.
+    /// The offset of the next batch. The next field holds that batch's sequence number.
     position: u32,
     sequence: u64,
     end: u32,
@@ -128,7 +128,7 @@ pub(super) enum Assembled {
     Whole(Bytes),
     /// More chunks are to come.
     More,
-    /// Earlier chunks are in another segment.
+    /// The payload cannot be assembled, because its earlier chunks are in another segment.
     Headless,
 }
 

@@ -52,7 +52,7 @@ impl Key {
         }
     }
 
-    /// Memory that a key takes beyond its own size.
+    /// The heap memory that a key takes in addition to the `Key` itself, in bytes.
     pub(super) fn heap_bytes(key: &[u8]) -> usize {
         if key.len() <= SHORT_BYTES_MAX { 0 } else { key.len() }
     }
@@ -90,8 +90,8 @@ impl Ord for Key {
     }
 }
 
-/// Two integers that sort like the short key, and compare without a call to `memcmp`. Keys whose padded bytes are equal
-/// differ only in trailing zeros, so the length decides.
+/// Returns two integers that sort in the same order as the short key, and can be compared without `memcmp`. Keys with
+/// equal padded bytes differ only in trailing zeros, so their lengths decide the order.
 #[inline]
 fn rank(bytes: &[u8; SHORT_BYTES_MAX], length: u8) -> (u128, u64) {
     let first = bytes.first_chunk().expect("a short key has 23 bytes");

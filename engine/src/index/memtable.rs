@@ -30,15 +30,16 @@ use crate::range::Direction;
 use crate::run::Entry;
 use crate::types::{Extent, Extents, SegmentId, SlotContent};
 
-/// How many old versions are handled immediately when a view is dropped.
+/// How many of a view's old versions are freed or passed to an older view immediately when the view is dropped.
 const RELEASED_AT_ONCE: usize = 256;
-/// How many old versions of dropped views each write handles. A write adds at most one version, so the backlog shrinks.
+/// How many old versions of dropped views each write frees or passes to an older view. A write adds at most one
+/// version, so the backlog shrinks.
 const RELEASED_PER_WRITE: usize = 8;
 
 /// The memory per key, excluding a long key's bytes: the key and its newest version, plus one sixth for the tree's
 /// nodes.
 const KEY_COST: usize = (size_of::<Key>() + size_of::<Newest>()) * 7 / 6;
-/// An old version's memory: the version, and its key in the owner's list.
+/// The memory that one old version takes, including its key in the owning view's list.
 const OLD_VERSION_COST: usize = size_of::<OldVersion>() + size_of::<Key>();
 
 /// The size of an `Rc`'s reference counts.
@@ -61,7 +62,7 @@ struct OldVersion {
     entry: Stored,
 }
 
-/// The open views of one sequence number.
+/// The open views that share one sequence number.
 #[derive(Default)]
 struct ViewGroup {
     views: usize,
@@ -82,10 +83,10 @@ struct State {
     old_versions: BTreeMap<Key, Vec<OldVersion>>,
     /// The sequence number of the next writes, which is higher than that of any view.
     now: Sequence,
-    /// Whether something was written at `now`.
+    /// Whether any write has used the sequence number `now`.
     written: bool,
     view_groups: BTreeMap<Sequence, ViewGroup>,
-    /// Old versions whose owner was dropped, with that owner's sequence number.
+    /// Old versions whose owning view was dropped, each with that view's sequence number.
     released: VecDeque<(Sequence, Key)>,
     bytes: usize,
     /// The bytes of the keys and values in `newest`, excluding tombstones.
@@ -93,7 +94,7 @@ struct State {
     tombstones: usize,
     /// The keys whose newest value has several extents.
     large: BTreeSet<Key>,
-    /// The log bytes that this memtable's versions point to, by segment. No entry is 0.
+    /// The log bytes that this memtable's versions point to, by segment. Segments with 0 bytes are omitted.
     segments: BTreeMap<SegmentId, u64>,
 }
 
@@ -117,7 +118,7 @@ impl Memtable {
         }
     }
 
-    /// The time at which a key in this memtable was first found to hide a corrupt value in a run, if any was.
+    /// When a key in this memtable was first found to hide a corrupt value in a run; `None` if that has not happened.
     pub(super) fn hides_corruption_since(&self) -> Option<Instant> {
         self.hides_corruption_since.get()
     }
@@ -144,7 +145,7 @@ impl Memtable {
     /// What this memtable holds for a key now.
     pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
         let state = self.state.borrow();
-        // Short keys compare faster than slices.
+        // Look up a short key as a `Key`, which compares faster than a slice.
         let newest = Key::short(key).map_or_else(|| state.newest.get(key), |short| state.newest.get(&short));
         newest.map(|newest| newest.entry.to_entry())
     }
@@ -160,7 +161,8 @@ impl Memtable {
         self.state.borrow().data_bytes
     }
 
-    /// The next keys of a walk, as of `sequence`, or their current entries if that is `None`.
+    /// Returns the next keys of a walk with their entries as of `sequence`, or with their current entries if `sequence`
+    /// is `None`.
     pub(super) fn slice(&self, walk: Walk<'_>, sequence: Option<Sequence>) -> Slice {
         let state = self.state.borrow();
         match walk.direction {
@@ -217,7 +219,7 @@ impl Memtable {
         self.state.borrow().tombstones
     }
 
-    /// How many versions exist only for old views.
+    /// How many overwritten versions are retained for older views.
     #[cfg(test)]
     pub(super) fn old_version_count(&self) -> usize {
         self.state.borrow().old_versions.values().map(Vec::len).sum()
@@ -351,7 +353,8 @@ impl State {
             let position = list.partition_point(|version| version.until <= gone);
             let version = &list[position];
             assert!(version.since <= gone, "the owner of a version sees it");
-            // No view exists between `gone` and `until`: the owner was the newest, and later views see later versions.
+            // Only older views can need this version. The dropped view `gone` was the newest one that saw it, and views
+            // from `until` on see a later version.
             if let Some((_, group)) = self.view_groups.range_mut(version.since..gone).next_back() {
                 group.owned.push(key);
                 continue;

@@ -54,7 +54,8 @@ pub(crate) fn young_bytes_max(base: &RunRecord) -> u64 {
     if holds_values(base) { base.length } else { young_bytes_least(base) }
 }
 
-/// Like [`young_bytes_max`], for when disk space matters more than write amplification.
+/// Like [`young_bytes_max`], but always returns the low limit. Used when disk space matters more than write
+/// amplification.
 pub(crate) fn young_bytes_least(base: &RunRecord) -> u64 {
     base.length / BASE_SHARE
 }
@@ -103,7 +104,7 @@ enum Layer<R: Runtime> {
 struct MemtableWalk {
     from: Bound<Bytes>,
     direction: Direction,
-    /// The size of the next slice.
+    /// The maximum number of keys in the next slice that is read from the memtable.
     steps_max: usize,
     items: std::vec::IntoIter<(Bytes, Entry)>,
     exhausted: bool,
@@ -193,12 +194,12 @@ impl<R: Runtime> LayerCursor<R> {
 /// yields periodically, and must not be used after an error.
 pub(crate) struct MergeCursor<R: Runtime> {
     runtime: R,
-    /// Newest first.
+    /// The cursors of the merged layers, newest first.
     sources: Vec<LayerCursor<R>>,
     /// The direction of this cursor and of all its sources.
     direction: Direction,
     steps: usize,
-    /// The position in `sources` of the layer that gave the last key of [`MergeCursor::next`].
+    /// The position in `sources` of the layer that supplied the key which [`MergeCursor::next`] returned last.
     at: usize,
 }
 
@@ -274,7 +275,7 @@ pub(crate) struct RunTarget<'a, R: Runtime> {
     pub(crate) identity: RunIdentity,
     /// All runs that are older than the new one. A tombstone is dropped unless one of them may hold its key.
     pub(crate) below: &'a [Rc<Run<R>>],
-    /// Keys below this one are left out. Empty, except in a secondary space that was trimmed.
+    /// Keys below this one are left out of the new run. Empty, except in a secondary space that was trimmed.
     pub(crate) floor: &'a [u8],
 }
 

@@ -48,8 +48,8 @@ pub(crate) use view::{IndexView, PageLimits, Prefetched};
 /// If there are more frozen memtables than this, they are combined into one.
 const FROZEN_MAX: usize = 8;
 
-/// Identifies the contents of an index's runs. It changes whenever a lookup in the runs may have a different result:
-/// with each flush, but not with a merge. It is unique across indexes.
+/// Identifies the contents of an index's runs. It changes with each flush, because lookups in the runs may then have
+/// different results. A merge does not change it. It is unique across indexes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Generation {
     index: u64,
@@ -79,14 +79,14 @@ pub(crate) struct ShardIndex<R: Runtime> {
     runtime: R,
     epochs: Rc<Epochs>,
     active: Rc<Memtable>,
-    /// Newest first.
+    /// The frozen memtables, newest first.
     frozen: Rc<[Rc<Memtable>]>,
-    /// Newest first.
+    /// The index's runs, newest first.
     runs: Rc<[Rc<Run<R>>]>,
     generation: Generation,
     known: PrefetchCache,
     skips: SkipTotals,
-    /// Since when the memtables have held tombstones; `None` if no key was deleted since the last flush.
+    /// When the oldest tombstone in the memtables was written; `None` if no key was deleted since the last flush.
     deleting_since: Option<Instant>,
 }
 
@@ -192,7 +192,7 @@ impl<R: Runtime> ShardIndex<R> {
         }
     }
 
-    /// The time at which a memtable was first found to hide a corrupt value in the runs, if any was.
+    /// When a memtable was first found to hide a corrupt value in the runs; `None` if that has not happened.
     pub(crate) fn hides_corruption_since(&self) -> Option<Instant> {
         self.memtables().filter_map(|memtable| memtable.hides_corruption_since()).min()
     }
@@ -209,7 +209,7 @@ impl<R: Runtime> ShardIndex<R> {
         )
     }
 
-    /// Changes with each flush; see [`Generation`].
+    /// Returns the index's current [`Generation`], which changes with each flush.
     pub(crate) fn generation(&self) -> Generation {
         self.generation
     }
@@ -251,8 +251,8 @@ impl<R: Runtime> ShardIndex<R> {
         frozen
     }
 
-    /// Combines the frozen memtables if failed checkpoints have left too many. Each would slow down lookups and become
-    /// a separate run.
+    /// Combines the frozen memtables into one if failed checkpoints have left too many. Each of them would slow down
+    /// lookups and become a separate run.
     pub(crate) fn join_frozen(&mut self) {
         if self.frozen.len() <= FROZEN_MAX {
             return;
@@ -296,8 +296,9 @@ impl<R: Runtime> ShardIndex<R> {
         self.runs = newer.iter().chain(new.iter()).chain(older).cloned().collect();
     }
 
-    /// The positions in [`ShardIndex::runs`] of the runs to merge now, if any. The output must fit into `free_bytes`;
-    /// if a full merge does not, a merge of young runs may. With `is_short`, overwritten values are dropped sooner.
+    /// Returns the positions in [`ShardIndex::runs`] of the runs to merge now, if any. The output must fit into
+    /// `free_bytes`; if a full merge does not fit, a merge of young runs may be chosen instead. `is_short` means that
+    /// disk space is low, so overwritten values are dropped sooner.
     pub(crate) fn merge_due(&self, free_bytes: u64, is_short: bool) -> Option<Range<usize>> {
         let sizes: Vec<u64> = self.runs.iter().map(|run| run.record().length).collect();
         let fits = |range: &Range<usize>| sizes[range.clone()].iter().sum::<u64>() <= free_bytes;
@@ -323,7 +324,7 @@ impl<R: Runtime> ShardIndex<R> {
         self.tombstone_merge_due(u64::MAX) != before
     }
 
-    /// Whether the tombstones in the memtables call for a checkpoint; see [`tombstones`].
+    /// Whether the tombstones in the memtables make a checkpoint due; see [`tombstones`].
     pub(crate) fn is_tombstone_checkpoint_due(&self, now: Instant) -> bool {
         let Some(since) = self.deleting_since else { return false };
         let memtables = self.memtable_counts();
@@ -391,7 +392,7 @@ impl<R: Runtime> ShardIndex<R> {
         !self.runs.iter().any(|run| run.is_corrupt())
     }
 
-    /// Newest first.
+    /// Returns the index's runs, newest first.
     pub(crate) fn runs(&self) -> &[Rc<Run<R>>] {
         &self.runs
     }

@@ -28,7 +28,8 @@ impl<R: Runtime> ShardIndex<R> {
         })
     }
 
-    /// Like [`Self::bytes_estimate`], but a layer without a sample counts in full, so that the estimate errs high.
+    /// Like [`Self::bytes_estimate`], but counts a layer without a sample as entirely live, so the result may be too
+    /// high instead of too low.
     fn bytes_estimate_high(&self) -> u64 {
         let in_memtables: u64 = self.memtables().map(|memtable| memtable.data_bytes()).sum();
         let is_hidden = |key: &[u8]| self.memtables().any(|memtable| memtable.contains(key));
@@ -36,7 +37,8 @@ impl<R: Runtime> ShardIndex<R> {
         in_memtables + live.sum::<u64>()
     }
 
-    /// Returns the runs from the newest up to and including the first one without a checked sample.
+    /// Returns the runs from the newest up to and including the first one whose sample is missing or not yet checked
+    /// against newer runs.
     fn unchecked_run(&self) -> Option<&[Rc<Run<R>>]> {
         let position = self.runs.iter().position(|run| !run.has_checked_sample())?;
         Some(&self.runs[..=position])
@@ -44,14 +46,15 @@ impl<R: Runtime> ShardIndex<R> {
 }
 
 impl<R: Runtime> Store<R> {
-    /// Like [`Store::data_bytes`], but overestimates where that function underestimates. Use it to check for disk
+    /// Like [`Store::data_bytes`], but overestimates the size if a run has no sample yet. Use it to check for disk
     /// space.
     pub fn data_bytes_high(&self, shard: ShardId) -> u64 {
         self.with(shard, |state| state.index.bytes_estimate_high()).unwrap_or(0)
     }
 
-    /// Completes the samples on which [`Store::data_bytes`] is based: those of runs that were opened at the start,
-    /// installed, or merged during a checkpoint. Call it regularly. It reads nothing if no sample is missing.
+    /// Takes the missing run samples that [`Store::data_bytes`] needs. A run lacks one if it was opened at startup,
+    /// installed from a snapshot, or merged during a checkpoint. Call this regularly. It reads nothing if no sample is
+    /// missing.
     pub async fn sample_runs(&self) {
         let shards: Vec<_> = self.inner.shards.borrow().keys().copied().collect();
         for shard in shards {
@@ -70,7 +73,7 @@ impl<R: Runtime> Store<R> {
     }
 }
 
-/// Removes the keys that `newer` runs hide from the sample of `run`. A key that cannot be read counts as live.
+/// Removes from the sample of `run` every key that a `newer` run hides. A key that cannot be read counts as live.
 async fn check_sample<R: Runtime>(run: &Run<R>, keys: Vec<Box<[u8]>>, newer: &[Rc<Run<R>>]) {
     let mut hidden = BTreeSet::new();
     for key in keys {

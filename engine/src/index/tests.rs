@@ -51,7 +51,7 @@ enum Step {
     Touch,
     /// Looks a key up; a later step relocates it.
     LookUp(u8),
-    /// Relocates what was looked up.
+    /// Relocates the value that an earlier step looked up.
     Relocate,
     Freeze,
     Flush,
@@ -91,7 +91,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// An index, and what it should contain.
+/// An index under test, with a model of its expected contents.
 struct Bench<R: Runtime> {
     runtime: R,
     directory: PathBuf,
@@ -378,7 +378,7 @@ proptest! {
 
     /// After any sequence of steps, the index equals the model, and each view equals the model at its creation.
     #[test]
-    fn index_matches_a_map(steps in proptest::collection::vec(step(), 1..160)) {
+    fn index_behaves_like_a_reference_map(steps in proptest::collection::vec(step(), 1..160)) {
         simulate(|runtime| async move {
             let mut bench = Bench::new(runtime.clone()).await;
             for step in steps {
@@ -446,7 +446,7 @@ proptest! {
 }
 
 #[test]
-fn a_hot_key_has_one_version() {
+fn memtable_keeps_only_one_version_of_a_frequently_overwritten_key() {
     let memtable = Rc::new(Memtable::new());
     let view = MemtableView::new(&memtable);
     memtable.set(b"hot", Entry::Put(slot(1, 1)));
@@ -551,8 +551,9 @@ fn write_amplification(flushes: u64, flush_bytes: u64, distinct: u64, share: u64
 }
 
 #[test]
-fn write_amplification_is_bounded() {
-    // Each case is an index that grows to this many flushes, and then receives 20 times as much data.
+fn merge_policy_bounds_write_amplification() {
+    // Each case has an index size in flushes, and a limit on the write amplification. The index grows to that size, and
+    // then receives 20 times as much data.
     let pointers = [(1, 3.0), (16, 5.0), (64, 6.0), (256, 7.0), (1024, 8.0)].map(|case| (4, case));
     let values = [(1, 3.0), (16, 4.0), (64, 4.0), (256, 5.0), (1024, 7.0)].map(|case| (1, case));
     for (share, (size, at_most)) in pointers.into_iter().chain(values) {
@@ -564,9 +565,9 @@ fn write_amplification_is_bounded() {
 }
 
 proptest! {
-    /// Merging terminates, and leaves few runs, of which the young ones are small.
+    /// Repeated merging terminates. It leaves few runs, and the young runs are small.
     #[test]
-    fn merging_terminates(sizes in proptest::collection::vec(1u64..1 << 40, 0..40)) {
+    fn repeated_merging_terminates_with_few_runs(sizes in proptest::collection::vec(1u64..1 << 40, 0..40)) {
         let mut runs = sizes;
         let mut merges = 0;
         let before = runs.len();

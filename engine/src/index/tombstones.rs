@@ -27,8 +27,8 @@ pub(super) const CHECKPOINT_DELAY: Duration = Duration::from_secs(10);
 
 /// Layers are dense if they have at least one tombstone per this many values.
 const PUTS_PER_TOMBSTONE: u64 = 4;
-/// Fewer tombstones than this do not justify the disk flushes of a new run, unless they hide [`HIDDEN_BYTES_MIN`] of
-/// the log.
+/// The fewest tombstones that justify the disk flushes of a new run. Fewer are enough only if they hide
+/// [`HIDDEN_BYTES_MIN`] bytes of the log.
 const TOMBSTONES_MIN: u64 = 256;
 const HIDDEN_BYTES_MIN: u64 = 1 << 20;
 
@@ -40,14 +40,14 @@ const SKIPS_PER_RUN: u64 = 128 << 10;
 /// Item counts over some layers of an index. A key counts once for each layer that has it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Counts {
-    /// Values and tombstones.
+    /// The number of values and tombstones.
     pub(crate) items: u64,
     /// The number of tombstones; at most `items`.
     pub(crate) tombstones: u64,
 }
 
 impl Counts {
-    /// The items that are values.
+    /// The number of items that are values and not tombstones.
     pub(crate) fn puts(self) -> u64 {
         self.items - self.tombstones
     }
@@ -111,7 +111,8 @@ impl Skipped {
     }
 }
 
-/// The tombstones that scans of one index have skipped, counted towards each kind of rewrite.
+/// Counts of the tombstones that scans of one index have skipped, with one count for each kind of checkpoint or merge
+/// that they can trigger.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct SkipTotals {
     /// Tombstones skipped in memtables since the last checkpoint.
@@ -139,26 +140,26 @@ mod tests {
     }
 
     #[test]
-    fn tombstones_do_not_hide_the_values_of_their_own_memtable() {
+    fn key_estimate_subtracts_memtable_tombstones_only_from_older_layers() {
         assert_eq!(counts(0, 0).keys_estimate_below(counts(100, 100)), 100);
         assert_eq!(counts(1_000, 200).keys_estimate_below(counts(50, 100)), 750);
     }
 
     #[test]
-    fn one_tombstone_for_four_values_is_dense() {
+    fn density_threshold_is_one_tombstone_per_four_values() {
         assert!(counts(40_000, 10_000).is_dense(|| 0));
         assert!(!counts(40_000, 9_999).is_dense(|| u64::MAX));
     }
 
     #[test]
-    fn few_tombstones_are_dense_only_if_they_hide_large_values() {
+    fn a_few_tombstones_trigger_a_merge_only_if_they_hide_large_values() {
         assert!(!counts(10, 10).is_dense(|| 10 * 1_000));
         assert!(counts(10, 10).is_dense(|| 10 << 20));
         assert!(!counts(1, 200).is_dense(|| 100_000), "they cannot hide more than there is");
     }
 
     #[test]
-    fn larger_layers_need_more_skips() {
+    fn larger_layers_need_more_skipped_tombstones_to_trigger_a_rewrite() {
         assert!(counts(0, 100).is_paid_for_by(200_000));
         assert!(!counts(1_000_000, 100).is_paid_for_by(200_000));
     }

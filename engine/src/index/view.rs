@@ -21,7 +21,7 @@ use crate::types::{SegmentId, Slot};
 /// How many lookups of one call may read at the same time.
 const READS_AT_ONCE: usize = 16;
 
-/// How many tombstones a bounded page skips at most.
+/// The most tombstones that a page with [`PageLimits::bounded`] skips.
 const PAGE_TOMBSTONES_MAX: u64 = 4096;
 
 /// The limits at which a page of a scan ends.
@@ -32,12 +32,13 @@ pub(crate) struct PageLimits {
 }
 
 impl PageLimits {
-    /// Ends a page only after `items_max` items, so a shorter page is the last.
+    /// Limits that end a page only after `items_max` items, so a shorter page is the last one.
     pub(crate) fn items(items_max: usize) -> Self {
         Self { items_max, tombstones_max: u64::MAX }
     }
 
-    /// Also ends a page after [`PAGE_TOMBSTONES_MAX`] tombstones, which bounds its work.
+    /// Limits that end a page after `items_max` items or [`PAGE_TOMBSTONES_MAX`] skipped tombstones, which bounds the
+    /// work per page.
     pub(crate) fn bounded(items_max: usize) -> Self {
         assert!(items_max > 0, "a page must make progress");
         Self { items_max, tombstones_max: PAGE_TOMBSTONES_MAX }
@@ -50,7 +51,7 @@ pub(crate) struct Prefetched<T> {
     pub(super) items: Vec<(Bytes, Option<T>)>,
 }
 
-/// A fixed state of the index; see the module. Its futures may be dropped.
+/// A point-in-time view of the index; see the module. Its async methods may be cancelled.
 pub(crate) struct IndexView<R: Runtime> {
     runtime: R,
     active: MemtableView,
@@ -92,7 +93,7 @@ impl<R: Runtime> IndexView<R> {
         self.generation
     }
 
-    /// The size of its memtables, in bytes.
+    /// The size of the view's memtables, in bytes.
     pub(crate) fn memtable_bytes(&self) -> usize {
         let frozen = self.frozen.iter().map(|memtable| memtable.bytes()).sum::<usize>();
         self.active.memtable().bytes() + frozen
@@ -202,9 +203,9 @@ impl<R: Runtime> IndexView<R> {
         self.merged(from, Direction::Forward, runs)
     }
 
-    /// Prepares the first stage of a scan from `start` to `end`: a cursor over the layers that may hold `start`, and
-    /// the key at which the next run begins, if that is before `end`. The cursor is valid only below that key. So a
-    /// scan of many runs with disjoint keys reads only those that it reaches.
+    /// Prepares the first stage of a scan from `start` to `end`. Returns a cursor over the layers that may hold
+    /// `start`, and the key at which the next run begins, if that is before `end`. The cursor is valid only below that
+    /// key. Scanning in stages means that a scan over many runs with disjoint keys reads only the runs that it reaches.
     pub(crate) fn scan_stage(&self, start: &[u8], end: Option<&[u8]>) -> (MergeCursor<R>, Option<&[u8]>) {
         let later = self.runs.iter().map(|run| run.first_key()).filter(|first| *first > start);
         let next = later.min().filter(|first| end.is_none_or(|end| *first < end));

@@ -14,7 +14,7 @@ use crate::inspect::segment::LogContext;
 use crate::inspect::source::{ReadAt, Window};
 use crate::types::{Index, LogId, ShardId, Term};
 
-/// Longest content that is decoded; Krita writes nothing nearly as long.
+/// The size limit for decoding a checkpoint's content. Valid content is far shorter.
 const CONTENT_BYTES_MAX: usize = 256 << 20;
 
 /// A checkpoint file's contents and problems.
@@ -47,9 +47,9 @@ pub struct MetaSummary {
     pub term: Term,
     /// The ownership generation.
     pub generation: u64,
-    /// The membership as written; the node can decode it.
+    /// The encoded membership, which only the node can decode.
     pub configuration: Bytes,
-    /// Length of the state machine's part in bytes.
+    /// Length of the state machine's metadata in bytes.
     pub machine_bytes: u64,
 }
 
@@ -104,7 +104,8 @@ pub fn inspect_checkpoint(
     Ok(report)
 }
 
-/// The file's expected identity, from its name and its log, or else from its first block.
+/// Returns the file's expected identity. It comes from the file name and the log's context if possible, and otherwise
+/// from the file's first block.
 fn identity(head: &[u8], name: &str, context: LogContext) -> (LogId, ShardId, u64) {
     let mut reader = ByteReader::new(head.get(14..).unwrap_or(&[]));
     let log = LogId(reader.u16().unwrap_or(0));

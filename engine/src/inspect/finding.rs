@@ -3,7 +3,7 @@
 /// The severity of a finding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Severity {
-    /// Nothing is lost, and recovery ignores it: a torn tail, or bytes that nothing refers to.
+    /// A harmless finding that recovery ignores, such as a torn tail or bytes that nothing refers to. No data is lost.
     Notice,
     /// Written bytes are missing or corrupt. Recovery or a read would fail on them.
     Corruption,
@@ -36,7 +36,7 @@ pub struct Findings {
 }
 
 impl Findings {
-    /// Keeps a finding, or counts it if there are too many.
+    /// Stores a finding. If too many are already stored, only counts it.
     pub fn add(&mut self, finding: Finding) {
         let count = match finding.severity {
             Severity::Corruption => &mut self.corruptions,

@@ -14,7 +14,7 @@ use crate::run::inspect::{RunItem, RunReport, inspect_run};
 use crate::segment::SegmentHeader;
 use crate::types::{Extent, SegmentId, ShardId, Slot, Space};
 
-/// The known extent of the chain of batches.
+/// The first and last segment and batch of a log's chain of batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChainSummary {
     /// The oldest segment that exists.
@@ -53,8 +53,9 @@ pub struct LogReport {
     pub findings: Findings,
 }
 
-/// Checks a log's directory by the rules of recovery, and continues past corruption. `nonce` overrides the manifest's,
-/// in case that is lost. `visit` is called with every valid batch and record in log order.
+/// Checks a log's directory by the rules of recovery, and continues past corruption. `nonce` overrides the nonce in the
+/// manifest, so that a log with a lost manifest can be read. `visit` is called with every valid batch and record in log
+/// order.
 ///
 /// # Errors
 /// If reading or `visit` fails.
@@ -174,8 +175,8 @@ impl LogReport {
         Ok(())
     }
 
-    /// Checks each segment's end against the next segment, and the newest one's against all other files. These are
-    /// rules 5 and 6 of recovery.
+    /// Checks that each segment ends where the next one begins, and that no other file has a batch after the end of the
+    /// newest segment. These are rules 5 and 6 of recovery.
     fn check_chain(&mut self) {
         let findings = &mut self.findings;
         let used: Vec<&SegmentSummary> =
@@ -215,7 +216,8 @@ impl LogReport {
         });
     }
 
-    /// Checks that each shard's replay segment exists, and every segment from the oldest of those to the newest.
+    /// Checks that each shard's replay segment exists, and that no segment is missing between the oldest replay segment
+    /// and the newest segment.
     fn check_references(&mut self) {
         let Some(manifest) = &self.manifest else { return };
         let generations: BTreeMap<SegmentId, &SegmentSummary> = self
@@ -402,7 +404,7 @@ fn check_succession(before: &SegmentSummary, after: &SegmentSummary, findings: &
     }
     let torn = before.torn.clone();
     if before.segment.0.checked_add(1) != Some(after.segment.0) {
-        // The segments in between were reused, so this one's true end is unknown.
+        // The segments between these two were reused, so the true end of the earlier one is unknown.
         if let Some(what) = torn {
             let what = format!("{what}: torn or corrupt; the next segment no longer exists");
             findings.notice(name, before.end, what);

@@ -19,7 +19,7 @@ use crate::manifest::{
 use crate::manifest_record::Contents;
 use crate::types::{HardState, Index, LogId, ReplicaId, SegmentId, ShardId, Space, Term};
 
-/// Longest frame that is read; Krita writes nothing nearly as long.
+/// The size limit for reading a frame. Valid frames are far shorter.
 const FRAME_BYTES_MAX: usize = 256 << 20;
 
 /// What the manifest records of a shard.
@@ -37,11 +37,11 @@ pub struct ShardSummary {
     pub term: Term,
     /// The hard state as of `hard_state_sequence`.
     pub hard_state: HardState,
-    /// A durable batch. `hard_state` reflects all hard-state records up to this batch.
+    /// The sequence number of a durable batch. `hard_state` reflects all hard-state records up to this batch.
     pub hard_state_sequence: u64,
     /// The first batch that may hold a record which the shard still needs.
     pub replay_sequence: u64,
-    /// The segment with that batch, or an earlier one.
+    /// The segment that holds batch `replay_sequence`, or an earlier segment.
     pub replay_segment: SegmentId,
     /// Where the checkpoint's metadata is.
     pub checkpoint: CheckpointSummary,
@@ -73,14 +73,14 @@ pub struct RunSummary {
 /// Where the metadata of a shard's checkpoint is.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CheckpointSummary {
-    /// In the manifest.
+    /// The metadata is stored in the manifest.
     Inline {
         /// Length of the membership in bytes.
         configuration_bytes: u64,
-        /// Length of the state machine's part in bytes.
+        /// Length of the state machine's metadata in bytes.
         machine_bytes: u64,
     },
-    /// In a file.
+    /// The metadata is stored in a separate file.
     File {
         /// Its name.
         file: String,
@@ -130,7 +130,7 @@ impl From<&ShardRecord> for ShardSummary {
     }
 }
 
-/// One change in a frame that concerns a shard.
+/// A change to one shard, from a manifest frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChangeInfo {
     /// "put", "advance", "remove", "runs", "suspect" or "trusted".
@@ -207,7 +207,7 @@ pub struct ManifestReport {
     pub length: u64,
     /// The log's identity, from the first valid frame.
     pub identity: Option<LogIdentityInfo>,
-    /// The first frame is valid. Recovery uses such a file if it has the highest number.
+    /// True if the first frame is valid. Recovery uses the valid file with the highest number.
     pub is_valid: bool,
     /// How many valid frames are in the chain.
     pub frames: u64,
@@ -313,8 +313,8 @@ impl FrameScan<'_> {
         }
     }
 
-    /// Returns the frame at `offset` if `wanted` accepts it. Otherwise returns the copy that follows, as recovery
-    /// would.
+    /// Returns the frame at `offset` if `wanted` accepts it. Otherwise falls back to the frame's copy, which follows it
+    /// in the file, as recovery would.
     fn frame_or_copy(&mut self, offset: u64, wanted: impl Fn(&Frame) -> bool) -> io::Result<Option<Frame>> {
         if let Some(frame) = self.frame_at(offset)?.filter(&wanted) {
             return Ok(Some(frame));
@@ -436,8 +436,8 @@ impl FrameScan<'_> {
         Ok(())
     }
 
-    /// Describes why `offset` has no valid frame, and whether that is certainly corruption; `None` if the header is all
-    /// zeros.
+    /// Describes why there is no valid frame at `offset`, with a flag that is true if the cause is certainly
+    /// corruption. Returns `None` if the header is all zeros.
     fn describe_invalid(&mut self, offset: u64) -> io::Result<Option<(bool, String)>> {
         let sequence = self.report.next_sequence;
         let head = self.window.get(offset, FRAME_HEADER_BYTES)?.to_vec();

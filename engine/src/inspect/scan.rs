@@ -16,10 +16,10 @@ use crate::record::{self, RECORD_HEADER_BYTES, RecordHeader, RecordKind, record_
 use crate::segment::SEGMENT_BODY;
 use crate::types::{SegmentId, value_checksum};
 
-/// Longest batch that is read; Krita writes nothing nearly as long.
+/// The size limit for reading a batch. Valid batches are far shorter.
 const BATCH_BYTES_MAX: u32 = 256 << 20;
 
-/// The most segments that are reported for the batches of a file without a valid header.
+/// The most segment IDs that are reported for the batches found in a file without a valid header.
 const STRAYS_MAX: usize = 1_000;
 
 /// A walk through a segment in use. The summary's `end`, `next_sequence` and `last_checksum` hold its position.
@@ -43,7 +43,7 @@ enum Next {
 struct Fault {
     /// The offset of the first affected byte.
     offset: u64,
-    /// A description, if the bytes resemble the next batch.
+    /// A description of the fault, if the invalid bytes resemble the expected batch.
     what: Option<String>,
 }
 
@@ -272,7 +272,7 @@ fn find_batch(
     Ok(None)
 }
 
-/// The batches in a file whose header is invalid, by segment.
+/// Finds the batches in a file whose header is invalid, grouped by the segment that they were written for.
 pub(super) fn strays(window: &mut Window<'_>, context: LogContext) -> io::Result<Vec<Stray>> {
     let mut strays: BTreeMap<SegmentId, Stray> = BTreeMap::new();
     find_batch(window, context.nonce, u64::from(SEGMENT_BODY), |checked, position| {

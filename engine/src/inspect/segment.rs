@@ -1,5 +1,4 @@
-//! Inspects one segment file: its header, its batches and their records, checked in every way that the file alone
-//! allows.
+//! Inspects one segment file: its header, its batches and their records. It makes every check that needs no other file.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -87,7 +86,7 @@ pub struct BatchInfo {
     pub previous: u64,
     /// The number of records.
     pub records: u32,
-    /// Whether its only purpose is to prove that its predecessor was durable.
+    /// Whether this batch is a seal, whose only purpose is to prove that the previous batch was durable.
     pub is_seal: bool,
 }
 
@@ -124,7 +123,7 @@ impl RecordInfo {
         self.length != self.total
     }
 
-    /// Whether the payload is complete with this record.
+    /// Whether this record holds the last bytes of its payload.
     pub fn is_last(&self) -> bool {
         u64::from(self.chunk_offset) + u64::from(self.length) == u64::from(self.total)
     }
@@ -174,13 +173,13 @@ impl RecordCounts {
 /// The state of a segment file, according to its header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SegmentState {
-    /// In use: it has batches, or will have.
+    /// The file is in use: it holds batches or is about to receive them.
     Used,
     /// Ready for its first use.
     Spare,
-    /// Its first block is zeros: the node stopped while it was being created.
+    /// The file's first block is all zeros, because the node stopped while creating the file.
     Unfinished,
-    /// Its header is not a valid one of this log.
+    /// The file's header is invalid or belongs to another log.
     Invalid,
 }
 
@@ -196,7 +195,7 @@ impl SegmentState {
     }
 }
 
-/// Batches of one segment in a file without a valid header.
+/// The batches of one segment that were found in a file without a valid header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stray {
     /// The segment for which they were written.
@@ -240,7 +239,8 @@ pub struct SegmentSummary {
     pub end: u64,
     /// The number that the next batch would have.
     pub next_sequence: u64,
-    /// The checksum of the last batch, or of the one before this segment if there is none.
+    /// The checksum of the segment's last batch. If it has no batch, the checksum of the last batch before this
+    /// segment.
     pub last_checksum: u64,
     /// The last batch is a seal, which proves that the one before it was durable.
     pub sealed: bool,
@@ -369,7 +369,7 @@ fn invalid_header(block: &[u8], name: &str, nonce: u64, findings: &mut Findings)
         }
         _ => "no segment header".to_owned(),
     };
-    // The caller decides the severity, from what follows the header.
+    // Record only a notice. The caller decides from the rest of the file whether this is corruption.
     findings.notice(name, 0, what);
     SegmentState::Invalid
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-/// Bytes that are read at once, unless one structure needs more.
+/// How many bytes are read at once, unless a single structure is longer.
 const WINDOW_BYTES: usize = 256 << 10;
 
 /// Random access to a file, which must not change during the inspection.
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn window_returns_the_bytes_of_the_file() {
+    fn read_buffer_returns_the_requested_bytes_of_the_file() {
         let bytes: Vec<u8> = (0..600_000_u32).map(|number| (number / 7) as u8).collect();
         let mut window = Window::new(&bytes).unwrap();
         for (offset, length) in

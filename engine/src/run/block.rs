@@ -250,7 +250,8 @@ pub(super) struct BlockBuilder {
     count: u32,
     /// The highest format version that any item needs; 0 without items.
     version: u16,
-    /// The payload limit, usually for a block of 4 KiB. A block is longer only if its first item alone needs more.
+    /// The payload limit, which normally corresponds to a block of 4 KiB. A block is longer only if its first item
+    /// needs more space.
     payload_max: usize,
     first: Vec<u8>,
     last: Vec<u8>,
@@ -363,7 +364,7 @@ impl<'a> Items<'a> {
         self.items.get(offset..).map(Varints::new).ok_or(Malformed)
     }
 
-    /// The last restart whose key is not above `key`, or the first if there is none.
+    /// Returns the last restart whose key is at or below `key`, or the first restart if there is none.
     pub(super) fn restart_before(&self, key: &[u8]) -> Result<usize, Malformed> {
         // The first restart needs no comparison. Invariant: restarts before `low` are at or below the key, and restarts
         // from `high` on are above it.
@@ -396,9 +397,9 @@ pub(super) fn search(block: &[u8], key: &[u8]) -> Result<Option<Entry>, Malforme
     while !reader.rest().is_empty() {
         let head = reader.head().ok_or(Malformed)?;
         match head.shared.cmp(&common) {
-            // This item differs from the key at the same byte as the previous one, so it also sorts before the key.
+            // This item differs from `key` at the same byte as the previous item, so it also sorts before `key`.
             Ordering::Greater => {}
-            // This item is greater at a byte where the previous one matched the key, so the key is absent.
+            // This item is greater than `key` at a byte where the previous item matched `key`, so `key` is absent.
             Ordering::Less => return Ok(None),
             Ordering::Equal => {
                 let rest = &key[common..];

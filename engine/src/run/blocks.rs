@@ -115,7 +115,7 @@ impl BlocksDecoder {
         Some(self.left > 0)
     }
 
-    /// The index, if everything was decoded and the blocks fill `data_bytes`.
+    /// Returns the index, if all input was decoded and the blocks' lengths add up to `data_bytes`.
     pub(super) fn finish(mut self, data_bytes: u64) -> Option<Blocks> {
         let mut blocks = self.blocks;
         blocks.add_group(&std::mem::take(&mut self.group))?;
@@ -143,7 +143,7 @@ pub(super) struct Blocks {
 impl Blocks {
     fn add_group(&mut self, separators: &[Vec<u8>]) -> Option<()> {
         let (Some(first), Some(last)) = (separators.first(), separators.last()) else { return Some(()) };
-        // Separators ascend, so all of them share the common prefix of the first and the last.
+        // Separators are sorted, so the prefix that the first and the last share is common to all of them.
         let prefix = shared_prefix(first, last);
         self.groups.push(Group { start: self.bytes.len(), prefix: u32::try_from(prefix).ok()? });
         self.bytes.extend_from_slice(&first[..prefix]);
@@ -168,7 +168,7 @@ impl Blocks {
 
     /// How many blocks there are.
     pub(super) fn count(&self) -> u32 {
-        // There are as many blocks as separators, whose number fits into a u32.
+        // The cast is safe: there is one block per separator, and the number of separators fits into a u32.
         (self.units.len() - 1) as u32
     }
 

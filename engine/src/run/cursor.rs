@@ -17,7 +17,7 @@ pub(crate) struct RunCursor<R: Runtime> {
     reader: ReadAhead<R>,
     /// The block to read next.
     next: u32,
-    /// Where to start in that block.
+    /// The bound at which to start reading block `next`.
     from: Bound<Bytes>,
     block: Option<BlockCursor>,
     /// The last key of the blocks already read. All later keys must be greater.
@@ -40,8 +40,8 @@ impl<R: Runtime> RunCursor<R> {
         self
     }
 
-    /// Returns the next key and its entry, or `None` from the end on. After an error, every call fails. The future may
-    /// be dropped at any time.
+    /// Returns the next key and its entry, or `None` once the run is exhausted. After an error, every call fails. The
+    /// future may be dropped at any time.
     pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, ReadError> {
         let take = |block: &mut BlockCursor| {
             let entry = block.next()?;

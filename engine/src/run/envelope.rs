@@ -19,8 +19,8 @@ use crate::types::{LogId, ShardId};
 pub(crate) const RUN_HEADER_BYTES: usize = 48;
 /// The magic number of a run block: "KRUN".
 pub(crate) const RUN_MAGIC: u32 = u32::from_le_bytes(*b"KRUN");
-/// The longest payload of a block that follows the data blocks. The parts of a run that are always read in full are cut
-/// into chunks of this length.
+/// The longest payload of a metadata block. The metadata parts of a run, which follow the data blocks and are always
+/// read in full, are split into chunks of this length.
 pub(super) const PART_BYTES: usize = (64 << 10) - RUN_HEADER_BYTES;
 
 /// The kinds of blocks, in the order in which they appear in a file.
@@ -36,7 +36,7 @@ pub(crate) enum BlockKind {
     Filter,
     /// Where the data blocks start, by key.
     Index,
-    /// Which parts the file has; the last block.
+    /// The last block, which describes the parts of the file.
     Footer,
 }
 

@@ -16,14 +16,14 @@ const LINE_BITS: u64 = 8 * LINE_BYTES as u64;
 const KEY_BITS: u64 = 10;
 /// How many bits are set for a key; each takes nine bits of a hash.
 const PROBES: u32 = 6;
-/// How many times a filter can be folded in half if it got fewer keys than expected.
+/// The most times that a filter is folded in half if it holds fewer keys than it was sized for.
 const FOLDS: u32 = 4;
 
 #[derive(Clone, Copy, Default)]
 #[repr(align(64))]
 struct Line([u64; LINE_BYTES / 8]);
 
-/// A filter; see the module. Without lines it rules out nothing.
+/// A Bloom filter; see the module. A filter without lines reports that any key may be present.
 pub(super) struct Filter {
     nonce: u64,
     lines: Vec<Line>,
@@ -35,7 +35,7 @@ fn line_of(hash: u64, lines: usize) -> usize {
     (((hash >> 32) * lines as u64) >> 32) as usize
 }
 
-/// The bits of a key within its line, each as word and mask.
+/// Returns the bits that a key sets within its line, each as a word index and a mask.
 fn probes(hash: u64) -> impl Iterator<Item = (usize, u64)> {
     let mut bits = hash.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (0..PROBES).map(move |_| {
@@ -66,7 +66,7 @@ impl Filter {
         }
     }
 
-    /// False only for a key that was never added.
+    /// Whether the key may have been added. False means that it certainly was not.
     pub(super) fn may_hold(&self, key: &[u8]) -> bool {
         let hash = checksum(self.nonce, key);
         let Some(line) = self.lines.get(line_of(hash, self.lines.len())) else { return true };
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_filter_is_folded() {
+    fn oversized_filter_shrinks_to_fit_its_keys() {
         let mut filter = Filter::new(7, 1_000_000);
         keys(0, 100_000).for_each(|key| filter.add(&key));
         filter.shrink(100_000);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn decoding_accepts_only_complete_lines() {
+    fn filter_decoding_accepts_only_multiples_of_the_cache_line_size() {
         for length in 0..200 {
             let mut filter = Filter::empty(1, 1024);
             assert!(filter.may_hold(b"key"), "an empty filter rules out nothing");

@@ -43,7 +43,8 @@ impl Footer {
         self.fields().into_iter().flat_map(u64::to_le_bytes).collect()
     }
 
-    /// The footer of a file of `length` bytes, if its parts fill the file.
+    /// Decodes the footer of a file of `length` bytes. Returns `None` unless the lengths of the parts add up to the
+    /// file's length.
     pub(super) fn decode(bytes: &[u8], length: u64) -> Option<Self> {
         let mut reader = ByteReader::new(bytes);
         let footer = Self {
@@ -71,7 +72,7 @@ impl Footer {
             .then_some(footer)
     }
 
-    /// Where the part after the data begins.
+    /// The offset at which the data blocks end and the items with several extents begin.
     pub(super) fn large_start(&self) -> u64 {
         self.data_bytes
     }

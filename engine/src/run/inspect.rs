@@ -48,9 +48,9 @@ pub struct RunReport {
     pub shard: ShardId,
     /// The number in its name.
     pub number: u64,
-    /// The footer is valid. Without it no other block can be checked.
+    /// True if the footer is valid. Without a valid footer, no other block can be checked.
     pub is_valid: bool,
-    /// Keys, tombstones included, as the footer says.
+    /// The number of keys according to the footer, including tombstones.
     pub items: u64,
     /// How many of them are tombstones.
     pub tombstones: u64,
@@ -128,7 +128,8 @@ pub fn inspect_run(
     Ok(report)
 }
 
-/// The run's expected identity, from its file name and its log, or else from its footer.
+/// Returns the run's expected identity. It comes from the file name and the log's context if possible, and otherwise
+/// from the footer.
 fn identity(footer: &[u8], name: &str, context: LogContext) -> RunIdentity {
     let mut reader = ByteReader::new(footer.get(14..).unwrap_or(&[]));
     let log = LogId(reader.u16().unwrap_or(0));

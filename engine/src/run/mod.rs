@@ -71,8 +71,8 @@ use source::{RunFile, Walk};
 /// How many blocks of an index are decoded without a pause.
 const STEP_BLOCKS: usize = 1024;
 
-/// A table's run with more items than this gets a filter of the minimum size. This bounds the memory needed to write
-/// the run.
+/// In a table space, a run with more items than this gets only a minimum-size filter. This bounds the memory needed to
+/// write the run.
 const TABLE_FILTER_ITEMS_MAX: u64 = 1 << 26;
 
 /// Prefix of a run's file name: `run-<shard>-<number>`.
@@ -158,7 +158,7 @@ pub(crate) struct RunRecord {
     pub(crate) number: u64,
     /// The file's length in bytes.
     pub(crate) length: u64,
-    /// A fold over the checksums of all blocks.
+    /// The combined checksum of all the file's blocks.
     pub(crate) root: u64,
     /// Number of keys, tombstones included.
     pub(crate) items: u64,
@@ -197,7 +197,8 @@ impl RunCaches {
         })
     }
 
-    /// Moves the block cache's capacity one step towards `block_bytes`. Returns true once it is reached.
+    /// Moves the block cache's capacity one step towards `block_bytes`. Returns true once the capacity equals
+    /// `block_bytes`.
     pub(crate) fn approach(&self, block_bytes: usize) -> bool {
         self.blocks.borrow_mut().approach(block_bytes)
     }
@@ -212,12 +213,13 @@ impl RunCaches {
         self.filter_bytes.get()
     }
 
-    /// Blocks that lookups and scans found in the cache since it was made.
+    /// How many blocks lookups and scans have found in the cache since it was created.
     pub(crate) fn hits(&self) -> u64 {
         self.hits.get()
     }
 
-    /// Blocks that lookups and scans read from disk. A miss of [`Run::get_now`] counts only when the block is read.
+    /// How many blocks lookups and scans have read from disk. A miss in [`Run::get_now`] counts only once the block is
+    /// read.
     pub(crate) fn misses(&self) -> u64 {
         self.misses.get()
     }
@@ -233,9 +235,9 @@ impl RunCaches {
         self.blocks.borrow_mut().insert(key, block);
     }
 
-    /// Reserves `bytes` of the filter budget, if available. Tables must leave half of the budget to the data. Every
-    /// filter saves one read per lookup, whatever its size, so a table's filter must also leave space for several
-    /// smaller ones.
+    /// Reserves `bytes` of the filter budget, if available. The filters of tables must leave half of the budget for the
+    /// filters of data runs. Every filter saves one read per lookup, whatever its size, so a table's filter must also
+    /// leave space for several smaller filters.
     fn lease(self: &Rc<Self>, space: Space, bytes: usize) -> Option<FilterLease> {
         let sum = self.filter_bytes.get().checked_add(bytes)?;
         let sum_max = match space.is_table() {
@@ -578,7 +580,7 @@ async fn read_footer<R: Runtime>(
     Ok((footer, block.sum))
 }
 
-/// Adds an item's region and key to the bytes of each segment.
+/// Adds the bytes of an item's key and region to the per-segment totals.
 fn count_segments(segments: &mut BTreeMap<SegmentId, u64>, key: &[u8], slot: &Slot) {
     let mut key_bytes = key.len() as u64;
     for extent in slot.extents() {

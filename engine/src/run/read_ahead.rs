@@ -9,9 +9,10 @@ use super::Run;
 use crate::error::ReadError;
 use crate::range::Direction;
 
-/// Most bytes in one read of a merge.
+/// The most bytes that a merge reads at once.
 const MERGE_BYTES: usize = 256 << 10;
-/// Most bytes in one read of a scan. Reads double up to this size, unless the scan's length is known.
+/// The most bytes that a scan reads at once. If the scan's length is unknown, each read is twice as long as the
+/// previous one, up to this size.
 const SCAN_BYTES: usize = 256 << 10;
 
 /// What a cursor is for.
@@ -57,7 +58,7 @@ impl<R: Runtime> ReadAhead<R> {
 
     /// Sizes the first read for a scan of about `bytes`, and stops read-ahead at the key `limit`.
     pub(super) fn expect(&mut self, bytes: u64, limit: Option<&[u8]>) {
-        // The scan may begin anywhere in a block.
+        // Add one block, because the scan may begin in the middle of a block.
         let bytes = usize::try_from(bytes).unwrap_or(SCAN_BYTES).saturating_add(BLOCK_SIZE);
         self.read_bytes_max = bytes.min(SCAN_BYTES);
         if let Some(limit) = limit {

@@ -22,12 +22,12 @@ const GROUP_KEY_BYTES: usize = 1 << 10;
 /// A position in a run that moves towards its first key. The cursor keeps the run's file from being deleted.
 pub(crate) struct ReverseRunCursor<R: Runtime> {
     reader: ReadAhead<R>,
-    /// The number of blocks not yet read to the end. The cursor is in the last of them.
+    /// The number of blocks that are not yet completely read. The cursor is in the highest of them.
     blocks_left: u32,
     block: Option<ReverseBlockCursor>,
     /// Only keys below this one are returned.
     end: Option<Box<[u8]>>,
-    /// The lowest key of the blocks already read. All later keys must be below it.
+    /// The lowest key of the blocks already read. All keys returned from now on must be below it.
     done: Option<Vec<u8>>,
 }
 
@@ -48,8 +48,8 @@ impl<R: Runtime> ReverseRunCursor<R> {
         self
     }
 
-    /// Returns the next lower key and its entry, or `None` from the end on. After an error, every call fails. The
-    /// future may be dropped at any time.
+    /// Returns the next lower key and its entry, or `None` once the run is exhausted. After an error, every call fails.
+    /// The future may be dropped at any time.
     pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, ReadError> {
         while let Some(number) = self.blocks_left.checked_sub(1) {
             let found = match &mut self.block {
@@ -84,7 +84,7 @@ impl<R: Runtime> ReverseRunCursor<R> {
     }
 }
 
-/// Walks the items of one block, last first.
+/// Walks the items of one block in descending key order.
 pub(super) struct ReverseBlockCursor {
     block: Bytes,
     /// The restart group to which `keys` and `pending` belong.

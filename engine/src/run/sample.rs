@@ -14,10 +14,10 @@ use super::{Entry, Run};
 use crate::error::ReadError;
 use crate::types::Slot;
 
-/// A sample has fewer points than this. Unless its run is small, it has at least half this many.
+/// The exclusive upper limit on a sample's points. A sample has at least half this many, unless its run is small.
 const POINTS_MAX: usize = 512;
 
-/// Keeps the sample small compared to a small run.
+/// The minimum size of a stratum. It keeps the sample of a small run small.
 const STRATUM_BYTES_MIN: u64 = 1 << 10;
 
 /// How many blocks of a run are read at most to sample it.
@@ -31,7 +31,7 @@ pub(crate) struct Sample {
     points: u64,
     /// The sampled keys that no newer run is known to hide, each with its number of points.
     live: Vec<(Box<[u8]>, u64)>,
-    /// True once the sampled keys have been looked up in the newer runs that were flushed before this sample was set.
+    /// True once the sampled keys have been looked up in all newer runs that existed when the sample was set.
     is_checked: bool,
 }
 
@@ -39,7 +39,7 @@ pub(crate) struct Sample {
 pub(crate) struct Sampler {
     bytes: u64,
     stratum_bytes: u64,
-    /// The key of each stratum so far.
+    /// The sampled key of each stratum so far.
     points: Vec<Bytes>,
     /// The offset of the next stratum's point.
     next_point: u64,
@@ -84,7 +84,7 @@ impl Sampler {
         }
     }
 
-    /// A pseudo-random number, from Knuth's linear congruential generator for MMIX.
+    /// Returns a pseudo-random number below `bound`, from Knuth's linear congruential generator for MMIX.
     fn below(&mut self, bound: u64) -> u64 {
         self.random =
             self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -93,7 +93,8 @@ impl Sampler {
 }
 
 impl Sample {
-    /// The estimated bytes of the keys and values that neither a newer run nor `is_hidden` hides.
+    /// Estimates the bytes of the live keys and values. A key is live unless a newer run hides it or `is_hidden`
+    /// returns true for it.
     fn live_bytes(&self, is_hidden: impl Fn(&[u8]) -> bool) -> u64 {
         let live: u64 = self.live.iter().filter(|(key, _)| !is_hidden(key)).map(|(_, points)| points).sum();
         let bytes = (u128::from(self.bytes) * u128::from(live)).checked_div(u128::from(self.points));
@@ -138,8 +139,8 @@ impl<R: Runtime> Run<R> {
         self.sample.borrow().as_ref().map_or_else(stored, |sample| sample.bytes)
     }
 
-    /// The sampled keys that may be live. Reads the sample if the run has none, without using the block cache. A run
-    /// that cannot be read counts as entirely live; reporting it is left to the scrubber.
+    /// Returns the sampled keys that may be live. If the run has no sample, takes one from disk, bypassing the block
+    /// cache. An unreadable run counts as entirely live, and only scrubbing reports it.
     pub(crate) async fn sampled_keys(&self) -> Vec<Box<[u8]>> {
         if self.sample.borrow().is_none() {
             let unreadable = |_| Sample { bytes: self.data_bytes(), ..Sampler::default().finish() };
@@ -197,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_value_has_its_share_of_the_points() {
+    fn large_value_is_sampled_in_proportion_to_its_size() {
         let sample = sample_of((0..10_001).map(|number| if number == 77 { 3_000_000 } else { 92 }));
         let live = sample.live_bytes(|key| key == 77_u64.to_be_bytes());
         assert!(live.abs_diff(1_000_000) < 30_000, "{live}");

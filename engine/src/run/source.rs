@@ -25,7 +25,7 @@ pub(super) struct RunFile<R: Runtime> {
 }
 
 impl<R: Runtime> RunFile<R> {
-    /// Opens the file, if it exists with the length that the record gives.
+    /// Opens the run's file. Fails unless it exists and has the length given in the manifest's record.
     pub(super) async fn open(
         runtime: &R,
         directory: &Path,
@@ -97,7 +97,7 @@ impl<R: Runtime> RunFile<R> {
             let length = usize::try_from(walk.end - position).unwrap_or(usize::MAX).min(WALK_BYTES);
             let bytes = self.read(walk.class, position, length).await?;
             let (mut offset, mut paused) = (0, 0);
-            // Each read holds at least one block; if not, the check reports it.
+            // A read should hold at least one complete block. If it does not, `check` reports corruption.
             while offset < bytes.len() {
                 let rest = &bytes[offset..];
                 let whole = claimed_bytes(rest).is_some_and(|claimed| claimed <= rest.len());

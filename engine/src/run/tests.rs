@@ -104,7 +104,7 @@ impl World {
         })
     }
 
-    /// Up to `items_max` items, last first.
+    /// Returns up to `items_max` items in descending key order.
     fn take_backward(
         &self,
         mut cursor: ReverseRunCursor<SimRuntime>,
@@ -221,7 +221,7 @@ fn entries() -> impl Strategy<Value = Entry> {
     ]
 }
 
-/// Keys of all sorts: close together, with common prefixes, long, empty.
+/// Generates varied keys: adjacent ones, ones with common prefixes, long ones and empty ones.
 fn keys() -> impl Strategy<Value = Bytes> {
     let long = (0u8..4, 0u8..3, 0usize..SPACE_KEY_BYTES_MAX).prop_map(|(front, back, length)| {
         let mut key = vec![front; length];
@@ -242,7 +242,7 @@ proptest! {
 
     /// Lookups, walks in both directions from any bound, byte totals and keys with large values all match a model map.
     #[test]
-    fn run_matches_a_map(
+    fn run_behaves_like_a_reference_map(
         model in proptest::collection::btree_map(keys(), entries(), 0..700),
         others in proptest::collection::vec(keys(), 20),
         expected in 0u64..3000,
@@ -308,7 +308,7 @@ proptest! {
 
     /// Decoding an arbitrary payload never panics.
     #[test]
-    fn decoding_never_panics(
+    fn decoding_an_arbitrary_block_never_panics(
         count in prop_oneof![0u32..40, any::<u32>()],
         payload in proptest::collection::vec(prop_oneof![0u8..8, any::<u8>()], 0..300),
         key in keys(),
@@ -365,7 +365,7 @@ proptest! {
 }
 
 #[test]
-fn a_lookup_reads_one_block_or_none() {
+fn lookup_reads_at_most_one_block() {
     let world = World::new(1);
     let model = model(20_000);
     let record = world.write(IDENTITY, &model, 20_000);
@@ -403,7 +403,7 @@ fn a_lookup_reads_one_block_or_none() {
 }
 
 #[test]
-fn memory_per_key_is_small() {
+fn open_run_uses_at_most_two_bytes_of_memory_per_key() {
     let world = World::new(2);
     let (record, run) = world.written(&model(200_000));
     let per_key = run.resident_bytes() as f64 / 200_000.0;
@@ -457,7 +457,7 @@ fn merges_bypass_the_cache_and_scans_read_ahead() {
 }
 
 #[test]
-fn scan_reads_its_expected_size_but_not_past_its_end() {
+fn scan_reads_ahead_by_its_expected_size_but_not_past_its_end_key() {
     let world = World::new(8);
     let model = model(30_000);
     let record = world.write(IDENTITY, &model, 30_000);
@@ -479,7 +479,7 @@ fn scan_reads_its_expected_size_but_not_past_its_end() {
 }
 
 #[test]
-fn backward_seek_finds_the_key_before_every_key() {
+fn backward_seek_finds_the_predecessor_of_every_key() {
     let world = World::new(13);
     let model = model(600);
     let (_, run) = world.written(&model);
@@ -521,7 +521,7 @@ fn reads_can_be_cancelled() {
         drop(get);
         let mut cursor = reader.cursor(Bound::Unbounded, Use::Merge);
         assert!(futures_util::poll!(Box::pin(cursor.next())).is_pending());
-        // The dropped future's read is repeated.
+        // The next call repeats the cancelled read.
         assert_eq!(cursor.next().await.unwrap().unwrap(), model(1).pop_first().unwrap());
     });
     assert_eq!(world.simulation.statistics().dropped_operations, 0);
@@ -581,7 +581,7 @@ fn assert_correct_or_corrupt(world: &World, record: RunRecord, model: &Model, wh
 }
 
 #[test]
-fn every_flipped_byte_is_found() {
+fn corruption_of_any_byte_of_a_run_is_detected() {
     let world = World::new(8);
     let model = model(300);
     let record = world.write(IDENTITY, &model, 300);
@@ -692,7 +692,7 @@ fn verification_is_rate_limited() {
 }
 
 #[test]
-fn file_names_are_parsed() {
+fn run_file_name_is_parsed_into_shard_and_number() {
     assert_eq!(path(), PathBuf::from("/data/log0/run-7-42"));
     assert_eq!(parse_name(&path()), Some((ShardId(7), 42)));
     for name in ["run-7", "run--1", "run-7-x", "checkpoint-7-42", "run-7-42-1", ""] {

@@ -13,7 +13,7 @@ use super::{Entry, Run, count_segments, read_footer};
 use crate::error::ReadError;
 use crate::types::{SegmentId, SlotContent, value_checksum};
 
-/// What was counted in the data blocks.
+/// The totals counted while verifying the data blocks.
 struct Sums {
     root: u64,
     blocks: u32,

@@ -16,7 +16,7 @@ use super::footer::Footer;
 use super::{Entry, RunIdentity, RunRecord, count_segments};
 use crate::types::{SPACE_KEY_BYTES_MAX, SegmentId};
 
-/// Blocks are collected up to this length before they are written.
+/// Finished blocks are buffered up to this many bytes before they are written.
 const WRITE_BYTES: usize = 256 << 10;
 /// Lines of the filter in one block.
 const FILTER_PART_LINES: usize = PART_BYTES / LINE_BYTES;
@@ -177,7 +177,7 @@ impl<R: Runtime> RunWriter<R> {
         Ok(())
     }
 
-    /// Writes the rest. Durable on return, including the file's name.
+    /// Writes the remaining blocks and the footer. The file and its directory entry are durable on return.
     pub(crate) async fn finish(mut self) -> io::Result<RunRecord> {
         self.close_data();
         self.footer.data_root = self.root;

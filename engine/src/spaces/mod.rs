@@ -33,7 +33,7 @@ use policy::RunSize;
 pub(crate) use policy::{Urgency, installed_run_bytes};
 pub(crate) use view::SpaceView;
 
-/// The secondary spaces of one shard. A space exists from its first change on.
+/// The secondary spaces of one shard. A space is created by the first change to it.
 pub(crate) struct Spaces<R: Runtime> {
     spaces: BTreeMap<Space, KeySpace<R>>,
 }
@@ -45,7 +45,7 @@ pub(crate) struct KeySpace<R: Runtime> {
     floor: Bytes,
     /// The floor of the last checkpoint: `durable_floor <= floor`.
     durable_floor: Bytes,
-    /// Since when the floor has been above the durable one.
+    /// When the floor rose above the current durable floor; `None` if they are equal.
     trimmed_since: Option<Instant>,
     /// The memory that the memtables still use for keys below the floor, in bytes.
     trimmed_memtable_bytes: usize,
@@ -101,7 +101,7 @@ impl<R: Runtime> Spaces<R> {
         self.spaces.get_mut(&space).map(|keys| &mut keys.index)
     }
 
-    /// The memory that the memtables use for trimmed keys, which no checkpoint will write, in bytes.
+    /// The bytes of memtable memory taken by trimmed keys. Checkpoints do not write these keys.
     pub(crate) fn trimmed_memtable_bytes(&self) -> usize {
         self.spaces.values().map(|keys| keys.trimmed_memtable_bytes).sum()
     }

@@ -15,7 +15,8 @@ use crate::index::merge_plan;
 
 /// The smallest sealed run.
 const SEALED_BYTES_MIN: u64 = 8 << 20;
-/// In a large space, a sealed run holds at least `1 / SEALED_SHARE` of the bytes. That limits the number of open files.
+/// In a large space, a sealed run holds at least `1 / SEALED_SHARE` of the space's bytes. That limits the number of
+/// open files.
 const SEALED_SHARE: u64 = 16;
 /// With more runs than this, sealed ones are merged too.
 const RUNS_MAX: usize = 32;
@@ -32,8 +33,8 @@ pub(crate) enum Urgency {
 }
 
 impl Urgency {
-    /// How long to wait before taking a checkpoint only for a trim. A busy shard takes a checkpoint within this time
-    /// anyway.
+    /// How long to wait after a trim before taking a checkpoint just to make the trim durable. A busy shard takes a
+    /// checkpoint within this time anyway.
     pub(super) fn checkpoint_delay(self) -> Duration {
         match self {
             Self::Normal => Duration::from_secs(60),
@@ -58,18 +59,19 @@ impl RunSize {
     }
 }
 
-/// The size from which a run is sealed, in a space of `total_bytes`.
+/// The size at which a run counts as sealed, in a space of `total_bytes`.
 fn sealed_bytes(total_bytes: u64) -> u64 {
     SEALED_BYTES_MIN.max(total_bytes / SEALED_SHARE)
 }
 
-/// How large the next run of a Raft snapshot should be, after `written_bytes` of the same space. The total is not known
-/// yet, so these runs grow quickly.
+/// The target size of the next run that a Raft snapshot installs, after it has written `written_bytes` to the same
+/// space. The space's total size is not known yet, so the target grows quickly.
 pub(crate) fn installed_run_bytes(written_bytes: u64) -> u64 {
     4 * sealed_bytes(written_bytes)
 }
 
-/// Which neighbouring runs to drop, or which one to rewrite into at most `output_bytes_max`, because of trimmed keys.
+/// Chooses the runs from which to remove trimmed keys: either neighbouring runs to drop, or one run to rewrite. A
+/// rewritten run must fit into `output_bytes_max`.
 pub(super) fn reclaim(runs: &[RunSize], urgency: Urgency, output_bytes_max: u64) -> Option<Range<usize>> {
     if let Some(start) = runs.iter().position(|run| run.live_bytes() == 0) {
         return Some(start..start + runs[start..].iter().take_while(|run| run.live_bytes() == 0).count());
@@ -85,7 +87,8 @@ pub(super) fn reclaim(runs: &[RunSize], urgency: Urgency, output_bytes_max: u64)
     able.max_by_key(|at| runs[*at].trimmed_bytes).map(|at| at..at + 1)
 }
 
-/// Which neighbouring runs to merge into at most `output_bytes_max`, so that their number stays small.
+/// Chooses neighbouring runs to merge, so that the number of runs stays small. The output must fit into
+/// `output_bytes_max`.
 pub(super) fn merge(runs: &[RunSize], output_bytes_max: u64) -> Option<Range<usize>> {
     let sealed = sealed_bytes(live_bytes(runs));
     let small = runs.iter().take_while(|run| run.bytes < sealed && !run.is_corrupt).count();
@@ -125,8 +128,8 @@ mod tests {
         RunSize { bytes, trimmed_bytes, is_corrupt: false }
     }
 
-    /// Runs a queue of `queue_bytes` until ten times as much has passed through it. Returns its write amplification,
-    /// and the most runs and bytes that it had at rest.
+    /// Simulates a queue of `queue_bytes` until ten times that many bytes have passed through it. Returns its write
+    /// amplification, and its peak run count and size while no merge was due.
     fn run_queue(flush_bytes: u64, queue_bytes: u64) -> (f64, usize, u64) {
         let (mut runs, mut written, mut runs_max, mut bytes_max) = (Vec::new(), 0, 0, 0);
         let flushes = 10 * queue_bytes / flush_bytes;
@@ -171,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn partly_trimmed_run_is_rewritten_sooner_if_urgent() {
+    fn partly_trimmed_run_is_rewritten_sooner_if_space_is_urgently_needed() {
         let due = |runs: &[RunSize]| {
             [Urgency::Normal, Urgency::DiskFull, Urgency::Manual]
                 .map(|urgency| reclaim(runs, urgency, 50).is_some())
@@ -183,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn small_runs_between_sealed_ones_are_merged_once_there_are_too_many() {
+    fn small_runs_between_sealed_runs_are_merged_above_the_run_limit() {
         let runs = [run(100 * MIB, 0), run(1, 0), run(1, 0)].repeat(11);
         assert_eq!(merge(&runs[..RUNS_MAX], u64::MAX), None);
         assert_eq!(merge(&runs, u64::MAX), Some(1..3));

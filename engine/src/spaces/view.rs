@@ -13,9 +13,9 @@ use crate::store::Store;
 use crate::types::{ShardId, Space};
 
 impl<R: Runtime> Store<R> {
-    /// The keys and values of a secondary space in order, from `start` up to but not including `end`, or to the last
-    /// key without an `end`. As of the first poll. The scan stops once it has `items_max` items, or `bytes_max` bytes
-    /// of keys and values, so a result below both limits has reached the end.
+    /// Returns the keys and values of a secondary space in order, as of the future's first poll. The scan covers
+    /// `start` up to but not including `end`, or up to the last key if `end` is `None`. It stops once it has
+    /// `items_max` items, or `bytes_max` bytes of keys and values, so a result below both limits has reached the end.
     pub async fn scan_space(
         &self,
         shard: ShardId,
@@ -79,7 +79,7 @@ impl<R: Runtime> Store<R> {
     }
 }
 
-/// A fixed state of one secondary space. Its futures may be dropped.
+/// A point-in-time view of one secondary space. Its async methods may be cancelled.
 pub(crate) struct SpaceView<R: Runtime> {
     space: Space,
     floor: Bytes,

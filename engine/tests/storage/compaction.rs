@@ -90,7 +90,7 @@ fn log_stays_below_twice_the_live_bytes_plus_four_segments() {
 
 /// Small values are inline, so checkpoints alone free the log.
 #[test]
-fn log_of_inline_values_stays_short_without_relocation() {
+fn log_stays_short_without_moving_values_if_all_values_are_inline() {
     const KEYS: u64 = 3_000;
     const VALUE_BYTES: u64 = 300;
     let world = World::new(6);
@@ -118,9 +118,9 @@ fn log_of_inline_values_stays_short_without_relocation() {
     world.run(async move { node.check().await });
 }
 
-/// A log that is twice as large as its live data, with segments much larger than the records.
+/// The log is twice as large as its live data, and its segments are much larger than its records.
 #[test]
-fn half_live_log_has_write_amplification_below_two() {
+fn write_amplification_is_below_two_if_half_of_the_log_is_live() {
     let options = Options {
         segment_bytes: 1 << 20,
         batch_bytes_max: 512 << 10,
@@ -147,12 +147,12 @@ fn settle(world: &World, node: &Node) -> u64 {
     node.store.statistics().segments_compacted
 }
 
-/// A copy must be counted as hiding only its original. Otherwise the live bytes would be underestimated, and the log
-/// would always seem too large.
+/// The estimate must count a moved value as hiding only its old location. Otherwise the live bytes would be
+/// underestimated, and the log would always seem too large.
 #[test]
 fn compaction_stops_on_an_idle_log() {
     for (seed, tenths) in (1..).zip([10, 15, 19, 25, 32, 60]) {
-        // Only compaction makes checkpoints due.
+        // With these options, only compaction triggers checkpoints.
         let options = Options {
             compaction_factor: 1.5,
             checkpoint_after_bytes: u64::MAX,
@@ -272,7 +272,7 @@ fn mostly_dead(world: &World, options: Options) -> Node {
 }
 
 #[test]
-fn a_crash_at_any_point_loses_nothing() {
+fn crash_at_any_point_of_compaction_loses_no_data() {
     let (mut points, mut moved, mut used_again) = (0u32, 0, 0);
     loop {
         let compaction_search =
@@ -322,7 +322,7 @@ fn a_crash_at_any_point_loses_nothing() {
 
 /// Compaction may be in the middle of a segment, with copies in the write queue.
 #[test]
-fn a_log_can_be_closed_at_any_point_of_a_pass() {
+fn log_can_be_closed_at_any_point_of_garbage_collection() {
     let mut moved = 0;
     for point in 0..200 {
         let world = World::new(90 + u64::from(point % 3));
@@ -368,7 +368,7 @@ async fn replay(node: &Node) {
 }
 
 #[test]
-fn values_of_several_extents_are_moved() {
+fn compaction_moves_values_that_span_several_extents() {
     let world = World::new(90);
     let node = Node::create(eager(), &world);
     let random = world.simulation.random();
@@ -463,7 +463,7 @@ fn corrupt_value_is_reported_and_repaired_instead_of_moved() {
     let (worker, replacement) = (node.clone(), state.borrow()[key.as_bytes()].1.clone());
     let (slot, name) = (victim.clone(), key.clone());
     world.run(async move {
-        // The other values have been moved. This one has not, and reading it fails.
+        // The intact values have been moved. The corrupt value has not, and reading it fails.
         let found = worker.store.get(shard, name.as_bytes()).await.unwrap().unwrap();
         assert_eq!(found, slot);
         assert!(worker.store.value(shard, name.as_bytes(), &slot).await.is_err());

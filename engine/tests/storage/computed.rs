@@ -18,7 +18,7 @@ async fn apply_computed(store: &SimStore) {
 }
 
 #[test]
-fn a_checkpoint_converts_the_log_and_makes_a_computed_value_durable() {
+fn checkpoint_upgrades_the_log_format_to_persist_a_computed_value() {
     let world = World::new(1);
     let store = world.with_shard();
     world.run(async move {

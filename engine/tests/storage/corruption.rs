@@ -46,8 +46,8 @@ fn operations(random: &Random) -> Vec<Operation> {
     (0..count).map(operation).collect()
 }
 
-/// A log after a crash, with shards in all stages: values in old segments, runs, metadata files, and entries after
-/// the checkpoint.
+/// Builds a log and crashes the host. The shards have every kind of data: values in old segments, runs, metadata files,
+/// and entries after the checkpoint.
 fn build(world: &World, random: &Random) -> Vec<Model> {
     let (store, shards) = world.open();
     assert!(shards.is_empty());
@@ -181,7 +181,8 @@ async fn check_content(store: SimStore, found: RecoveredShard, model: Model, rep
     }
 }
 
-/// Repairs what scrubbing finds, until only corruption that needs a Raft snapshot is left. Returns the affected shards.
+/// Repairs the corruption that scrubbing finds, until all remaining corruption needs a Raft snapshot. Returns the
+/// shards that need one.
 async fn repair_all(store: SimStore, models: Vec<Model>) -> BTreeSet<ShardId> {
     let mut lost = BTreeSet::new();
     for round in 0.. {
@@ -253,7 +254,7 @@ struct Counts {
 }
 
 #[test]
-fn corruption_affects_only_the_data_that_it_hits() {
+fn random_corruption_does_not_affect_intact_data() {
     let mut counts = Counts::default();
     for_seeds("damage", 40, |seed| {
         let (world, _, models, faults) = corrupt_world(seed);

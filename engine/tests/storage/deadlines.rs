@@ -11,7 +11,7 @@ use crate::deletes::{Shard, key, roomy};
 
 const LEASE: Deadline = Deadline { at_ms: 1_800_000_000_000, lease_ms: 5_000 };
 
-/// Without a block cache, so that only prefetching brings a slot into memory.
+/// Options without a block cache, so that only prefetching brings a slot into memory.
 fn uncached() -> Options {
     Options { block_cache_bytes: 0, value_cache_bytes: 0, ..roomy() }
 }
@@ -22,7 +22,7 @@ async fn touch(store: &SimStore, key: Bytes) {
 }
 
 #[test]
-fn touch_changes_the_version_and_renewal_keeps_it() {
+fn touch_changes_the_key_version_but_renewal_does_not() {
     for value_bytes in [10, 1_000] {
         let shard = Shard::with_keys(uncached(), 2, value_bytes);
         assert_eq!(shard.world.format_version(), 4);
@@ -44,7 +44,7 @@ fn touch_changes_the_version_and_renewal_keeps_it() {
 }
 
 #[test]
-fn all_prefetched_slots_are_kept_until_the_next_call() {
+fn prefetched_slots_stay_in_memory_until_the_next_prefetch() {
     Shard::with_keys(uncached(), 5_000, 8).run(async |store| {
         let keys: Vec<Bytes> = (0..5_000).map(|number| key("k", number)).collect();
         store.prefetch_slots(SHARD, keys.clone()).await.unwrap();
@@ -55,7 +55,7 @@ fn all_prefetched_slots_are_kept_until_the_next_call() {
 }
 
 #[test]
-fn prefetched_slot_follows_a_moved_value() {
+fn prefetched_slot_is_updated_when_compaction_moves_its_value() {
     let shard = Shard::with_keys(uncached(), 30, 400_000);
     shard.run(async |store| store.prefetch_slots(SHARD, vec![key("k", 0)]).await.unwrap());
     let before = shard.store.slot_now(SHARD, &key("k", 0)).unwrap();
@@ -70,7 +70,7 @@ fn prefetched_slot_follows_a_moved_value() {
 
 /// A touch and a checkpoint can happen between compaction's lookup of a key and its update of the slot.
 #[test]
-fn compaction_moves_values_that_are_touched_meanwhile() {
+fn compaction_moves_a_value_whose_deadline_changes_concurrently() {
     let shard = Shard::with_keys(uncached(), 120, 100_000);
     shard.delete("k", (0..120).filter(|number| number % 4 != 0));
     shard.checkpoint();
@@ -100,7 +100,7 @@ fn compaction_moves_values_that_are_touched_meanwhile() {
 }
 
 #[test]
-fn repair_keeps_a_touch_that_came_after_the_corruption_was_found() {
+fn repair_preserves_a_deadline_set_after_the_corruption_was_found() {
     let shard = Shard::with_keys(uncached(), 1, 9_000);
     let disk = shard.world.simulation.disk(shard.world.host);
     shard.run(async move |store| {
@@ -120,7 +120,7 @@ fn repair_keeps_a_touch_that_came_after_the_corruption_was_found() {
 
 /// Applies the changes that an expiry sweeper makes: it deletes the keys in queue order, and trims the queue.
 #[test]
-fn mass_expiry_frees_the_disk_within_five_minutes() {
+fn mass_expiry_frees_disk_space_within_five_minutes() {
     let keys: u64 = if std::env::var("KRITA_LONG").is_ok() { 1_000_000 } else { 10_000 };
     let (space, batches) = (SPACES[0], move || (0..keys).step_by(1_000).map(|first| first..first + 1_000));
     let shard = Shard::new(roomy());

@@ -25,7 +25,7 @@ pub(crate) fn key(prefix: &str, number: u64) -> Bytes {
     format!("{prefix}/{number:08}").into()
 }
 
-/// A store with one shard, driven as a node would.
+/// A store with one shard, which the test drives as a node would.
 pub(crate) struct Shard {
     pub(crate) world: World,
     pub(crate) store: SimStore,
@@ -80,7 +80,7 @@ impl Shard {
         self.store.checkpoint_due(|_| true).is_some()
     }
 
-    /// Lets `time` pass, and takes a checkpoint if one is due then.
+    /// Advances the simulation by `time`, and then takes a checkpoint if one is due.
     pub(crate) fn wait(&self, time: Duration) {
         self.world.simulation.run_for(time);
         if self.is_checkpoint_due() {
@@ -126,7 +126,7 @@ impl Shard {
 }
 
 #[test]
-fn a_deleted_range_frees_its_runs_without_further_requests() {
+fn idle_store_frees_the_runs_of_a_deleted_key_range() {
     // With short values, run sizes never trigger a merge.
     for value_bytes in [8, 100] {
         let shard = Shard::with_keys(roomy(), 10_000, value_bytes);
@@ -141,7 +141,7 @@ fn a_deleted_range_frees_its_runs_without_further_requests() {
 }
 
 #[test]
-fn a_few_deleted_large_values_free_their_segments() {
+fn deleting_a_few_large_values_frees_their_segments() {
     let shard = Shard::with_keys(roomy(), 100, 400_000);
     let before = shard.store.statistics();
     shard.delete("k", 0..90);
@@ -211,8 +211,8 @@ fn scans_over_sparse_tombstones_cause_a_merge() {
     assert_eq!(shard.store.statistics().tombstones, 0);
 }
 
-/// Runs a queue next to many other keys, and returns the most tombstones that one scan for its head has skipped.
-/// `lag` is the length of the queue, in steps of 20 items.
+/// Simulates a queue in a shard with many other keys. Returns the most tombstones that any scan for the queue's head
+/// has skipped. `lag` is the length of the queue, in steps of 20 items.
 fn run_queue(shard: &Shard, lag: u64) -> u64 {
     let items = |step: u64| step * 20..(step + 1) * 20;
     (0..lag).for_each(|step| shard.put("a", items(step), 8));
@@ -229,7 +229,7 @@ fn run_queue(shard: &Shard, lag: u64) -> u64 {
 }
 
 #[test]
-fn a_short_queue_stays_fast_without_rewriting_the_base() {
+fn scans_of_a_short_queue_stay_fast_without_rewriting_the_base_run() {
     let shard = Shard::with_keys(roomy(), 100_000, 8);
     let before = shard.store.statistics();
     let skipped_max = run_queue(&shard, 1);
@@ -239,7 +239,7 @@ fn a_short_queue_stays_fast_without_rewriting_the_base() {
 }
 
 #[test]
-fn queue_that_spans_checkpoints_causes_merges_of_young_runs() {
+fn scans_of_a_long_queue_trigger_merges_of_the_newer_runs() {
     let shard = Shard::with_keys(roomy(), 150_000, 8);
     let before = shard.store.statistics();
     let skipped_max = run_queue(&shard, 60);
@@ -250,7 +250,7 @@ fn queue_that_spans_checkpoints_causes_merges_of_young_runs() {
 }
 
 #[test]
-fn deletes_cause_a_checkpoint_by_their_count() {
+fn large_number_of_deletes_triggers_a_checkpoint() {
     let shard = Shard::with_keys(Options { replay_work_max: 4_000, ..roomy() }, 10_000, 8);
     shard.delete("k", 0..400);
     assert!(!shard.is_checkpoint_due());
@@ -261,7 +261,7 @@ fn deletes_cause_a_checkpoint_by_their_count() {
 }
 
 #[test]
-fn small_entries_cause_a_checkpoint_by_their_count() {
+fn large_number_of_small_entries_triggers_a_checkpoint() {
     let shard = Shard::new(Options { replay_work_max: 100, ..roomy() });
     let overwrites = |count| vec![put("hot", "x"); count];
     shard.write(overwrites(100), 1);
@@ -307,7 +307,7 @@ fn manual_compaction_drops_sparse_tombstones() {
 }
 
 #[test]
-fn manual_compaction_shrinks_the_log_and_a_repeat_does_little() {
+fn only_the_first_of_two_manual_compactions_does_much_work() {
     let shard = Shard::with_keys(roomy(), 400, 100_000);
     shard.delete("k", (0..400).step_by(3));
     let used = |statistics: Statistics| statistics.segments - statistics.segments_spare;

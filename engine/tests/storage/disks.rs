@@ -64,7 +64,8 @@ fn existing_log_opens_with_a_larger_segment_size() {
     }
 }
 
-/// Many shards share a log. Without the cache, each would read most of it again to apply its own entries.
+/// Many shards share a log. Without the cache of replayed payloads, each shard would read most of the log again to
+/// apply its own entries.
 #[test]
 fn replayed_entries_are_applied_without_a_second_read() {
     let written: Vec<_> = (1..=9).map(|index| entry(index, 1, &[put("k", vec![index as u8; 900])])).collect();
@@ -96,7 +97,7 @@ fn replayed_entries_are_applied_without_a_second_read() {
 }
 
 #[test]
-fn a_full_disk_is_an_error_until_there_is_space() {
+fn writes_to_a_full_disk_fail_until_space_is_freed() {
     let world = World::new(1);
     let store = World::with_shard(&world);
     world.simulation.run_for(Duration::from_millis(100));
@@ -142,7 +143,7 @@ fn completely_full_disk_does_not_poison_the_log() {
     disk.set_capacity(Some(disk.used_bytes()));
     let meta = |store: &SimStore| CheckpointMeta {
         applied: store.applied(SHARD).unwrap(),
-        // This does not fit into the rest of the manifest's file.
+        // This metadata does not fit into the remaining space of the manifest file.
         configuration: Bytes::from(vec![7; 12_000]),
         ..CheckpointMeta::default()
     };
@@ -327,7 +328,7 @@ fn stale_batches_in_a_recycled_segment_are_ignored() {
 }
 
 #[test]
-fn hard_states_outlive_the_segments_they_were_written_to() {
+fn hard_state_survives_the_reuse_of_its_segment() {
     let world = World::new(4);
     let store = World::with_shard(&world);
     let writer = store.clone();
@@ -350,7 +351,7 @@ fn hard_states_outlive_the_segments_they_were_written_to() {
 }
 
 #[test]
-fn the_manifest_starts_a_new_file_and_drops_the_old() {
+fn full_manifest_file_is_replaced_by_a_new_file() {
     let world = World::new(4);
     let store = World::with_shard(&world);
     let writer = store.clone();
@@ -401,7 +402,7 @@ fn segment_left_by_a_killed_process_is_flushed_before_use() {
 }
 
 #[test]
-fn zeroing_is_paced_unless_the_writer_waits() {
+fn zeroing_a_new_segment_is_throttled_unless_the_writer_needs_it() {
     // A segment takes 32 slices of zeros, each at least 10 ms long.
     let slow = |segments_spare| {
         let (segment_bytes, batch_bytes_max, chunk_bytes) = (8 << 20, 2 << 20, 512 << 10);

@@ -53,7 +53,7 @@ fn write_as_version(world: &World, manifest: &Path, version: u16) {
 }
 
 #[test]
-fn another_log_is_refused() {
+fn opening_a_directory_with_the_wrong_log_id_fails() {
     let world = world_with_log();
     let message = refused(&world, Options { log: LogId(5), ..options() });
     assert!(message.contains("log0") && message.contains("log5"), "{message}");

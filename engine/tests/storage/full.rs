@@ -10,7 +10,7 @@ use krita_engine::{CheckpointMeta, Headroom, Index, LogError, Options, ReplicaId
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock, Disk, File, OpenOptions};
 
-/// A node whose disk has a capacity of `segments` segments.
+/// Creates a node whose disk has a capacity of `segments` segments.
 fn on_a_small_disk(seed: u64, options: &Options, segments: u64) -> (World, Node) {
     let world = World::new(seed);
     let node = Node::create(options.clone(), &world);
@@ -18,7 +18,8 @@ fn on_a_small_disk(seed: u64, options: &Options, segments: u64) -> (World, Node)
     (world, node)
 }
 
-/// Fills a small disk, deletes one key in `every`, and returns how long new values are refused after that.
+/// Fills a small disk, deletes one out of every `every` keys, and returns how long puts are still rejected after the
+/// deletes.
 fn refused_after_deletes(seed: u64, value_bytes: u64, every: u64) -> Duration {
     const SEGMENTS: u64 = 24;
     // The reserve holds the next manifest file, of 256 KiB, and the output of the last checkpoints.
@@ -113,7 +114,7 @@ fn inline_values_do_not_use_the_reserve_and_deletes_free_their_space() {
     }
 }
 
-/// A follower cannot reject puts before they reach its log.
+/// The store must enforce the reserve itself, because a follower cannot reject puts before they reach its log.
 #[test]
 fn recycled_segments_do_not_let_puts_use_the_reserve() {
     let base = Options { reserve_bytes: 1 << 20, ..options() };
@@ -142,8 +143,8 @@ fn recycled_segments_do_not_let_puts_use_the_reserve() {
 /// A few large values make an old segment qualify for garbage collection, but collecting it frees nothing in a short
 /// log.
 #[test]
-fn few_large_values_do_not_prevent_freeing_deleted_small_ones() {
-    // Some of these counts leave an old segment that is worth collecting.
+fn full_disk_reclaims_deleted_small_values_despite_a_few_large_values() {
+    // With some of these counts, an old segment qualifies for garbage collection.
     (40..70).step_by(3).for_each(delete_inline_values);
 }
 
@@ -228,9 +229,9 @@ fn overwrite_all(keys: u64) {
     });
 }
 
-/// An interrupted merge or installation may have left gigabytes.
+/// An interrupted merge or installation may have left gigabytes of orphan files.
 #[test]
-fn recovery_deletes_orphans_before_it_needs_space() {
+fn recovery_deletes_orphan_files_before_it_allocates_space() {
     let world = World::new(1);
     let base = Options { reserve_bytes: 512 << 10, ..options() };
     let node = Node::create(base.clone(), &world);
@@ -257,7 +258,7 @@ fn recovery_deletes_orphans_before_it_needs_space() {
     world.run(async move { node.write(put("b", "2")).await });
 }
 
-/// A removal waits for the shard's writes with a barrier, which needs no space.
+/// Removing a shard queues a barrier to wait for the shard's writes. The barrier needs no disk space.
 #[test]
 fn shard_can_be_removed_on_a_completely_full_disk() {
     let world = World::new(1);
@@ -280,7 +281,7 @@ fn shard_can_be_removed_on_a_completely_full_disk() {
     });
 }
 
-/// No event signals that a postponed merge now fits.
+/// No event signals that a postponed merge now fits on the disk, so the merge task must poll.
 #[test]
 fn merge_is_retried_once_there_is_space() {
     let (world, node) = on_a_small_disk(1, &options(), 64);
@@ -316,7 +317,7 @@ fn merge_is_retried_once_there_is_space() {
 
 /// An almost idle log does not notice when another program frees space.
 #[test]
-fn headroom_follows_the_reported_free_space() {
+fn headroom_is_updated_when_the_caller_reports_free_space() {
     let base = Options { reserve_bytes: 512 << 10, memtable_bytes: 4 << 20, ..options() };
     let (world, node) = on_a_small_disk(1, &base, 32);
     let (random, writer) = (world.simulation.random(), node.clone());

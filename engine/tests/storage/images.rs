@@ -114,7 +114,7 @@ fn entries_before_mid_log_corruption_are_kept() {
 }
 
 #[test]
-fn loss_of_all_but_the_last_batch_is_detected() {
+fn recovery_detects_lost_batches_if_only_the_last_batch_is_intact() {
     let world = World::new(1);
     let offsets = five_entries(&world);
     let zeros = vec![0; offsets[4] - offsets[0]];
@@ -123,7 +123,7 @@ fn loss_of_all_but_the_last_batch_is_detected() {
 }
 
 #[test]
-fn a_sealed_batch_is_known_to_have_been_durable() {
+fn corrupt_batch_followed_by_a_seal_makes_the_replica_suspect() {
     for damaged in [2, 1] {
         let world = World::new(3);
         let store = create(&world, options());
@@ -147,8 +147,8 @@ fn a_sealed_batch_is_known_to_have_been_durable() {
 }
 
 #[test]
-fn later_hard_state_and_entries_prove_a_shard_sound() {
-    // The lost batch had another shard's entry. What this shard wrote after it proves that it lost nothing.
+fn shard_is_not_suspect_if_later_records_prove_that_it_lost_nothing() {
+    // The lost batch holds only another shard's entry. This shard's later records prove that it lost nothing.
     let other = ShardId(2);
     let build = |world: &World, with_hard_state: bool, later_term: u64| {
         let store = create(world, unsealed());
@@ -200,7 +200,7 @@ fn later_hard_state_and_entries_prove_a_shard_sound() {
     }
 }
 
-/// One batch with each kind of record, and their offsets.
+/// Writes one batch with each kind of record, and returns the records' offsets.
 fn every_kind(world: &World) -> Vec<(&'static str, usize)> {
     let store = create(world, unsealed());
     world.run(async move {
@@ -490,11 +490,12 @@ pub(crate) fn manifest_frames(world: &World, path: &str) -> usize {
 }
 
 #[test]
-fn only_the_last_manifest_frame_survives_corruption() {
+fn recovery_tolerates_manifest_corruption_only_in_the_last_frame() {
     let path = "/data/log0/manifest-1";
     let world = World::new(1);
     checkpointed(&world);
-    // Frame 0 is empty, frame 1 has the shard, and later ones have advances and the checkpoint.
+    // Frame 0 is empty, and frame 1 creates the shard. Later frames advance its replay position and publish its
+    // checkpoint.
     let frames = manifest_frames(&world, path);
     assert!(frames >= 3);
     for frame in 0..frames - 1 {
@@ -523,7 +524,7 @@ fn only_the_last_manifest_frame_survives_corruption() {
 }
 
 #[test]
-fn sole_manifest_frame_has_a_copy() {
+fn manifest_with_a_single_frame_stores_a_copy_of_that_frame() {
     let path = "/data/log0/manifest-1";
     for hit in 0..2 {
         let world = World::new(1);
@@ -653,7 +654,7 @@ fn another_logs_directory_is_refused() {
 /// After a lost write, the old bytes remain. In a reused segment, they may be an older value of the same key with a
 /// valid checksum of its own (seed 181 of the simulated cluster).
 #[test]
-fn stale_value_after_a_lost_write_is_corruption() {
+fn stale_value_left_by_a_lost_write_is_reported_as_corrupt() {
     let world = World::new(12);
     let store = create(&world, options());
     let writer = store.clone();

@@ -72,7 +72,7 @@ fn inspect(image: &Image) -> LogReport {
 }
 
 #[test]
-fn intact_log_is_reported_completely() {
+fn inspector_reports_all_contents_of_an_intact_log() {
     let image = sample(7);
     let (mut batches, mut records) = (0, 0);
     let mut next = None;
@@ -114,11 +114,11 @@ struct ByteRange {
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Expected {
-    /// The bytes are known to have been durable.
+    /// The inspector must report corruption, because the bytes are known to have been durable.
     Corruption,
-    /// The bytes cannot be proven to have been durable, or are not needed.
+    /// The inspector must report a notice, because the bytes are not needed or not proven to have been durable.
     Notice,
-    /// The bytes were never written, or are dead.
+    /// The inspector must report nothing, because the bytes are dead or were never written.
     Nothing,
 }
 
@@ -177,7 +177,7 @@ fn byte_ranges(image: &Image) -> Vec<ByteRange> {
         Ok(())
     })
     .unwrap();
-    // The last frame's copy is in the place of the next frame.
+    // The last frame's copy is stored where the next frame would be written.
     let copied = manifest.end + last_length;
     for (bytes, expected) in
         [(manifest.end..copied, Expected::Notice), (copied..manifest.length, Expected::Nothing)]
@@ -248,7 +248,7 @@ fn corruption_finding_names_the_file_offset_and_batches() {
 }
 
 #[test]
-fn missing_and_shortened_files_are_found() {
+fn inspector_reports_missing_and_truncated_files() {
     let sound = sample(5);
     for (name, bytes) in &sound {
         let mut image = sound.clone();
@@ -274,7 +274,7 @@ fn missing_and_shortened_files_are_found() {
 }
 
 #[test]
-fn a_log_without_manifest_is_read_with_its_nonce() {
+fn inspector_reads_a_log_without_a_manifest_if_given_the_nonce() {
     let mut image = sample(5);
     let sound = inspect(&image);
     image.retain(|name, _| !name.starts_with("manifest-"));
@@ -303,7 +303,7 @@ fn finding_names_an_unsupported_format_version() {
 }
 
 #[test]
-fn a_log_that_was_compacted_and_killed_is_sound() {
+fn inspector_finds_no_corruption_after_compaction_and_a_process_kill() {
     let mut recycled = 0;
     for seed in 0..12 {
         let world = World::new(seed);
@@ -370,7 +370,7 @@ proptest! {
         inspect_log(&image, Some(nonce), &mut |_| Ok(())).unwrap();
     }
 
-    /// Many corruptions at once in a real log.
+    /// Many corruptions at once in a real log cause no panic.
     #[test]
     fn arbitrary_corruption_causes_no_panic(
         seed in 0_u64..4,

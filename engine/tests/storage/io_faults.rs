@@ -1,4 +1,5 @@
-//! Unreadable blocks and lost writes: which are harmless, which fail recovery, and that a suspect mark is never lost.
+//! Unreadable blocks and lost writes: which of them are harmless, and which fail recovery. A suspect mark must never be
+//! lost.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ const MANIFEST: &str = "/data/log0/manifest-1";
 
 /// Found by seed 1220 of the cluster's money simulation.
 #[test]
-fn a_disk_that_loses_a_new_manifest_is_refused() {
+fn creating_a_log_fails_if_the_disk_loses_the_manifest_write() {
     for (are_zeros_lost, is_frame_lost) in [(true, false), (false, true), (true, true)] {
         let world = World::new(1);
         let disk = world.simulation.disk(world.host);
@@ -60,7 +61,7 @@ fn one_unreadable_block_at_the_manifest_tail_is_harmless() {
 
 /// The next frame overwrites the last frame's copy, so the copy must not be the only intact version of that frame.
 #[test]
-fn unrepairable_last_frame_moves_to_a_new_manifest_file() {
+fn new_manifest_file_is_written_if_the_last_frame_cannot_be_repaired() {
     let frames = {
         let world = World::new(1);
         five_entries(&world);
@@ -131,7 +132,7 @@ fn failure_to_create_the_next_manifest_can_be_retried() {
 }
 
 #[test]
-fn old_manifest_stays_until_the_new_one_is_verified() {
+fn old_manifest_file_is_kept_until_the_new_file_is_verified() {
     let world = World::new(1);
     let store = create(&world, unsealed());
     let (disk, next) = (world.simulation.disk(world.host), Path::new("/data/log0/manifest-2"));
@@ -184,7 +185,7 @@ fn unreadable_run_affects_only_its_shard() {
 }
 
 #[test]
-fn unreadable_tail_is_not_treated_as_torn() {
+fn unreadable_log_tail_is_not_treated_as_a_torn_write() {
     for is_permanent in [false, true] {
         let world = World::new(1);
         let (offsets, disk) = (five_entries(&world), world.simulation.disk(world.host));
@@ -202,7 +203,7 @@ fn unreadable_tail_is_not_treated_as_torn() {
     }
 }
 
-/// If no other replica has the shard's data, recovery must not discard it automatically.
+/// If no other replica has the shard's data, recovery must not discard that data automatically.
 #[test]
 fn strict_recovery_fails_until_the_corrupt_run_is_deleted() {
     let world = World::new(1);
@@ -240,9 +241,9 @@ fn strict_recovery_fails_until_the_corrupt_run_is_deleted() {
     assert_eq!(affected, [false, true, false]);
 }
 
-/// Marking the shard as corrupt would be permanent, and the error may be transient.
+/// Recovery must not mark the shard as corrupt, because the mark is permanent and the error may be transient.
 #[test]
-fn open_error_is_not_corruption_for_recovery() {
+fn recovery_does_not_treat_a_failure_to_open_a_file_as_corruption() {
     let world = World::new(1);
     with_runs(&world);
     lose_run(&world, 2);
@@ -269,7 +270,7 @@ async fn checkpoint_with_file(store: &SimStore) -> Result<(), LogError> {
 }
 
 #[test]
-fn open_error_is_not_corruption_for_scrubbing() {
+fn scrubbing_does_not_treat_a_failure_to_open_a_file_as_corruption() {
     let world = World::new(1);
     let store = create(&world, options());
     let writer = store.clone();
@@ -287,7 +288,7 @@ fn open_error_is_not_corruption_for_scrubbing() {
 
 /// A retry is possible because the memtable still has all of the run's data.
 #[test]
-fn lost_write_of_a_new_run_can_be_retried() {
+fn checkpoint_can_be_retried_if_the_disk_loses_a_write_to_its_run() {
     let world = World::new(1);
     let store = create(&world, options());
     world
@@ -356,7 +357,7 @@ fn unreadable_value_is_reported_as_corrupt() {
 
 /// A file's length may be the only evidence that it has lost data.
 #[test]
-fn lost_tail_stays_suspect_if_recovery_is_interrupted() {
+fn replica_with_a_lost_log_tail_is_suspect_even_after_an_interrupted_recovery() {
     let mut filled_up = 0;
     for step in 0..120 {
         let world = World::new(1);

@@ -27,8 +27,8 @@ const KEYS_HOT: u64 = 24;
 #[derive(Clone, Default)]
 struct Known {
     replica: u64,
-    /// The shard's entries have kinds below this number. If those include [`EXTENDED`], the log is soon converted to
-    /// format 5.
+    /// The kinds of the shard's entries are below this number. If they include [`EXTENDED`], the log is soon converted
+    /// to format 5.
     kinds: u8,
     hard: HardState,
     /// The index that precedes the first of `entries`.
@@ -127,7 +127,7 @@ fn key(random: &Random) -> Bytes {
 }
 
 fn new_entry(random: &Random, kinds: u8, index: u64, term: u64) -> EntryRecord {
-    // Sometimes many keys at once, with small values.
+    // Sometimes write many keys at once, with small values.
     let many = random.chance(0.1);
     let operations: Vec<Operation> = (0..if many { 80 } else { random.below(4) })
         .map(|_| match random.below(5) {
@@ -236,7 +236,8 @@ impl Driver {
                 7..=11 => self.read(id, &known).await,
                 12..=19 => self.apply(id).await,
                 20 => self.snapshot(id, &known).await,
-                // Small values written before this stay in the log until they are moved.
+                // Small values that were written before inline values are enabled stay in the log until compaction
+                // moves them.
                 21 if self.random.chance(0.1) => self.store.enable_inline_values().await.unwrap(),
                 _ => self.write(id, &known).await,
             }
@@ -641,7 +642,7 @@ fn run_seed(seed: u64, counts: &Rc<RefCell<Counts>>) {
 }
 
 #[test]
-fn store_matches_the_acknowledged_state() {
+fn store_recovers_all_acknowledged_writes_after_random_crashes() {
     let counts = Rc::new(RefCell::new(Counts::default()));
     for_seeds("model", 80, |seed| run_seed(seed, &counts));
     println!("{:?}", counts.borrow());

@@ -1,4 +1,5 @@
-//! Pages of a pinned view in both directions, and a secondary space that is used as an index. Costs are counted.
+//! Tests paging through a pinned view in both directions, and a secondary space that is used as an index. The tests
+//! also count the cost of reads.
 
 use std::ops::Range;
 
@@ -69,7 +70,7 @@ fn reading_the_last_keys_costs_as_much_as_reading_the_first() {
 }
 
 #[test]
-fn page_ends_within_a_long_stretch_of_tombstones() {
+fn scan_page_ends_early_after_skipping_many_tombstones() {
     let shard = Shard::new(roomy());
     shard.delete("k", 0..10_000);
     shard.put("k", 5_000..5_001, 1);
@@ -90,7 +91,7 @@ fn pinned_lookup_ignores_later_writes() {
 }
 
 #[test]
-fn corrupt_run_is_reported_in_both_directions() {
+fn forward_and_backward_scans_report_a_corrupt_run() {
     let shard = Shard::with_keys(roomy(), 5, 10);
     shard.world.simulation.disk(shard.world.host).flip_bit(&shard.world.files("run-")[0], 100, 1);
     shard.run(async |store| {
@@ -102,7 +103,7 @@ fn corrupt_run_is_reported_in_both_directions() {
 }
 
 #[test]
-fn rewritten_index_entries_are_stored_once_and_found_with_few_blocks() {
+fn rewriting_index_entries_keeps_their_size_and_read_cost_low() {
     let shard = Shard::new(roomy());
     insert_entries(&shard, 0..8_000);
     shard.checkpoint();
@@ -125,7 +126,7 @@ fn rewritten_index_entries_are_stored_once_and_found_with_few_blocks() {
 }
 
 #[test]
-fn removed_index_entries_free_their_runs_without_further_requests() {
+fn idle_store_frees_the_runs_of_removed_index_entries() {
     let shard = Shard::new(roomy());
     insert_entries(&shard, 0..4_000);
     shard.checkpoint();
@@ -147,7 +148,7 @@ fn manual_compaction_drops_the_tombstones_of_an_index() {
 }
 
 #[test]
-fn deleting_half_of_the_keys_of_a_memtable_halves_the_estimates() {
+fn key_estimates_halve_after_half_of_the_memtable_keys_are_deleted() {
     let shard = Shard::with_keys(roomy(), 0, 100);
     shard.put("m", 0..200, 100);
     let bytes = shard.store.data_bytes(SHARD);
@@ -157,7 +158,7 @@ fn deleting_half_of_the_keys_of_a_memtable_halves_the_estimates() {
 }
 
 #[test]
-fn keys_of_a_range_are_estimated_from_runs_and_memtables() {
+fn key_count_estimate_of_a_range_includes_runs_and_memtables() {
     let shard = Shard::with_keys(roomy(), 2_000, 100);
     shard.put("m", 0..300, 100);
     shard.delete("k", 0..100);

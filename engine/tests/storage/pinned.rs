@@ -13,7 +13,7 @@ fn inline_value_is_verified_on_every_read() {
         write_and_apply(&store, 1, &[put("key", "100")]).await;
         let slot = store.get(SHARD, b"key").await.unwrap().unwrap();
         assert_eq!(store.value(SHARD, b"key", &slot).await.unwrap(), "100");
-        // A bit has changed in memory.
+        // Simulate a bit flip in memory.
         let flipped = Slot { content: SlotContent::Inline(b"900"[..].into()), ..slot.clone() };
         let read = store.value(SHARD, b"key", &flipped).await;
         assert!(matches!(read, Err(ReadError::Corruption(_))), "{read:?}");

@@ -207,7 +207,7 @@ fn snapshot_installation_is_atomic() {
 }
 
 #[test]
-fn move_into_this_log_is_atomic() {
+fn moving_a_shard_in_from_another_log_is_atomic() {
     const MOVED: ShardId = ShardId(2);
     let entries: Vec<EntryRecord> =
         (61..64).map(|index| entry(index, 2, &[put(&format!("moved{index}"), vec![7; 9_000])])).collect();
@@ -254,7 +254,7 @@ fn format_upgrade_is_atomic() {
 }
 
 #[test]
-fn removal_is_atomic() {
+fn shard_removal_is_atomic() {
     let remove = async |store: SimStore| {
         store.remove_shard(SHARD).await.unwrap();
         let fresh = CheckpointMeta { generation: 5, ..CheckpointMeta::default() };

@@ -26,7 +26,7 @@ async fn snapshot(store: &SimStore) -> Result<Vec<Bytes>, ReadError> {
 
 /// A snapshot's receiver must not have to wait until a client reads the corrupt value or writes to the shard.
 #[test]
-fn corrupt_value_found_by_a_snapshot_is_intact_in_the_next_snapshot() {
+fn next_snapshot_succeeds_after_a_snapshot_finds_a_corrupt_value() {
     for is_overwritten in [false, true] {
         let world = World::new(1);
         let store = create(&world, options());
@@ -62,7 +62,7 @@ fn corrupt_value_found_by_a_snapshot_is_intact_in_the_next_snapshot() {
 }
 
 #[test]
-fn a_run_that_a_snapshot_cannot_read_is_reported() {
+fn reading_a_snapshot_reports_a_corrupt_run() {
     let world = World::new(1);
     let store = create(&world, options());
     world.run(async move {
@@ -81,7 +81,7 @@ fn a_run_that_a_snapshot_cannot_read_is_reported() {
     });
 }
 
-/// Without another replica, the corrupt run stays permanently.
+/// If no other replica can repair it, the corrupt run stays permanently.
 #[test]
 fn merges_skip_a_corrupt_run() {
     let world = World::new(1);

@@ -25,7 +25,7 @@ fn restart(shard: Shard) -> Shard {
 }
 
 #[test]
-fn size_follows_puts_and_deletes() {
+fn shard_size_estimate_tracks_puts_and_deletes() {
     for value_bytes in [300, 3_000] {
         let (shard, item_bytes) = (Shard::new(roomy()), KEY_BYTES + value_bytes as u64);
         shard.put("k", 0..1_000, value_bytes);
@@ -40,7 +40,7 @@ fn size_follows_puts_and_deletes() {
 }
 
 #[test]
-fn overwritten_keys_count_once() {
+fn size_estimate_counts_an_overwritten_key_once() {
     for value_bytes in [20, 300, 3_000] {
         let (shard, live) =
             (Shard::with_keys(roomy(), 2_000, value_bytes), 2_000 * (KEY_BYTES + value_bytes as u64));
@@ -56,7 +56,7 @@ fn overwritten_keys_count_once() {
 }
 
 #[test]
-fn one_large_value_counts_once_also_after_a_restart() {
+fn size_estimate_counts_a_large_value_once_even_after_a_restart() {
     let shard = Shard::with_keys(roomy(), 5_000, 100);
     let live = 5_000 * (KEY_BYTES + 100) + 900_000;
     for _ in 0..3 {
@@ -74,7 +74,7 @@ fn one_large_value_counts_once_also_after_a_restart() {
 }
 
 #[test]
-fn the_high_estimate_covers_all_runs_after_a_restart() {
+fn upper_size_estimate_includes_all_runs_after_a_restart() {
     let shard = Shard::new(roomy());
     for prefix in ["k", "l", "m"] {
         shard.put(prefix, 0..100, 3_000);
@@ -87,7 +87,7 @@ fn the_high_estimate_covers_all_runs_after_a_restart() {
 }
 
 #[test]
-fn a_value_that_garbage_collection_has_moved_counts_once() {
+fn size_estimate_counts_a_relocated_value_once() {
     let shard = Shard::with_keys(roomy(), 1, 900_000);
     for _ in 0..400 {
         shard.put("m", 0..1, 100_000);
@@ -98,7 +98,7 @@ fn a_value_that_garbage_collection_has_moved_counts_once() {
 }
 
 #[test]
-fn versions_that_only_a_view_sees_do_not_count() {
+fn size_estimate_excludes_old_versions_retained_for_a_view() {
     let shard = Shard::new(roomy());
     shard.put("k", 0..100, 3_000);
     let _view = shard.store.pinned(SHARD).unwrap();

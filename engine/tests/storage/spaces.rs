@@ -102,7 +102,7 @@ fn trim_drops_entire_runs_automatically_without_rewriting_them() {
 }
 
 #[test]
-fn size_falls_as_soon_as_keys_are_trimmed() {
+fn key_space_size_drops_as_soon_as_keys_are_trimmed() {
     with_runs(roomy(), 2).run(async |store| {
         apply_changes(&store, inserts(200..400)).await;
         for floor in [0, 50, 150, 250, 399] {
@@ -114,7 +114,7 @@ fn size_falls_as_soon_as_keys_are_trimmed() {
 }
 
 #[test]
-fn trim_frees_a_full_disk() {
+fn trim_frees_space_on_a_full_disk() {
     let shard = with_runs(Options { reserve_bytes: 512 << 10, ..options() }, 7);
     let disk = shard.world.simulation.disk(shard.world.host);
     let used: u64 = disk.files().iter().map(|file| shard.world.read(file).len() as u64).sum();
@@ -155,7 +155,7 @@ fn merge_keeps_keys_whose_trim_is_not_checkpointed() {
 }
 
 #[test]
-fn floor_survives_snapshots_and_restarts() {
+fn trim_position_survives_snapshots_and_restarts() {
     const COPY: ShardId = ShardId(2);
     let shard = with_runs(roomy(), 1);
     let key = Bytes::from(vec![9; SPACE_KEY_BYTES_MAX]);
@@ -242,7 +242,7 @@ fn checkpoint_or_installation_converts_the_log_to_format_5() {
 }
 
 #[test]
-fn power_loss_leaves_all_spaces_at_one_checkpoint() {
+fn all_key_spaces_recover_to_the_same_checkpoint_after_a_power_loss() {
     let prepare = |world: &World| {
         let store = world.with_shard();
         world.run(async move {
@@ -252,7 +252,7 @@ fn power_loss_leaves_all_spaces_at_one_checkpoint() {
         })
     };
     let deadline = |index| krita_engine::Deadline { at_ms: index, lease_ms: 0 };
-    // The first checkpoint converts the log to format 5, and the second allows a run to be dropped.
+    // The first checkpoint converts the log to format 5, and the second makes it possible to drop a run.
     let work = async move |store: SimStore| {
         for index in [2, 3] {
             store.prefetch_slots(SHARD, vec!["k".into()]).await.unwrap();

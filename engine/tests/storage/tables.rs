@@ -31,7 +31,7 @@ fn remove(number: u64) -> Change {
     Change::Remove { space: TABLE, key: key(number) }
 }
 
-/// A base run with the keys below 20,000, and four runs of 500 more.
+/// Creates a shard with a base run of the keys below 20,000, and four newer runs of 500 keys each.
 fn with_runs(options: Options) -> Shard {
     let shard = Shard::new(options);
     write_run(&shard, (0..20_000).map(insert));
@@ -70,14 +70,14 @@ fn lookup_finds_the_newest_value_and_rarely_reads_for_an_absent_key() {
 }
 
 #[test]
-fn small_budget_goes_to_the_filters_of_small_runs() {
+fn only_small_runs_load_their_filters_if_the_filter_budget_is_small() {
     let shard = with_runs(Options { filter_bytes: 64 << 10, ..roomy() });
     assert!((1_000..1_100).contains(&blocks_for_absent_keys(&shard)), "only the base is read");
     assert!(shard.store.statistics().filter_bytes <= 32 << 10);
 }
 
 #[test]
-fn removals_free_a_full_disk_even_if_tombstones_are_sparse() {
+fn deletes_free_space_on_a_full_disk_even_if_tombstones_are_sparse() {
     let shard = Shard::new(Options { reserve_bytes: 512 << 10, ..options() });
     write_run(&shard, (0..40_000).map(insert));
     let table_bytes = shard.settle().run_bytes;

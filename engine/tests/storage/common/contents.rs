@@ -20,8 +20,8 @@ pub struct Contents {
     pub floors: BTreeMap<Space, Bytes>,
 }
 
-/// Entries of this kind set deadlines and change the secondary spaces, besides what their payload says. Those changes
-/// are derived from the entry's index, so replay repeats them.
+/// Entries of this kind set deadlines and change the secondary spaces, in addition to the operations in their payload.
+/// Those changes are derived from the entry's index, so replay repeats them.
 pub const EXTENDED: u8 = 3;
 
 /// A pseudo-random number that depends only on the arguments.
@@ -44,7 +44,8 @@ pub fn touched_by(entry: &EntryRecord) -> Vec<Bytes> {
     if entry.kind == EXTENDED { (0..4).map(key).collect() } else { Vec::new() }
 }
 
-/// Generates changes near the end of a queue that advances with the index. Some are below the queue's floor.
+/// Generates changes near the end of a queue whose end advances with `index`. Some changed keys are below the queue's
+/// floor.
 fn queue_changes(index: Index) -> impl Iterator<Item = Change> {
     (10..30).map(move |purpose| {
         let number = draw(index, purpose);

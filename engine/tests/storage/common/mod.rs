@@ -1,5 +1,5 @@
 //! Shared test support: a simulation with one host, options with small segments, a payload format, and the seed loop.
-// Each test crate uses a part of this.
+// Each test crate uses only some of these helpers.
 #![allow(dead_code, unreachable_pub)]
 
 pub mod contents;
@@ -19,7 +19,7 @@ use krita_runtime::sim::{HostId, SimRuntime, Simulation, SimulationOptions};
 
 pub type SimStore = Store<SimRuntime>;
 pub type Opened = Result<(SimStore, Vec<RecoveredShard>), OpenError>;
-/// A shard's keys: version and value.
+/// A map from each of a shard's keys to its version and value.
 pub type State = BTreeMap<Bytes, (Index, Bytes)>;
 
 pub const BLOCK: usize = 4096;
@@ -198,7 +198,7 @@ pub async fn write_and_apply(store: &SimStore, index: u64, operations: &[Operati
     store.apply(SHARD, record.index, changes);
 }
 
-/// Writes an empty entry, also on a full disk, and applies it with these changes.
+/// Writes an empty entry, even on a full disk, and applies it with these changes.
 pub async fn apply_changes(store: &SimStore, changes: Vec<Change>) {
     let index = store.applied(SHARD).unwrap().next();
     let mut batch = store.batch();

@@ -38,7 +38,8 @@ impl Node {
         Self { store, state: Rc::default() }
     }
 
-    /// The keys of all shards share one state: a key's first letter decides its shard.
+    /// Returns the shard of a key, which depends on the key's first letter. One model state can therefore hold the keys
+    /// of all shards.
     pub fn shard(key: &[u8]) -> ShardId {
         ShardId(1 + u32::from(key[0]) % SHARDS)
     }
