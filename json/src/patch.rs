@@ -40,7 +40,7 @@ pub fn validate_patch(patch: &[u8]) -> Result<(), Error> {
 enum Change<'a> {
     /// A replacement value: anything but an object. For a member, `null` removes the member.
     Replace(&'a str),
-    /// The edits by unescaped member name.
+    /// A patch object, which holds one edit per member, keyed by the unescaped member name.
     Merge(BTreeMap<Cow<'a, [u8]>, Edit<'a>>),
 }
 
@@ -125,7 +125,7 @@ impl<'a> Change<'a> {
     }
 }
 
-/// Validates `text` and returns its members. Any value but an object has none.
+/// Validates `text` and returns its members. The list is empty if `text` is not an object.
 fn members_of(text: &str) -> serde_json::Result<Vec<Member<'_>>> {
     let mut members = Vec::new();
     visit_members(text, &mut |member| members.push(member))?;

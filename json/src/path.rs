@@ -15,12 +15,12 @@ use crate::{Error, PATH_BYTES_MAX, PATH_DEPTH_MAX};
 /// The text form joins the names with dots, and quotes those that are not plain words: `a.b."c.d"`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Path {
-    /// Never empty.
+    /// The member names, outermost first. The list is never empty.
     names: Vec<String>,
 }
 
 impl Path {
-    /// Takes each name literally. Fails if there is none, or if the path exceeds a limit.
+    /// Builds a path from literal member names. Fails if `names` is empty, or if the path exceeds a limit.
     pub fn new(names: impl IntoIterator<Item: Into<String>>) -> Result<Self, Error> {
         let path = Self { names: names.into_iter().take(PATH_DEPTH_MAX + 1).map(Into::into).collect() };
         path.validate()?;

@@ -9,13 +9,14 @@ use crate::{Error, Path, SELECT_FIELDS_MAX};
 /// A selection of fields.
 #[derive(Clone, Debug)]
 pub struct Projection {
-    /// Sorted and distinct.
+    /// The selected paths, sorted and without duplicates.
     paths: Vec<Path>,
     members: Vec<Selected>,
 }
 
 impl Projection {
-    /// Selects `paths`. A path inside another selected field adds nothing. Fails if there are too many.
+    /// Creates a projection of `paths`. A path inside another selected field has no effect. Fails if there are too many
+    /// paths.
     pub fn new(paths: Vec<Path>) -> Result<Self, Error> {
         check_limit("a projection", paths.len(), SELECT_FIELDS_MAX, "fields")?;
         let mut sorted = paths.clone();
@@ -33,8 +34,8 @@ impl Projection {
         Self::new(paths.iter().take(SELECT_FIELDS_MAX + 1).map(Path::from_wire).collect::<Result<_, _>>()?)
     }
 
-    /// Returns an object with those selected fields that `value` has, or `None` if `value` is not JSON. The fields are
-    /// nested as in `value`, appear in the order of selection, and keep their exact text.
+    /// Returns an object with the selected fields that exist in `value`, or `None` if `value` is not JSON. The fields
+    /// are nested as in `value`, appear in the order of selection, and keep their exact text.
     pub fn apply(&self, value: &[u8]) -> Option<Vec<u8>> {
         let mut found = vec![None; self.paths.len()];
         find_fields(value, &self.paths, &mut found)?;

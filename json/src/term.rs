@@ -121,7 +121,8 @@ impl TermRange {
         self.start.as_slice() <= term && term < self.end.as_slice()
     }
 
-    /// Returns whether `start` is a term, and the only one in the range. Its index entries are then in key order.
+    /// Returns whether the range contains exactly one term, `start`. The index entries in such a range are in key
+    /// order.
     pub fn is_single_term(&self) -> bool {
         Term::split(&self.start).is_some_and(|(_, rest)| rest.is_empty())
             && self.end == prefix_end(&self.start)

@@ -37,9 +37,9 @@ pub struct AcceptOptions {
     pub tls: Option<TlsConfig>,
     /// This core.
     pub core: CoreId,
-    /// How many cores the node has. If the wanted core does not exist, this one serves the connection.
+    /// The node's number of cores. If a peer requests a core that does not exist, this core serves the connection.
     pub cores: u16,
-    /// Time from the first byte read to the end of the hello.
+    /// The time limit from the first byte read to the end of the hello.
     pub hello_timeout: Duration,
     /// The limits of the connection.
     pub connection: ConnectionOptions,
@@ -149,7 +149,8 @@ impl AcceptFailure {
                 Incompatible::SupportedVersionsExtensionRequired
                 | Incompatible::Tls12NotOffered
                 | Incompatible::Tls12NotOfferedOrEnabled
-                // TLS 1.0 and 1.1 do not have this extension.
+                // TLS 1.0 and 1.1 lack the `signature_algorithms` extension, so this error also indicates an old
+                // version.
                 | Incompatible::SignatureAlgorithmsExtensionRequired,
             )) => Self::TlsVersion,
             _ => Self::Tls(error),
@@ -522,7 +523,8 @@ async fn take_hello<R: NetRuntime>(
         connection.refuse(&refusal(ErrorCode::PermissionDenied, message)).await;
         return Err(AcceptFailure::NotANode);
     }
-    // A certificate alone does not make a node: commands that run next to a node may use its certificate.
+    // A node certificate alone does not identify the peer as a node, because commands that run on a node's host may use
+    // that certificate too.
     connection.set_peer_is_node(claims_to_be_node);
     Ok(Incoming { connection, hello, correlation })
 }

@@ -94,8 +94,8 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Loads a CA from its certificate and key, as PEM text. The key may be PKCS#8, PKCS#1 or SEC1. The caller checks
-    /// that they belong together.
+    /// Loads a CA from its certificate and key, as PEM text. The key may be PKCS#8, PKCS#1 or SEC1. The caller must
+    /// check that the key matches the certificate.
     ///
     /// # Errors
     /// The certificate or the key does not parse.
@@ -169,8 +169,9 @@ impl Authority {
         Ok(CertifiedKey { certificate: pem::encode_config(&certificate, format), key: key_pem })
     }
 
-    /// Replaces a certificate's issuer with this CA's subject, and signs it again. Verifiers compare the two byte for
-    /// byte, and rcgen cannot express every name: it keeps only one value per attribute of `DC=com,DC=corp,CN=...`.
+    /// Replaces a certificate's issuer with this CA's subject, and signs the certificate again. Verifiers compare
+    /// issuer and subject byte for byte, and rcgen cannot express every name: it keeps only one value per attribute of
+    /// `DC=com,DC=corp,CN=...`.
     fn with_own_name(&self, certificate: &[u8]) -> Result<Vec<u8>, Error> {
         /// The position of `issuer` in `TBSCertificate` (RFC 5280, section 4.1).
         const ISSUER: usize = 3;

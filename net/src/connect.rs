@@ -14,13 +14,13 @@ use crate::outgoing::SendError;
 use crate::tls::{self, TlsConfig, TlsError};
 use crate::transport::{Prefixed, Transport};
 
-/// The hello's correlation id; the first request may use the next.
+/// The correlation id of the hello. The first request may use the next id.
 const HELLO_CORRELATION: u64 = 1;
 
 /// Where to connect to, and how.
 #[derive(Clone)]
 pub struct ConnectOptions {
-    /// `host:port`; names are resolved at each call.
+    /// The address as `host:port`. A host name is resolved again for each connection attempt.
     pub address: String,
     /// The core that should serve the connection; `None` means any.
     pub core: Option<u16>,

@@ -44,7 +44,7 @@ pub struct ConnectionOptions {
 /// peer that sends as fast as this side reads could keep the whole core busy.
 pub(crate) const BYTES_PER_TURN: usize = 256 * 1024;
 
-/// The lowest speed at which a large frame may arrive.
+/// The minimum rate at which a large frame must arrive, in bytes per second.
 pub const FRAME_BYTES_PER_SECOND_MIN: usize = 256 * 1024;
 
 impl Default for ConnectionOptions {
@@ -112,7 +112,7 @@ pub(crate) struct PeerFacts {
     pub(crate) connected_to_us: bool,
 }
 
-/// A connection with both halves; see [`Connection::split`].
+/// A connection that can both send and receive; see [`Connection::split`].
 pub struct Connection<R: NetRuntime> {
     receiver: FrameReceiver<R>,
     sender: FrameSender,
@@ -235,7 +235,7 @@ pub struct FrameReceiver<R: NetRuntime> {
     /// When the first byte of the unfinished frame arrived, if there is one.
     frame_started: Instant,
     bytes_read: Rc<Cell<u64>>,
-    /// See [`BYTES_PER_TURN`].
+    /// Bytes read since this task last yielded; see [`BYTES_PER_TURN`].
     bytes_this_turn: usize,
     /// True if the unfinished frame comes from a client and holds a reservation, so the minimum rate applies; see
     /// [`ConnectionOptions::frame_timeout`].
@@ -417,7 +417,8 @@ impl<R: NetRuntime> FrameReceiver<R> {
             self.bytes_read.set(self.bytes_read.get() + read as u64);
             return Poll::Ready(Ok(read));
         }
-        // Check for the end last, because the peer may have sent a reason before it closed the connection.
+        // Check whether the connection has ended only after reading, because the peer may have sent a reason before it
+        // closed the connection.
         if let Poll::Ready(Ending { reason, .. }) = ended {
             return Poll::Ready(Err(ReceiveError::Ended(reason)));
         }

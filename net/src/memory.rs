@@ -37,16 +37,16 @@ pub const UNMETERED_BYTES: usize = 64 << 10;
 /// The largest message of the small lanes. A full scan page fits.
 const SMALL_BYTES_MAX: usize = 2 << 20;
 
-/// What memory is used for.
+/// The class of traffic to which a reservation is charged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lane {
     /// Requests of up to 2 MiB.
     SmallRequests,
-    /// Larger requests.
+    /// Requests larger than 2 MiB.
     LargeRequests,
     /// Responses of up to 2 MiB.
     SmallResponses,
-    /// Larger responses.
+    /// Responses larger than 2 MiB.
     LargeResponses,
     /// Pages that REST and gRPC scans have buffered.
     Scans,
@@ -87,7 +87,7 @@ impl Lane {
         }
     }
 
-    /// The part of the limit that other lanes cannot borrow.
+    /// Returns how much of `limit` is set aside for this lane. Other lanes cannot borrow those bytes.
     fn guaranteed_bytes(self, limit: usize) -> usize {
         match self {
             Self::SmallRequests | Self::SmallResponses => limit / 8,
@@ -336,7 +336,7 @@ impl Reservation {
         fits
     }
 
-    /// Returns everything above `bytes` to the budget.
+    /// Shrinks the reservation to `bytes`, and returns the excess to the budget.
     pub fn shrink_to(&mut self, bytes: usize) {
         let freed = self.bytes.saturating_sub(bytes);
         if freed > 0 {

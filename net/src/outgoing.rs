@@ -47,7 +47,7 @@ pub struct FrameSender {
 }
 
 pub(crate) struct Queue {
-    /// Encoded frames that are not being written yet.
+    /// Encoded frames that the writer has not taken yet.
     waiting: RefCell<BytesMut>,
     /// The memory reserved for `waiting`, at most one reservation for each lane.
     reserved: RefCell<Vec<Reservation>>,
@@ -70,10 +70,10 @@ pub(crate) struct Queue {
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Phase {
     Open,
-    /// Queued frames are still sent.
+    /// The queue accepts no new frames, but those already queued are still sent.
     Closing(Rc<str>),
     Closed(Rc<str>),
-    /// Writing has failed. What the other side sent before can still be read.
+    /// Writing has failed. Frames that the peer has already sent can still be read.
     Failed(Rc<str>),
 }
 
@@ -168,8 +168,8 @@ impl FrameSender {
         .await;
     }
 
-    /// Waits for queue capacity, then queues the frame. For senders that accept back-pressure. The writer's stall limit
-    /// bounds the wait.
+    /// Waits for queue capacity, then queues the frame. Use it where back-pressure is acceptable. The writer's stall
+    /// timeout bounds the wait.
     pub async fn send_when_writable<M: FrameMessage>(
         &self,
         flags: Flags,

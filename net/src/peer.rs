@@ -1,11 +1,11 @@
-//! Connections to the cores of other nodes that are kept alive.
+//! Persistent connections to the cores of other nodes.
 //!
-//! A [`PeerLink`] owns one outgoing connection from this core to one core of another node. It connects, and connects
-//! again after each loss, with growing and jittered pauses. Two kinds of traffic share it: Raft's one-way messages,
-//! which are dropped rather than queued without limit (Raft sends again), and requests, which are matched with their
-//! answers by correlation id and have a deadline.
+//! A [`PeerLink`] owns one outgoing connection from this core to one core of another node. It reconnects after each
+//! loss, with a jittered, growing backoff. Two kinds of traffic share it. Raft's one-way messages are dropped rather
+//! than queued without limit, because Raft retransmits them. Requests have a deadline, and are matched with their
+//! responses by correlation id.
 //!
-//! Messages that the other node sends on its own come on its own link to us, never on this one.
+//! The other node sends only responses on this connection. It sends its own messages and requests on its own link.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -37,13 +37,13 @@ const STABLE_AFTER: Duration = Duration::from_secs(5);
 pub struct PeerOptions {
     /// Where and how to connect, and the connection's limits.
     pub connect: ConnectOptions,
-    /// The hello of each new connection.
+    /// Builds the hello for each new connection.
     pub hello: Rc<dyn Fn() -> v1::Hello>,
     /// Validates the peer's reply to the hello. An error ends the connection attempt, and is reported as the link's
     /// `problem`.
     pub check: Rc<HelloCheck>,
-    /// Called with each connection gained or lost. It runs on the link's task, so it must be short; it may use the
-    /// link.
+    /// Called whenever a connection is established or lost. The callback runs on the link's task, so it must be short.
+    /// It may use the link.
     pub on_event: Rc<dyn Fn(LinkEvent)>,
     /// The pause before each attempt to reconnect.
     pub backoff: Backoff,
@@ -74,7 +74,7 @@ impl PeerOptions {
 /// What can happen to a link.
 #[derive(Clone, Debug)]
 pub enum LinkEvent {
-    /// There is a connection. Contains the other side's answer to our hello.
+    /// A connection was established. Contains the peer's reply to the hello.
     Connected(Box<v1::HelloReply>),
     /// The connection was lost: one-way messages queued on it may not have arrived.
     Lost {
@@ -88,7 +88,7 @@ pub enum LinkEvent {
 pub struct LinkState {
     /// There is a connection now.
     pub connected: bool,
-    /// The last problem; empty while connected, and before the first attempt has failed.
+    /// The most recent connection error. It is empty while the link is connected, and until the first attempt fails.
     pub problem: String,
     /// Connections made since the start.
     pub connections: u64,
@@ -117,7 +117,8 @@ pub enum RequestError {
     Answer(#[from] FrameError),
 }
 
-/// One kept-alive connection to one core of one node. Cheap to clone; belongs to this core.
+/// A persistent connection to one core of one node, which reconnects automatically. It is cheap to clone, and belongs
+/// to this core.
 pub struct PeerLink<R: NetRuntime> {
     inner: Rc<Inner<R>>,
 }
@@ -132,7 +133,7 @@ struct Inner<R: NetRuntime> {
     runtime: R,
     options: PeerOptions,
     state: RefCell<LinkState>,
-    /// Set while connected.
+    /// The sending half of the current connection; `None` while disconnected.
     sender: RefCell<Option<FrameSender>>,
     next_correlation: Cell<u64>,
     /// The channels of the requests that wait for a response, by correlation id. There are at most `requests_max`, and
@@ -237,8 +238,7 @@ impl<R: NetRuntime> PeerLink<R> {
         }
     }
 
-    /// Closes the connection and does not connect again. Queued frames are still sent; answers that are still to come
-    /// are lost.
+    /// Closes the connection and stops reconnecting. Queued frames are still sent, but outstanding responses are lost.
     pub fn stop(&self) {
         self.inner.stopped.set(true);
         if let Some(sender) = &*self.inner.sender.borrow() {
@@ -318,7 +318,8 @@ impl<R: NetRuntime> Inner<R> {
         }
     }
 
-    /// Returns the connection's sender. Waits for a connection only while the link has not reported a problem.
+    /// Returns the connection's sender. If there is no connection, waits for one, unless the link has already reported
+    /// an error.
     async fn first_connection(&self) -> Result<FrameSender, String> {
         poll_fn(|context| {
             if let Some(sender) = &*self.sender.borrow() {

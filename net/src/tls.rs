@@ -1,7 +1,7 @@
-//! TLS 1.3: a node's configuration, made from the three files of its certificate folder, and what a finished
-//! handshake tells about the other side.
+//! TLS 1.3: builds a node's configuration from the three files in its certificate folder, and identifies the peer after
+//! a handshake.
 //!
-//! A client need not show a certificate, but if it does, it is verified. A node must show one (see
+//! A client need not present a certificate, but one that it presents is verified. A node must present one (see
 //! [`certificate_is_a_nodes`]). rustls takes random numbers and the date from the system, so none of this runs in the
 //! simulator.
 
@@ -26,9 +26,9 @@ pub use verify::{Defect, Expiry, Holder, PemFiles, Verification, timestamp, veri
 
 /// The file in the certificate folder that holds the CA's certificate.
 pub const CA_CERTIFICATE_FILE: &str = "ca.crt";
-/// The node's certificate chain.
+/// The file that holds the node's certificate chain.
 pub const NODE_CERTIFICATE_FILE: &str = "node.crt";
-/// The node's private key.
+/// The file that holds the node's private key.
 pub const NODE_KEY_FILE: &str = "node.key";
 
 /// The ALPN names of the HTTP front ends.
@@ -124,7 +124,8 @@ impl TlsConfig {
     }
 }
 
-/// A client's configuration that verifies servers against `ca` (the content of `ca.crt`) and shows no certificate.
+/// Builds a client configuration that verifies servers against `ca` (the content of `ca.crt`) and presents no
+/// certificate.
 pub fn client_config(ca: &[u8]) -> Result<Arc<ClientConfig>, TlsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut client = ClientConfig::builder_with_provider(provider)
@@ -162,8 +163,8 @@ pub(crate) fn server_name(address: &str, core: Option<u16>) -> Result<ServerName
     ServerName::try_from(name.clone()).map_err(|_| TlsError::HostName(name))
 }
 
-/// Whether the other side of a finished handshake is a node: it has shown a certificate from our CA that is
-/// valid for the names of cores. (The handshake has verified the chain.)
+/// Whether the peer of a completed handshake is a node, which means that its certificate is valid for the server names
+/// of cores. The handshake has already verified that the chain leads to our CA.
 pub(crate) fn peer_is_node<S>(session: &TlsStream<S>) -> bool {
     let (_, connection) = session.get_ref();
     let first = connection.peer_certificates().and_then(|chain| chain.first());

@@ -28,7 +28,7 @@ pub(crate) async fn linger(
     linger_within(clock, (LINGER, LINGER_BYTES_MAX), poll_read).await;
 }
 
-/// Like [`linger`], with other limits.
+/// Like [`linger`], but with limits that the caller chooses.
 pub(crate) async fn linger_within(
     clock: &impl Clock,
     (longest, bytes_max): (Duration, usize),

@@ -23,7 +23,7 @@ impl Waiters {
         }
     }
 
-    /// Wakes all of them.
+    /// Wakes all registered tasks.
     pub(crate) fn wake_all(&self) {
         let wakers = std::mem::take(&mut *self.wakers.borrow_mut());
         for waker in wakers {
@@ -32,8 +32,8 @@ impl Waiters {
     }
 }
 
-/// A deadline that moves with every read or write. Its timer is set again only when it fires too early or would fire
-/// too late. So a busy connection needs about one timer per time limit, not one per message.
+/// A deadline that moves with every read or write. The underlying timer is reset only when it fires too early or would
+/// fire too late. So a busy connection needs about one timer per timeout period, not one per message.
 #[derive(Default)]
 pub(crate) struct Alarm {
     timer: Option<(Instant, Timer)>,

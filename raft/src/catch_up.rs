@@ -27,7 +27,7 @@ impl CatchUp {
         CatchUp { rounds: 0, round: Some((last, now)), took: None }
     }
 
-    /// Records that the member has matched up to `matched`, while the leader's log ends at `last`.
+    /// Records that the member's log matches the leader's up to `matched`, and that the leader's log ends at `last`.
     pub(crate) fn observe(&mut self, matched: Index, last: Index, now: Time) {
         if let Some((target, started)) = self.round
             && matched >= target
@@ -67,7 +67,7 @@ mod tests {
     const LIMIT: Duration = Duration::from_nanos(10);
 
     #[test]
-    fn member_is_caught_up_after_short_round() {
+    fn member_counts_as_caught_up_after_a_short_replication_round() {
         let mut rounds = CatchUp::new(Index(100), Time(0));
         rounds.observe(Index(60), Index(120), Time(20));
         assert!(!rounds.is_close(Time(20), LIMIT));

@@ -23,7 +23,7 @@ pub struct Timing {
 /// validates them.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// This replica.
+    /// This replica's ID.
     pub id: ReplicaId,
     /// The election timeout T. A follower campaigns after a random time between T and 2 T without a message from its
     /// leader. After each message from its leader, it promises to support no other candidate for T.
@@ -58,7 +58,7 @@ pub struct Config {
     pub reads_pending_max: usize,
     /// The commit index is written together with new entries once it has advanced by this many entries.
     pub commit_record_interval: u64,
-    /// An idle group quiesces after this long. `None`: never.
+    /// An idle group quiesces after this long. `None` disables quiescence.
     pub quiesce_after: Option<Duration>,
     /// If a leader's own log write takes longer than this, it transfers leadership or steps down.
     pub write_stall_max: Duration,
@@ -143,7 +143,7 @@ impl Config {
     }
 }
 
-/// What a replica starts from. All of it must be durable.
+/// The recovered state from which a replica starts. All of it must be durable.
 #[derive(Clone, Debug)]
 pub struct Restored {
     /// The last hard state that was written, or the default if there is none.
@@ -152,7 +152,7 @@ pub struct Restored {
     pub membership: Membership,
     /// The memberships set by configuration entries after `applied`, in order.
     pub memberships_after_applied: Vec<Membership>,
-    /// The entry before the first one that is still in the log, or the default if nothing was removed.
+    /// The position just before the log's first entry, or the default if the log has never been compacted.
     pub log_start: Position,
     /// The terms of the entries after `log_start`, as ascending runs that begin at `log_start.index + 1`. Empty if the
     /// log is empty.
@@ -166,13 +166,13 @@ pub struct Restored {
     /// or for one maximum election timeout, whichever is longer. `None` only if the replica has certainly never run
     /// before.
     pub promised_before: Option<Duration>,
-    /// Set if this replica may have lost an acknowledged entry or a vote. That is the case from when the driver finds
-    /// corruption until [`Change::Healed`](crate::Change::Healed) is reported, even across restarts.
+    /// Set if this replica may have lost an acknowledged entry or a vote. The driver sets it when it finds corruption,
+    /// and keeps it set, even across restarts, until [`Change::Healed`](crate::Change::Healed) is reported.
     pub suspect: Option<Suspicion>,
 }
 
 impl Restored {
-    /// A replica that has never run: an empty log and term 0. It may vote at once.
+    /// Returns the state of a replica that has never run: an empty log and term 0. Such a replica may vote at once.
     pub fn first_start(configuration: Configuration) -> Self {
         Restored {
             hard_state: HardState::default(),
@@ -200,7 +200,7 @@ pub enum ConfigError {
     HeartbeatTooSlow,
     /// `lease + clock_drift_max >= election_timeout`.
     LeaseTooLong,
-    /// A lease relies on the voters' promises, which need `check_quorum`.
+    /// A lease is configured without `check_quorum`. A lease relies on the voters' promises, which require it.
     LeaseWithoutCheckQuorum,
     /// A replica is both learner and voter, there are members but no voters, or there are too many members.
     Configuration,

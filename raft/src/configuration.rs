@@ -67,7 +67,7 @@ impl Configuration {
         self.all_voters().eq([id])
     }
 
-    /// Every voter of both halves, once, in order.
+    /// Returns the voters of both halves, sorted and without duplicates.
     pub fn all_voters(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         self.voters.union(&self.voters_outgoing).copied()
     }
@@ -105,7 +105,8 @@ impl Configuration {
         bytes
     }
 
-    /// Decodes a configuration from an entry. `None` if the bytes are anything else, or if there are no voters.
+    /// Decodes a configuration from an entry. Returns `None` if the bytes are not a valid encoding, or if there are no
+    /// voters.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (configuration, rest) = Self::decode_prefix(bytes)?;
         (rest.is_empty() && !configuration.voters.is_empty()).then_some(configuration)
@@ -133,7 +134,7 @@ impl Configuration {
         configuration.is_well_formed().then_some((configuration, bytes))
     }
 
-    /// Every member, voters and learners, each once, in order.
+    /// Returns all voters and learners as a sorted set.
     pub fn members(&self) -> BTreeSet<ReplicaId> {
         self.all_voters().chain(self.learners.iter().copied()).collect()
     }
@@ -180,7 +181,7 @@ fn majority_value<T: Ord + Copy>(
 ) -> T {
     let mut rest = voters.iter();
     let first = value_of(*rest.next().expect("a group has at least one voter"));
-    // Sorted in descending order, and kept on the stack: this runs for every append response.
+    // The values are sorted in descending order. They stay on the stack, because this runs for every append response.
     let mut values = [first; VOTERS_MAX];
     for (count, id) in (1..).zip(rest) {
         let value = value_of(*id);
@@ -201,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_is_more_than_half() {
+    fn quorum_requires_more_than_half_of_the_voters() {
         for (count, reached, expected) in [
             (1, 0, false),
             (1, 1, true),
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_joint_quorum_is_two_majorities() {
+    fn joint_quorum_requires_a_majority_of_both_voter_sets() {
         let configuration = Configuration {
             voters: ids(&[1, 2, 3]),
             voters_outgoing: ids(&[3, 4, 5]),
@@ -257,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn learners_do_not_count() {
+    fn learners_do_not_count_towards_a_quorum() {
         let configuration = Configuration::new([ReplicaId(1), ReplicaId(2)], [ReplicaId(3)]);
         assert!(!configuration.is_quorum(|id| id.0 != 1));
         assert_eq!(configuration.members(), ids(&[1, 2, 3]));

@@ -17,7 +17,7 @@ use crate::types::{
 /// Records that were passed to the driver in a Ready, and may not be durable yet.
 struct Outstanding {
     number: ReadyNumber,
-    /// The index up to which the log is durable once these records are. A truncation lowers it.
+    /// The log's durable index once these records are durable. A truncation lowers it.
     through: Index,
     term: Term,
     vote: Option<ReplicaId>,
@@ -69,7 +69,7 @@ pub(crate) struct Core<P> {
     /// When the last message from a leader arrived. It is kept across term changes, because it marks the start of this
     /// replica's promise to that leader.
     pub(crate) last_seen_at: Option<Time>,
-    /// This replica refuses votes until then, to honor promises from before a restart or a timing change.
+    /// This replica grants no vote before this time, to honor promises made before a restart or a timing change.
     pub(crate) votes_refused_until: Time,
     /// Set while a snapshot is being installed: nothing may be appended to the log.
     pub(crate) installing: Option<Position>,
@@ -140,7 +140,7 @@ impl<P: Payload> Core<P> {
         &self.memberships.current().configuration
     }
 
-    /// The configuration in effect, and its entry.
+    /// Returns the configuration in effect, with the position of the entry that set it.
     pub(crate) fn membership(&self) -> &Membership {
         self.memberships.current()
     }
@@ -150,7 +150,7 @@ impl<P: Payload> Core<P> {
         self.memberships.as_of(index)
     }
 
-    /// Whether the group may need this replica as leader.
+    /// Whether this replica may become leader: it is a voter, or would be if uncommitted entries were truncated.
     pub(crate) fn may_lead(&self) -> bool {
         self.memberships.may_lead(self.id(), self.log.commit())
     }
@@ -219,7 +219,8 @@ impl<P: Payload> Core<P> {
         start.after(self.random.below(self.config.election_timeout))
     }
 
-    /// Whether a leader may rely on this replica's promise.
+    /// Whether this replica is still bound by a promise to support no other candidate. A leader's lease may rely on
+    /// that promise.
     pub(crate) fn is_promised(&self) -> bool {
         self.now < self.votes_refused_until
             || self
@@ -244,8 +245,8 @@ impl<P: Payload> Core<P> {
         self.log.append(entry);
     }
 
-    /// Removes the entries after `after`, and reverts their configurations. Writes that are still in flight no longer
-    /// count as making those entries durable.
+    /// Removes the entries after `after`, and reverts their configurations. If a write of those entries is still in
+    /// flight, its completion no longer marks their indexes as durable.
     pub(crate) fn truncate(&mut self, after: Index) {
         self.log.truncate(after);
         self.clip_outstanding(after);

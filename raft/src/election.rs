@@ -20,7 +20,7 @@ impl<P: Payload> Raft<P> {
             return self.announce_suspicion();
         }
         let core = &mut self.core;
-        // Do not campaign while this replica could not lead: it is not a voter, its log is being replaced, or its
+        // Do not campaign if this replica is unable to lead: it is not a voter, a snapshot is replacing its log, or its
         // disk hangs.
         if !core.may_lead() || core.installing.is_some() || core.write_stalled() {
             self.become_follower(None);
@@ -164,7 +164,7 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// Whether to ignore a request for a vote, without even entering its term.
+    /// Whether to ignore a vote request completely, without even adopting its term.
     pub(crate) fn ignores_vote(&mut self, from: ReplicaId, transfer: bool) -> bool {
         if transfer {
             return false;

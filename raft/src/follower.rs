@@ -149,8 +149,8 @@ impl<P: Payload> Raft<P> {
     }
 
     /// Wakes a quiesced group when a candidate appears. A quiesced leader sends no heartbeats, so it gets one election
-    /// timeout to resume them before this replica votes. A candidate that does not know that it was removed is ignored,
-    /// because it would keep waking the group.
+    /// timeout to resume them before this replica votes. A removed replica that still campaigns is ignored, because it
+    /// would keep waking the group.
     pub(crate) fn wake_for_candidate(&mut self, from: ReplicaId) {
         if !self.core.may_belong(from) {
             return;

@@ -7,7 +7,7 @@ use crate::status::ReplicationMode;
 use crate::suspect::{Heal, Marks, SuspectMark};
 use crate::types::{EntryKind, Index, Payload, Position, ReplicaId, Round};
 
-/// What a leader knows of a suspect.
+/// The leader's state for a suspect member.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SuspectProgress {
     pub(crate) nonce: u64,
@@ -26,8 +26,9 @@ impl Leader {
         self.progress.get(&id).is_some_and(|progress| progress.suspect.is_some())
     }
 
-    /// Processes the marks on a response. Returns false if the response must be ignored: it reports a new suspicion, or
-    /// was sent before its sender saw the current [`Marks::suspicion_epoch`], and so perhaps before the data loss.
+    /// Processes the marks on a response. Returns false if the response must be ignored. That is the case if it reports
+    /// a new suspicion. It is also the case if its sender had not seen the current [`Marks::suspicion_epoch`], because
+    /// the response may then predate the data loss.
     pub(crate) fn receive_marks<P: Payload>(
         &mut self,
         core: &mut Core<P>,
@@ -114,8 +115,8 @@ impl Leader {
         if !core.configuration().meets_every_majority(|id| is_healthy(&id)) {
             return;
         }
-        // After a membership change, there may be candidates that this leader does not know. They lack any entry
-        // appended after the suspicion, so they cannot win once all healthy voters have such an entry.
+        // After a membership change, there may be candidates that this leader does not know. Those candidates have none
+        // of the entries appended after the suspicion, so they cannot win once all healthy voters have such an entry.
         let has_changed = core.membership().set_by != Position::default();
         let learned_index = suspects.map(|suspect| suspect.learned_index).max().filter(|_| has_changed);
         if learned_index.is_some_and(|learned_index| core.log.last() <= learned_index)

@@ -32,7 +32,7 @@ pub(crate) enum Quiescence {
     Quiesced,
 }
 
-/// Whether a leader stays leader.
+/// Whether a leader keeps its role or must step down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub(crate) enum Standing {
@@ -41,7 +41,7 @@ pub(crate) enum Standing {
 }
 
 pub(crate) struct Leader {
-    /// The progress of every other member. A removed member stays here for a short time.
+    /// The replication progress of each of the other members. A removed member stays here for a short time.
     pub(crate) progress: BTreeMap<ReplicaId, Progress>,
     /// The first entry of this leader's term. Earlier entries are never committed by counting replicas, and no read is
     /// served until this entry is committed.
@@ -151,7 +151,8 @@ impl Leader {
         Some(core.log.commit())
     }
 
-    /// Until an entry of its own term is committed, a leader does not know what its predecessors committed.
+    /// Whether an entry of this leader's term is committed. Until then, the leader does not know what its predecessors
+    /// committed.
     pub(crate) fn has_committed_in_term<P: Payload>(&self, core: &Core<P>) -> bool {
         core.log.commit() >= self.term_start
     }
@@ -266,7 +267,7 @@ impl Leader {
         })
     }
 
-    /// Starts a round, and sends it to the voters or to all members.
+    /// Starts a heartbeat round. The heartbeats go to the voters, and also to the learners if `learners_too` is set.
     fn beat<P: Payload>(&mut self, core: &mut Core<P>, learners_too: bool) {
         let round = self.rounds.start(core.now);
         if self.has_committed_in_term(core) {
@@ -321,7 +322,8 @@ impl Leader {
             return false;
         }
         let entries = match core.log.slice(next, core.config.append_bytes_max) {
-            // A probe is resent after every heartbeat response, so large entries wait until the logs match.
+            // A probe is resent after every heartbeat response, so it omits large entries. They are sent once the logs
+            // match.
             Some(entries)
                 if progress.mode == ReplicationMode::Probe
                     && entries.iter().map(Entry::cost).sum::<usize>() > PROBE_BYTES_MAX =>
@@ -485,9 +487,9 @@ impl Leader {
         }
     }
 
-    /// Handles the end of a snapshot transfer, which either installed a snapshot up to an index or failed. In both
-    /// cases the leader probes before it sends another snapshot, because the follower may have installed one whose
-    /// response was lost.
+    /// Handles the end of a snapshot transfer. `installed` is the snapshot's index, or `None` if the transfer failed.
+    /// In both cases the leader probes before it sends another snapshot, because the follower may have installed the
+    /// snapshot and only its response was lost.
     pub(crate) fn snapshot_done<P: Payload>(
         &mut self,
         core: &Core<P>,

@@ -40,7 +40,7 @@ pub(crate) struct Log<P> {
     truncate_after: Option<Index>,
 }
 
-/// The state from which a log is built.
+/// The initial state of a log.
 pub(crate) struct LogStart {
     pub(crate) start: Position,
     pub(crate) runs: Vec<TermRun>,
@@ -95,7 +95,8 @@ impl<P: Payload> Log<P> {
         self.applied
     }
 
-    /// The last entry that may be applied: never ahead of this replica's own disk, even if a quorum has more.
+    /// Returns the last index that may be applied. It never exceeds this replica's durable index, even if a quorum has
+    /// committed more.
     pub(crate) fn apply_through(&self) -> Index {
         self.commit.min(self.durable)
     }
@@ -209,7 +210,8 @@ impl<P: Payload> Log<P> {
         }
     }
 
-    /// Raises the commit index; lower values are outdated and ignored. Returns whether it moved.
+    /// Raises the commit index to `commit`. A lower value is outdated and is ignored. Returns whether the commit index
+    /// changed.
     pub(crate) fn set_commit(&mut self, commit: Index) -> bool {
         assert!(commit <= self.last, "commit {commit} is beyond the log's end {}", self.last);
         let moved = commit > self.commit;
@@ -242,7 +244,7 @@ impl<P: Payload> Log<P> {
         Some(entries)
     }
 
-    /// The entries in memory from `from` on; none if `from` itself is not in memory.
+    /// Returns the entries in memory starting at `from`. The iterator is empty if the entry at `from` is not in memory.
     pub(crate) fn from(&self, from: Index) -> impl Iterator<Item = &Entry<P>> {
         let start = self.window_start();
         let skip = if from < start { self.window.len() } else { (from.0 - start.0) as usize };
@@ -332,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn term_lookup_uses_runs() {
+    fn log_returns_the_term_of_each_index() {
         let log = sample();
         let terms: Vec<u64> =
             (0..=6).map(|index| log.term_of(Index(index)).map_or(99, |term| term.0)).collect();
@@ -341,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_conflict_skips_whole_terms() {
+    fn search_for_a_matching_entry_skips_whole_terms() {
         let log = sample();
         let at = |index, term| log.last_at_most(Index(index), Term(term)).index.0;
         assert_eq!(at(6, 5), 5);
@@ -366,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn window_evicts_only_durable_entries() {
+    fn entry_cache_evicts_only_durable_entries() {
         let mut log = sample();
         log.take_unhanded();
         assert_eq!(log.window_start(), Index(1));
@@ -382,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn each_entry_is_handed_out_once() {
+    fn each_entry_is_passed_to_the_driver_once() {
         let mut log = sample();
         assert_eq!(log.take_unhanded().1.len(), 6);
         assert_eq!(log.take_unhanded(), (None, Vec::new()));

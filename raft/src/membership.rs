@@ -11,13 +11,14 @@ use std::collections::VecDeque;
 use crate::configuration::Configuration;
 use crate::types::{Index, Position, ReplicaId};
 
-/// A configuration, and the entry that set it. The entry's position is unique, so a change uses it to identify the
-/// configuration that it expects.
+/// A configuration, and the position of the entry that set it. The position is unique, so a membership change uses it
+/// to identify the configuration on which the change is based.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     /// The members.
     pub configuration: Configuration,
-    /// The entry that set it. The default value marks the initial configuration of a new group or a joining replica.
+    /// The position of the entry that set the configuration. The default value marks the initial configuration of a new
+    /// group or a joining replica.
     pub set_by: Position,
 }
 
@@ -39,7 +40,7 @@ impl Membership {
         bytes
     }
 
-    /// Decodes a membership; `None` if the bytes are anything else.
+    /// Decodes a membership. Returns `None` if the bytes are not a valid encoding.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (configuration, rest) = Configuration::decode_prefix(bytes)?;
         if rest.is_empty() {
@@ -56,7 +57,7 @@ impl Membership {
     }
 }
 
-/// The memberships in a log, from the one as of the last applied entry to the one in effect.
+/// The memberships in a log. The first was in effect at the last applied entry, and the last is in effect now.
 ///
 /// Invariants: never empty; `set_by.index` strictly ascends; the first one is at or below the applied index.
 pub(crate) struct Memberships {
@@ -81,7 +82,7 @@ impl Memberships {
         &self.known[after.saturating_sub(1)]
     }
 
-    /// Adds a membership whose entry is appended.
+    /// Adds the membership of a configuration entry that has just been appended.
     pub(crate) fn append(&mut self, membership: Membership) {
         assert!(membership.set_by.index > self.current().set_by.index, "entries are appended in order");
         self.known.push_back(membership);
@@ -117,9 +118,9 @@ impl Memberships {
         self.known.range(after.saturating_sub(1)..).map(|membership| &membership.configuration)
     }
 
-    /// Whether the group may need `id` as leader: it is a voter, or would be if uncommitted entries were truncated. A
-    /// replica may be the only one that has the entry that removes it, and so the only one that can be elected. It then
-    /// leads without counting itself in quorums (Ongaro's thesis, section 4.2.2).
+    /// Whether `id` may become leader: it is a voter, or would be if uncommitted entries were truncated. A removed
+    /// replica may be the only one that has its removal entry, and so the only one that can be elected. It then leads
+    /// without counting itself in quorums (Ongaro's thesis, section 4.2.2).
     pub(crate) fn may_lead(&self, id: ReplicaId, commit: Index) -> bool {
         self.possible(commit).any(|configuration| configuration.is_voter(id))
     }

@@ -28,7 +28,7 @@ pub enum Body<P> {
     PreVote {
         /// Last index of the sender's log.
         last_index: Index,
-        /// Term of that entry.
+        /// The term of the sender's last entry.
         last_term: Term,
     },
     /// The response to a [`Body::PreVote`].
@@ -41,7 +41,7 @@ pub enum Body<P> {
     Vote {
         /// Last index of the sender's log.
         last_index: Index,
-        /// Term of that entry.
+        /// The term of the sender's last entry.
         last_term: Term,
         /// This election is a leadership transfer. The leader has forfeited its lease for the rest of the term, so
         /// voters are released from their promises.
@@ -56,7 +56,7 @@ pub enum Body<P> {
     Append {
         /// Index of the entry before the first of `entries`.
         previous_index: Index,
-        /// Term of that entry.
+        /// The term of the entry at `previous_index`.
         previous_term: Term,
         /// The leader's commit index.
         commit: Index,
@@ -91,7 +91,7 @@ pub enum Body<P> {
     Quiesce {
         /// Last index of the leader's log.
         last_index: Index,
-        /// Term of that entry.
+        /// The term of the leader's last entry.
         last_term: Term,
     },
     /// The response to a [`Body::Quiesce`].
@@ -106,7 +106,7 @@ pub enum Body<P> {
 /// The result of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendResult {
-    /// The follower's log is durable and equal to the leader's up to here.
+    /// The follower's log is durable and matches the leader's up to `matched`.
     Accepted {
         /// The last index up to which the logs are known to match.
         matched: Index,
@@ -117,7 +117,7 @@ pub enum AppendResult {
         rejected_index: Index,
         /// The last index at which the follower's log may still agree with the leader's.
         hint_index: Index,
-        /// The follower's term at that index.
+        /// The term of the follower's entry at `hint_index`.
         hint_term: Term,
     },
 }

@@ -11,7 +11,7 @@ use crate::types::{Index, Round, Time};
 /// A removed member briefly continues to receive entries, so that it learns of its removal.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Departing {
-    /// The entry that removed it.
+    /// The index of the entry that removed the member.
     pub(crate) removed_by: Index,
     /// When the leader stops sending to the member. It is set once the removal is committed.
     pub(crate) until: Option<Time>,
@@ -22,29 +22,29 @@ pub(crate) struct Progress {
     /// The index up to which the member's log is durable and matches the leader's. Only the member's own
     /// acknowledgements raise it.
     pub(crate) matched: Index,
-    /// The next entry to send to it.
+    /// The index of the next entry to send to the member.
     pub(crate) next: Index,
     pub(crate) mode: ReplicationMode,
-    /// In `Probe`: an append is in flight, and the next one waits for an append or heartbeat response.
+    /// True in `Probe` mode while an append is in flight. The next append waits for an append or heartbeat response.
     pub(crate) waiting: bool,
     /// True while old entries for this member are being read from disk. Nothing else is sent in the meantime.
     pub(crate) loading: bool,
-    /// The newest round that it has acknowledged.
+    /// The newest round that the member has acknowledged.
     pub(crate) acknowledged: Round,
-    /// When its last response arrived, in this term.
+    /// When the member's last response in this term arrived.
     pub(crate) last_seen_at: Time,
     /// How many times the member has become suspect or been healed in this term; see `Marks::suspicion_epoch`.
     pub(crate) suspicion_epoch: u64,
-    /// Set while it is suspect, and so does not count towards quorums.
+    /// Set while the member is suspect, and so does not count towards quorums.
     pub(crate) suspect: Option<SuspectProgress>,
-    /// The member can request a snapshot only in a response to a round after this one. An earlier request refers to a
-    /// snapshot that it has since installed.
+    /// The leader ignores the member's snapshot requests in responses to this round or earlier ones. Such a request
+    /// asks for a snapshot that the member has since installed.
     pub(crate) snapshot_round: Round,
-    /// Its replication lag.
+    /// Measures the member's replication lag.
     pub(crate) catch_up: CatchUp,
-    /// Set if it has been removed and still receives entries.
+    /// Set if the member has been removed but still receives entries.
     pub(crate) departing: Option<Departing>,
-    /// In `Pipeline`: last index and bytes of each append in flight.
+    /// The last index and the size in bytes of each append in flight. Used only in `Pipeline` mode.
     inflight: VecDeque<(Index, usize)>,
     inflight_bytes: usize,
 }
@@ -126,7 +126,7 @@ impl Progress {
         self.next = self.next.max(self.matched.next());
     }
 
-    /// Starts over from `next`, one append at a time.
+    /// Switches to `Probe` mode, which sends one append at a time, starting at `next`.
     pub(crate) fn probe(&mut self, next: Index) {
         self.mode = ReplicationMode::Probe;
         self.next = next.max(self.matched.next());

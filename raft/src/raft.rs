@@ -28,7 +28,7 @@ pub struct Raft<P> {
 pub(crate) enum Role {
     Follower(Follower),
     Candidate(Candidate),
-    /// Boxed, since most replicas are followers, and there are many.
+    /// The leader's state is boxed, because a node has many replicas and most of them are followers.
     Leader(Box<Leader>),
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct Candidate {
 }
 
 impl<P: Payload> Raft<P> {
-    /// Makes a replica from its settings and what was restored. The commit index starts at the highest index that is
+    /// Creates a replica from its settings and its restored state. The commit index starts at the highest index that is
     /// provably committed (recorded, applied, or removed from the log), but never after the last entry.
     pub fn new(config: Config, restored: Restored, now: Time) -> Result<Self, ConfigError> {
         config.validate()?;
@@ -86,7 +86,7 @@ impl<P: Payload> Raft<P> {
             core.votes_refused_until = now.after(core.config.election_timeout_max().max(promised));
         }
         let election_due = if sole || core.suspect.is_some() {
-            // Due immediately: a sole voter campaigns, and a suspect announces itself.
+            // The timer is due immediately, so that a sole voter campaigns and a suspect announces itself.
             now
         } else if restored.promised_before.is_some() {
             core.soon_after(core.votes_refused_until)
@@ -125,7 +125,7 @@ impl<P: Payload> Raft<P> {
         Ok(())
     }
 
-    /// Handles everything that is due by now. Harmless at any time; there is nothing to do before
+    /// Runs the timers that are due by `now`. It may be called at any time, but has nothing to do before
     /// [`Raft::next_tick`].
     pub fn tick(&mut self, now: Time) {
         self.core.set_now(now);
@@ -157,8 +157,8 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// Handles a message. It is ignored if it is malformed or addressed to another replica, or if it comes from a
-    /// non-member and only members may send its kind.
+    /// Handles a message. Malformed messages and messages addressed to another replica are ignored. So is a message
+    /// from a non-member, if its kind is reserved for members.
     pub fn step(&mut self, now: Time, message: Message<P>) {
         self.core.set_now(now);
         if message.to != self.core.id() || message.from == self.core.id() || message.term > Term::MAX {
@@ -169,7 +169,8 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// Enters a higher term, or responds to a lower one. Returns false if the message needs no further handling.
+    /// Adopts the message's term if it is higher, and answers the sender if it is lower. Returns false if the message
+    /// needs no further handling.
     fn check_term(&mut self, message: &Message<P>) -> bool {
         let (from, term) = (message.from, message.term);
         match &message.body {
@@ -339,7 +340,8 @@ impl<P: Payload> Raft<P> {
         Ok(())
     }
 
-    /// Campaigns now, at an operator's request, unless a leader may rely on this replica's promise.
+    /// Starts an election now, at an operator's request. Fails if a leader's lease may still rely on this replica's
+    /// promise.
     pub fn campaign(&mut self, now: Time) -> Result<(), CampaignError> {
         self.core.set_now(now);
         if matches!(self.role, Role::Leader(_)) {
@@ -406,7 +408,7 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// The last entry that is durable here.
+    /// Returns the index of the last entry that is durable on this replica.
     pub fn durable_through(&self) -> Index {
         self.core.log.durable()
     }
@@ -442,7 +444,7 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// The follower has durably installed a snapshot up to `index`.
+    /// Reports that the follower `to` has durably installed a snapshot up to `index`.
     pub fn snapshot_sent(&mut self, now: Time, to: ReplicaId, index: Index) {
         self.core.set_now(now);
         if let Role::Leader(leader) = &mut self.role {
@@ -515,7 +517,7 @@ impl<P: Payload> Raft<P> {
         self.core.log.truncate_before(first);
     }
 
-    /// The connection to `peer` broke, or `peer` cannot be reached: messages in flight may be lost.
+    /// Reports that the connection to `peer` broke or cannot be established, so messages in flight may be lost.
     pub fn peer_unreachable(&mut self, now: Time, peer: ReplicaId) {
         self.core.set_now(now);
         if let Role::Leader(leader) = &mut self.role {
@@ -590,7 +592,8 @@ impl<P: Payload> Raft<P> {
         self.core.configuration()
     }
 
-    /// The configuration in effect, and the entry that set it, which a configuration change must name.
+    /// Returns the configuration in effect, and the position of the entry that set it. A configuration change must pass
+    /// that position.
     pub fn membership(&self) -> &Membership {
         self.core.membership()
     }

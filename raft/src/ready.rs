@@ -23,22 +23,24 @@ use crate::types::{Entry, HardState, Index, Position, ReadToken, ReadyNumber, Re
 pub struct Ready<P> {
     /// The sequence number of this Ready.
     pub number: ReadyNumber,
-    /// If set, write it. Term and vote must be DURABLE BEFORE `messages_after` are sent. The commit index is only
-    /// included for a quicker start, and need not be durable.
+    /// The hard state to write, if any. Term and vote must be DURABLE BEFORE `messages_after` are sent. The commit
+    /// index is included only to speed up a restart, and need not be durable.
     pub hard_state: Option<HardState>,
-    /// If set, remove all entries after this index from the log, atomically with writing `entries`. Any entries begin
-    /// right after this index. It is never below the commit index.
+    /// If set, remove all entries after this index from the log, atomically with writing `entries`. If `entries` is not
+    /// empty, it begins right after this index. The index is never below the commit index.
     pub truncate_after: Option<Index>,
     /// Entries to append, without gaps. They must be DURABLE BEFORE `messages_after` are sent.
     pub entries: Vec<Entry<P>>,
-    /// These may be sent BEFORE the records are durable: a leader sends its appends while its own write is under way.
+    /// Messages that may be sent BEFORE the records are durable: a leader sends its appends while its own write is
+    /// under way.
     pub messages: Vec<Message<P>>,
-    /// These may be sent only AFTER the records of this Ready, and of all earlier ones, are durable: votes, requests
-    /// for votes, acknowledgements of entries.
+    /// Messages that may be sent only AFTER the records of this Ready, and of all earlier ones, are durable: votes,
+    /// vote requests and acknowledgements of entries.
     pub messages_after: Vec<Message<P>>,
     /// The commit index. It may be ahead of this replica's own disk, so do not use it for applying.
     pub commit: Index,
-    /// Entries up to here may be applied: they are committed, and durable here. Never decreases.
+    /// The last index that may be applied. The entries up to it are committed, and durable on this replica. It never
+    /// decreases.
     pub apply_through: Index,
     /// Reads that were confirmed, or failed.
     pub reads: Vec<ReadOutcome>,
@@ -62,7 +64,7 @@ impl<P> Ready<P> {
 /// The result of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadOutcome {
-    /// Linearizable once the state machine has applied `index`.
+    /// The read is confirmed. It is linearizable once the state machine has applied `index`.
     Done {
         /// The read.
         token: ReadToken,
@@ -79,7 +81,7 @@ pub enum ReadOutcome {
 /// Entries that the leader needs from the log on disk. Each follower has at most one such request open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogLoad {
-    /// The follower that will get them.
+    /// The follower to which the entries will be sent.
     pub to: ReplicaId,
     /// The first index to read.
     pub from: Index,
@@ -96,12 +98,12 @@ pub struct SnapshotNeeded {
     pub to: ReplicaId,
 }
 
-/// What a snapshot contains.
+/// The metadata of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotMeta {
-    /// The last entry it contains.
+    /// The position of the last entry that the snapshot covers.
     pub position: Position,
-    /// The members as of that entry, and which entry set them.
+    /// The membership as of the snapshot's last entry.
     pub membership: Membership,
 }
 
@@ -110,7 +112,7 @@ pub struct SnapshotMeta {
 pub enum Change {
     /// This replica now leads, and accepts proposals.
     BecameLeader {
-        /// Its term.
+        /// The term in which it leads.
         term: Term,
     },
     /// This replica no longer leads. The outcome of its unapplied proposals of `term` is unknown until their indexes
@@ -119,7 +121,7 @@ pub enum Change {
         /// The term in which it led.
         term: Term,
     },
-    /// A leader became known, or none is known any more.
+    /// The known leader has changed, possibly to `None`.
     LeaderKnown {
         /// The current term.
         term: Term,
@@ -129,7 +131,7 @@ pub enum Change {
     /// The configuration in effect has changed; see [`Raft::membership`](crate::Raft::membership). The cause is an
     /// append, a truncation or a snapshot, so the configuration is not necessarily committed.
     Membership {
-        /// The entry that set it.
+        /// The position of the entry that set the new configuration.
         set_by: Position,
     },
     /// This replica has been healed durably, and is no longer suspect. The driver may clear the persisted suspicion at

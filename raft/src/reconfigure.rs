@@ -46,7 +46,7 @@ use crate::progress::{Departing, Progress};
 use crate::raft::{Raft, Role};
 use crate::types::{EntryKind, Index, Payload, Position, ReplicaId, Term, Time};
 
-/// What to change. No replica may be in two of the sets.
+/// A requested membership change. A replica may appear in at most one of the sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfigurationChange {
     /// New learners, which must not be members yet. The id of a former member is never reused.
@@ -59,7 +59,7 @@ pub struct ConfigurationChange {
     pub remove: BTreeSet<ReplicaId>,
 }
 
-/// Why a change of the configuration was refused. Nothing has happened.
+/// Why a configuration change was refused. A refused change has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfigurationError {
     /// This replica is not the leader; retry on the leader, if one is known.
@@ -75,7 +75,7 @@ pub enum ConfigurationError {
     InProgress,
     /// The configuration has changed since the caller read it; read it again.
     Stale {
-        /// The entry that set the current one.
+        /// The position of the entry that set the current configuration.
         set_by: Position,
     },
     /// The replica does not have the role that the change expects (member, learner, voter), or is named twice.
@@ -87,7 +87,8 @@ pub enum ConfigurationError {
     Nothing,
     /// No voter would be left.
     NoVoterLeft,
-    /// The reachable, healthy voters would not form a quorum, so nothing could commit, not even a rollback.
+    /// After the change, the reachable and healthy voters would not form a quorum, so nothing could commit, not even a
+    /// rollback.
     NoQuorum,
     /// There would be more than [`VOTERS_MAX`](crate::VOTERS_MAX) voters or [`LEARNERS_MAX`](crate::LEARNERS_MAX)
     /// learners.
@@ -226,7 +227,7 @@ impl Leader {
     ) -> (Term, Index) {
         let position = self.append(core, EntryKind::Configuration, P::from_bytes(next.encode()));
         self.track_members(core, position.1);
-        // The new quorum may be smaller, and already satisfied.
+        // The new quorum may be smaller, so the acknowledgements already received may now be enough.
         self.confirm(core);
         self.try_commit(core);
         position
@@ -240,7 +241,8 @@ impl Leader {
             let progress = self.progress.entry(*id).or_insert_with(|| Progress::new(next, core.now));
             progress.departing = None;
             if let Some((suspicion_epoch, _)) = core.suspect_marks.get(id) {
-                // If a removed member is added again, its responses from before the removal must stay stale.
+                // If a removed member is added again, its responses from before the removal must still be rejected as
+                // stale.
                 progress.suspicion_epoch = progress.suspicion_epoch.max(*suspicion_epoch);
             }
         }

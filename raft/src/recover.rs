@@ -18,8 +18,8 @@ use crate::types::{Entry, EntryKind, Index, Payload, Term, Time};
 const TERMS_AHEAD: u64 = 1 << 24;
 
 impl Term {
-    /// Whether the jump from term `previous` to this term, between two consecutive entries, was made by
-    /// [`Raft::recover_alone`].
+    /// Whether a jump from term `previous` to this term was caused by [`Raft::recover_alone`]. The two terms must
+    /// belong to consecutive entries.
     pub fn follows_recovery(self, previous: Term) -> bool {
         self.0.saturating_sub(previous.0) >= TERMS_AHEAD
     }

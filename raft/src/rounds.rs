@@ -45,7 +45,7 @@ impl Rounds {
         self.newest
     }
 
-    /// The end of the lease, if a quorum has acknowledged `confirmed`.
+    /// Returns when the lease expires, given that a quorum has acknowledged round `confirmed`.
     pub(crate) fn lease_until(&self, confirmed: Round, lease: Duration) -> Option<Time> {
         if confirmed <= self.void_through {
             return None;
@@ -61,7 +61,7 @@ impl Rounds {
         }
     }
 
-    /// Ends the lease; only rounds that start from now on give a new one.
+    /// Ends the lease. Only rounds that start after this call can grant a new lease.
     pub(crate) fn void(&mut self) {
         self.void_through = self.newest;
     }

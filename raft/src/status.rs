@@ -6,13 +6,13 @@ use crate::types::{Index, Position, ReplicaId, Term, Time};
 /// A role, without its state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoleKind {
-    /// Follows a leader, or waits for one.
+    /// The replica follows a leader, or waits for one.
     Follower,
-    /// Runs a pre-vote.
+    /// The replica is running a pre-vote.
     PreCandidate,
-    /// Requests votes.
+    /// The replica is requesting votes.
     Candidate,
-    /// Leads.
+    /// The replica is the leader.
     Leader,
 }
 
@@ -25,15 +25,15 @@ pub struct Status {
     pub role: RoleKind,
     /// Its term.
     pub term: Term,
-    /// Its vote in this term.
+    /// The candidate for which the replica voted in this term.
     pub vote: Option<ReplicaId>,
-    /// The leader as far as it knows, which may be itself.
+    /// The leader known to this replica, which may be the replica itself.
     pub leader: Option<ReplicaId>,
     /// First index still in the log.
     pub first: Index,
     /// Last index of the log.
     pub last: Index,
-    /// The term of that entry.
+    /// The term of the log's last entry.
     pub last_term: Term,
     /// The last durable entry.
     pub durable: Index,
@@ -47,7 +47,8 @@ pub struct Status {
     pub lease_until: Option<Time>,
     /// The target of a leadership transfer in progress.
     pub transferring_to: Option<ReplicaId>,
-    /// The entry that set the configuration in effect; the default for the first one.
+    /// The position of the entry that set the configuration in effect. It is the default value for the initial
+    /// configuration.
     pub configuration_set_by: Position,
     /// Set while this replica may have lost acknowledged data.
     pub suspect: Option<SuspectStatus>,
@@ -62,19 +63,19 @@ pub struct FollowerStatus {
     pub id: ReplicaId,
     /// The index up to which the member's log is durable and matches the leader's.
     pub matched: Index,
-    /// The next entry to send to it.
+    /// The index of the next entry to send to the member.
     pub next: Index,
-    /// How entries are sent to it.
+    /// How entries are sent to the member.
     pub mode: ReplicationMode,
     /// Appends in flight.
     pub inflight: usize,
-    /// When its last response arrived.
+    /// When the member's last response arrived.
     pub last_seen_at: Time,
-    /// It has reported that it may have lost acknowledged data, so it does not count towards quorums.
+    /// True if the member has reported that it may have lost acknowledged data. It then does not count towards quorums.
     pub suspect: bool,
     /// False if the replica has been removed, and receives entries only so that it learns of its removal.
     pub is_member: bool,
-    /// It has caught up enough to become a voter; see
+    /// True if the member has caught up enough to become a voter; see
     /// [`Raft::propose_configuration`](crate::Raft::propose_configuration).
     pub is_caught_up: bool,
     /// The number of catch-up rounds that the member has completed under this leader.
@@ -86,7 +87,7 @@ pub struct FollowerStatus {
 pub enum ReplicationMode {
     /// One append at a time, to find where the logs agree.
     Probe,
-    /// Appends follow each other without waiting.
+    /// Appends are sent without waiting for earlier ones to be acknowledged.
     Pipeline,
     /// A snapshot is in flight; nothing else is sent.
     Snapshot,

@@ -138,22 +138,23 @@ use crate::types::{Index, Payload, ReplicaId};
 pub enum Suspicion {
     /// The replica may have lost entries, votes and terms. The rest of its log and state is intact.
     LostWrites,
-    /// Its state or its log is corrupt: nothing is applied or appended until a snapshot has replaced both.
+    /// The replica's state or log is corrupt. Nothing is applied or appended until a snapshot has replaced both.
     NeedsSnapshot,
 }
 
 /// The fields of a message that are used for recovery from data loss.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
-    /// In a vote request: the candidate's boot ID ([`Config::boot`](crate::Config::boot)). The response echoes it.
-    /// Otherwise 0.
+    /// The candidate's boot ID ([`Config::boot`](crate::Config::boot)), in a vote request and echoed in its response.
+    /// It is 0 in all other messages.
     pub boot_id: u64,
     /// In a leader's message, this counts how many times the leader has seen the receiver become suspect or be healed
     /// in this term. In a response, it is the greatest such count that the sender has received in this term.
     pub suspicion_epoch: u64,
     /// Set if the sender is suspect.
     pub suspect: Option<SuspectMark>,
-    /// Set if the receiver is suspect, and the leader has confirmed how much of the log it needs in order to be healed.
+    /// The heal index for a suspect receiver. It is set once the leader has confirmed how much of the log the suspect
+    /// needs.
     pub heal: Option<Heal>,
 }
 
@@ -162,7 +163,7 @@ pub struct Marks {
 pub struct SuspectMark {
     /// Identifies this suspicion. It is unique for this replica, also across restarts.
     pub nonce: u64,
-    /// See [`Suspicion::NeedsSnapshot`].
+    /// True if the suspect's state is corrupt; see [`Suspicion::NeedsSnapshot`].
     pub needs_snapshot: bool,
 }
 
@@ -201,7 +202,7 @@ impl fmt::Display for Suspicion {
 pub(crate) struct Suspect {
     suspicion: Suspicion,
     nonce: u64,
-    /// The index up to which the log matches that of this term's leader, as shown by the leader's messages in this
+    /// The index up to which the log is known to match the current leader's log, from that leader's messages in this
     /// term. These entries may not be durable yet.
     pub(crate) matched: Index,
     /// The index up to which the suspect must match the log, according to this term's leader.
@@ -236,7 +237,7 @@ impl<P: Payload> Core<P> {
         });
     }
 
-    /// Whether nothing may be appended or applied until a snapshot is installed.
+    /// True if this replica's state is corrupt, so that it must not append or apply until a snapshot is installed.
     pub(crate) fn needs_snapshot(&self) -> bool {
         self.suspect.is_some_and(|suspect| suspect.suspicion == Suspicion::NeedsSnapshot)
     }
@@ -250,7 +251,7 @@ impl<P: Payload> Core<P> {
         }
     }
 
-    /// Records that this log matches that of this term's leader up to `index`.
+    /// Records that this replica's log matches the current leader's log up to `index`.
     pub(crate) fn matches_leader(&mut self, index: Index) {
         if let Some(suspect) = &mut self.suspect {
             suspect.matched = suspect.matched.max(index);

@@ -88,7 +88,7 @@ impl ReadyNumber {
 pub struct Time(pub u64);
 
 impl Time {
-    /// The end of time: nothing is ever due then.
+    /// The maximum time, used as a deadline that never expires.
     pub const NEVER: Time = Time(u64::MAX);
 
     /// This instant plus `duration`, but at most [`Time::NEVER`].
@@ -171,16 +171,17 @@ impl<P: Payload> Entry<P> {
     }
 }
 
-/// What must survive a crash besides the log.
+/// The state, apart from the log, that must survive a crash.
 ///
 /// Invariant: `term` never decreases; `vote` changes within a term only from `None`; `commit` never decreases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The newest term in which this replica has taken part.
     pub term: Term,
-    /// Its vote in that term.
+    /// The candidate for which this replica voted in `term`.
     pub vote: Option<ReplicaId>,
-    /// An index that is known to be committed. It is written lazily, so it is usually lower than the real one.
+    /// An index that is known to be committed. It is written lazily, so it is usually lower than the actual commit
+    /// index.
     pub commit: Index,
 }
 

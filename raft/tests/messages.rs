@@ -1,5 +1,5 @@
-//! Tests with single messages that are reordered, late or from invalid senders, and of joint configurations. The
-//! scripts cannot cover these, because their links preserve order.
+//! Tests that inject individual messages: reordered ones, late ones, and ones from invalid senders. Also tests joint
+//! configurations. The scripts cannot cover these cases, because their links preserve order.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ fn grants(sent: &[Message<Vec<u8>>]) -> bool {
 }
 
 #[test]
-fn promise_survives_term_change() {
+fn promise_not_to_vote_survives_a_term_change() {
     let mut voter = three(2);
     let vote = || message(3, 2, 5, Body::Vote { last_index: Index(0), last_term: Term(0), transfer: false });
     voter.step(Time(0), message(1, 2, 1, Body::Heartbeat { commit: Index(0), round: Round(1) }));
@@ -68,7 +68,7 @@ fn promise_survives_term_change() {
 }
 
 #[test]
-fn promise_survives_timing_change() {
+fn promise_not_to_vote_survives_a_timing_change() {
     let shorter = Timing {
         election_timeout: Duration::from_millis(200),
         heartbeat_interval: Duration::from_millis(50),
@@ -114,7 +114,7 @@ fn set_timing_validates_and_applies_immediately() {
 }
 
 #[test]
-fn transfer_vote_overrides_promise() {
+fn leadership_transfer_overrides_the_promise_not_to_vote() {
     let mut voter = three(2);
     voter.step(Time(0), message(1, 2, 1, Body::Heartbeat { commit: Index(0), round: Round(1) }));
     let vote = Body::Vote { last_index: Index(0), last_term: Term(0), transfer: true };
@@ -160,7 +160,7 @@ fn term_above_maximum_is_ignored() {
 }
 
 #[test]
-fn stale_append_does_not_truncate() {
+fn stale_append_does_not_truncate_the_log() {
     let mut follower = three(2);
     follower.step(Time(0), message(1, 2, 1, append((0, 0), vec![entry(1, 1), entry(2, 1)])));
     follower.step(Time(0), message(1, 2, 1, append((0, 0), vec![entry(1, 1)])));
@@ -168,7 +168,7 @@ fn stale_append_does_not_truncate() {
 }
 
 #[test]
-fn truncation_overrides_write_in_flight() {
+fn truncated_entries_do_not_become_durable_when_their_write_completes() {
     let mut follower = three(2);
     follower.step(Time(0), message(1, 2, 1, append((0, 0), vec![entry(1, 1), entry(2, 1)])));
     let first = follower.ready().expect("entries to write");
@@ -230,7 +230,7 @@ fn invalid_acknowledgements_are_ignored() {
 }
 
 #[test]
-fn proposals_and_reads_are_bounded() {
+fn leader_limits_pending_proposals_and_reads() {
     let mut config = Config::new(ReplicaId(1));
     config.proposals_pending_max = 3;
     config.reads_pending_max = 1;

@@ -34,7 +34,7 @@ use std::path::Path;
 
 use story::ScriptedGroup;
 
-/// Returns the script again, with what happens now after each command.
+/// Runs a script, and returns its text with the actual output after each command.
 fn run(script: &str) -> String {
     let mut story = ScriptedGroup::default();
     let mut output = String::new();
@@ -87,9 +87,9 @@ fn scripts_match_recorded_output() {
 }
 
 /// A group of five removes two lost replicas, as it does when the replication factor shrinks automatically. The two
-/// return with their old configuration, in which they form a majority together with any one other replica.
+/// then return with their old configuration, under which they need only one more vote for a majority.
 #[test]
-fn two_removed_replicas_elect_no_leader() {
+fn two_removed_replicas_cannot_win_an_election() {
     let mut story = ScriptedGroup::default();
     let mut run = |commands: &str| -> Vec<String> {
         commands.split(';').flat_map(|command| story.command(command.trim())).collect()

@@ -99,7 +99,7 @@ fn beat(raft: &mut Raft<Vec<u8>>, at: u64) -> Sent {
 }
 
 #[test]
-fn suspect_acknowledgements_do_not_commit() {
+fn acknowledgements_from_a_suspect_do_not_commit_entries() {
     let mut raft = leader(plain(3), &[2]);
     raft.propose(Time(1), vec![1]).expect("the replica is the leader");
     drain(&mut raft, Time(1));
@@ -125,7 +125,7 @@ fn suspect_cannot_support_a_lease_or_receive_leadership() {
 }
 
 #[test]
-fn healing_needs_new_round_from_all_healthy_voters() {
+fn healing_requires_all_healthy_voters_to_acknowledge_a_new_round() {
     let mut raft = leader(plain(5), &[2, 3]);
     let begun_before = beat(&mut raft, 100);
     assert!(!begun_before.is_empty());
@@ -154,7 +154,7 @@ fn healing_waits_for_commit_in_current_term() {
 }
 
 #[test]
-fn in_a_joint_group_a_suspect_counts_in_neither_half() {
+fn suspect_counts_towards_neither_majority_of_a_joint_configuration() {
     let mut joint = Configuration::new([1, 2, 3].map(ReplicaId), []);
     joint.voters_outgoing = [1, 4, 5].map(ReplicaId).into();
     let mut raft = leader(joint, &[]);
@@ -213,7 +213,7 @@ fn stale_suspect_mark_is_ignored_after_healing() {
     assert!(raft.status().followers[1].suspect, "a new loss must be recorded");
 }
 
-/// Replica 2 of three, in term 2, with a log of three entries that may all be uncommitted.
+/// Returns replica 2 of a group of three. It is in term 2, and its log has three entries that may all be uncommitted.
 fn forgetful(boot: u64) -> Raft<Vec<u8>> {
     let mut config = Config::new(ReplicaId(2));
     config.boot = boot;
@@ -236,7 +236,7 @@ fn mark_of(raft: &mut Raft<Vec<u8>>) -> SuspectMark {
 }
 
 #[test]
-fn suspect_commits_only_matched_entries() {
+fn suspect_commits_only_entries_known_to_match_the_leader() {
     let mut raft = forgetful(1);
     assert_eq!(raft.status().commit, Index(0), "the hard state may be newer than the log");
     let heartbeat = Body::Heartbeat { commit: Index(3), round: Round(9) };
@@ -353,7 +353,7 @@ fn suspicion_nonces_are_unique() {
 }
 
 #[test]
-fn vote_for_earlier_boot_is_ignored() {
+fn candidate_ignores_a_vote_requested_before_its_restart() {
     let mut config = Config::new(ReplicaId(1));
     config.boot = 5;
     let mut raft: Raft<Vec<u8>> =
@@ -416,7 +416,7 @@ fn corrupt_replica_accepts_old_snapshot_but_no_appends() {
 }
 
 #[test]
-fn stale_response_does_not_resend_snapshot() {
+fn leader_does_not_resend_a_snapshot_after_a_stale_response() {
     let mut raft = leader(plain(3), &[2]);
     let corrupt = |suspicion_epoch| Marks {
         suspect: Some(SuspectMark { nonce: 7, needs_snapshot: true }),
@@ -439,7 +439,7 @@ fn stale_response_does_not_resend_snapshot() {
 }
 
 #[test]
-fn a_leader_that_becomes_suspect_hands_over_and_fails_its_reads() {
+fn suspect_leader_transfers_leadership_and_fails_pending_reads() {
     let mut raft = leader(plain(3), &[2]);
     raft.read(Time(900 * MILLISECOND), ReadToken(1)).expect("the replica is the leader");
     raft.become_suspect(Time(900 * MILLISECOND), Suspicion::NeedsSnapshot);

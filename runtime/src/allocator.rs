@@ -35,7 +35,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: as above.
+        // SAFETY: both functions accept any size, and any alignment that a layout can have.
         unsafe {
             match has_default_alignment(layout) {
                 true => mi::mi_zalloc(layout.size()).cast(),

@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn many_failures_do_not_overflow() {
+    fn delay_does_not_overflow_after_many_failures() {
         assert_eq!(Backoff::new(ms(2), ms(250)).delay(u32::MAX), ms(250));
         assert_eq!(Backoff::new(Duration::MAX, Duration::MAX).delay(3), Duration::MAX);
     }

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_field_consumes_nothing() {
+    fn reading_a_truncated_field_consumes_no_bytes() {
         let mut reader = ByteReader::new(b"a");
         assert_eq!((reader.u16(), reader.u32(), reader.u64()), (None, None, None));
         assert_eq!((reader.take(2), reader.take(usize::MAX)), (None, None));
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_empty_field_can_be_read_at_the_end() {
+    fn only_a_zero_length_read_succeeds_at_the_end_of_the_input() {
         let mut reader = ByteReader::new(&[]);
         assert_eq!((reader.take(0), reader.u8()), (Some(&[][..]), None));
     }

@@ -45,7 +45,7 @@ pub use rate_limit::{Rate, RateLimiter};
 pub use time::{Instant, WallTime};
 pub use wait::{Elapsed, Notify, timeout};
 
-/// A hash map whose order depends only on its keys, so that a run can be replayed, unlike std's default.
+/// A hash map whose iteration order, unlike that of std's default, is not randomized, so that a run can be replayed.
 #[allow(clippy::disallowed_types)] // The one place that names it, to give it a fixed hasher.
 pub type FixedHashMap<K, V> = std::collections::HashMap<K, V, FixedState>;
 
@@ -113,7 +113,7 @@ pub trait Rng {
 /// How urgent a task is. Each class is a queue of its own with a share of the core.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TaskClass {
-    /// Work that requests or the cluster itself wait for.
+    /// Work that client requests or the cluster's protocols are waiting for.
     Foreground,
     /// Checkpoints, compaction, snapshots and scrubbing. They get a small share of the core, and work in short steps
     /// (see [`Spawn::pause`]).
@@ -133,8 +133,8 @@ pub trait Spawn {
     fn pause(&self) -> impl Future<Output = ()> + 'static;
 }
 
-/// Files. File data is read and written by direct I/O in aligned blocks. Two calls serve small files that are always
-/// read or replaced as a whole (identity, configuration).
+/// File access. File data is read and written by direct I/O in aligned blocks. Two separate methods handle small files
+/// that are always read or replaced as a whole (identity, configuration).
 pub trait Disk {
     /// An open file.
     type File: File;
@@ -157,8 +157,8 @@ pub trait Disk {
     /// Removes a file. Durable only after [`Disk::sync_directory`].
     fn remove_file(&self, path: &Path) -> impl Future<Output = io::Result<()>>;
 
-    /// Reads a small file whole. `NotFound` if it is absent; `InvalidData` if it is longer than
-    /// `length_max`.
+    /// Reads an entire small file. Fails with `NotFound` if the file is absent, and with `InvalidData` if it is longer
+    /// than `length_max`.
     fn read_small_file(&self, path: &Path, length_max: usize) -> impl Future<Output = io::Result<Vec<u8>>>;
 
     /// Replaces a small file atomically and durably: writes a new file, flushes it, renames it and flushes the
@@ -194,8 +194,8 @@ pub struct OpenOptions {
 
 /// An open file, read and written by direct I/O.
 ///
-/// Operations in flight must be awaited to the end and never dropped, since the kernel still uses the buffer. The
-/// engine runs them in tasks of their own where the caller may be dropped.
+/// An operation in flight must be awaited to completion and never dropped, since the kernel still uses its buffer. If
+/// the caller might be dropped, the engine runs the operation in a separate task.
 pub trait File: Clone + 'static {
     /// Memory that may be handed to the device.
     type Buffer: Deref<Target = [u8]> + DerefMut + 'static;
@@ -237,7 +237,7 @@ pub trait Network {
     /// Connects to `host:port`, within `timeout`. Names are resolved again at every call, outside the core.
     fn connect(&self, address: &str, timeout: Duration) -> impl Future<Output = io::Result<Self::Stream>>;
 
-    /// Takes a stream off this core. No operation on it may be in flight.
+    /// Detaches a stream from this core, so that it can be sent to another core. No operation on it may be in flight.
     fn detach(&self, stream: Self::Stream) -> Self::Handoff;
 
     /// Puts a detached stream on this core.

@@ -14,13 +14,13 @@ use crate::Instant;
 /// A number of units, such as bytes or keys, per period of time.
 #[derive(Clone, Copy, Debug)]
 pub struct Rate {
-    /// At least 1.
+    /// The number of units per period; at least 1.
     units: u64,
     period: Duration,
 }
 
 impl Rate {
-    /// This many units per second. Zero counts as one.
+    /// Creates a rate of `units` per second. A rate of 0 is treated as 1.
     pub const fn per_second(units: u64) -> Self {
         Self { units: if units == 0 { 1 } else { units }, period: Duration::from_secs(1) }
     }
@@ -47,7 +47,7 @@ pub struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// A limiter that drops any debt beyond `debt_max`, so that no delay is longer.
+    /// Creates a limiter whose debt is capped at `debt_max`, so that no delay exceeds it.
     pub fn with_debt_max(debt_max: Duration) -> Self {
         Self { paid_until: Cell::default(), debt_max }
     }
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_time_earns_no_credit() {
+    fn idle_time_does_not_allow_a_later_burst() {
         let limiter = RateLimiter::default();
         limiter.charge(at(0), ms(100));
         assert_eq!(limiter.charge(at(60_000), ms(100)), ms(100));

@@ -172,9 +172,9 @@ impl Simulation {
         id
     }
 
-    /// Starts a process on a host: `main` runs once on each core, with that core's runtime and mesh endpoint. A core
-    /// ends with its `main`, together with all its tasks; a process ends with its last core. A second process on one
-    /// host is allowed, and competes for ports and locks.
+    /// Starts a process on a host: `main` runs once on each core, with that core's runtime and mesh endpoint. When a
+    /// core's `main` returns, the core stops and its tasks are dropped. The process exits once all its cores have
+    /// stopped. A second process on one host is allowed, and competes for ports and locks.
     pub fn boot<M, F, Fut>(&self, host: HostId, cores: u16, main: F)
     where
         M: Send + 'static,
@@ -248,8 +248,8 @@ impl Simulation {
         self.world.crash_host(&self.world.host(host));
     }
 
-    /// SIGKILL of all the host's processes: written data stays, flushed or not, and peers see their connections
-    /// closed or reset.
+    /// Kills all of the host's processes, like SIGKILL. Written data survives, flushed or not, and peers see their
+    /// connections closed or reset.
     pub fn kill(&self, host: HostId) {
         self.world.kill_host(&self.world.host(host));
     }
@@ -261,12 +261,12 @@ impl Simulation {
         processes.iter().any(|process| process.kind == ProcessKind::Node)
     }
 
-    /// SIGSTOP: the host's tasks do not run; time advances, timers expire, bytes arrive.
+    /// Pauses a host, like SIGSTOP. Its tasks do not run, but time advances, timers expire and bytes arrive.
     pub fn pause(&self, host: HostId) {
         self.world.host(host).paused.set(true);
     }
 
-    /// SIGCONT.
+    /// Resumes a paused host, like SIGCONT.
     pub fn resume(&self, host: HostId) {
         self.world.resume_host(&self.world.host(host));
     }

@@ -184,7 +184,7 @@ fn dropped_write_still_completes() {
 }
 
 #[test]
-fn directory_operations_work() {
+fn files_in_a_directory_can_be_created_listed_renamed_and_removed() {
     let directory = Directory::new("directories");
     run(|runtime| async move {
         let deep = directory.0.join("a/b/c");
@@ -231,7 +231,7 @@ fn directory_lock_is_exclusive() {
         runtime.lock_directory(&directory.0).await.unwrap();
         let kind = runtime.lock_directory(&directory.0).await.unwrap_err().kind();
         assert_eq!(kind, io::ErrorKind::WouldBlock);
-        // Another process cannot get it either.
+        // Another process cannot take the lock either.
         let status = Command::new("flock").arg("-n").arg(directory.0.join("lock")).arg("true").status();
         if let Ok(status) = status {
             assert!(!status.success());
@@ -244,7 +244,7 @@ fn local(port: u16) -> SocketAddr {
 }
 
 #[test]
-fn a_port_belongs_to_one_process() {
+fn listening_port_cannot_be_bound_by_another_socket() {
     let taken = TcpListener::bind(local(0)).unwrap();
     run(|runtime| async move {
         let kind = runtime.listen(taken.local_addr().unwrap()).await.err().unwrap().kind();
@@ -396,7 +396,7 @@ fn connecting_fails_in_bounded_time() {
 }
 
 #[test]
-fn names_are_resolved() {
+fn connect_resolves_host_names() {
     run(|runtime| async move {
         let listener = runtime.listen(local(0)).await.unwrap();
         let address = format!("localhost:{}", listener.local_address().port());
@@ -434,14 +434,14 @@ fn mesh_preserves_order_under_backpressure() {
             };
             assert_eq!(received, expected);
         }
-        // A core's tasks end together with its main.
+        // A core's tasks are dropped when its main future returns.
         all_sent.await.unwrap();
     };
     start(options, main).unwrap().join().unwrap();
 }
 
 #[test]
-fn a_full_queue_gives_the_message_back() {
+fn send_to_a_full_mesh_queue_returns_the_message() {
     let options = NodeOptions { mesh_queue_length: 2, ..options() };
     start(options, |runtime: GlommioRuntime, mesh: GlommioMesh<&'static str>| async move {
         assert_eq!(mesh.cores(), 1);
@@ -474,7 +474,8 @@ fn sleeps_timeouts_and_clocks_work() {
     });
 }
 
-/// With more than 256 timers, glommio's own are late by a quarter of a second, and the executor spins meanwhile.
+/// With more than 256 timers, glommio's built-in timers fire a quarter of a second late, and the executor spins
+/// meanwhile.
 #[test]
 fn sleeps_stay_precise_with_thousands_of_timers() {
     run(|runtime| async move {
@@ -506,7 +507,7 @@ fn sleeps_stay_precise_with_thousands_of_timers() {
 }
 
 #[test]
-fn join_reports_panic_and_core() {
+fn join_reports_the_panic_message_and_the_core_that_panicked() {
     let main = |runtime: GlommioRuntime, _: GlommioMesh<()>| async move {
         if runtime.core() == CoreId(1) {
             runtime.spawn(TaskClass::Background, "doomed", async { panic!("injected panic") });
@@ -536,7 +537,7 @@ fn a_core_that_sleeps_before_its_first_task_is_woken() {
 }
 
 #[test]
-fn a_stalled_core_is_noticed() {
+fn watchdog_detects_a_stalled_core() {
     run(|runtime| async move {
         runtime.sleep(Duration::from_millis(300)).await;
         // A busy machine may add a stall, or delay the watchdog so that it misses one. So allow several attempts.
@@ -558,7 +559,7 @@ fn a_stalled_core_is_noticed() {
 }
 
 #[test]
-fn signals_arrive() {
+fn sigterm_and_sighup_are_delivered_to_the_signal_queue() {
     let signals = signals().unwrap();
     run(|runtime| async move {
         for (number, expected) in [(libc::SIGTERM, Signal::Terminate), (libc::SIGHUP, Signal::Hangup)] {
@@ -604,7 +605,7 @@ fn preflight_reports_insufficient_limits() {
 }
 
 #[test]
-fn both_task_classes_progress_under_load() {
+fn foreground_and_background_tasks_both_progress_under_load() {
     let finished = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&finished);
     let main = move |runtime: GlommioRuntime, mesh: GlommioMesh<u64>| {

@@ -58,17 +58,17 @@ impl Field {
         self.condition(Predicate::Compare(Comparison::GreaterOrEqual, value.into()))
     }
 
-    /// The field equals one of `values`.
+    /// Holds if the field equals one of `values`.
     pub fn one_of(&self, values: impl IntoIterator<Item: Into<Scalar>>) -> Filter {
         self.condition(Predicate::one_of(values.into_iter().map(Into::into).collect()))
     }
 
-    /// The field is a string that starts with `prefix`.
+    /// Holds if the field is a string that starts with `prefix`.
     pub fn starts_with(&self, prefix: impl Into<String>) -> Filter {
         self.condition(Predicate::StartsWith(prefix.into()))
     }
 
-    /// The field exists; it may be null.
+    /// Holds if the field exists, even if it is null.
     pub fn exists(&self) -> Filter {
         self.condition(Predicate::Exists)
     }

@@ -1,7 +1,7 @@
-//! Filters: conditions on the fields of a JSON value, joined by and, or and not.
+//! Filters: conditions on the fields of a JSON value, combined with `and`, `or` and `not`.
 //!
-//! This file defines them, their limits and their evaluation. `field` builds them in Rust, `wire` and `syntax` convert
-//! them from and to their other forms, and `ranges` derives what to read from an index.
+//! This file defines filters, their limits and their evaluation. `field` builds filters in Rust, `wire` and `syntax`
+//! convert them to and from protobuf and text, and `ranges` derives which index ranges to read.
 
 mod field;
 mod ranges;
@@ -22,7 +22,8 @@ use crate::{
 
 /// A condition on a JSON value. Build it from [`Field`]s with `&`, `|` and `!`, or parse its text form.
 ///
-/// The logic has two values. A condition on a missing field does not hold, so its negation does.
+/// A condition is always true or false, never unknown. A condition on a missing field is false, so its negation is
+/// true.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filter {
     root: Node,
@@ -164,7 +165,7 @@ impl Node {
 
 /// A field that exists.
 struct FieldValue<'a> {
-    /// `None` for an array or an object.
+    /// The field's value, or `None` if it is an array or an object.
     scalar: Option<Value<'a>>,
 }
 
@@ -178,7 +179,7 @@ impl<'a> FieldValue<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Predicate {
     Compare(Comparison, Scalar),
-    /// Sorted by value.
+    /// The field must equal one of these constants, which are sorted by value.
     OneOf(Vec<Scalar>),
     StartsWith(String),
     Exists,

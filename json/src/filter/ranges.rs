@@ -1,4 +1,4 @@
-//! Derives from a filter the ranges of an index that contain all its matches.
+//! Computes the index ranges that contain all matches of a filter.
 
 use super::{Comparison, Filter, Junction, Node, Predicate};
 use crate::{Path, Scalar, Term, TermRange};
@@ -35,7 +35,7 @@ fn of_predicate(predicate: &Predicate) -> Option<Vec<TermRange>> {
             constants.iter().map(|constant| TermRange::single(Term::encode(&constant.value()))).collect(),
         ),
         Predicate::StartsWith(prefix) => Some(vec![TermRange::of_string_prefix(prefix)]),
-        // This also holds for arrays and objects, which have no term.
+        // `exists` also matches arrays and objects, which have no term.
         Predicate::Exists => None,
     }
 }
@@ -47,7 +47,7 @@ fn of_comparison(comparison: Comparison, constant: &Scalar) -> Option<TermRange>
     let (equal, same_type) = (TermRange::single(term), TermRange::of_type(&value));
     let (start, end) = match comparison {
         Comparison::Equal => (equal.start, equal.end),
-        // This also holds for arrays and objects, which have no term.
+        // `!=` also matches arrays and objects, which have no term.
         Comparison::NotEqual => return None,
         Comparison::Less if !truncated => (same_type.start, equal.start),
         Comparison::Less | Comparison::LessOrEqual => (same_type.start, equal.end),
@@ -57,8 +57,8 @@ fn of_comparison(comparison: Comparison, constant: &Scalar) -> Option<TermRange>
     Some(TermRange { start, end })
 }
 
-/// Sorts `ranges`, drops empty ones and merges those that overlap. Adjacent ranges are not merged, so that a range of a
-/// single term remains one.
+/// Sorts `ranges`, drops empty ones and merges those that overlap. Adjacent ranges are not merged, so that a
+/// single-term range is still recognized as one.
 fn normalize(mut ranges: Vec<TermRange>) -> Vec<TermRange> {
     ranges.retain(|range| range.start < range.end);
     ranges.sort();

@@ -1,4 +1,4 @@
-//! The text form of filters: a recursive descent parser, and the printer that it inverts.
+//! The text form of filters: a recursive descent parser, and a printer whose output the parser accepts.
 //!
 //! ```text
 //! filter    = all { "or" all }

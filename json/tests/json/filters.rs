@@ -16,7 +16,7 @@ const PAYMENT: &[u8] = br#" {"status": "open", "amount": 100.50, "paid": false, 
     "payer": {"name": "Zo\u00eb", "a.b": 1}} "#;
 
 #[test]
-fn conditions_hold() {
+fn true_conditions_match_a_sample_document() {
     for text in [
         r#"status = "open" and amount >= 100"#,
         "amount = 100.5 and amount > 100 and amount < 1e3 and amount <= 100.5 and amount != 100",
@@ -76,13 +76,13 @@ fn values_that_are_not_json_match_nothing() {
 }
 
 #[test]
-fn the_last_duplicate_replaces_all_fields_of_earlier_ones() {
+fn filter_sees_only_the_last_of_duplicate_members() {
     let value = br#"{"a": {"b": 1, "c": 1}, "a": {"c": 2}}"#;
     assert!(filter("not exists a.b and a.c = 2 and exists a").matches(value));
 }
 
 #[test]
-fn builders_take_names_and_constants_literally() {
+fn filter_builders_treat_names_and_constants_as_data() {
     let built = Field::new("a.b").equals("\" or true") & !Field::new("a").member("b").one_of([2u64, 1])
         | Field::parse("c.d").unwrap().at_most(Scalar::number("19.90").unwrap());
     assert_eq!(built.to_string(), r#"("a.b" = "\" or true" and not a.b in (1, 2)) or c.d <= 19.90"#);
@@ -111,7 +111,7 @@ fn constants_must_be_json_scalars() {
 }
 
 #[test]
-fn every_form_enforces_the_same_limits() {
+fn built_parsed_and_wire_filters_have_the_same_limits() {
     let check = |limit: usize, build: &dyn Fn(usize) -> Filter| {
         for (size, is_valid) in [(limit, true), (limit + 1, false)] {
             let filter = build(size);
@@ -181,7 +181,7 @@ proptest! {
 
     /// A filter finds all its fields in one pass. The result must be the same as finding each field separately.
     #[test]
-    fn compound_filter_agrees_with_its_operands(
+    fn compound_filter_result_follows_from_the_results_of_its_operands(
         filters in vec(generate::filter(generate::known_path()), 0..4),
         document in generate::document(),
     ) {

@@ -14,7 +14,7 @@ pub(crate) fn config(cases: u32) -> ProptestConfig {
     ProptestConfig { cases, rng_seed, failure_persistence: None, ..default }
 }
 
-/// A number in thousandths, and one of its spellings.
+/// Generates a number, as an integer count of thousandths and as one of its JSON spellings.
 pub(crate) fn small_number() -> impl Strategy<Value = (i128, String)> {
     let thousandths =
         prop_oneof![(-3..4i128).prop_map(|n| n * 1000), -1200..1200i128, any::<i64>().prop_map(i128::from)];

@@ -25,7 +25,7 @@ fn reference(target: Option<Value>, patch: Value) -> Value {
 }
 
 #[test]
-fn examples_of_rfc_7396() {
+fn merge_patch_reproduces_the_examples_of_rfc_7396() {
     for (target, patch, result) in [
         (r#"{"a":"b"}"#, r#"{"a":"c"}"#, r#"{"a":"c"}"#),
         (r#"{"a":"b"}"#, r#"{"b":"c"}"#, r#"{"a":"b","b":"c"}"#),
@@ -66,12 +66,12 @@ fn patching_a_duplicate_member_drops_earlier_occurrences() {
 }
 
 #[test]
-fn an_absent_value_is_created_without_nulls() {
+fn patching_an_absent_value_creates_it_without_null_members() {
     assert_eq!(merge_patch(None, br#"{"a":null,"b":[null]}"#).unwrap(), br#"{"b":[null]}"#);
 }
 
 #[test]
-fn a_value_that_is_not_json_is_never_replaced() {
+fn patching_a_non_json_value_fails() {
     for target in [&b""[..], b"text", b"{\"a\":", b"\"\xff\""] {
         assert_eq!(merge_patch(Some(target), b"{}"), Err(PatchError::NotJson));
         assert_eq!(merge_patch(Some(target), b"1"), Err(PatchError::NotJson));
@@ -79,7 +79,7 @@ fn a_value_that_is_not_json_is_never_replaced() {
 }
 
 #[test]
-fn an_invalid_patch_is_reported_before_the_value() {
+fn invalid_patch_error_takes_precedence_over_invalid_value_error() {
     for patch in [&b""[..], b"{a:1}", b"\"\xff\"", nested(PATCH_DEPTH_MAX + 1, "1").as_bytes()] {
         let error = validate_patch(patch).unwrap_err();
         assert_eq!(merge_patch(Some(b"text"), patch), Err(PatchError::InvalidPatch(error)));
@@ -87,7 +87,7 @@ fn an_invalid_patch_is_reported_before_the_value() {
 }
 
 #[test]
-fn only_the_objects_of_the_patch_have_a_depth_limit() {
+fn patch_depth_limit_ignores_arrays_and_the_target_value() {
     let patch = nested(PATCH_DEPTH_MAX, &format!("[{}]", nested(1000, "1")));
     assert_eq!(patched(&nested(1000, "0"), &patch), patch);
 }
@@ -96,7 +96,7 @@ proptest! {
     #![proptest_config(config(500))]
 
     #[test]
-    fn result_matches_the_rfc_pseudocode(target in document(), patch in document()) {
+    fn merge_patch_result_matches_the_rfc_pseudocode(target in document(), patch in document()) {
         let tree = |text: &str| serde_json::from_str::<Value>(text).unwrap();
         let result = patched(&target, &patch);
         prop_assert_eq!(tree(&result), reference(Some(tree(&target)), tree(&patch)));

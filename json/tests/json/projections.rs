@@ -13,20 +13,20 @@ fn project(fields: &str, value: &str) -> Option<String> {
 }
 
 #[test]
-fn fields_keep_their_text_and_nesting_in_the_order_of_selection() {
+fn projection_preserves_field_text_nesting_and_selection_order() {
     let expected = r#"{"payer":{"city":"Z\u00fcrich","name":"Ann"},"id":null,"amount":1.10}"#;
     assert_eq!(project("payer.city, id, payer.name, amount, id", VALUE).unwrap(), expected);
 }
 
 #[test]
-fn a_field_includes_the_fields_inside_it() {
+fn selecting_a_field_and_its_child_returns_the_whole_field() {
     let expected = r#"{"payer":{"name": "Ann", "city": "Z\u00fcrich"}}"#;
     assert_eq!(project("payer, payer.name", VALUE).unwrap(), expected);
     assert_eq!(project("payer.name, payer", VALUE).unwrap(), expected);
 }
 
 #[test]
-fn missing_fields_are_omitted_with_their_parents() {
+fn projection_omits_missing_fields_and_their_empty_parents() {
     assert_eq!(project("missing, payer.age, amount.cents", VALUE).unwrap(), "{}");
     assert_eq!(project("a", "[1]").unwrap(), "{}");
     assert_eq!(project("a", r#"{"a": 1"#), None);

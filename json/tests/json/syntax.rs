@@ -15,7 +15,7 @@ fn filters_parse_or_report_the_error_position() {
 }
 
 #[test]
-fn columns_count_characters_across_lines() {
+fn error_column_counts_characters_across_lines() {
     let column = |text| Filter::parse(text).unwrap_err().column();
     assert_eq!(column(""), Some(1));
     assert_eq!(column("\u{e9}\u{e9} = 1\nand b == 2"), Some(14));
@@ -33,7 +33,7 @@ fn deep_nesting_is_rejected_without_recursion() {
 }
 
 #[test]
-fn path_lists_split_outside_quotes() {
+fn path_list_is_split_only_at_unquoted_commas() {
     assert_eq!(Path::parse_list(r#"a.b, "c,d" ,not"#), Ok(vec![path("a.b"), path(r#""c,d""#), path("not")]));
     for (text, column) in [("", 1), ("a,", 3), ("a b", 3), ("a..b", 3), ("a. b", 3), ("a[0]", 2)] {
         assert_eq!(Path::parse_list(text).unwrap_err().column(), Some(column), "{text}");

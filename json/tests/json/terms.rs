@@ -15,7 +15,8 @@ fn term(field: impl std::fmt::Display) -> Term {
     term_of(&document(field), &path("a")).unwrap()
 }
 
-/// Whether a lookup in an index on `a` finds the value, whatever its key is. True if the filter cannot use the index.
+/// Whether a lookup in an index on `a` finds the value, regardless of the key under which it is stored. Also true if
+/// the filter cannot use the index.
 fn is_found(filter: &Filter, value: &[u8]) -> bool {
     filter.term_ranges(&path("a")).is_none_or(|ranges| {
         let Some(term) = term_of(value, &path("a")) else { return false };
@@ -52,7 +53,7 @@ fn term_encoding_matches_golden_file() {
 }
 
 #[test]
-fn types_and_extreme_numbers_are_ordered() {
+fn terms_sort_correctly_across_types_and_extreme_numbers() {
     let ascending = r#"null false true -1e99999999999 -1e999999999 -10 -9.5 -1e-999999999 -1e-99999999999 0
         1e-99999999999 1e-999999999 0.1 0.10000000000000001 9007199254740992 9007199254740993 1e999999999
         1e99999999999 "" "\u0000" "1" "\ud7ff" "\ud800" "\ue000" "\ud800\udc00""#;
@@ -62,7 +63,7 @@ fn types_and_extreme_numbers_are_ordered() {
 }
 
 #[test]
-fn index_and_filter_agree_on_difficult_values() {
+fn index_lookup_agrees_with_the_filter_on_edge_case_values() {
     let (long, digits) = ("x".repeat(400), "7".repeat(700));
     let deep = format!(r#"{{"b":{},"a":1}}"#, nested(10_000, "0"));
     let cases = [
@@ -96,7 +97,7 @@ fn index_and_filter_agree_on_difficult_values() {
 }
 
 #[test]
-fn ranges_are_as_narrow_as_the_filter() {
+fn filter_yields_the_narrowest_index_ranges() {
     let ranges = |text| filter(text).term_ranges(&path("a"));
     let singles = |text| ranges(text).unwrap().iter().map(TermRange::is_single_term).collect::<Vec<_>>();
     assert_eq!(singles("a = -1 and b > 2"), [true]);
@@ -115,7 +116,7 @@ fn ranges_are_as_narrow_as_the_filter() {
 }
 
 #[test]
-fn split_rejects_what_is_not_a_term() {
+fn term_split_rejects_bytes_that_do_not_start_with_a_term() {
     let overlong = [&[7][..], &[1; TERM_BYTES_MAX - 1], &[0]].concat();
     for bytes in
         [&b""[..], b"\0", b"\x08", b"\x07abc", b"\x06\x80\0\0\0", b"\x04\x7f\xff\xff\xff\0", &overlong]
@@ -142,7 +143,7 @@ proptest! {
     }
 
     #[test]
-    fn term_order_is_comparison_order(a in scalar(), b in scalar()) {
+    fn terms_sort_in_the_same_order_as_filter_comparisons(a in scalar(), b in scalar()) {
         let (value, a_term, b_term) = (document(&a), term(&a), term(&b));
         let is_truncated = a_term == b_term && a_term.as_bytes().len() == TERM_BYTES_MAX;
         prop_assert_eq!(Field::new("a").equals(b.clone()).matches(&value) || is_truncated, a_term == b_term);
@@ -152,7 +153,7 @@ proptest! {
     }
 
     #[test]
-    fn terms_delimit_themselves(value in scalar(), key: Vec<u8>) {
+    fn term_encoding_is_self_delimiting(value in scalar(), key: Vec<u8>) {
         let term = term(value).into_bytes();
         let entry = [&term[..], &key].concat();
         prop_assert_eq!(Term::split(&entry), Some((&term[..], &key[..])));
@@ -163,7 +164,7 @@ proptest! {
     #![proptest_config(config(300))]
 
     #[test]
-    fn ranges_contain_every_match(
+    fn index_ranges_contain_every_value_that_matches_the_filter(
         filter in generate::filter(generate::known_path()),
         documents in vec(generate::document(), 3),
         fields in vec(scalar(), 20),

@@ -101,7 +101,7 @@ impl Gossip {
         }
     }
 
-    /// Drops expired members, and retries seeds and dead nodes.
+    /// Drops the members whose tombstone has expired, and tries again to contact seeds and dead nodes.
     pub(super) fn tick_reconnect(&mut self) {
         if self.now < self.next_reconnect {
             return;
@@ -145,7 +145,7 @@ impl Gossip {
         lost.pop().cloned()
     }
 
-    /// Pings whichever node has this address.
+    /// Pings an address without naming a target, so that any node at that address responds.
     fn ping_address(&mut self, address: String) {
         let sequence = self.next_sequence();
         self.send(Destination { address, node: None }, Body::Ping { sequence, target: None }, &[]);

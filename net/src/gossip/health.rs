@@ -1,7 +1,7 @@
 //! Lifeguard's local health multiplier: this node's estimate of its own slowness.
 //!
 //! A slow node processes responses late, and would conclude that all other nodes are dead. But the responses of helpers
-//! and the node's own ticks should always be on time. If they are late, the node assumes that it is the slow one, so it
+//! and the node's own ticks should always be on time. If they are late, the node assumes that it is slow itself, so it
 //! probes less often and waits longer.
 
 use std::time::Duration;

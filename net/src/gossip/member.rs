@@ -37,15 +37,15 @@ pub struct Profile {
     pub node_id: String,
     /// The number that the cluster assigned to the node, from 1; 0 until it has one.
     pub node_number: u32,
-    /// The address at which others reach it. At most [`ADDRESS_BYTES_MAX`].
+    /// The address at which other nodes reach this node, of at most [`ADDRESS_BYTES_MAX`] bytes.
     pub address: String,
-    /// Its zone, for placement. At most [`NAME_BYTES_MAX`].
+    /// The node's zone, used for replica placement, of at most [`NAME_BYTES_MAX`] bytes.
     pub zone: String,
     /// The node's capacity, relative to other nodes.
     pub capacity: u64,
-    /// The release that it runs, for display. At most [`NAME_BYTES_MAX`].
+    /// The node's software release, for display only, of at most [`NAME_BYTES_MAX`] bytes.
     pub software_version: String,
-    /// The highest feature version that it understands.
+    /// The highest feature version that the node supports.
     pub feature_version: u32,
     /// A random number for each start of the process.
     pub boot_id: u64,
@@ -74,36 +74,36 @@ impl Profile {
 /// A node's own assessment of its health.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub enum Health {
-    /// It is healthy.
+    /// The node is healthy.
     #[default]
     Healthy,
-    /// It works, but something needs attention.
+    /// The node works, but something needs attention.
     Impaired,
-    /// It cannot do a part of its work.
+    /// The node cannot do part of its work.
     Failing,
 }
 
 /// A node's frequently changing metrics. They are only hints; correctness does not depend on them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Vitals {
-    /// How busy it is, in thousandths of its capacity; may exceed 1000.
+    /// The node's load, in thousandths of its capacity. It may exceed 1000.
     pub load_per_mille: u32,
-    /// How many bytes its logs hold.
+    /// The number of bytes in the node's logs.
     pub stored_bytes: u64,
-    /// Its own assessment of its health.
+    /// The node's own assessment of its health.
     pub health: Health,
-    /// The epoch of the shard map that it follows.
+    /// The epoch of the shard map that the node uses.
     pub shard_map_epoch: u64,
-    /// The epoch of the settings that it follows.
+    /// The epoch of the settings that the node uses.
     pub settings_epoch: u64,
 }
 
 /// Versioned vitals: the higher (incarnation, sequence) wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct StampedVitals {
-    /// The node's incarnation when it published them.
+    /// The node's incarnation when it published these vitals.
     pub incarnation: u64,
-    /// How many times the node had published vitals by then.
+    /// The node's publication counter, which orders the vitals of one incarnation.
     pub sequence: u32,
     /// The vitals.
     pub vitals: Vitals,
@@ -112,18 +112,18 @@ pub struct StampedVitals {
 /// A node's state according to gossip. Within one incarnation, a later variant overrides an earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum State {
-    /// It is believed to be running.
+    /// The node is believed to be running.
     Alive,
-    /// A probe of it has failed. It has time to refute the suspicion.
+    /// A probe of the node has failed. The node still has time to refute the suspicion.
     Suspect,
-    /// It did not refute a suspicion in time.
+    /// The node did not refute a suspicion in time.
     Dead,
-    /// It announced that it is leaving.
+    /// The node announced that it is leaving.
     Left,
 }
 
 impl State {
-    /// Whether it is dead or has left, and so is no longer probed.
+    /// Whether the node is dead or has left, and so is no longer probed.
     pub const fn is_gone(self) -> bool {
         matches!(self, Self::Dead | Self::Left)
     }
@@ -138,24 +138,24 @@ pub const ACCUSERS_MAX: usize = 8;
 /// The state of one node, as it is sent to others.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
-    /// The node that it describes.
+    /// The node that this record describes.
     pub uuid: NodeUuid,
-    /// The incarnation, which only the node itself raises. `<= INCARNATION_MAX + 1`.
+    /// The node's incarnation, which only the node itself raises. It is at most `INCARNATION_MAX + 1`.
     pub incarnation: u64,
-    /// Its state in that incarnation.
+    /// The node's state in this incarnation.
     pub state: State,
-    /// Its profile in that incarnation.
+    /// The node's profile in this incarnation.
     pub profile: Arc<Profile>,
     /// The newest vitals that are known.
     pub vitals: StampedVitals,
-    /// For a suspect: the nodes that could not reach it. At most [`ACCUSERS_MAX`].
+    /// If the node is suspect, the nodes that could not reach it, up to [`ACCUSERS_MAX`].
     pub accusers: Vec<NodeUuid>,
-    /// For a dead or left node: how long it has been gone.
+    /// If the node is dead or has left, the time since that happened.
     pub gone_for: Duration,
 }
 
 impl Record {
-    /// An upper bound of its encoded size.
+    /// Returns an upper bound on the record's encoded size.
     pub(super) fn bytes_max(&self) -> usize {
         // The fixed-size parts: a UUID, six numbers in the profile and the record, the vitals, and the protobuf tags
         // and lengths.
@@ -176,26 +176,26 @@ pub struct VitalsNews {
 }
 
 impl VitalsNews {
-    /// An upper bound of its encoded size.
+    /// An upper bound on the encoded size of one `VitalsNews`.
     pub(super) const BYTES_MAX: usize = 18 + 11 * 4 + 6 * 2 + 6;
 }
 
-/// What a node knows of another.
+/// This node's view of another node.
 #[derive(Clone, Debug)]
 pub struct Member {
     /// The node.
     pub uuid: NodeUuid,
-    /// Its highest known incarnation.
+    /// The member's highest known incarnation.
     pub incarnation: u64,
-    /// Its state in that incarnation.
+    /// The member's state in that incarnation.
     pub state: State,
-    /// Its profile in that incarnation.
+    /// The member's profile in that incarnation.
     pub profile: Arc<Profile>,
     /// The newest vitals that are known.
     pub vitals: StampedVitals,
-    /// When this node last received a message from it.
+    /// When this node last received a message from the member.
     pub last_seen_at: Option<Instant>,
-    /// When it died or left, if it has.
+    /// When the member died or left, if it is gone.
     pub gone_at: Option<Instant>,
     /// The time since which the member has answered this node's probes only through helpers.
     pub unreached_since: Option<Instant>,
@@ -204,13 +204,13 @@ pub struct Member {
 /// What merging a record has changed.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Change {
-    /// The node's state before; `None` if it was unknown.
+    /// The node's state before the merge; `None` if the node was unknown.
     pub(super) before: Option<State>,
-    /// Whether its incarnation or state has changed.
+    /// Whether the node's incarnation or state has changed.
     pub(super) status: bool,
     pub(super) profile: bool,
     pub(super) vitals: bool,
-    /// The record is older than what is known already.
+    /// True if the merged record is older than the stored one.
     pub(super) stale: bool,
 }
 
@@ -228,7 +228,7 @@ impl Member {
         }
     }
 
-    /// Merges a record. The order and the number of arrivals do not matter.
+    /// Merges a record into this member. Merging is commutative and idempotent.
     pub(super) fn merge(&mut self, now: Instant, record: &Record) -> Change {
         debug_assert_eq!(self.uuid, record.uuid);
         let mut change = Change { before: Some(self.state), ..Change::default() };
@@ -253,7 +253,7 @@ impl Member {
         change
     }
 
-    /// Adopts vitals if they are newer. Returns whether they were.
+    /// Adopts `vitals` if they are newer than the stored ones. Returns true if they were adopted.
     pub(super) fn merge_vitals(&mut self, vitals: StampedVitals) -> bool {
         let newer = vitals > self.vitals;
         if newer {

@@ -14,7 +14,7 @@ pub struct Message {
     pub cluster_id: Option<ClusterId>,
     /// The sender's own current record. Its state is alive or left.
     pub sender: Record,
-    /// News that the sender passes on.
+    /// Recently changed member records that the sender forwards.
     pub news: Vec<Record>,
     /// New vitals that the sender forwards, for nodes that the receiver probably knows.
     pub vitals: Vec<VitalsNews>,
@@ -47,15 +47,15 @@ pub enum Body {
         sequence: u64,
         /// The node to ping.
         target: NodeUuid,
-        /// Its last known address.
+        /// The target's last known address.
         address: String,
     },
-    /// A helper's report that the target has not responded to it either.
+    /// A helper's report that its own ping of the target got no response either.
     Nack {
         /// The request's sequence number.
         sequence: u64,
     },
-    /// The response to a ping that was meant for another node, whose address the responder now uses.
+    /// The response to a ping that was meant for another node. The responder has taken over that node's address.
     NotHere {
         /// The ping's sequence number.
         sequence: u64,
@@ -84,7 +84,7 @@ pub enum Body {
         sequence: u64,
         /// The suspect.
         subject: NodeUuid,
-        /// Its incarnation.
+        /// The suspect's incarnation.
         incarnation: u64,
     },
     /// A witness's response.
@@ -93,7 +93,7 @@ pub enum Body {
         sequence: u64,
         /// The suspect.
         subject: NodeUuid,
-        /// Its incarnation.
+        /// The suspect's incarnation.
         incarnation: u64,
         /// True if the witness also considers the suspect gone, or has suspected it for a while and received no message
         /// from it.
@@ -111,7 +111,7 @@ pub struct Page {
 /// The receiver of a message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Destination {
-    /// The address at which to reach it.
+    /// The receiver's address.
     pub address: String,
     /// The intended receiver; `None` for any node at this address.
     pub node: Option<NodeUuid>,

@@ -122,11 +122,12 @@ const EVENTS_MAX: usize = 8192;
 pub struct Cluster {
     /// Its name.
     pub name: Arc<str>,
-    /// Its ID, or `None` if this node does not know it yet. It then adopts the first ID that it receives.
+    /// The cluster's ID, or `None` if this node does not know it yet. The node then adopts the first ID that it
+    /// receives.
     pub id: Option<ClusterId>,
 }
 
-/// What a node starts with.
+/// The initial state of a node's gossip.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Start {
     /// The node's cluster.
@@ -184,7 +185,7 @@ pub enum Event {
     AliveAgain {
         /// The node.
         uuid: NodeUuid,
-        /// Its state before.
+        /// The node's previous state.
         before: State,
     },
     /// A node was declared dead.
@@ -254,7 +255,7 @@ pub struct Gossip {
     /// The current time, which never decreases.
     now: Instant,
     random: Random,
-    /// This node's own record; its state is alive or left. Its incarnation only grows.
+    /// This node's own record. Its state is `Alive` or `Left`, and its incarnation never decreases.
     own: Record,
     table: Table,
     /// News about the state of nodes, including this one.
@@ -262,7 +263,7 @@ pub struct Gossip {
     /// News about the vitals of other nodes.
     vitals_news: Rumours,
     health: LocalHealth,
-    /// The probes in flight, by sequence number. At most [`probing::PROBES_MAX`].
+    /// The probes in flight, by sequence number. There are at most [`probing::PROBES_MAX`].
     probes: BTreeMap<u64, Probe>,
     /// The pings in flight on behalf of other nodes, by sequence number. At most [`probing::RELAYS_MAX`].
     relays: BTreeMap<u64, Relay>,
@@ -279,7 +280,7 @@ pub struct Gossip {
     next_exchange: Instant,
     next_reconnect: Instant,
     next_seed: usize,
-    /// This node's new vitals, until they are published.
+    /// This node's new vitals, if they have not been published yet.
     unpublished: Option<Vitals>,
     next_vitals: Instant,
     outgoing: Vec<Outgoing>,
@@ -322,7 +323,8 @@ impl Gossip {
             exchange: None,
             exchange_ended: None,
             seeds: Vec::new(),
-            // Start at a random number, so that responses from before a restart do not match.
+            // Start the sequence numbers at a random value, so that a response to a request from before a restart
+            // matches no new request.
             last_sequence: random.next() >> 16,
             probe_on_ring: false,
             next_probe: now + offset,
@@ -450,12 +452,12 @@ impl Gossip {
         self.own.state == State::Left && (self.table.nodes() == 1 || !self.news.contains(self.own.uuid))
     }
 
-    /// All other nodes that are known, including those that are gone, by uuid.
+    /// Returns all other known nodes in UUID order, including those that are dead or have left.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         self.table.iter()
     }
 
-    /// One of the other nodes.
+    /// Returns the member with this UUID, if it is known.
     pub fn member(&self, uuid: NodeUuid) -> Option<&Member> {
         self.table.get(uuid)
     }

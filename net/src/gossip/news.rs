@@ -8,17 +8,18 @@ use super::{Event, Gossip, OUTGOING_MAX};
 /// Maximum number of corrections in one response.
 const CORRECTIONS_MAX: usize = 8;
 
-/// How many times a record from an exchange is retransmitted. A few are enough, because the peer has already spread it.
+/// How many times a record learned in an exchange is retransmitted. A few times are enough, because the peer has
+/// already spread the record.
 const TIMES_AFTER_EXCHANGE: u32 = 2;
 
 /// How a record arrived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Via {
-    /// As the sender's own record.
+    /// The record is the sender's own.
     Sender,
-    /// Forwarded by another node, or produced by this node's own failure detection.
+    /// The record was forwarded by another node, or produced by this node's own failure detection.
     News,
-    /// In a page of an exchange.
+    /// The record was in a page of an exchange.
     Exchange,
 }
 
@@ -136,7 +137,7 @@ impl Gossip {
         self.raise_incarnation(record.incarnation);
     }
 
-    /// Raises this node's incarnation above the given one, and announces it.
+    /// Raises this node's incarnation above `above`, and announces the new incarnation.
     pub(super) fn raise_incarnation(&mut self, above: u64) {
         debug_assert!(above <= INCARNATION_MAX + 1);
         self.own.incarnation = self.own.incarnation.max(above.saturating_add(1));
@@ -157,7 +158,7 @@ impl Gossip {
         self.news.add(uuid, sent, &mut self.random);
     }
 
-    /// Publishes this node's vitals when it is time.
+    /// Publishes this node's new vitals if a publication is due.
     pub(super) fn tick_vitals(&mut self) {
         if self.now < self.next_vitals {
             return;
@@ -184,7 +185,7 @@ impl Gossip {
         }
     }
 
-    /// Where to reach a member.
+    /// Returns the destination for messages to a member.
     pub(super) fn destination(&self, uuid: NodeUuid) -> Option<Destination> {
         let member = self.table.get(uuid)?;
         Some(Destination { address: member.profile.address.clone(), node: Some(uuid) })
@@ -204,7 +205,7 @@ impl Gossip {
             self.counters.dropped += 1;
             return;
         }
-        // A page of an exchange leaves no space for news.
+        // A message that carries a page of an exchange has no space for news.
         let has_page = matches!(body, Body::Exchange { .. } | Body::ExchangeReply { .. });
         let accused = to.node.filter(|uuid| self.table.get(*uuid).is_some_and(|it| it.state != State::Alive));
         let forced: Vec<NodeUuid> = accused.into_iter().chain(corrections.iter().copied()).collect();

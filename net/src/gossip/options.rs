@@ -5,15 +5,15 @@ use std::time::Duration;
 /// Timeouts and limits. The defaults are tuned for 3 to 100 nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// Time between two probes. Every other probe goes to the next node of the ring.
+    /// The time between two probes. Every second probe goes to the next node on the ring.
     pub probe_interval: Duration,
-    /// Helpers are asked to ping the target after this long without a response. `<= probe_timeout`.
+    /// Helpers are asked to ping the target after this long without a response. It must not exceed `probe_timeout`.
     pub direct_timeout: Duration,
     /// The target is suspected after this long without a response, direct or through a helper.
     pub probe_timeout: Duration,
-    /// How many helpers are asked.
+    /// How many helpers are asked to ping an unresponsive target.
     pub helpers: usize,
-    /// Time between two rounds of news, while there is any.
+    /// The time between two rounds of news messages, while there is news to spread.
     pub news_interval: Duration,
     /// How many nodes a round of news reaches.
     pub fanout: usize,
@@ -28,11 +28,11 @@ pub struct Options {
     pub witness_interval: Duration,
     /// How many witnesses are asked in a round.
     pub witness_fanout: usize,
-    /// How many witnesses must agree, or all of them if there are fewer.
+    /// How many witnesses must agree that a suspect is dead. If there are fewer witnesses, all must agree.
     pub witnesses: usize,
     /// The worst local health score. This node's timeouts are multiplied by 1 + the score.
     pub health_max: u32,
-    /// A tick that is later than this lowers local health, and postpones all deadlines by its delay.
+    /// A tick that is delayed by more than this lowers local health, and postpones all deadlines by its delay.
     pub late_after: Duration,
     /// Shortest time between two full exchanges.
     pub exchange_interval: Duration,
@@ -53,7 +53,8 @@ pub struct Options {
     pub vitals_interval_per_member: Duration,
     /// How long the record of a dead or left node is retained, so that stale news does not resurrect it.
     pub tombstone_ttl: Duration,
-    /// Maximum number of nodes in the table, including those that are gone. Further ones are refused.
+    /// The maximum number of nodes in the member table, including those that are gone. Records of further nodes are
+    /// refused.
     pub members_max: usize,
     /// How many bytes of news go into one message.
     pub news_bytes_max: usize,
@@ -119,7 +120,8 @@ impl Options {
         (max - Duration::from_secs_f64(spared)).max(min)
     }
 
-    /// The minimum suspicion timeout. It grows from 100 nodes on, because news takes longer to spread.
+    /// Returns the minimum suspicion timeout. It grows with the cluster size from 100 nodes upward, because news takes
+    /// longer to spread.
     pub(super) fn suspicion_min_for(&self, nodes: usize) -> Duration {
         self.suspicion_min
             + self.suspicion_min / 8 * (nodes / 100).checked_ilog2().map_or(0, |doublings| doublings + 1)

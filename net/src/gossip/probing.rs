@@ -139,7 +139,7 @@ impl Gossip {
         self.accuse(probe.target);
     }
 
-    /// Marks the target as suspect, spreads that, and notifies the target immediately.
+    /// Marks the target as suspect, spreads the suspicion, and notifies the target immediately.
     fn accuse(&mut self, target: NodeUuid) {
         let Some(member) = self.table.get(target).filter(|member| !member.state.is_gone()) else { return };
         let mut record = member.record(self.now, Vec::new());
@@ -220,7 +220,8 @@ impl Gossip {
         }
     }
 
-    /// Another node has the target's last known address, so accuse the target without waiting for the deadline.
+    /// Handles a `NotHere` response. Another node has taken over the target's address, so the target is accused without
+    /// waiting for the probe's deadline.
     pub(super) fn on_not_here(&mut self, sender: &Record, sequence: u64) {
         let has_same_address = |target| {
             let member = self.table.get(target);
@@ -233,8 +234,8 @@ impl Gossip {
         }
     }
 
-    /// Probes a new suspect at random, to confirm or refute the suspicion. The probability is chosen so that about six
-    /// nodes probe it, so the suspect's load does not grow with the cluster.
+    /// Decides at random whether to probe a new suspect, to confirm or refute the suspicion. The probability is chosen
+    /// so that about six nodes probe the suspect, however large the cluster is.
     pub(super) fn maybe_probe_suspect(&mut self, suspect: NodeUuid) {
         const PROBERS: usize = 6;
         let others = self.table.nodes().saturating_sub(2);
@@ -243,7 +244,7 @@ impl Gossip {
         }
     }
 
-    /// The time after `interval`, with a jitter of 25% in either direction.
+    /// Returns the current time plus `interval`, with a jitter of 25% in either direction.
     pub(super) fn after_jittered(&mut self, interval: Duration) -> Instant {
         self.now + interval * 3 / 4 + jitter(&mut self.random, interval / 2)
     }

@@ -16,17 +16,17 @@ const UNWITNESSED_SCALE_MAX: u32 = 3;
 /// A member that is suspect.
 #[derive(Clone, Debug)]
 pub(super) struct Suspicion {
-    /// The member's incarnation that is suspect.
+    /// The incarnation of the member to which the suspicion applies.
     incarnation: u64,
     since: Instant,
-    /// The nodes that could not reach it. At most [`ACCUSERS_MAX`], each once.
+    /// The distinct nodes that could not reach the suspect, up to [`ACCUSERS_MAX`].
     accusers: Vec<NodeUuid>,
     /// This node's health score when the suspicion began. It lengthens the timeouts, so that this node's own slowness
     /// does not count against the suspect.
     health: u32,
-    /// Witnesses are not asked before this time.
+    /// The earliest time at which witnesses may be asked.
     next_at: Instant,
-    /// The sequence number of the requests to witnesses; 0 before the first.
+    /// The sequence number of the requests to witnesses; 0 if none has been sent.
     sequence: u64,
     /// The witnesses that have agreed since the suspect's last message.
     concurring: Vec<NodeUuid>,
@@ -91,7 +91,8 @@ impl Gossip {
         confirmed
     }
 
-    /// When to ask witnesses: after the suspicion timeout, and not soon after a message from the suspect.
+    /// Returns when to ask witnesses. The suspicion timeout must have expired, and the suspect must have been silent
+    /// for a while.
     fn witnesses_due(&self, uuid: NodeUuid, suspicion: &Suspicion) -> Instant {
         let nodes = self.table.nodes();
         let confirmations = suspicion.accusers.len().saturating_sub(1);
@@ -145,7 +146,7 @@ impl Gossip {
         self.start_probe(subject);
     }
 
-    /// Responds as a witness.
+    /// Handles a witness request: tells the sender whether this node agrees that the suspect is dead.
     pub(super) fn on_witness_request(
         &mut self,
         sender: &Record,

@@ -14,7 +14,7 @@ use super::random::Random;
 pub(super) struct Table {
     me: NodeUuid,
     members: BTreeMap<NodeUuid, Member>,
-    /// The probe order, which lists each member that is not gone once. It is shuffled again after each round.
+    /// The probe order. Each member that is not gone appears in it once. The order is shuffled after each round.
     order: Vec<NodeUuid>,
     next: usize,
     /// The number of members that are not gone.
@@ -45,13 +45,14 @@ impl Table {
         self.present + 1
     }
 
-    /// Uuids of members in these states, in order.
+    /// Returns the sorted UUIDs of the members that are in one of `states`.
     pub(super) fn in_states(&self, states: &[State]) -> Vec<NodeUuid> {
         let wanted = |member: &&Member| states.contains(&member.state);
         self.members.values().filter(wanted).map(|member| member.uuid).collect()
     }
 
-    /// Merges a record. `None` if its node has been gone for too long, or the table is full.
+    /// Merges a record. Returns `None` if the record is refused, because its node has been gone for too long or the
+    /// table is full.
     pub(super) fn merge(
         &mut self,
         now: Instant,
@@ -142,7 +143,8 @@ impl Table {
         }
     }
 
-    /// The next node to probe: each in turn, in an order that changes from round to round.
+    /// Returns the next member to probe. Each member is probed once per round, in an order that changes from round to
+    /// round.
     pub(super) fn next_in_turn(&mut self, random: &mut Random) -> Option<NodeUuid> {
         for _ in 0..2 {
             while let Some(&uuid) = self.order.get(self.next) {
@@ -219,7 +221,7 @@ mod tests {
                 assert!(table.members.len() <= options.members_max, "seed {seed}: the table is bounded");
                 check(&table);
             }
-            // Two rounds' worth of probes include one full round, from any starting position.
+            // From any starting position, twice as many probes as there are members include one full round.
             let all = table.nodes() - 1;
             let mut seen: Vec<NodeUuid> = Vec::new();
             for _ in 0..all * 2 {

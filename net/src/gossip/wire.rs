@@ -196,7 +196,7 @@ impl Record {
         })
     }
 
-    /// Its size in a message, without tag and length.
+    /// Returns the encoded size, excluding the protobuf tag and length.
     pub fn wire_bytes(&self) -> usize {
         prost::Message::encoded_len(&self.to_wire())
     }
@@ -312,7 +312,7 @@ fn optional_node(bytes: &Bytes) -> Result<Option<NodeUuid>, InvalidMessage> {
     Ok(optional_uuid(bytes)?.map(NodeUuid))
 }
 
-/// `None` for an empty field. Any other length than 16 bytes is an error.
+/// Decodes an optional UUID. An empty field is `None`, and any other length than 16 bytes is an error.
 fn optional_uuid(bytes: &Bytes) -> Result<Option<[u8; 16]>, InvalidMessage> {
     if bytes.is_empty() {
         return Ok(None);

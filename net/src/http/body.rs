@@ -24,8 +24,8 @@ use crate::memory::{Lane, MemoryBudget, ReadPace, Reservation, WAIT_MAX};
 /// the peer's window is.
 const CHUNK_BYTES_MAX: usize = 64 * 1024;
 
-/// The largest chunk of a stream that may pause. It is smaller, because a connection can have thousands of such
-/// streams.
+/// The largest chunk of a response that the client may pause. It is smaller than `CHUNK_BYTES_MAX`, because a
+/// connection can have thousands of such streams.
 const PAUSABLE_CHUNK_BYTES_MAX: usize = 8 * 1024;
 
 /// An HTTP/2 response up to this size needs no reservation. A larger one holds its reservation until it has left h2's
@@ -64,7 +64,7 @@ pub enum BodyError {
     Reset,
 }
 
-/// The rules for the incoming bodies of one connection.
+/// The limits and shared state for the incoming bodies of one connection.
 pub(super) struct BodyRules {
     pub(super) monitor: Rc<Monitor>,
     pub(super) budget: MemoryBudget,
@@ -230,8 +230,8 @@ impl IncomingBody {
         })
     }
 
-    /// If the request is on an extra stream, charges that stream for the part of a body of size `bytes` that the core's
-    /// budget does not cover.
+    /// Does nothing unless the request is on an extra stream. Charges that stream for the part of a `bytes`-sized body
+    /// that the core's budget does not cover.
     fn reserve_unmetered(&self, bytes: usize) -> Result<(), BodyError> {
         match self.extra.as_ref().is_none_or(|extra| extra.reserve_body(bytes.min(UNMETERED_BODY_BYTES))) {
             true => Ok(()),
@@ -284,7 +284,7 @@ impl fmt::Debug for IncomingBody {
 /// The body of a response.
 pub struct OutgoingBody {
     content: Content,
-    /// Set once the body belongs to a connection.
+    /// The response's accounting against the connection's limits; `None` until the body is passed to a connection.
     watched: Option<Watched>,
 }
 
@@ -338,18 +338,18 @@ impl fmt::Debug for OutgoingBody {
 }
 
 impl OutgoingBody {
-    /// No body.
+    /// Creates an empty body.
     pub fn empty() -> Self {
         Self::full(Bytes::new())
     }
 
-    /// A body that is complete already.
+    /// Creates a body from its complete content.
     pub fn full(bytes: Bytes) -> Self {
         Self::new(Content::Whole { bytes, trailers: None })
     }
 
-    /// A body that is complete already, with trailers. Its response has no `Date` and no `Content-Length`: gRPC uses
-    /// neither, and HPACK would encode both for every call.
+    /// Creates a body from its complete content and trailers. The response has no `Date` and no `Content-Length`: gRPC
+    /// uses neither, and HPACK would encode both for every call.
     pub fn with_trailers(bytes: Bytes, trailers: HeaderMap) -> Self {
         Self::new(Content::Whole { bytes, trailers: Some(trailers) })
     }
@@ -379,7 +379,7 @@ impl OutgoingBody {
         self.watched = Some(Watched { active, rules, reserved });
     }
 
-    /// Whether it was created by [`Self::with_trailers`], and has not been sent yet.
+    /// Whether the body was created by [`Self::with_trailers`] and has not been sent yet.
     pub(super) fn has_trailers(&self) -> bool {
         matches!(self.content, Content::Whole { trailers: Some(_), .. })
     }
@@ -532,7 +532,7 @@ impl Drop for Receiver {
     }
 }
 
-/// The other side has gone, so stop producing the body.
+/// The client no longer reads the body, so the producer should stop.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the client is no longer reading the response")]
 pub struct ReaderGone;
@@ -594,7 +594,7 @@ impl BodySender {
         .await
     }
 
-    /// Completes when the other side has gone, or has read the body to its end.
+    /// Completes when the client has disconnected or cancelled, or has read the whole body.
     pub async fn reader_gone(&mut self) {
         poll_fn(|context| {
             let mut state = self.state.borrow_mut();

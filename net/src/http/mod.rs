@@ -31,9 +31,10 @@ pub use ::http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header,
 };
 
-/// Answers requests. There is one per core. It is called for each request, and many calls run at the same time.
+/// Answers HTTP requests. Each core has one service, which handles many requests concurrently.
 ///
-/// If a call is dropped before it ends, the other side has gone. Writes that were passed to a shard still continue.
+/// A call's future is dropped early if the client disconnects or cancels. Writes that were already passed to a shard
+/// continue.
 pub trait HttpService: 'static {
     /// Answers one request. The service need not read the body: an unread body is either refused, or read and discarded
     /// within limits.
@@ -106,8 +107,8 @@ pub enum HttpEnd {
 pub struct HttpPeer {
     /// The other side's address, if known.
     pub address: Option<SocketAddr>,
-    /// Whether it came over TLS.
+    /// Whether the request arrived over TLS.
     pub is_encrypted: bool,
-    /// As in [`HttpConnection::is_surplus`].
+    /// Whether the request's connection exceeds the connection limit; see [`HttpConnection::is_surplus`].
     pub is_surplus: bool,
 }

@@ -17,16 +17,16 @@ use super::multiplex::ExtraStream;
 use super::{HttpEnd, HttpOptions, HttpVersion};
 use crate::waiting::Waiters;
 
-/// How many bytes of HTTP/2 frames that make no progress (pings, settings, window updates, resets, endless headers) one
-/// connection may send in a burst, and how many more per second. Any progress restores the full allowance. The
-/// allowance exceeds the connection's window, so a body that is waiting to be read never exhausts it.
+/// The allowance for HTTP/2 frames that make no progress (pings, settings, window updates, resets, endless headers):
+/// the bytes that one connection may send in a burst, and the refill per second. Any progress restores the full
+/// allowance. The allowance exceeds the connection's window, so a body that is waiting to be read never exhausts it.
 const CHATTER_BYTES: u64 = 4 << 20;
 const CHATTER_BYTES_PER_SECOND: u64 = 64 << 10;
 
 /// How many bytes a connection reads before it yields to other tasks. That is enough for thousands of small frames.
 const TURN_BYTES: usize = 64 << 10;
 
-/// A stream that is cancelled at this age or later is not a rapid reset.
+/// Cancelling a stream counts as a rapid reset only if the stream is younger than this.
 const RAPID_RESET_AGE: Duration = Duration::from_millis(100);
 
 /// How many rapid resets of running requests one connection may send per second, once it has used up
@@ -100,15 +100,16 @@ pub(super) struct Monitor {
     pub(super) version: HttpVersion,
     /// The number of requests whose response has not been sent completely.
     active: Cell<u32>,
-    /// Whether there has been a request.
+    /// Whether the connection has received any request.
     is_used: Cell<bool>,
     /// When the last request ended.
     idle_since: Cell<Instant>,
-    /// HTTP/1.1: when the first byte of the current request arrived, while its headers are incomplete.
+    /// When the first byte of the current HTTP/1.1 request arrived. It is set only while the request's headers are
+    /// incomplete.
     head_began: Cell<Option<Instant>>,
     /// The bytes of responses that the peer has not read yet.
     waiting_bytes: Cell<usize>,
-    /// When the peer last read response bytes, or when the unread bytes began to wait.
+    /// When the peer last read response bytes, or when the backlog of unread bytes began.
     taken_at: Cell<Instant>,
     capacity: Waiters,
     chatter: TokenBucket,
@@ -174,12 +175,12 @@ impl Monitor {
         self.version == HttpVersion::One && self.active.get() == 0
     }
 
-    /// Whether no byte of the next request has arrived yet.
+    /// True if the connection is waiting for the first byte of the next request.
     pub(super) fn begins_request(&self) -> bool {
         self.head_began.get().is_none()
     }
 
-    /// Whether there has been no request yet.
+    /// True until the connection's first request has been received.
     pub(super) fn is_first_request(&self) -> bool {
         !self.is_used.get()
     }
@@ -227,12 +228,13 @@ impl Monitor {
         }
     }
 
-    /// Records that a part of a request's body, or of a response that may pause, has been read.
+    /// Records progress on a body: the service has read part of a request, or the client has read part of a response
+    /// that it may pause.
     pub(super) fn body_moved(&self) {
         self.chatter.renew();
     }
 
-    /// Records that bytes of a response have begun to wait.
+    /// Records that `bytes` more response bytes are waiting for the client to read them.
     pub(super) fn waits(&self, bytes: usize) {
         if self.waiting_bytes.get() == 0 {
             self.taken_at.set(self.clock.now());
@@ -270,7 +272,7 @@ impl Monitor {
         }
     }
 
-    /// Ready when a limit is exceeded.
+    /// Checks the connection's limits, and is ready with the reason once one is exceeded.
     pub(super) fn poll_broken(&self, context: &mut Context<'_>) -> Poll<HttpEnd> {
         self.task.borrow_mut().get_or_insert_with(|| context.waker().clone()).clone_from(context.waker());
         if self.chatter.is_used_up() {
@@ -302,8 +304,8 @@ impl Monitor {
         }
     }
 
-    /// Returns the next deadline, and the error with which the connection ends at that time. Without an error, the
-    /// limits only need to be checked again then.
+    /// Returns the next deadline, and the error with which the connection ends at that time. If the error is `None`,
+    /// the deadline only triggers another check of the limits.
     fn due(&self) -> (Instant, Option<HttpEnd>) {
         let options = &self.options;
         let stalled_at = self.taken_at.get() + options.stall_timeout;

@@ -34,7 +34,7 @@ pub(super) struct Multiplex {
     /// The core's budget for requests and responses.
     memory: MemoryBudget,
     response_allowance: MemoryBudget,
-    /// The number of unused permits. While it is not 0, no stream in `queue` is still waiting.
+    /// The number of unused permits. It is 0 whenever a stream in `queue` is waiting.
     free_permits: Cell<u32>,
     /// The streams that wait for a permit: at most `queue_max` entries, including those of cancelled streams.
     queue: RefCell<VecDeque<oneshot::Sender<Permit>>>,
@@ -66,7 +66,7 @@ impl Multiplex {
         }
     }
 
-    /// Admits an extra stream. `None`: the core has no memory for it.
+    /// Admits an extra stream, or returns `None` if the core has no memory for it.
     pub(super) fn admit<B>(self: &Rc<Self>, request: &Request<B>, started: Started) -> Option<ExtraStream> {
         let fields =
             request.headers().iter().map(|(name, value)| FIELD_BYTES + name.as_str().len() + value.len());
@@ -134,7 +134,7 @@ impl Drop for Permit {
 }
 
 impl ExtraStream {
-    /// Makes the reservation cover a body of this size. Returns whether the core has the memory.
+    /// Grows the stream's reservation to cover a body of size `bytes`. Returns false if the core lacks the memory.
     pub(super) fn reserve_body(&self, bytes: usize) -> bool {
         self.memory.borrow_mut().try_resize(self.head_bytes + bytes)
     }
@@ -165,7 +165,7 @@ impl ExtraStream {
         self.permit.set(None);
     }
 
-    /// When the request arrived or, if it has had to wait, when its execution began.
+    /// Returns when the request arrived. For a request that was queued, returns when its execution began instead.
     pub(super) fn started(&self) -> Started {
         self.started.get()
     }

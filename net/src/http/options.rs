@@ -15,7 +15,7 @@ pub struct HttpOptions {
     pub headers_max: usize,
     /// The maximum size of one request's body, in bytes.
     pub body_bytes_max: usize,
-    /// Time from the first byte of an HTTP/1.1 request to the end of its headers.
+    /// The time limit from the first byte of an HTTP/1.1 request to the end of its headers.
     pub header_timeout: Duration,
     /// The time limit for a body. It grows by one second for each
     /// [`FRAME_BYTES_PER_SECOND_MIN`](crate::connection::FRAME_BYTES_PER_SECOND_MIN) bytes received so far. A body must
@@ -27,8 +27,8 @@ pub struct HttpOptions {
     /// pings, do not reset the timer. This is longer than for HTTP/1.1, because gRPC clients keep connections for their
     /// next call.
     pub idle_timeout_http2: Duration,
-    /// Closes a connection if responses are waiting and the other side reads nothing for this long. This and
-    /// `outgoing_bytes_max` ignore HTTP/2 streams that [may pause](super::BodySender::allow_pauses).
+    /// Closes a connection if responses are waiting and the client reads nothing for this long. HTTP/2 streams that
+    /// [may pause](super::BodySender::allow_pauses) are exempt from this timeout and from `outgoing_bytes_max`.
     pub stall_timeout: Duration,
     /// The maximum number of open streams on one HTTP/2 connection. It exceeds a node's limit on long polls per token,
     /// so long polls cannot occupy all streams.

@@ -24,16 +24,16 @@ use crate::NetRuntime;
 use crate::memory::{Lane, MemoryBudget, Reservation, UNMETERED_BYTES, WAIT_MAX};
 use crate::transport::{UPLOAD_LIMITS, linger_within};
 
-/// The time for a graceful close.
+/// The time limit for closing a connection gracefully.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A response waits for memory only if fewer than this many messages are already waiting, because its body occupies
 /// memory during the wait.
 const WAITING_RESPONSES_MAX: usize = 3;
 
-/// HTTP/2: how many unread bytes one request body may have, and how many all bodies of a connection may have. h2 closes
-/// a connection that has more than one small unread DATA frame per 512 bytes of its window. So the window must be large
-/// enough for all calls that are received before their tasks run.
+/// The HTTP/2 flow-control windows, which limit the unread bytes of one request body and of all bodies of a connection.
+/// h2 closes a connection that has more than one small unread DATA frame per 512 bytes of its window. So the window
+/// must be large enough for all calls that are received before their tasks run.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 
@@ -43,7 +43,7 @@ const SEND_BUFFER_BYTES: usize = 128 * 1024;
 /// HTTP/1.1: how many bytes of a body are read at once.
 const READ_BUFFER_BYTES: usize = 128 * 1024;
 
-/// The HTTP side of one core.
+/// The HTTP server of one core.
 pub struct HttpServer<R: NetRuntime, S: HttpService> {
     runtime: R,
     service: Rc<S>,
@@ -59,7 +59,7 @@ pub struct HttpServer<R: NetRuntime, S: HttpService> {
     gone: Notify,
 }
 
-/// Removes a connection from the list when it ends for any reason.
+/// A guard that removes a connection from the server's list when the connection ends for any reason.
 struct Listed<R: NetRuntime, S: HttpService> {
     server: Rc<HttpServer<R, S>>,
     number: u64,
@@ -73,7 +73,7 @@ impl<R: NetRuntime, S: HttpService> Drop for Listed<R, S> {
 }
 
 impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
-    /// Makes a server whose requests `service` answers. Large bodies are charged to `memory`.
+    /// Creates a server that passes requests to `service`. Large bodies are charged to `memory`.
     pub fn new(runtime: R, service: S, options: HttpOptions, memory: MemoryBudget) -> Rc<Self> {
         Rc::new(Self {
             runtime,
@@ -191,7 +191,8 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
         if matches!(outcome, Err(HttpEnd::Stalled)) {
             return outcome;
         }
-        // A TCP reset must not overtake the response to invalid input or to a rejected body.
+        // Close carefully: a TCP reset could discard the error response to invalid input or to a rejected body before
+        // the client reads it.
         let closed = timeout(&self.runtime, CLOSE_TIMEOUT, stream.transport.close()).await;
         let was_answered = shutdown.ends_at.is_none() && !matches!(outcome, Err(HttpEnd::SlowHeaders));
         if matches!(closed, Ok(Ok(()))) && was_answered {
@@ -284,7 +285,7 @@ struct Shutdown {
 }
 
 impl Shutdown {
-    /// Returns true once, when the graceful shutdown must begin.
+    /// Returns true if the graceful shutdown must begin now. It returns true at most once.
     fn should_close<R: NetRuntime, S: HttpService>(
         &mut self,
         server: &HttpServer<R, S>,

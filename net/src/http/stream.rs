@@ -40,7 +40,8 @@ pub(super) enum RequestLine {
 }
 
 impl RequestLine {
-    /// Makes hyper reject a target that contains `#`. It would otherwise drop the fragment, and so address another key.
+    /// Makes hyper reject a request target that contains `#`. hyper would otherwise drop the fragment, and the request
+    /// would address a different key.
     fn refuse_fragments(&mut self, monitor: &Monitor, bytes: &mut [u8]) {
         if !monitor.awaits_request() {
             *self = Self::Awaited;

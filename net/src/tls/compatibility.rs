@@ -31,7 +31,7 @@ pub struct Incompatibility {
 /// What OpenSSL rejects in one certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Flaw {
-    /// The certificate is trusted but not self-signed, and its issuer is not trusted.
+    /// The chain ends at a trusted certificate that is not self-signed, and that certificate's issuer is not trusted.
     NoRoot,
     /// The certificate has signed another, but its basic constraints are missing or say `CA:FALSE`.
     NotACa,
@@ -134,7 +134,7 @@ pub(super) fn check(
 ) -> Vec<Incompatibility> {
     let mut candidates: Vec<Link<'_>> =
         Link::all(authorities, true).chain(Link::all(&chain[1..], false)).collect();
-    // As in OpenSSL, trusted certificates come first, and among them those that are valid now.
+    // As in OpenSSL, prefer trusted certificates as issuers, and then those that are currently valid.
     candidates.sort_by_key(|link| (!link.is_trusted, !link.is_valid_at(now)));
     let Some(holder) = Link::all(&chain[..1], false).next() else { return Vec::new() };
     let path = build_path(holder, candidates);
@@ -338,7 +338,7 @@ mod tests {
     use crate::certificates::generate;
     use crate::tls::{Holder, PemFiles, verify};
 
-    /// In the year 2027.
+    /// A time in the year 2027, in seconds since 1970.
     const NOW: u64 = 1_800_000_000;
 
     /// The parameters of a root CA, an intermediate CA and a node's certificate.
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn good_and_generated_sets_have_no_findings() {
+    fn valid_and_generated_certificate_sets_are_compatible_with_openssl() {
         for trusted in [&[ROOT][..], &[ISSUING, ROOT]] {
             assert_eq!(findings_of(good_set(), trusted), []);
         }
@@ -390,12 +390,12 @@ mod tests {
     }
 
     #[test]
-    fn intermediate_alone_is_not_a_root() {
+    fn trusting_only_an_intermediate_ca_is_reported_as_a_missing_root() {
         assert_eq!(findings_of(good_set(), &[ISSUING]), [("CN=issuing".to_owned(), Flaw::NoRoot)]);
     }
 
     #[test]
-    fn each_flaw_names_its_certificate() {
+    fn each_incompatibility_names_the_flawed_certificate() {
         type Change = fn(&mut CertificateParams);
         let cases: [(usize, Change, Flaw); 10] = [
             (ROOT, |it| it.is_ca = IsCa::ExplicitNoCa, Flaw::NotACa),
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn ca_reissued_with_another_key_identifier_does_not_match() {
+    fn reissued_ca_with_a_new_key_identifier_is_reported_as_a_mismatch() {
         let ([mut root, _, node], key) = (good_set(), KeyPair::generate().unwrap());
         let first = CertifiedIssuer::self_signed(root.clone(), &key).unwrap();
         let node = node.signed_by(&KeyPair::generate().unwrap(), &first).unwrap().pem();

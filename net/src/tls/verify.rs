@@ -34,7 +34,7 @@ pub struct PemFiles<'a> {
 pub enum Holder {
     /// A node: it is a TLS server for clients and peers, and a TLS client of its peers.
     Node {
-        /// Its number of cores. Each core has a server name of its own.
+        /// The node's number of cores. Each core has its own server name.
         cores: u16,
     },
     /// A TLS client.
@@ -75,7 +75,7 @@ pub enum Defect {
     NoClientAuth,
     /// The certificate is not valid for this internal server name.
     MissingName(String),
-    /// No chain leads to a trusted CA. Holds the issuer of the last certificate in the file.
+    /// No chain leads to a trusted CA. The string is the issuer of the last certificate in the file.
     UnknownIssuer(String),
     /// A signature in the chain is wrong, or uses an unsupported algorithm or key size.
     BadSignature,
@@ -272,8 +272,9 @@ impl Chain {
         }
     }
 
-    /// When the longest-lived path to a trusted CA expires. Certificates outside that path, such as an expired
-    /// cross-signature or a CA that is being replaced, do not count. Without a valid path, the whole file counts.
+    /// Returns when the longest-lived path to a trusted CA expires. Certificates outside that path, such as an expired
+    /// cross-signature or a CA that is being replaced, are ignored. If there is no valid path, all certificates in the
+    /// file are considered.
     fn expiry(&self, side: Side, authorities: &[CertificateDer<'static>]) -> Expiry {
         let in_file = || self.fields.iter().map(|fields| &fields.expiry);
         let by_way_of = |authority: &CertificateDer<'static>| {
@@ -351,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn both_key_usages_are_required() {
+    fn node_certificate_must_allow_both_server_and_client_auth() {
         let root = ca("root", None, LATE);
         let defects = |usages| verified(&root.pem(), &leaf(&root, &[WILDCARD], usages), NOW).defects;
         assert_eq!(defects(&[ServerAuth]), [Defect::NoClientAuth]);
@@ -361,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn internal_names_are_required_but_need_no_wildcard() {
+    fn node_certificate_may_list_all_internal_names_instead_of_a_wildcard() {
         let root = ca("root", None, LATE);
         let defects = |names: &[&str]| verified(&root.pem(), &leaf(&root, names, &[]), NOW).defects;
         let all = ["c0.node.krita.internal", "c1.node.krita.internal", "any.node.krita.internal"];
@@ -372,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_intermediate_is_named() {
+    fn unknown_issuer_defect_names_the_missing_intermediate_ca() {
         let root = ca("root", None, LATE);
         let issuing = ca("issuing", Some(&root), LATE);
         let node = good_leaf(&issuing);
@@ -381,13 +382,13 @@ mod tests {
     }
 
     #[test]
-    fn other_ca_with_the_same_name_is_a_bad_signature() {
+    fn different_ca_with_the_same_name_causes_a_bad_signature_defect() {
         let node = good_leaf(&ca("root", None, LATE));
         assert_eq!(verified(&ca("root", None, LATE).pem(), &node, NOW).defects, [Defect::BadSignature]);
     }
 
     #[test]
-    fn chain_expires_with_its_intermediate() {
+    fn chain_expires_when_its_intermediate_ca_expires() {
         let root = ca("root", None, LATE);
         let issuing = ca("issuing", Some(&root), NOW + 10);
         let (chain, first) = (good_leaf(&issuing) + &issuing.pem(), expiry("issuing", NOW + 10));
@@ -397,28 +398,28 @@ mod tests {
     }
 
     #[test]
-    fn chain_expires_with_its_root() {
+    fn chain_expires_when_its_root_ca_expires() {
         let root = ca("root", None, NOW - 1);
         let defects = verified(&root.pem(), &good_leaf(&root), NOW).defects;
         assert_eq!(defects, [Defect::Expired(expiry("root", NOW - 1))]);
     }
 
     #[test]
-    fn expired_certificates_outside_the_path_do_not_count() {
+    fn expired_certificates_outside_the_trust_path_are_ignored() {
         let (old, root) = (ca("old", None, NOW - 1), ca("root", None, LATE));
         let found = verified(&(old.pem() + &root.pem()), &(good_leaf(&root) + &old.pem()), NOW);
         assert_eq!((found.defects, found.expiry), (vec![], expiry("node", LATE)));
     }
 
     #[test]
-    fn dates_do_not_hide_other_defects() {
+    fn validity_period_error_does_not_hide_other_defects() {
         let root = ca("root", None, LATE);
         let defects = verified(&root.pem(), &leaf(&root, &[WILDCARD], &[ServerAuth]), 99).defects;
         assert_eq!(defects, [Defect::NotYetValid(100), Defect::NoClientAuth]);
     }
 
     #[test]
-    fn key_of_another_certificate_is_an_error() {
+    fn mismatched_private_key_is_an_error() {
         let root = ca("root", None, LATE);
         let (ca, node, key) = (root.pem(), good_leaf(&root), root.key().serialize_pem());
         let files = PemFiles { ca: ca.as_bytes(), certificate: node.as_bytes(), key: Some(key.as_bytes()) };

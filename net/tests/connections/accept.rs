@@ -114,7 +114,7 @@ fn hello_is_accepted_with_a_pipelined_request() {
 }
 
 #[test]
-fn no_prefix_of_a_protocol_is_misclassified() {
+fn protocol_detection_never_misclassifies_incomplete_first_bytes() {
     for (input, expected) in [
         (&[0x16, 3, 1, 2, 0, 1, 0, 1][..], FirstBytes::Tls),
         (b"GET / HTTP/1.1\r\n", FirstBytes::Http1),
@@ -192,7 +192,7 @@ fn old_client_hello(extensions: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn client_without_tls_13_is_recognized() {
+fn client_without_tls_13_is_refused_with_a_tls_version_error() {
     let signature_algorithms = [0, 13, 0, 4, 0, 2, 4, 3];
     let only_tls_12 = [&signature_algorithms[..], &[0, 43, 0, 3, 2, 3, 3]].concat();
     for extensions in [&[][..], &signature_algorithms, &only_tls_12] {
@@ -245,7 +245,7 @@ fn peer_frame_from_a_client_closes_the_connection() {
 }
 
 #[test]
-fn unknown_kinds_are_answered_and_the_next_frame_is_served() {
+fn unknown_frame_kind_gets_an_error_without_closing_the_connection() {
     let world = World::default();
     world.block_on(async {
         let (mut near, far) = world.pair();
@@ -279,7 +279,7 @@ async fn stock_client(
 }
 
 #[test]
-fn a_client_is_served_over_tls_by_host_name_address_and_core() {
+fn tls_client_can_connect_by_host_name_ip_address_or_core_name() {
     let (set, tls) = certificates();
     let core = server_name_for_core(0);
     for name in ["db1.example.org", "192.0.2.7", "localhost", "127.0.0.1", "::1", &core] {
@@ -414,7 +414,7 @@ fn handoff_to_the_requested_core_loses_no_bytes() {
 }
 
 #[test]
-fn connecting_fails_with_the_reason() {
+fn failed_connection_attempt_reports_its_cause() {
     let (_, ours) = certificates();
     let (_, foreign) = certificates();
     let world = World::default();
@@ -459,7 +459,7 @@ fn server_rejects_a_certificate_from_another_ca() {
 }
 
 #[test]
-fn unusable_certificate_files_name_the_file() {
+fn error_for_an_unusable_certificate_file_names_the_file() {
     let (set, _) = certificates();
     let (other, _) = certificates();
     let load = |ca: &str, crt: &str, key: &str| {

@@ -23,7 +23,7 @@ fn connected(world: &World, options: &ConnectionOptions) -> (Connection<World>, 
 }
 
 #[test]
-fn frames_arrive_in_order_however_the_stream_cuts_them() {
+fn frames_arrive_in_order_regardless_of_stream_chunk_size() {
     for chunk in [1, 2, 7, 16, 17, 4096, usize::MAX] {
         let world = World::with_link(Link { chunk, capacity: 10_000 });
         let (left, right) = connected(&world, &ConnectionOptions::default());
@@ -63,7 +63,7 @@ fn queued_frames_share_one_write() {
 }
 
 #[test]
-fn the_largest_value_goes_through_a_small_pipe() {
+fn maximum_size_value_is_delivered_through_a_small_stream_buffer() {
     let world = World::default();
     let (left, mut right) = connected(&world, &ConnectionOptions::default());
     let put = v1::Put { key: "k".into(), value: Bytes::from(vec![7; VALUE_BYTES_MAX]), ..Default::default() };
@@ -194,7 +194,7 @@ fn trickled_frame_hits_the_frame_timeout() {
 }
 
 #[test]
-fn clean_close_differs_from_a_truncated_frame() {
+fn receiver_distinguishes_a_clean_close_from_a_truncated_frame() {
     let world = World::default();
     world.block_on(async {
         let mut frame = BytesMut::new();
@@ -215,7 +215,7 @@ fn clean_close_differs_from_a_truncated_frame() {
 }
 
 #[test]
-fn dropping_the_receiver_flushes_and_closes() {
+fn dropping_the_receiver_closes_the_connection_after_flushing_queued_frames() {
     let world = World::default();
     let (left, mut right) = world.pair();
     let left = Connection::plain(&world, left, &ConnectionOptions::default());

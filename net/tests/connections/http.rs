@@ -194,7 +194,7 @@ fn requests_are_served_one_after_the_other_on_one_connection() {
 }
 
 #[test]
-fn fragment_check_leaves_pipelined_bodies_unchanged() {
+fn url_fragment_check_leaves_pipelined_bodies_unchanged() {
     let bench = Bench::new(HttpOptions::default());
     bench.world.block_on(async {
         let (mut near, _) = bench.connect();
@@ -212,7 +212,7 @@ fn fragment_check_leaves_pipelined_bodies_unchanged() {
 }
 
 #[test]
-fn malformed_requests_are_answered_and_closed() {
+fn malformed_request_gets_an_error_before_the_connection_closes() {
     let cases: [(&[u8], &str); 5] = [
         (b"GET /\x01 HTTP/1.1\r\n\r\n", "400"),
         (b"GET / HTTP/9.9\r\n\r\n", "400"),
@@ -320,7 +320,7 @@ fn the_memory_for_bodies_is_shared_by_all_connections_of_a_core() {
 }
 
 #[test]
-fn body_waits_for_memory_while_a_tiny_one_passes() {
+fn tiny_body_is_served_while_a_larger_body_waits_for_memory() {
     let bench = Bench::with_memory(HttpOptions::default(), MemoryBudget::new(50_000));
     bench.world.block_on(async {
         let (mut first, mut second) = (begin_upload(&bench).await, begin_upload(&bench).await);
@@ -365,7 +365,7 @@ fn overload_status_shows_whether_the_request_had_an_effect() {
 }
 
 #[test]
-fn idle_connections_end() {
+fn idle_connections_are_closed() {
     let bench = Bench::new(HttpOptions::default());
     bench.world.block_on(async {
         let (mut near, end) = bench.connect();
@@ -379,7 +379,7 @@ fn idle_connections_end() {
 }
 
 #[test]
-fn aborted_response_body_is_visibly_incomplete() {
+fn client_can_detect_an_aborted_response_body() {
     let bench = Bench::new(HttpOptions::default());
     bench.world.block_on(async {
         let (mut near, _) = bench.connect();
@@ -483,7 +483,8 @@ mod h2 {
     }
 }
 
-/// Sends everything without reading, as floods do. Ends when the other side closes.
+/// Sends all of `input` without reading any response, like a flooding client. Returns when the server closes the
+/// connection.
 async fn flood(stream: &mut MemoryStream, world: &World, input: Vec<u8>) {
     let (mut reader, mut writer) = futures_util::io::AsyncReadExt::split(stream);
     let write = async {
@@ -542,7 +543,7 @@ fn reset_request_body_is_rejected() {
 }
 
 #[test]
-fn rapid_resets_close_only_their_connection() {
+fn rapid_resets_close_only_the_offending_connection() {
     for pause in [false, true] {
         let bench = Bench::new(HttpOptions::default());
         bench.world.block_on(async {

@@ -20,7 +20,7 @@ use crate::support::{MemoryStream, World};
 const MIB: usize = 1 << 20;
 const LARGE: Lane = Lane::LargeRequests;
 
-/// A budget of which the large lanes may use 24 MiB.
+/// Returns a budget in which the lanes for large messages may use 24 MiB.
 fn budget() -> MemoryBudget {
     MemoryBudget::new(32 * MIB)
 }
@@ -31,7 +31,7 @@ fn encoded(kind: FrameKind, correlation: u64, body_bytes: usize) -> BytesMut {
     bytes
 }
 
-/// The node's side of a client's connection, and the client's stream.
+/// Opens a client connection. Returns the node's receiver and sender, and the client's stream.
 async fn client(world: &World) -> (FrameReceiver<World>, FrameSender, MemoryStream) {
     let (mut near, far) = world.pair();
     let mut hello = BytesMut::new();
@@ -78,7 +78,7 @@ fn waiters_are_admitted_in_order() {
 }
 
 #[test]
-fn waiter_that_times_out_unblocks_the_next() {
+fn timed_out_memory_waiter_unblocks_the_next_waiter() {
     let (world, budget) = (World::default(), budget());
     let _held = budget.try_reserve(LARGE, 16 * MIB).unwrap();
     let first = budget.reserve(&world, LARGE, 16 * MIB, WAIT_MAX);
@@ -129,7 +129,7 @@ fn stalled_or_slow_sender_loses_its_reservation() {
 }
 
 #[test]
-fn raft_messages_never_wait_for_clients() {
+fn raft_messages_never_wait_for_memory_held_by_clients() {
     let (world, budget) = (World::default(), budget());
     let _held = budget.charge(LARGE, 100 * MIB);
     let (near, far) = world.pair();

@@ -77,7 +77,7 @@ fn options(events: &Rc<RefCell<Vec<String>>>) -> PeerOptions {
 }
 
 #[test]
-fn each_request_outcome_is_reported_distinctly() {
+fn link_reports_a_distinct_result_for_each_request_outcome() {
     let world = World::default();
     let received = serve(&world, 1);
     let events = Rc::default();
@@ -140,7 +140,7 @@ fn link_reconnects_automatically() {
 }
 
 #[test]
-fn bursts_to_a_slow_node_are_dropped_not_queued() {
+fn one_way_messages_to_a_slow_node_are_dropped_once_the_queue_is_full() {
     let world = World::with_link(Link { capacity: 1000, chunk: usize::MAX });
     serve(&world, 1);
     let events = Rc::default();

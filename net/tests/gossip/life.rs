@@ -69,7 +69,7 @@ fn wiped_node_joins_as_new_member() {
 }
 
 #[test]
-fn departed_node_is_not_suspected() {
+fn node_that_leaves_gracefully_is_not_suspected() {
     for seed in seeds(3) {
         for nodes in [2, 3, 10, 50] {
             let mut world = World::formed(seed, nodes);
@@ -99,7 +99,7 @@ fn departed_node_is_not_suspected() {
 }
 
 #[test]
-fn dead_node_is_forgotten_everywhere_after_retention() {
+fn all_nodes_drop_a_dead_member_after_the_tombstone_ttl() {
     for seed in seeds(2) {
         let mut world = World::new(seed);
         world.options.tombstone_ttl = secs(40);
@@ -194,7 +194,7 @@ fn message(from: u8, news: Vec<Record>) -> Message {
 }
 
 #[test]
-fn foreign_messages_are_rejected() {
+fn messages_with_a_wrong_cluster_or_sender_are_rejected() {
     let now = Instant::from_nanoseconds(0);
     let mut gossip = lone(1, now);
     let mut other_name = message(2, vec![]);
@@ -213,7 +213,7 @@ fn foreign_messages_are_rejected() {
 }
 
 #[test]
-fn old_news_is_ignored() {
+fn stale_member_records_are_ignored() {
     let now = Instant::from_nanoseconds(0);
     let mut gossip = lone(1, now);
     let from = NodeUuid([2; 16]);
@@ -265,7 +265,7 @@ fn node_refutes_false_records_about_itself() {
 /// Injects random kills, restarts, new nodes, departures, partitions, losses and delays. Once the faults stop, every
 /// node must have the correct state of every other.
 #[test]
-fn views_converge_after_random_faults() {
+fn membership_views_converge_after_random_faults() {
     for seed in seeds(10) {
         let mut world = World::new(seed);
         let nodes = 2 + world.random.below(12) as usize;

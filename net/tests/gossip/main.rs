@@ -11,7 +11,7 @@ mod world;
 use krita_net::gossip::{Event, Health, State, Vitals};
 use world::{Slowness, World, ms, secs};
 
-/// The seeds of a test.
+/// Returns the range of random seeds with which a test runs.
 fn seeds(usual: u64) -> std::ops::Range<u64> {
     let number = |text: &str| text.trim().parse::<u64>().expect("seeds are numbers");
     if let Ok(seed) = std::env::var("KRITA_SEED") {
@@ -28,7 +28,7 @@ fn seeds(usual: u64) -> std::ops::Range<u64> {
 }
 
 #[test]
-fn chain_of_seeds_discovers_all_nodes() {
+fn nodes_discover_the_whole_cluster_from_one_seed_each() {
     for seed in seeds(2) {
         for nodes in [2, 3, 10, 40, 100] {
             let mut world = World::new(seed);
@@ -229,7 +229,7 @@ fn the_load_of_a_node_does_not_grow_with_the_cluster() {
 }
 
 #[test]
-fn helpers_mask_a_broken_link() {
+fn indirect_probes_prevent_suspicion_across_a_broken_link() {
     for seed in seeds(3) {
         for nodes in [3, 4, 10] {
             let mut world = World::formed(seed, nodes);
@@ -251,7 +251,7 @@ fn helpers_mask_a_broken_link() {
 /// A node that is partitioned alone has no witness. If two nodes are partitioned together, each has only one of the two
 /// witnesses that it needs.
 #[test]
-fn small_partition_lacks_witnesses() {
+fn small_partitioned_minority_does_not_quickly_declare_the_majority_dead() {
     for seed in seeds(3) {
         for side in [vec![0], vec![0, 1]] {
             let mut world = World::formed(seed, 5);
@@ -270,7 +270,7 @@ fn small_partition_lacks_witnesses() {
 }
 
 #[test]
-fn healed_partition_reconnects() {
+fn nodes_reconnect_after_a_partition_heals() {
     for seed in seeds(2) {
         for nodes in [4, 10, 50] {
             let mut world = World::formed(seed, nodes);

@@ -48,8 +48,8 @@ fn state() -> impl Strategy<Value = State> {
 
 fn record() -> impl Strategy<Value = Record> {
     let accusers = prop::collection::vec(uuid(), 0..4);
-    // Stay below `tombstone_ttl`. An expired record updates a known member but does not add a new one, so the order of
-    // records would matter.
+    // Stay below `tombstone_ttl`. An expired record updates a known member but does not add a new one, so with expired
+    // records the result would depend on their order.
     let gone = 0_u64..3_500_000;
     (uuid(), incarnation(), state(), profile(), vitals(), accusers, gone).prop_map(
         |(uuid, incarnation, state, profile, vitals, accusers, gone_ms)| Record {
@@ -142,7 +142,7 @@ fn input() -> impl Strategy<Value = Input> {
     ]
 }
 
-/// A node with UUID 1 and a capacity of five other members.
+/// Creates a node with UUID 1, whose member table holds up to five other nodes.
 fn node(seed: u64) -> Gossip {
     let start = Start {
         cluster: Cluster { name: "world".into(), id: None },
@@ -171,7 +171,10 @@ fn known(gossip: &Gossip) -> Vec<Known> {
 
 proptest! {
     #[test]
-    fn arbitrary_inputs_stay_within_limits(seed in any::<u64>(), inputs in prop::collection::vec(input(), 0..120)) {
+    fn gossip_state_stays_within_its_limits_for_arbitrary_inputs(
+        seed in any::<u64>(),
+        inputs in prop::collection::vec(input(), 0..120),
+    ) {
         let mut gossip = node(seed);
         let mut now = Instant::from_nanoseconds(1_000_000);
         let mut incarnation = gossip.own().incarnation;
@@ -216,7 +219,7 @@ proptest! {
     }
 
     #[test]
-    fn the_order_of_news_does_not_matter(
+    fn member_table_is_independent_of_the_arrival_order_of_records(
         seed in any::<u64>(),
         records in prop::collection::vec(record(), 0..12),
         picks in prop::collection::vec(any::<prop::sample::Index>(), 0..30),
@@ -265,14 +268,14 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
+    fn decoding_arbitrary_bytes_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
         if let Ok(decoded) = v1::Gossip::decode(bytes.as_slice()) {
             let _ = Message::from_wire(decoded);
         }
     }
 
     #[test]
-    fn corrupt_messages_do_not_panic(
+    fn corrupt_messages_do_not_cause_a_panic(
         message in message(),
         corruptions in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
         now in any::<u64>(),

@@ -54,9 +54,9 @@ pub(crate) fn secs(seconds: u64) -> Duration {
 pub(crate) enum Slowness {
     /// The node is not slow.
     None,
-    /// It handles each message with a delay in this range; its clock ticks on time.
+    /// The node handles each message after a delay in this range, but its ticks are on time.
     Inbox(Duration, Duration),
-    /// It alternates between a pause of `pause` and running for `runs`.
+    /// The node repeatedly pauses for `pause` and then runs for `runs`.
     Stutters { pause: Duration, runs: Duration },
 }
 
@@ -151,7 +151,7 @@ impl World {
         self.start_at(address, seeds)
     }
 
-    /// Starts a new node at an address that another may have had.
+    /// Starts a new node at `address`, which another node may have used before.
     pub(crate) fn start_at(&mut self, address: String, seeds: Vec<String>) -> usize {
         let node = self.nodes.len();
         let mut uuid = [0; 16];
@@ -237,14 +237,14 @@ impl World {
         gossip.member(self.nodes[of].uuid).map(|member| member.state)
     }
 
-    /// Whether every running node knows that every other is alive.
+    /// Whether every running node considers every other running node alive.
     pub(crate) fn all_know_all(&self) -> bool {
         let running = self.running();
         let knows = |by: usize, of: usize| by == of || self.state(of, by) == Some(State::Alive);
         running.iter().all(|by| running.iter().all(|of| knows(*by, *of)))
     }
 
-    /// Whether all running nodes believe this node to be in this state.
+    /// Whether all running nodes believe that node `of` is in `state`.
     pub(crate) fn all_think(&self, of: usize, state: State) -> bool {
         self.running().into_iter().filter(|by| *by != of).all(|by| self.state(of, by) == Some(state))
     }

@@ -50,7 +50,7 @@ pub(crate) fn membership_of(entry: &Entry<Vec<u8>>) -> Membership {
     Membership { configuration, set_by: entry.position() }
 }
 
-/// What survives a crash.
+/// A replica's durable state, which survives a crash.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Disk {
     pub(crate) hard_state: HardState,
@@ -142,8 +142,7 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// Starts a replica. `configuration` is the one with which it was created, and applies if the disk has no newer
-    /// one.
+    /// Starts a replica. `configuration` is its initial configuration, which applies unless the disk has a newer one.
     pub(crate) fn start(config: Config, configuration: Configuration, mut disk: Disk, now: Time) -> Self {
         let id = config.id;
         if disk.checkpoint.membership == Membership::default() {
@@ -207,7 +206,7 @@ impl Replica {
         disk
     }
 
-    /// Applies everything that may be applied, and returns it.
+    /// Applies all entries that may be applied, and returns them.
     pub(crate) fn apply(&mut self) -> Vec<Entry<Vec<u8>>> {
         let mut applied = Vec::new();
         if self.disk.suspect == Some(Suspicion::NeedsSnapshot) {

@@ -13,7 +13,7 @@ use crate::common::Disk;
 /// The state of the data loss faults.
 pub(super) struct DataLoss {
     chance: Random,
-    /// These replicas lose data at their next restart.
+    /// The replicas that will lose data at their next restart.
     forgetting: BTreeSet<ReplicaId>,
     /// Messages from these replicas are delayed, so that they arrive after the sender's data loss.
     delayed_senders: BTreeSet<ReplicaId>,
@@ -23,7 +23,7 @@ pub(super) struct DataLoss {
 pub(super) enum Scenario {
     /// The replica crashes, and restarts shortly with data loss.
     Forget,
-    /// Like `Forget`, and the replica is then partitioned from all replicas but `to`.
+    /// The replica crashes and restarts with data loss, and is then partitioned from all replicas except `to`.
     Defect { to: ReplicaId },
     /// The replica crashes and stays down for two seconds.
     Crash,
@@ -168,7 +168,8 @@ impl World {
         }
     }
 
-    /// The other disks are slow, so commits depend on the victims. Then the victims lose data, and the leader may fail.
+    /// Slows down all disks except the victims', so that commits depend on the victims. Then the victims lose data, and
+    /// the leader may fail.
     fn slow_disk_scenario(&mut self, leader: ReplicaId, victims: &[ReplicaId]) {
         self.trace(|| format!("slow disk scenario: leader {leader}, {victims:?} will lose data"));
         let Some(DataLoss { chance, delayed_senders, .. }) = &mut self.amnesia else { return };

@@ -6,18 +6,18 @@ use krita_raft::*;
 
 use crate::common::{Machine, Replica, membership_of};
 
-/// What has been observed so far, to compare with everything that comes later.
+/// The history observed so far, against which later events are checked.
 #[derive(Default)]
 pub(crate) struct Checks {
     /// The newest configuration that any replica has applied.
     current: Configuration,
-    /// The last committed entry was committed under one of these configurations.
+    /// The configurations under which the last committed entry may have been committed.
     counted_by: Vec<Configuration>,
     leaders: BTreeMap<Term, ReplicaId>,
     /// The terms of all entries that any replica has regarded as committed, by index from 1.
     committed: Vec<Term>,
-    /// For each entry, the term in which it was first seen as committed. That is the term that committed it or a later
-    /// one. The terms ascend.
+    /// For each entry, the term in which it was first seen as committed. That is no earlier than the term in which it
+    /// was actually committed. The terms ascend.
     committed_in: Vec<Term>,
     /// For each replica, the index up to which its committed entries have been checked.
     commit_checked: BTreeMap<ReplicaId, Index>,
@@ -119,7 +119,7 @@ impl Checks {
         self.current = next;
     }
 
-    /// The last committed entry was committed under one of these configurations.
+    /// Returns the configurations under which the last committed entry may have been committed.
     pub(crate) fn counted_by(&self) -> &[Configuration] {
         &self.counted_by
     }
@@ -140,7 +140,7 @@ impl Checks {
         self.shown.push((now, index.max(before)));
     }
 
-    /// Checks that a write takes effect after everything that had ended when it began.
+    /// Checks that a write is ordered after every operation that completed before the write began.
     pub(crate) fn write_acknowledged(&mut self, index: Index, begun: u64, now: u64) {
         let seen = self.shown_before(begun);
         assert!(
@@ -151,8 +151,9 @@ impl Checks {
         self.last_write = self.last_write.max(begun);
     }
 
-    /// Checks that a read of the register shows everything that had ended when it began. Every write has its own
-    /// index, so together with [`Checks::write_acknowledged`] this proves that the register is linearizable.
+    /// Checks that a read of the register reflects every operation that completed before the read began. Every write
+    /// has its own index, so together with [`Checks::write_acknowledged`] this proves that the register is
+    /// linearizable.
     pub(crate) fn read_done(&mut self, register: Index, begun: u64, now: u64) {
         let seen = self.shown_before(begun);
         assert!(

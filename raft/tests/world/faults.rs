@@ -7,7 +7,7 @@ use super::{Event, MILLISECOND, World};
 impl World {
     fn pick(&mut self) -> ReplicaId {
         let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
-        // Leaders are the more interesting victims.
+        // Prefer the leader as the victim, because its failure exercises more of the protocol.
         let leader = ids.iter().copied().find(|id| {
             self.nodes[id]
                 .replica

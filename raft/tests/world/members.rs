@@ -20,7 +20,7 @@ const VOTERS_TARGET: usize = 5;
 pub(super) struct Changes {
     chance: Random,
     interval: u64,
-    /// A view of the configuration that may be outdated.
+    /// The position of a previously seen configuration, used to propose changes from a stale view.
     remembered: Position,
 }
 
@@ -46,8 +46,8 @@ impl World {
         current.chain(on_disk).chain(self.checks.counted_by().iter().cloned()).collect()
     }
 
-    /// Whether the suspects would be a minority of the voters after `change`. Otherwise the group could not elect
-    /// another leader. The leader cannot check this itself, because it may not know of the suspects yet.
+    /// Whether the suspects would be a minority of the voters after `change`. If they were not, the group could not
+    /// elect another leader. The leader cannot check this itself, because it may not know of the suspects yet.
     fn may_follow(&self, current: &Configuration, change: &ConfigurationChange) -> bool {
         let goes = |id: &&ReplicaId| !change.remove.contains(id) && !change.demote.contains(id);
         let voters: Vec<ReplicaId> =

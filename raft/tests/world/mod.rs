@@ -22,11 +22,11 @@ use members::Changes;
 pub(crate) use totals::Totals;
 
 const MILLISECOND: u64 = 1_000_000;
-/// How long faults occur, and how long the group then has to converge.
+/// The length of the phase with faults, and of the following phase in which the group must converge.
 const FAULTY: u64 = 30_000 * MILLISECOND;
 const HEALED: u64 = 8_000 * MILLISECOND;
-/// How long the group has to converge if the window holds only one message. Hundreds of uncommitted entries may be
-/// waiting.
+/// How long the group is given to converge if the in-flight window holds only one message. Hundreds of uncommitted
+/// entries may be waiting.
 const HEALED_SLOWLY: u64 = 20_000 * MILLISECOND;
 
 enum Event {
@@ -87,10 +87,10 @@ struct Node {
     proposals: Vec<(Term, Index, u64)>,
     reads: BTreeMap<ReadToken, u64>,
     reads_ready: Vec<(ReadToken, Index)>,
-    /// If set, this replica crashes as leader on one of the first acknowledgements. The entries that it has committed
-    /// by then must survive.
+    /// If true, this replica crashes as leader when it receives one of its first acknowledgements. The entries that it
+    /// has committed by then must survive.
     crashes_on_reply: bool,
-    /// For a suspect: its disk before the loss, on which earlier commits may rely.
+    /// A suspect's disk as it was before the data loss. Earlier commits may rely on that content.
     disk_before_loss: Option<Disk>,
     /// Earlier states of its disk.
     past: VecDeque<Disk>,
@@ -267,7 +267,7 @@ impl World {
         self.report_core_died(id);
     }
 
-    /// After a while, the others learn that the core of `id` is gone or has restarted.
+    /// After a delay, tells the other replicas that the core of `id` has died or restarted.
     fn report_core_died(&mut self, id: ReplicaId) {
         let others: Vec<ReplicaId> = self.nodes.keys().copied().filter(|other| *other != id).collect();
         for other in others {
@@ -529,7 +529,7 @@ impl World {
         }
     }
 
-    /// Applies what may be applied, and answers the writes and reads that waited for it.
+    /// Applies the committed entries, and answers the writes and reads that waited for them.
     fn apply(&mut self, id: ReplicaId) {
         let node = self.nodes.get_mut(&id).unwrap();
         let Some(replica) = &mut node.replica else { return };

@@ -55,7 +55,7 @@ impl World {
         self.nodes.get_mut(&id).unwrap().crashes_on_reply = crashes && !is_cut_off;
     }
 
-    /// A leader that has received an acknowledgement acts on it, and may then crash.
+    /// Lets a leader act on an acknowledgement that it has just received, and then possibly crashes it.
     pub(super) fn may_crash_leader(&mut self, id: ReplicaId) {
         let Some(chance) = self.short_reigns.as_mut().filter(|_| !self.healed) else { return };
         if !self.nodes[&id].crashes_on_reply || !chance.chance(40) {

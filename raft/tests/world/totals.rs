@@ -1,6 +1,6 @@
 //! Counts what happened in simulated runs.
 
-/// What happened in one run, or in many.
+/// Event counts for one run, or summed over many runs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Totals {
     pub(crate) elections: u64,

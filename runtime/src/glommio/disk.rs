@@ -28,7 +28,7 @@ const LOCK_FILE: &str = "lock";
 /// The suffix of the temporary file that [`Disk::replace_small_file`] writes first.
 const TEMPORARY_SUFFIX: &str = ".new";
 
-/// Locks held until the process ends, one descriptor each.
+/// The directory locks that are held until the process ends, as one open file each.
 static LOCKS: Mutex<Vec<fs::File>> = Mutex::new(Vec::new());
 
 /// An open file. Clones share the descriptor, which is closed when the last clone and the last operation are gone.

@@ -37,7 +37,8 @@ const KEEPALIVE_PROBES: u32 = 3;
 /// How long to wait before accepting again when the process has no file descriptors left.
 const ACCEPT_RETRY: Duration = Duration::from_millis(20);
 
-/// The sockets on which the cores of one node listen, each bound once. A socket closes with its last listener.
+/// The listening sockets of one node. Each is bound once and shared by the cores, and closes when its last listener is
+/// dropped.
 #[derive(Default)]
 pub(crate) struct ListenerRegistry {
     sockets: Mutex<BTreeMap<(SocketAddr, u32), Weak<TcpListener>>>,
@@ -45,7 +46,7 @@ pub(crate) struct ListenerRegistry {
 
 impl ListenerRegistry {
     /// Returns the socket that another core has bound to `address`, or binds a new one. `turn` distinguishes sockets on
-    /// port 0: all cores share one socket for their n-th listen on port 0.
+    /// port 0: the n-th listener on port 0 of every core uses the same socket.
     fn socket(&self, address: SocketAddr, turn: u32) -> io::Result<Arc<TcpListener>> {
         let mut sockets = self.sockets.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         if let Some(socket) = sockets.get(&(address, turn)).and_then(Weak::upgrade) {
@@ -187,7 +188,7 @@ impl AsyncWrite for GlommioStream {
 
     fn poll_close(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match Pin::new(&mut self.stream).poll_close(context) {
-            // The other end closed it first.
+            // The peer has already closed the connection.
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::NotConnected => Poll::Ready(Ok(())),
             poll => poll,
         }

@@ -13,11 +13,11 @@ use super::signals::ignore_write_signals;
 compile_error!("kritad requires glibc: build for a *-linux-gnu target. musl (Alpine) is not supported");
 
 /// `IORING_FEAT_NATIVE_WORKERS` (Linux 5.12): io_uring runs blocking operations on threads of the process itself.
-/// Distributions backport io_uring, so this flag is more reliable than the kernel version. Glommio probes the
-/// individual operations.
+/// Distributions backport io_uring, so this flag is more reliable than the kernel version. Glommio itself checks that
+/// each operation it needs is supported.
 const FEATURES_NEEDED: u32 = 1 << 9;
 
-/// The lowest limit on open files at which a node can serve. It needs them for segments, connections and rings.
+/// The minimum open file limit that a node needs for its segments, connections and rings.
 const FILES_MIN: u64 = 1024;
 
 /// The lowest limit on locked memory at which glommio starts.
@@ -57,12 +57,12 @@ pub struct Preflight {
     pub open_files: u64,
 }
 
-/// Why no core can start here. The message says what to do about it.
+/// Why no core can start on this host. The message says how to fix the problem.
 #[derive(Debug)]
 pub enum PreflightError {
     /// The kernel's io_uring lacks a required feature.
     Kernel {
-        /// Its release.
+        /// The kernel's release.
         release: String,
     },
     /// The administrator has switched off io_uring.
@@ -75,14 +75,14 @@ pub enum PreflightError {
         /// The kernel's error.
         source: io::Error,
     },
-    /// Too little memory may be locked.
+    /// The limit on locked memory is too low.
     Memlock {
         /// Bytes that may be locked.
         limit: u64,
         /// Bytes needed.
         needed: u64,
     },
-    /// Too few files may be open.
+    /// The limit on open files is too low.
     OpenFiles {
         /// The limit on open files.
         limit: u64,
@@ -163,7 +163,7 @@ pub fn preflight(options: &NodeOptions) -> Result<Preflight, PreflightError> {
     check_uring(&kernel)?;
     let are_rings_charged = are_rings_charged(options).map_err(system("try the limit of locked memory"))?;
     let memlock_needed = memlock_needed(options, are_rings_charged);
-    // The capability lifts the kernel's limit, but glommio checks its own minimum nonetheless.
+    // `CAP_IPC_LOCK` exempts the process from the kernel's limit, but glommio still checks its own minimum.
     let needed_here = if has_ipc_lock() { MEMLOCK_MIN } else { memlock_needed };
     if memlock < needed_here {
         return Err(PreflightError::Memlock { limit: memlock, needed: needed_here });
@@ -270,7 +270,7 @@ fn limit_of(resource: libc::__rlimit_resource_t) -> io::Result<libc::rlimit> {
     if result == 0 { Ok(limit) } else { Err(io::Error::last_os_error()) }
 }
 
-/// A soft limit may be set to anything up to the hard one without privilege.
+/// Sets a resource limit. Any soft limit up to the hard limit is allowed without privileges.
 fn set_limit(resource: libc::__rlimit_resource_t, limit: &libc::rlimit) -> io::Result<()> {
     // SAFETY: the kernel reads the structure.
     let result = unsafe { libc::setrlimit(resource, limit) };
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn ring_probe_restores_memlock_limit() {
+    fn io_uring_check_restores_the_locked_memory_limit() {
         let before = limit_of(libc::RLIMIT_MEMLOCK).unwrap();
         let _charged = are_rings_charged(&NodeOptions::default()).unwrap();
         let after = limit_of(libc::RLIMIT_MEMLOCK).unwrap();

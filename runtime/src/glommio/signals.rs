@@ -17,7 +17,8 @@ pub enum Signal {
     Hangup,
 }
 
-/// The process's signals since [`signals`] was called. Clones share one queue: each signal is received once.
+/// The queue of signals that the process has received since [`signals`] was called. Clones share the queue, so each
+/// signal is received once.
 #[derive(Clone)]
 pub struct Signals {
     receiver: flume::Receiver<Signal>,
@@ -47,7 +48,7 @@ static PIPE: AtomicI32 = AtomicI32::new(-1);
 
 static SIGNALS: Mutex<Option<Signals>> = Mutex::new(None);
 
-/// Takes over SIGTERM, SIGINT and SIGHUP, which then no longer end the process. Every call returns the same
+/// Installs handlers for SIGTERM, SIGINT and SIGHUP, which then no longer end the process. Every call returns the same
 /// queue.
 pub fn signals() -> io::Result<Signals> {
     let mut existing = SIGNALS.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
@@ -110,7 +111,7 @@ pub(crate) fn allow_interrupts() -> io::Result<()> {
     install(libc::SIGURG, do_nothing as *const () as libc::sighandler_t)
 }
 
-/// The calling thread, for [`interrupt`].
+/// Returns the calling thread's ID, to be passed to [`interrupt`].
 pub(crate) fn own_thread() -> libc::pid_t {
     // SAFETY: `gettid` takes no arguments and cannot fail.
     unsafe { libc::gettid() }

@@ -21,7 +21,7 @@ use crate::CoreId;
 /// How to run a node's cores.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeOptions {
-    /// Executors to start, each on a thread of its own; at least 1.
+    /// The number of executors to start, each on its own thread; at least 1.
     pub cores: u16,
     /// Pin core N to the Nth CPU that the process may use. Use this only on a dedicated machine: if other processes are
     /// busy, a pinned executor waits for its CPU even while another CPU is free.
@@ -30,9 +30,9 @@ pub struct NodeOptions {
     pub ring_depth: u32,
     /// Bytes of registered I/O memory per core. Once it is used up, direct I/O uses ordinary memory.
     pub io_memory: usize,
-    /// Messages that a core's mesh queue holds.
+    /// The capacity of a core's mesh queue, in messages.
     pub mesh_queue_length: usize,
-    /// How long an idle core looks for work before it parks; zero saves power. Has an effect only if pinned.
+    /// How long an idle core spins before it parks; zero saves power. This applies only if cores are pinned.
     pub spin_before_park: Duration,
     /// I/O is polled after this long even if the run queue is never empty. Values below one millisecond count as one
     /// millisecond, since the executor would make no progress with them on some machines.
@@ -56,7 +56,7 @@ impl Default for NodeOptions {
     }
 }
 
-/// A core could not start. Those that did start have been abandoned, so end the process.
+/// A core could not start. The cores that did start have been abandoned, so the caller must end the process.
 #[derive(Debug)]
 pub struct StartError {
     core: CoreId,
@@ -67,7 +67,7 @@ impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "cannot start {}: {}", self.core, self.source)?;
         match self.source.raw_os_error() {
-            // Other processes of this user count against the same limit.
+            // Other processes of this user count against the same locked memory limit.
             Some(libc::ENOMEM) => write!(f, ". Too little memory may be locked. Fix: {MEMLOCK_FIX}"),
             _ => Ok(()),
         }
@@ -190,7 +190,7 @@ fn run_core<Fut: Future<Output = ()> + 'static>(
         }
     };
     node.beats[usize::from(core.0)].begin();
-    // After a panic, nothing of the executor is used except its destructor.
+    // After a panic, the executor is only dropped and never used again.
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         executor.run(async {
             let runtime = GlommioRuntime::new(core, Arc::clone(node), alarm);
@@ -236,8 +236,8 @@ fn message_of(panic: &(dyn Any + Send)) -> String {
 }
 
 impl NodeHandle {
-    /// Waits until the main of every core has ended. If a core panics, this returns an error at once, since the
-    /// others may wait for that core indefinitely.
+    /// Waits until the main future of every core has completed. If a core panics, this returns an error at once, since
+    /// the other cores may wait for that core indefinitely.
     pub fn join(self) -> Result<(), JoinError> {
         for _ in 0..self.threads.len() {
             match self.ends.recv() {

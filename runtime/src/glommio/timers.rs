@@ -1,4 +1,4 @@
-//! The timers of a core: all its sleeps, run by one timerfd, and all its pauses, run by one glommio timer.
+//! The timers of a core. One timerfd drives all its sleeps, and one glommio timer drives all its pauses.
 //!
 //! Glommio 0.12 is precise for up to 256 timers. With one more it switches permanently to a timer wheel with 1 ms
 //! steps, in which a timer that is due within the current step waits a whole rotation (256 ms) while the executor
@@ -37,13 +37,14 @@ pub(crate) struct Timers {
     next_number: Cell<u64>,
     /// The task that runs [`Timers::drive_sleeps`].
     sleep_driver: RefCell<Option<Waker>>,
-    /// When the [`Alarm`] is due; `armed <= every key of sleeping`, unless the driver is about to be woken.
+    /// When the [`Alarm`] is due. This is no later than any deadline in `sleeping`, unless the driver task is about to
+    /// be woken.
     armed: Cell<Option<Instant>>,
     /// The deadline of the last sleep that was woken.
     woken_through: Cell<Option<Instant>>,
     /// The paused tasks, which are woken after the next poll for I/O.
     pausing: RefCell<Vec<Waker>>,
-    /// The task that runs [`Timers::drive_pauses`], while it has nothing to do.
+    /// The waker of the task that runs [`Timers::drive_pauses`]. It is set while that task is idle.
     pause_driver: RefCell<Option<Waker>>,
 }
 
@@ -229,7 +230,7 @@ mod tests {
     use ::glommio::LocalExecutorBuilder;
 
     #[test]
-    fn too_short_pause_is_lengthened() {
+    fn pause_is_lengthened_if_its_timer_expires_before_the_first_poll() {
         let executor = LocalExecutorBuilder::default().make().expect("io_uring works where these tests run");
         // No timer can be created and checked within a nanosecond.
         executor.run(wait_one_round(Duration::from_nanos(1)));

@@ -1,10 +1,11 @@
 //! The watchdog: a thread that periodically wakes every core, and reports which core stalls in which task.
 //!
-//! Glommio may park an executor while tasks are ready, and then only an external event wakes it, such as a wake from
-//! another thread. The watchdog sends these *beats* slowly while all cores are idle, since nothing can be stuck then,
-//! and quickly while a core is busy or has not responded.
+//! Glommio may park an executor while tasks are ready. Then only an external event, such as a wake-up from another
+//! thread, resumes it. The watchdog sends such wake-ups, called *beats*. It sends them rarely while all cores are idle,
+//! since nothing can be stuck then, and often while a core is busy or has not responded.
 //!
-//! An executor may even park before anything has run, when there is no waker yet. Then a signal ends its sleep.
+//! An executor may even park before anything has run, when there is no waker yet. In that case the watchdog interrupts
+//! its sleep with a signal.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
@@ -22,7 +23,7 @@ const BEAT_IDLE: Duration = Duration::from_millis(100);
 /// The interval between beats while a core is busy. It bounds how long a core stays wrongly parked.
 const BEAT_BUSY: Duration = Duration::from_millis(20);
 
-/// A core that takes longer to respond is logged and counted as stalled.
+/// A core that takes longer than this to answer a beat is logged and counted as stalled.
 const STALL: Duration = Duration::from_millis(200);
 
 /// A core counts as working after this many polls of spawned tasks between two beats.
@@ -39,7 +40,7 @@ pub(crate) struct CoreBeat {
     waker: Mutex<Option<Waker>>,
     /// The thread that runs the executor; 0 before it starts.
     thread: AtomicI32,
-    /// Beats that were requested and answered: `answered <= requested <= answered + 1`.
+    /// The numbers of beats that were requested and answered: `answered <= requested <= answered + 1`.
     requested: AtomicU64,
     answered: AtomicU64,
     /// Polls of spawned tasks so far.
@@ -227,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_that_sleeps_without_a_waker_is_interrupted() {
+    fn watchdog_interrupts_a_sleeping_thread_that_has_no_waker() {
         let beat = Arc::new(CoreBeat::new(CoreId(0)));
         beat.begin();
         start(std::slice::from_ref(&beat)).unwrap();

@@ -31,7 +31,7 @@ impl NetworkControl {
         self.partition_one_way(b, a);
     }
 
-    /// Cuts one direction only.
+    /// Cuts the link from `from` to `to`, and leaves the opposite direction working.
     pub fn partition_one_way(&self, from: HostId, to: HostId) {
         self.world.network.cut.borrow_mut().insert((from, to));
     }
@@ -76,7 +76,7 @@ impl NetworkControl {
         };
     }
 
-    /// Sets the chance per write that a packet is sent again, which delays the stream.
+    /// Sets the probability per write that a packet is lost and retransmitted, which delays the stream.
     pub fn set_loss_chance(&self, chance: f64) {
         self.world.network.options.borrow_mut().loss_chance = chance;
     }
@@ -86,7 +86,8 @@ impl NetworkControl {
         self.world.network.options.borrow_mut().reset_chance = chance;
     }
 
-    /// Resets every connection between two hosts, in the middle of whatever is being sent. Returns their number.
+    /// Resets every connection between two hosts, even in the middle of a write. Returns the number of connections that
+    /// were reset.
     pub fn reset_connections(&self, a: HostId, b: HostId) -> usize {
         let connections: Vec<_> = self.world.network.connections.borrow().values().cloned().collect();
         let between = |connection: &&Rc<Connection>| {
@@ -102,7 +103,7 @@ impl NetworkControl {
     }
 }
 
-/// One host's disk and its controls. They survive crashes and boots.
+/// A handle that inspects one host's disk and injects faults into it. It stays valid across crashes and boots.
 #[derive(Clone)]
 pub struct DiskControl {
     pub(crate) world: Rc<World>,
@@ -145,8 +146,9 @@ impl DiskControl {
         self.disk().faults.borrow_mut().failing_writes = count;
     }
 
-    /// The next `count` flushes (of files or directories) fail. After a file's flush has failed, the seed decides for
-    /// each block whether it is durable now, becomes durable later, or never does although reads still return it.
+    /// Makes the next `count` flushes (of files or directories) fail. After a file's flush has failed, the seed chooses
+    /// one outcome for each block: it is durable now, it becomes durable later, or it stays readable but never becomes
+    /// durable.
     pub fn fail_syncs(&self, count: u32) {
         self.disk().faults.borrow_mut().failing_syncs = count;
     }
@@ -172,8 +174,8 @@ impl DiskControl {
         self.disk().options.borrow_mut().faults = faults;
     }
 
-    /// Makes a directory read-only, or writable again. In a read-only one (but not in those below it) creations,
-    /// renames and removals fail with `PermissionDenied`, while existing files are read and written as before.
+    /// Makes a directory read-only, or writable again. In a read-only directory, creations, renames and removals fail
+    /// with `PermissionDenied`. Its existing files and its subdirectories are not affected.
     pub fn set_read_only(&self, directory: impl AsRef<Path>, read_only: bool) {
         let (mut faults, path) = (self.disk().faults.borrow_mut(), normalize(directory.as_ref()));
         match read_only {
@@ -182,8 +184,8 @@ impl DiskControl {
         };
     }
 
-    /// Makes the whole file system read-only, or writable again: every write, flush and change of names fails with
-    /// `ReadOnlyFilesystem`. A crash ends it.
+    /// Makes the whole file system read-only, or writable again. While it is read-only, every write, flush, creation,
+    /// rename and removal fails with `ReadOnlyFilesystem`. A crash makes it writable again.
     pub fn remount_read_only(&self, read_only: bool) {
         self.disk().faults.borrow_mut().read_only = read_only;
     }
@@ -264,8 +266,8 @@ impl DiskControl {
         self.world.count(|statistics| statistics.misplaced_blocks += u64::from(changed));
     }
 
-    /// Corrupts a file that the seed chooses among those that [`DiskFaultOptions::is_exempt`] does not exclude. `None`
-    /// if nothing changed.
+    /// Corrupts a file that the seed chooses, skipping those that [`DiskFaultOptions::is_exempt`] selects. Returns
+    /// `None` if nothing changed.
     pub fn corrupt_at_random(&self, kind: CorruptionKind) -> Option<InjectedCorruption> {
         self.disk().corrupt(&self.world, kind)
     }
@@ -301,7 +303,7 @@ impl DiskControl {
         Some(inode.read(0, inode.length() as usize).to_vec())
     }
 
-    /// A file as the worst crash would leave it: without anything unflushed.
+    /// Returns a file's durable content, as it would be after a crash that loses all unflushed writes.
     pub fn read_durable(&self, path: impl AsRef<Path>) -> Option<Vec<u8>> {
         let inode = self.disk().storage.borrow().durable_file(&normalize(path.as_ref()))?;
         Some(inode.read_durable().to_vec())

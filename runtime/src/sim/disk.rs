@@ -35,7 +35,7 @@ pub(crate) struct DiskState {
     pub(crate) random: Random,
     /// A separate generator for random faults, so that enabling them does not change other decisions.
     pub(crate) chance: Random,
-    /// Counts crashes: an operation from before a crash has no effect after it.
+    /// The number of crashes so far. An operation that began before a crash has no effect after the crash.
     pub(crate) generation: Cell<u64>,
     /// Writes that the device has received but not completed.
     writing: RefCell<BTreeMap<u64, Write>>,
@@ -105,7 +105,7 @@ impl DiskState {
         }
     }
 
-    /// Power is lost: writes in flight are treated like unflushed ones.
+    /// Simulates a power loss. Writes in flight are treated like unflushed writes.
     pub(crate) fn crash(&self, world: &World, options: CrashOptions) {
         self.generation.set(self.generation.get() + 1);
         // Take the writes first, because dropping a completion removes its write from the list.
@@ -181,14 +181,14 @@ impl DiskState {
     }
 }
 
-/// How a process uses its host's disk.
+/// A process's handle to its host's disk.
 #[derive(Clone)]
 pub(crate) struct DiskAccess {
     pub(crate) world: Rc<World>,
     pub(crate) process: Rc<Process>,
 }
 
-/// Shared by the future of an operation and its completion.
+/// The state that an operation's future shares with its completion event.
 struct Operation<T> {
     outcome: RefCell<Option<io::Result<T>>>,
     waker: RefCell<Option<Waker>>,
@@ -241,7 +241,7 @@ impl DiskAccess {
         let completed = Rc::clone(&operation);
         let guard = OperationGuard::new(&self.process);
         let completion = move |world: &Rc<World>| {
-            // Dropped at the end, or when the completion is dropped without having run.
+            // The guard is dropped when the completion has run, or when the completion is dropped without running.
             let _guard = guard;
             let disk = &host.disk;
             if disk.generation.get() != generation {

@@ -95,7 +95,7 @@ pub(crate) struct TaskId {
 type LocalFuture = Pin<Box<dyn Future<Output = ()>>>;
 
 struct Task {
-    /// `None` while it is being polled.
+    /// The task's future; `None` while it is being polled.
     future: Option<LocalFuture>,
     core: Rc<Core>,
     class: TaskClass,
@@ -110,7 +110,7 @@ struct Slot {
     task: Option<Task>,
 }
 
-/// What wakers know of a task.
+/// The part of a task that its wakers share.
 struct TaskHeader {
     id: TaskId,
     /// True if the task is already on a list of ready tasks.
@@ -299,7 +299,7 @@ impl World {
         let mut slots = self.executor.slots.borrow_mut();
         let slot = &mut slots[id.index as usize];
         if slot.generation != id.generation {
-            // The host crashed or the core ended during this very poll.
+            // The host crashed or the core ended during this poll.
             drop(slots);
             drop(future);
             return;

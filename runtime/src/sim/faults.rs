@@ -166,7 +166,8 @@ impl DiskState {
         }
     }
 
-    /// Fails if one of these blocks is unreadable. May first make the first block unreadable, by chance.
+    /// Fails if one of these blocks is unreadable. Before the check, a random fault may make the first block
+    /// unreadable.
     pub(crate) fn check_readable(
         &self,
         world: &World,

@@ -61,7 +61,7 @@ pub(crate) enum ProcessKind {
     Script,
 }
 
-/// A process on a host: everything that dies together.
+/// A process on a host. All its cores and tasks end when it dies.
 pub(crate) struct Process {
     pub(crate) id: u64,
     pub(crate) kind: ProcessKind,
@@ -127,7 +127,7 @@ impl Host {
         self.clock.set(HostClock { at: now, local, ppm: i64::from(ppm) });
     }
 
-    /// True time that passes while this host's clocks advance by at least `duration`.
+    /// Returns how much true time must pass for this host's clocks to advance by at least `duration`.
     pub(crate) fn true_duration(&self, duration: u64) -> u64 {
         let rate = 1_000_000 + i128::from(self.clock.get().ppm);
         let exact = i128::from(duration) * 1_000_000 / rate + 2;
@@ -166,7 +166,7 @@ impl World {
             (0..cores).map(|core| Rc::new(Core::new(Rc::clone(&process), CoreId(core)))).collect();
         host.processes.borrow_mut().push(Rc::clone(&process));
         if was_off {
-            // Peers that still send on connections from before the crash must learn of it.
+            // A peer that is still sending on a connection from before the crash must now receive a reset.
             self.network_changed();
         }
         process
@@ -222,7 +222,7 @@ impl World {
         process.cores.borrow_mut().clear();
     }
 
-    /// SIGCONT.
+    /// Resumes a paused host, like SIGCONT.
     pub(crate) fn resume_host(&self, host: &Host) {
         host.paused.set(false);
         for process in host.processes.borrow().iter() {

@@ -21,7 +21,7 @@ struct Shared<M> {
     world: Rc<World>,
     cores: Vec<Rc<Core>>,
     queues: Vec<Queue<M>>,
-    /// When the last message from one core to another arrives: the next one must not overtake it.
+    /// The arrival time of the last message between each pair of cores. The next message must not arrive earlier.
     last_arrival: RefCell<BTreeMap<(CoreId, CoreId), u64>>,
     random: Random,
 }

@@ -50,7 +50,7 @@ pub(crate) struct ListenerEntry {
     pub(crate) members: Vec<Rc<Backlog>>,
 }
 
-/// One of the two ends of a connection; also the pipe that carries bytes away from that end.
+/// Identifies one end of a connection, and also the pipe that carries that end's outgoing bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Side {
     Client,
@@ -82,10 +82,10 @@ pub(crate) struct End {
     pub(crate) address: SocketAddr,
 }
 
-/// The state of one end, and the pipe that leads away from it.
+/// The state of one end of a connection, including its outgoing pipe.
 pub(crate) struct Half {
     pub(crate) open: bool,
-    /// The error of every further operation at this end, once the received bytes are read.
+    /// The error that all operations at this end return once the bytes already received have been read.
     pub(crate) error: Option<io::ErrorKind>,
     pub(crate) read_waker: Option<Waker>,
     pub(crate) write_waker: Option<Waker>,
@@ -93,7 +93,7 @@ pub(crate) struct Half {
     pub(crate) received: VecDeque<Bytes>,
     pub(crate) received_bytes: usize,
     pub(crate) end_of_stream: bool,
-    /// Nothing more will be written here.
+    /// True once this end has closed its write side.
     pub(crate) finished: bool,
     in_flight: VecDeque<Segment>,
     in_flight_bytes: usize,

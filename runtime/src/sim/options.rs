@@ -1,10 +1,10 @@
-//! The properties of a simulated world in which nothing is broken on purpose. [`super::control`] has the faults that
-//! a test switches on and off while it runs.
+//! The options that define a simulated world's normal behavior. [`super::control`] has the faults that a test switches
+//! on and off while it runs.
 
 use std::path::Path;
 use std::time::Duration;
 
-/// A range of delays. Most are near `min`, and now and then one is near `max`.
+/// A range of delays. Most delays are near `min`, and a few are near `max`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Latency {
     /// The shortest delay.
@@ -50,9 +50,9 @@ pub struct SimulationOptions {
     pub mesh_latency: Latency,
     /// How many messages may wait for one core before its mesh queue is full.
     pub mesh_capacity: usize,
-    /// The network at the start.
+    /// The initial settings of the network.
     pub network: NetworkOptions,
-    /// Every host's disk at the start.
+    /// The initial settings of every host's disk.
     pub disk: DiskOptions,
     /// What a crash does to the crashed host's disk and connections.
     pub crash: CrashOptions,
@@ -75,7 +75,7 @@ impl Default for SimulationOptions {
     }
 }
 
-/// The network when nothing is broken.
+/// The network's behavior in the absence of injected faults.
 #[derive(Clone, Debug)]
 pub struct NetworkOptions {
     /// One-way delay between two hosts.
@@ -91,7 +91,7 @@ pub struct NetworkOptions {
     pub window_bytes_max: usize,
     /// Chance that a write accepts only a part of its bytes.
     pub short_write_chance: f64,
-    /// Chance that a read returns only a part of what is there.
+    /// The probability that a read returns only part of the available bytes.
     pub short_read_chance: f64,
     /// Chance per write that a packet is lost and sent again after `retransmission`.
     pub loss_chance: f64,
@@ -127,7 +127,7 @@ impl Default for NetworkOptions {
     }
 }
 
-/// A disk when nothing is broken.
+/// A disk's behavior in the absence of injected faults.
 #[derive(Clone, Debug)]
 pub struct DiskOptions {
     /// Delay of a read.
@@ -140,7 +140,7 @@ pub struct DiskOptions {
     pub directory_latency: Latency,
     /// Every delay is multiplied by this: 1 for a healthy disk.
     pub latency_factor: u32,
-    /// Bytes that the files of one host may take together; `None` for no limit.
+    /// The limit on the total size of one host's files, in bytes; `None` for no limit.
     pub capacity_bytes: Option<u64>,
     /// How often the disk fails by chance.
     pub faults: DiskFaultOptions,
@@ -234,11 +234,11 @@ impl Default for DiskFaultOptions {
 /// Which changes survive a crash if they were never made durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Survival {
-    /// The seed decides for each one.
+    /// The seed decides for each change whether it survives.
     Random,
-    /// All of them.
+    /// All changes survive.
     All,
-    /// None of them.
+    /// No change survives.
     Nothing,
 }
 

@@ -29,8 +29,8 @@ impl Random {
         Self::new(self.next() ^ mix(label))
     }
 
-    /// A new generator like [`Self::fork`]'s, but without drawing from this one. So a new feature can get random
-    /// numbers of its own and leave all others as they were. The same state and label give the same generator.
+    /// Like [`Self::fork`], but does not advance this generator. So a new feature can have its own random numbers
+    /// without changing any others. The same state and label give the same generator.
     pub(crate) fn fork_without_draw(&self, label: u64) -> Self {
         let state = self.state.get();
         Self::new(mix(state[0] ^ state[3].rotate_left(17)) ^ mix(label))
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn forks_differ_by_label_and_do_not_disturb_each_other() {
+    fn forked_generators_with_different_labels_are_independent() {
         let parent = Random::new(1);
         let (left, right) = (parent.fork(1), parent.fork(2));
         let undisturbed = Random::new(1).fork(1);
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn draws_stay_in_range() {
+    fn random_numbers_stay_within_the_requested_range() {
         let random = Random::new(3);
         let latency = Latency::micros(10, 500);
         for _ in 0..10_000 {

@@ -9,8 +9,8 @@ use super::storage::Inode;
 use super::world::World;
 use crate::BLOCK_SIZE;
 
-/// How many blocks are drawn in search of one that is not all zeros, because corrupting an unused block is mostly
-/// harmless.
+/// The maximum number of random blocks that are tried to find one that is not all zeros. Corrupting an unused block is
+/// mostly harmless.
 const DRAWS_MAX: usize = 16;
 
 /// A kind of corruption to a stored file.

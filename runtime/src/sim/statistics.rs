@@ -21,7 +21,7 @@ pub struct Statistics {
     pub bytes: u64,
     /// Writes that accepted only a part of their bytes.
     pub short_writes: u64,
-    /// Reads that returned only a part of what was there.
+    /// Reads that returned only part of the available bytes.
     pub short_reads: u64,
     /// Packets lost and sent again.
     pub retransmissions: u64,

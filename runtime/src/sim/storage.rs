@@ -1,5 +1,5 @@
 //! The content of a disk: names and files, both as processes see them and as they are stored on the medium. A crash
-//! keeps, loses or tears the difference sector by sector. No time passes here.
+//! keeps, loses or tears the unflushed changes sector by sector. Operations in this module take no simulated time.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -81,8 +81,8 @@ struct Version {
 /// What happens to data after a flush of it has failed.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub enum AfterFailedSync {
-    /// The seed decides for each block whether it is durable now, becomes durable with a later flush, or never does
-    /// although reads return it.
+    /// The seed chooses one outcome for each block: it is durable now, it becomes durable with a later flush, or it
+    /// stays readable but never becomes durable.
     #[default]
     BySeed,
     /// The kernel keeps the data, and the next flush makes it durable.
@@ -369,7 +369,7 @@ impl Inode {
         self.content.borrow().length
     }
 
-    /// The number of the last write. A flush that starts now makes everything up to it durable.
+    /// Returns the number of the last write. A flush that starts now makes all writes up to that number durable.
     pub(crate) fn mark(&self) -> u64 {
         self.content.borrow().writes
     }
@@ -534,7 +534,7 @@ fn read_blocks(blocks: &BTreeMap<u64, Block>, file_length: u64, position: u64, l
 }
 
 impl Content {
-    /// What is left of the file after a crash.
+    /// Returns the file as it is after a crash.
     fn survive(&self, random: &Random, survival: Survival, report: &mut CrashReport) -> Self {
         let outcome = match survival {
             Survival::All => CrashOutcome::KeepAll,

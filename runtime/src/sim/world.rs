@@ -44,7 +44,7 @@ pub(crate) enum Event {
     Core(Rc<Core>),
     /// A timer fires.
     Timer(Rc<TimerState>),
-    /// Anything else.
+    /// A callback runs.
     Call(Action),
 }
 
@@ -132,7 +132,8 @@ impl World {
         self.hosts.borrow().iter().find(|host| host.name == name).cloned()
     }
 
-    /// Runs events up to and including `end`, or until `finished` returns true. Returns whether it did.
+    /// Runs events up to and including the time `end`, or until `finished` returns true. Returns true if `finished`
+    /// ended the run.
     pub(crate) fn run(self: &Rc<Self>, end: u64, mut finished: impl FnMut() -> bool) -> bool {
         assert!(!self.running.replace(true), "the simulation was run from inside one of its own tasks");
         let reset = ResetOnDrop(self);
@@ -240,7 +241,7 @@ impl Drop for ResetOnDrop<'_> {
     }
 }
 
-/// Events in the order of time; at the same time, in random order.
+/// The pending events, ordered by time. Events with the same time are in random order.
 pub(crate) struct EventQueue {
     heap: RefCell<BinaryHeap<Reverse<Entry>>>,
     random: Random,

@@ -13,7 +13,7 @@ use super::storage::{Inode, SECTOR_SIZE, normalize};
 use super::world::World;
 use crate::BLOCK_SIZE;
 
-/// What goes wrong with a write that is acknowledged nonetheless.
+/// A fault in a write that the device still acknowledges as successful.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WriteFault {
     /// The write is lost.

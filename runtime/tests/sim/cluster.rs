@@ -54,7 +54,7 @@ fn sleep_follows_host_clock_drift() {
 }
 
 #[test]
-fn wall_clocks_step() {
+fn step_wall_clock_shifts_the_wall_time_of_a_host() {
     let (simulation, host) = new(1);
     let read = |runtime: SimRuntime| async move { runtime.wall_clock().0 };
     let before = simulation.block_on(host, read);
@@ -130,7 +130,7 @@ fn a_crash_drops_every_task_and_stale_wakers_do_nothing() {
 }
 
 #[test]
-fn a_host_may_be_crashed_from_inside_itself() {
+fn task_can_crash_its_own_host() {
     let (simulation, host) = new(1);
     let script = simulation.clone();
     simulation.spawn_on(host, move |runtime| async move {
@@ -143,7 +143,7 @@ fn a_host_may_be_crashed_from_inside_itself() {
 }
 
 #[test]
-fn a_core_ends_with_its_main_and_the_process_with_its_cores() {
+fn process_exits_after_all_cores_have_exited() {
     let (simulation, host) = new(1);
     simulation.boot(host, 2, |runtime, _: NoMesh| async move {
         let again = runtime.clone();
@@ -218,7 +218,7 @@ fn send_to_ended_core_fails() {
 
 #[test]
 #[should_panic(expected = "livelock")]
-fn busy_loop_with_zero_poll_time_is_a_livelock() {
+fn busy_loop_with_zero_poll_time_is_reported_as_a_livelock() {
     let options = SimulationOptions { poll_time: Latency::ZERO, ..SimulationOptions::default() };
     let simulation = Simulation::new(1, options);
     let host = simulation.add_host("node1");
@@ -317,7 +317,7 @@ fn cluster(seed: u64, seconds: u64) -> (u64, u64, Simulation) {
 }
 
 #[test]
-fn same_seed_replays_the_run_and_other_seeds_differ() {
+fn runs_are_identical_only_for_the_same_seed() {
     let (first, done, simulation) = cluster(11, 8);
     let (again, done_again, replay) = cluster(11, 8);
     let (other, ..) = cluster(12, 8);

@@ -43,7 +43,7 @@ fn survive(directory_changes: Survival, unsynced_sectors: Survival) -> CrashOpti
 }
 
 #[test]
-fn reads_return_writes_and_stop_at_end_of_file() {
+fn reads_return_the_written_data_up_to_the_end_of_the_file() {
     let (simulation, host) = new(1);
     simulation.block_on(host, |runtime| async move {
         let file = create(&runtime, options(), 0, 0).await;
@@ -72,7 +72,7 @@ fn misaligned_and_forbidden_writes_are_errors() {
 }
 
 #[test]
-fn crash_preserves_synced_data_and_tears_unsynced() {
+fn crash_preserves_synced_data_but_may_tear_unsynced_writes() {
     let (mut torn, mut lost, mut kept) = (0, 0, 0);
     for seed in 0..200 {
         let (simulation, host) = new(seed);
@@ -115,7 +115,7 @@ fn a_durable_write_needs_no_sync() {
 }
 
 #[test]
-fn durable_write_persists_the_length_it_needs() {
+fn durable_write_persists_the_file_length_up_to_its_own_end() {
     let mut shorter = 0;
     for seed in 0..50 {
         let (simulation, host) = new(seed);
@@ -134,7 +134,7 @@ fn durable_write_persists_the_length_it_needs() {
 }
 
 #[test]
-fn durable_write_in_flight_may_tear() {
+fn crash_may_tear_a_durable_write_in_flight() {
     let mut torn = 0;
     for seed in 0..100 {
         let (simulation, host) = new(seed);
@@ -209,7 +209,7 @@ fn unsynced_rename_is_atomic_across_crash() {
 }
 
 #[test]
-fn a_replaced_small_file_is_old_or_new_at_every_crash_point() {
+fn small_file_replacement_is_atomic_at_every_crash_point() {
     let (mut old, mut new) = (0, 0);
     for seed in 0..200 {
         let (simulation, host) = self::new(seed);
@@ -252,7 +252,7 @@ fn small_file_reads_enforce_the_length_limit() {
 }
 
 #[test]
-fn a_lock_dies_with_its_process() {
+fn directory_lock_is_released_when_its_process_dies() {
     let (simulation, host) = new(1);
     let lock = |simulation: &Simulation| {
         simulation.block_on(host, |runtime| async move {
@@ -322,7 +322,7 @@ fn injected_errors_fail_operations() {
 }
 
 #[test]
-fn retried_sync_may_still_lose_data() {
+fn data_may_be_lost_even_if_a_failed_sync_is_retried() {
     let mut lost = 0;
     for seed in 0..100 {
         let (simulation, host) = new(seed);
@@ -343,7 +343,7 @@ fn retried_sync_may_still_lose_data() {
 }
 
 #[test]
-fn silent_write_faults_take_effect() {
+fn lost_writes_misdirected_writes_and_ignored_syncs_report_success() {
     let (simulation, host) = new(1);
     let disk = simulation.disk(host);
     disk.set_crash_options(survive(Survival::All, Survival::Nothing));
@@ -389,7 +389,7 @@ fn corruption_and_truncation_survive_crash() {
 }
 
 #[test]
-fn a_hung_disk_completes_nothing_until_it_is_freed() {
+fn hung_disk_completes_no_operation_until_the_hang_ends() {
     let (simulation, host) = new(1);
     let disk = simulation.disk(host);
     let done = std::rc::Rc::new(std::cell::Cell::new(false));
@@ -418,7 +418,7 @@ fn dropped_operations_are_counted() {
 }
 
 #[test]
-fn sync_covers_completed_concurrent_writes() {
+fn sync_persists_concurrent_writes_that_have_completed() {
     let (simulation, host) = new(5);
     simulation.block_on(host, |runtime| async move {
         let file = create(&runtime, options(), 64, 1).await;

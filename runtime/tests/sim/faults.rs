@@ -67,7 +67,7 @@ fn run<F: Future<Output = ()> + 'static>(
 }
 
 #[test]
-fn a_lost_write_is_acknowledged_and_counted_if_it_mattered() {
+fn lost_write_is_acknowledged_and_is_counted_only_if_it_would_change_data() {
     let (simulation, host) = healthy(1);
     let disk = simulation.disk(host);
     let statistics = run(&simulation, host, move |_, file| async move {
@@ -83,7 +83,7 @@ fn a_lost_write_is_acknowledged_and_counted_if_it_mattered() {
 }
 
 #[test]
-fn misdirected_write_does_not_extend_its_target() {
+fn misdirected_write_does_not_extend_the_target_file() {
     let (simulation, host) = healthy(1);
     let disk = simulation.disk(host);
     let statistics = run(&simulation, host, move |_, file| async move {
@@ -146,7 +146,7 @@ fn corruption_affects_cache_and_medium_without_flushing() {
 }
 
 #[test]
-fn read_faults_last_as_configured() {
+fn read_faults_persist_for_their_configured_lifetime() {
     let (simulation, host) = healthy(1);
     let disk = simulation.disk(host);
     let statistics = run(&simulation, host, move |runtime, file| async move {
@@ -225,7 +225,7 @@ fn full_disk_rejects_new_files_and_reports_free_space() {
 }
 
 #[test]
-fn a_slow_disk_is_slower_by_its_factor_and_a_hang_ends() {
+fn slowdown_factor_and_timed_hang_delay_disk_operations_as_configured() {
     let duration = |factor: u32| {
         let (simulation, host) = healthy(3);
         let disk = simulation.disk(host);
@@ -241,7 +241,7 @@ fn a_slow_disk_is_slower_by_its_factor_and_a_hang_ends() {
     let statistics = run(&simulation, host, |_, _| async {});
     assert!((20..21).contains(&simulation.now().as_secs()));
     assert_eq!(statistics.hangs, 1);
-    // The end of one hang must not end the next.
+    // The timer of an earlier hang must not end a later hang.
     disk.hang_for(Duration::from_secs(2));
     disk.unhang();
     simulation.run_for(Duration::from_secs(1));
@@ -294,7 +294,7 @@ fn read_only_file_system_rejects_changes_until_crash() {
 }
 
 #[test]
-fn a_killed_process_keeps_its_lock_until_its_writes_have_landed() {
+fn killed_process_keeps_its_lock_until_its_writes_have_completed() {
     let (simulation, host) = healthy(1);
     let disk = simulation.disk(host);
     run(&simulation, host, |runtime, _| async move {
@@ -435,7 +435,7 @@ fn exempt_files_get_no_random_faults() {
 }
 
 #[test]
-fn random_corruption_reports_its_file() {
+fn random_corruption_reports_the_corrupted_file() {
     for seed in 0..20 {
         for kind in CorruptionKind::ALL {
             let (simulation, host) = healthy(seed);

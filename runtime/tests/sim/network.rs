@@ -230,7 +230,7 @@ fn long_partition_times_out_only_the_sender() {
 }
 
 #[test]
-fn a_one_way_partition_lets_the_other_way_through() {
+fn one_way_partition_does_not_block_the_opposite_direction() {
     let (simulation, server, client) = new(4);
     let network = simulation.network();
     let received = Rc::new(Cell::new(false));
@@ -263,7 +263,7 @@ fn a_one_way_partition_lets_the_other_way_through() {
 }
 
 #[test]
-fn resets_cut_frames_in_the_middle() {
+fn connection_reset_can_deliver_a_partial_frame() {
     let mut partial = 0;
     for seed in 0..50 {
         let (simulation, server, client) = new(seed);
@@ -332,7 +332,7 @@ fn peer_crash_causes_a_reset_or_no_response() {
                 Ok(outcome) => assert_eq!(outcome.unwrap_err().kind(), ErrorKind::ConnectionReset),
                 Err(_) => {
                     script.boot(server, 1, |runtime, _: NoMesh| serve(runtime));
-                    // The new kernel does not know the connection.
+                    // After the restart, the host's kernel does not know the connection.
                     let error = exchange(&mut stream, b"hello").await.unwrap_err();
                     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
                     let mut stream = runtime.connect("server:80", LIMIT).await.unwrap();
@@ -349,7 +349,7 @@ fn peer_crash_causes_a_reset_or_no_response() {
 }
 
 #[test]
-fn kill_closes_connections() {
+fn killing_a_process_closes_its_connections() {
     let (simulation, server, client) = new(2);
     boot_echo(&simulation, server);
     let script = simulation.clone();
@@ -396,7 +396,7 @@ fn a_stream_moves_between_cores() {
 }
 
 #[test]
-fn close_with_unread_bytes_resets_and_closed_port_refuses() {
+fn peer_gets_a_reset_after_close_with_unread_bytes_and_a_refusal_from_a_closed_port() {
     let (simulation, server, client) = new(2);
     simulation.boot(server, 1, |runtime, _: NoMesh| async move {
         let listener = runtime.listen("0.0.0.0:80".parse().unwrap()).await.unwrap();

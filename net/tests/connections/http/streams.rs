@@ -1,4 +1,5 @@
-//! Thousands of streams on one HTTP/2 connection: what they may cost, and which cancellations end the connection.
+//! Tests with thousands of streams on one HTTP/2 connection: their memory limits, and which cancellations close the
+//! connection.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -60,7 +61,7 @@ impl Client {
         self.send(&Vec::from_iter(requests.flat_map(|number| reset(2 * number + 1)))).await;
     }
 
-    /// The response bodies so far, by request.
+    /// Returns the response bodies received so far, keyed by request number.
     fn bodies(&self) -> BTreeMap<u32, Vec<u8>> {
         let mut bodies = BTreeMap::<u32, Vec<u8>>::new();
         for (_, _, stream, payload) in
@@ -99,7 +100,7 @@ fn run(bench: &Bench, stream_window: u32, test: impl AsyncFnOnce(Client)) {
 }
 
 #[test]
-fn long_polls_block_nothing_and_may_be_cancelled_at_any_time() {
+fn long_polls_do_not_block_other_requests_and_may_be_cancelled_at_any_time() {
     let bench = Bench::new(HttpOptions::default());
     run(&bench, 100, async |mut client| {
         let staying = client.get(5_000, "/wait").await;
@@ -117,7 +118,7 @@ fn long_polls_block_nothing_and_may_be_cancelled_at_any_time() {
 }
 
 #[test]
-fn rapid_resets_end_the_connection_whatever_the_request() {
+fn rapid_resets_of_any_request_type_close_the_connection() {
     type Request = fn(u32) -> Vec<u8>;
     let floods: [(Request, u32); 4] = [
         (|stream| h2::get(stream, "/slow"), 600),
@@ -134,7 +135,7 @@ fn rapid_resets_end_the_connection_whatever_the_request() {
 }
 
 #[test]
-fn requests_that_time_out_are_not_rapid_resets() {
+fn cancelling_a_timed_out_request_does_not_count_as_a_rapid_reset() {
     let bench = Bench::new(HttpOptions::default());
     run(&bench, 100, async |mut client| {
         for _ in 0..20 {
@@ -166,7 +167,7 @@ fn burst_of_requests_is_queued_and_may_be_cancelled() {
 }
 
 #[test]
-fn queued_uploads_may_exceed_the_memory_budget() {
+fn queued_uploads_succeed_even_if_their_total_exceeds_the_main_memory_budget() {
     let bench = Bench::with_memory(HttpOptions::default(), MemoryBudget::new(4 << 20));
     run(&bench, 100, async |mut client| {
         client.get(256, "/slow").await;
@@ -197,7 +198,7 @@ fn paused_watches_neither_block_nor_close_their_connection() {
 }
 
 #[test]
-fn extra_streams_of_all_connections_share_their_memory() {
+fn extra_streams_of_all_connections_share_one_memory_budget() {
     let bench = Bench::new(HttpOptions { stream_bytes_max: 1 << 20, ..HttpOptions::default() });
     run(&bench, 100, async |mut client| {
         let requests = client.get(400, "/wait").await;
@@ -210,7 +211,7 @@ fn extra_streams_of_all_connections_share_their_memory() {
 }
 
 #[test]
-fn unread_responses_count_until_their_streams_end() {
+fn unread_responses_hold_their_memory_reservation_until_their_streams_end() {
     let bench = Bench::with_memory(HttpOptions::default(), MemoryBudget::new(4 << 20));
     run(&bench, 1, async |mut client| {
         let requests = client.get(1_000, "/medium").await;

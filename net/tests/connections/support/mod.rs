@@ -47,7 +47,7 @@ type Ready = Arc<Mutex<VecDeque<usize>>>;
 pub(crate) struct Link {
     /// Bytes that may be in flight in one direction.
     pub(crate) capacity: usize,
-    /// Most bytes that one read or write moves.
+    /// The maximum number of bytes that one read or write transfers.
     pub(crate) chunk: usize,
 }
 
@@ -72,7 +72,7 @@ impl Wake for TaskWaker {
 const MAIN: usize = usize::MAX;
 
 impl World {
-    /// A world with the given links.
+    /// Creates a world whose streams behave as `link` specifies.
     pub(crate) fn with_link(link: Link) -> Self {
         let world = Self::default();
         *world.inner.link.borrow_mut() = link;
@@ -289,7 +289,7 @@ pub(crate) struct MemoryStream {
 }
 
 impl MemoryStream {
-    /// Counts the writes of the other side.
+    /// Returns a function that counts the writes made by the other end of the stream.
     pub(crate) fn writes_received(&self) -> impl Fn() -> usize + use<> {
         let incoming = self.incoming.clone();
         move || incoming.lock().unwrap().writes
