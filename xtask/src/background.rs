@@ -26,7 +26,7 @@ const VALUE_BYTES: u64 = 16_000;
 const READERS: u64 = 16;
 const WRITERS: u64 = 4;
 
-/// The pause when no move is due or possible.
+/// How long to wait before trying again if no replica move is due or possible.
 const MOVE_AGAIN: Duration = Duration::from_millis(100);
 
 /// The options of `cargo xtask background`.
@@ -110,7 +110,7 @@ fn run_round(
     let seconds = options.seconds;
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
-        // The writes run a second longer, so that they cover all reads.
+        // The writes run a second longer than the reads, so that every read overlaps with writes.
         let writes = Load { seconds: seconds + 1, ..load("put", WRITERS, Some(options.writes)) };
         let writing = scope.spawn(move || bench.run(servers, writes));
         let moving = mover.map(|mover| scope.spawn(|| mover.run(&is_over)));

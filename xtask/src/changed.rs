@@ -7,7 +7,8 @@ use std::path::Path;
 use crate::nextest::{self, Test};
 use crate::steps::{Steps, cargo};
 
-/// The crate with the source checks, the crate with the simulation tests, and the filter that omits the process tests.
+/// `SOURCE` is the crate with the source checks, and `CLUSTERS` is the crate with the simulation tests. `NOT_CLUSTERS`
+/// is the nextest filter that omits the process tests.
 const SOURCE: &str = "krita-tests";
 const CLUSTERS: &str = "krita-simulation";
 const NOT_CLUSTERS: &str = "not binary(processes)";

@@ -16,7 +16,7 @@ pub(crate) struct Options {
     minutes: u64,
 }
 
-/// Runs the targets one after another; true if nothing was found.
+/// Runs the fuzz targets one after another. Returns true if none of them found a bug.
 pub(crate) fn run(root: &Path, options: &Options) -> bool {
     let corpus = root.join("tests/fuzz/corpus");
     let all = match names(&corpus) {

@@ -25,7 +25,8 @@ const SIMULATIONS: [(&str, &[&str], u64); 9] = [
     ("storage", &["-p", "krita-engine", "--test", "storage", "model::"], 1_000),
 ];
 
-/// The process tests that run longer with `KRITA_LONG`, and their total duration.
+/// `LONG_FORMS` selects the process tests that run longer if `KRITA_LONG` is set. `LONG_FORMS_TAKE` is their total
+/// duration.
 const LONG_FORMS: [&str; 5] =
     ["grpc::", "kills::", "python::increments", "rest::rest_data", "storage_soak::"];
 const LONG_FORMS_TAKE: Duration = Duration::from_secs(25 * 60);
@@ -71,7 +72,7 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, minutes: u64) {
     steps.work("planted", || planted::run(root, options));
 }
 
-/// Derives a first seed from the clock. Runs that start a second apart are a million seeds apart.
+/// Derives the first seed from the clock. Runs that start a second apart are a million seeds apart.
 fn fresh_seed() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     since.as_secs() % 1_000_000_000 * 1_000_000

@@ -16,7 +16,7 @@ const VERSION: &str = "0.9.143";
 /// The report's path relative to the workspace root. It does not depend on cargo's target directory.
 const REPORT: &str = "target/nextest/default/junit.xml";
 
-/// The maximum number of lines kept of a failure message.
+/// The maximum number of lines to keep from a failure message.
 const REASON_LINES: usize = 20;
 
 /// The result of one test.
@@ -25,7 +25,7 @@ pub(crate) struct Test {
     /// The test binary and the test's name.
     pub(crate) name: String,
     pub(crate) took: Duration,
-    /// The reasons why it was skipped, wholly or in part: the text that it printed after `SKIP: `.
+    /// The reasons why the test was wholly or partly skipped: the text that it printed after `SKIP: `.
     pub(crate) skips: Vec<String>,
     /// The start of its panic message, if it failed.
     pub(crate) failure: Option<String>,
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn report_yields_durations_skips_and_failures() {
+    fn durations_skips_and_failures_are_parsed_from_the_junit_report() {
         let text = r#"<?xml version="1.0" encoding="UTF-8"?>
 <testsuites name="nextest-run"><testsuite name="krita-raft" tests="2">
   <testcase name="a::b" classname="krita-raft" time="1.250"><system-out>running 1 test

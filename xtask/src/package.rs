@@ -17,7 +17,7 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 const PROGRAMS: [&str; 3] = ["kritad", "kritaclient", "kritactl"];
 
-/// Where shells look for completions; `*` is the program.
+/// The paths at which shells look for completions. `*` stands for the program's name.
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "share/bash-completion/completions/*"),
     ("fish", "share/fish/vendor_completions.d/*.fish"),
@@ -161,7 +161,7 @@ fn debian(root: &Path, release: &Path, folder: &Path) -> Result<String, String> 
         copy(&source.join(script), &tree.join("DEBIAN").join(script))?;
     }
     write(&tree.join("DEBIAN/conffiles"), "/etc/default/kritad\n")?;
-    // For `dpkg --verify`.
+    // Write the checksums that `dpkg --verify` uses.
     let sums = "find usr -type f -print0 | sort --zero-terminated | xargs --null md5sum";
     write(&tree.join("DEBIAN/md5sums"), &text_of(Command::new("sh").args(["-c", sums]).current_dir(&tree))?)?;
     // dpkg-shlibdeps finds the libraries that the programs need. All other metadata comes from these two files.

@@ -70,7 +70,7 @@ struct Workbench {
     tree: PathBuf,
     target: PathBuf,
     logs: PathBuf,
-    /// One file for each patch that was caught.
+    /// The directory with one file for each patch whose bug was caught.
     caught: PathBuf,
 }
 
@@ -94,7 +94,7 @@ enum Outcome {
     NotCaught,
     DoesNotBuild,
     Hangs,
-    /// The test fails without the bug, too.
+    /// The test fails even without the bug.
     FailsAnyway,
 }
 
@@ -106,7 +106,7 @@ struct Row {
     seconds: f64,
 }
 
-/// Runs every patch and prints a table; true if all bugs were caught.
+/// Runs every patch and prints a table. Returns true if all bugs were caught.
 pub(crate) fn run(root: &Path, options: Options) -> bool {
     match run_all(root, &options) {
         Ok(rows) => {
@@ -207,7 +207,7 @@ fn header(text: &str) -> Result<Header, String> {
 }
 
 impl TestCommand {
-    /// Sets the seeds: the given ones, or else the header's own, or else the default.
+    /// Sets the seeds of the long run: `seeds` if given, or else those in the patch's header, or else the default.
     fn set_seeds(&mut self, seeds: Option<Seeds>) {
         let fixed = self.environment.iter().any(|(name, _)| name == "KRITA_SEEDS" || name == "KRITA_SEED");
         if let Some(seeds) = seeds.or((!fixed).then_some(SEEDS)) {

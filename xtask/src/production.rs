@@ -48,7 +48,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
 
 fn build(root: &Path, options: &Options) -> Result<PathBuf, String> {
     let learning = steps::target(root).join("learning");
-    // Fail now rather than after two long builds.
+    // Check `llvm_profdata` first, so that a problem shows before the two long builds.
     try_merging(&options.llvm_profdata, &learning.join("trial"))?;
     let programs = options.server_options.programs(root)?;
     // Use a separate directory, because cargo's next build would overwrite the optimized binary in cargo's output

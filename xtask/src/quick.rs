@@ -8,7 +8,8 @@ use std::path::Path;
 use crate::nextest::{self, Test};
 use crate::steps::{Steps, cargo};
 
-/// The crates that are slow to optimize. All others keep the `dev` profile, and share their build with the full suite.
+/// The crates that are built without optimization, because optimizing them is slow. All others keep the `dev` profile,
+/// and share their build with the full suite.
 const UNOPTIMIZED: [&str; 13] = [
     "krita",
     "krita-client",

@@ -85,7 +85,7 @@ pub(crate) struct Servers {
     /// The arguments with which krita-bench connects to it.
     pub(crate) client_arguments: Vec<String>,
     pids: Vec<u32>,
-    /// Empty if another handle owns the processes; see [`Servers::share`].
+    /// The server processes. The list is empty if another handle owns them; see [`Servers::share`].
     processes: Vec<Process>,
 }
 
@@ -130,7 +130,7 @@ pub(crate) struct Process(Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Its data is about to be erased, so it need not shut down cleanly.
+        // Kill the process: its data is about to be erased, so it need not shut down cleanly.
         let _gone = self.0.kill();
         let _reaped = self.0.wait();
     }
@@ -225,7 +225,8 @@ impl Krita {
     }
 }
 
-/// Waits until a cluster with TLS serves a small load. This crate has no TLS client with which to poll `/readyz`.
+/// Waits until a cluster with TLS serves a small workload. Polling `/readyz` is not possible, because this crate has no
+/// TLS client.
 fn wait_for_load(programs: &Path, servers: &Servers) -> Result<(), String> {
     let until = steps::now() + READY_MAX;
     loop {
@@ -436,7 +437,7 @@ fn device_of(directory: &Path) -> Option<String> {
     let major = (number >> 8) & 0xfff | (number >> 32) & !0xfff;
     let minor = number & 0xff | (number >> 12) & !0xff;
     let device = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).ok()?;
-    // Flushes are counted for the whole disk.
+    // For a partition, use the disk that contains it, because flushes are counted only for the whole disk.
     let disk = if device.join("partition").exists() { device.parent()?.to_owned() } else { device };
     Some(disk.file_name()?.to_str()?.to_owned())
 }

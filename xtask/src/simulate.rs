@@ -11,7 +11,7 @@ use crate::steps::cargo;
 pub(crate) struct Seeds {
     /// The first seed.
     pub(crate) from: u64,
-    /// The seed after the last one; more than `from`.
+    /// The exclusive end of the range. It is greater than `from`.
     pub(crate) to: u64,
 }
 

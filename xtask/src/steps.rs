@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Compiler settings for a build whose sources are not edited afterwards. Incremental state, line tables and several
-/// codegen units per crate each cost CPU time, and pay off only in a later build or on many cores.
+/// Compiler settings for a build that is not repeated. Incremental state, line tables and several codegen units per
+/// crate each cost CPU time, and pay off only in a later build or on many cores.
 const ONE_OFF_BUILD: [(&str, &str); 3] = [
     ("CARGO_INCREMENTAL", "0"),
     ("CARGO_PROFILE_DEV_DEBUG", "false"),
@@ -45,8 +45,8 @@ impl StepStart {
 /// The CPU time of all child processes that have exited. Zero on systems without `/proc`.
 #[allow(clippy::disallowed_methods, reason = "it reads /proc")]
 fn used_by_children() -> Duration {
-    /// The fields of `/proc/self/stat` with the children's user and system time. They are counted from the end of the
-    /// program's name, which may contain any character.
+    /// The positions of the children's user and system time in `/proc/self/stat`. Positions are counted from the end of
+    /// the program's name, because the name may contain any character.
     const USER_AND_SYSTEM: std::ops::Range<usize> = 13..15;
     const MILLISECONDS_PER_TICK: u64 = 10;
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
@@ -60,14 +60,15 @@ fn used_by_children() -> Duration {
 #[derive(Debug, Default)]
 pub(crate) struct Steps {
     done: Vec<Step>,
-    /// What could not run on this machine, and why.
+    /// The reasons why checks were skipped on this machine.
     skips: Vec<String>,
     /// Variables that every command receives.
     environment: Vec<(&'static str, &'static str)>,
 }
 
 impl Steps {
-    /// Creates steps that compile with [`ONE_OFF_BUILD`]. Variables that the user has set are not overridden.
+    /// Creates a step runner whose commands compile with [`ONE_OFF_BUILD`]. Variables that the user has set are not
+    /// overridden.
     pub(crate) fn for_one_off_build() -> Self {
         let unset = ONE_OFF_BUILD.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
         Self { environment: unset.collect(), ..Self::default() }
@@ -209,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_passes_or_fails() {
+    fn step_passes_only_if_its_command_succeeds() {
         let mut steps = Steps::default();
         assert!(steps.run("fine", Command::new("sh").args(["-c", "exit 0"])));
         assert!(steps.summary(false));
@@ -227,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_skip_fails_where_skips_are_not_allowed() {
+    fn skipped_check_fails_the_summary_if_skips_are_not_allowed() {
         let mut steps = Steps::default();
         assert!(steps.work("half", || true));
         steps.skipped(["no disk".to_owned()]);

@@ -12,8 +12,9 @@ use crate::{changed, long, quick};
 /// How many of the slowest tests the summary lists.
 const SLOWEST: usize = 10;
 
-/// The unit tests of these two crates compile their own copy of most of the node, and run only briefly. Optimizing them
-/// would take minutes and save seconds.
+/// The cargo arguments that build the unit tests of `krita-node` and `krita-node-frontend` without optimization. These
+/// tests compile their own copy of most of the node, and run only briefly. Optimizing them would take minutes and save
+/// seconds.
 const UNOPTIMIZED_TESTS: [&str; 5] = [
     "--lib",
     "--package=krita-node",
@@ -22,7 +23,7 @@ const UNOPTIMIZED_TESTS: [&str; 5] = [
     "--config=profile.dev.package.krita-node-frontend.opt-level=0",
 ];
 
-/// All other tests.
+/// The cargo arguments for the tests that are built with optimization: all that `UNOPTIMIZED_TESTS` does not select.
 pub(crate) const OPTIMIZED_TESTS: [&str; 3] =
     ["--workspace", "--exclude=krita-node", "--exclude=krita-node-frontend"];
 

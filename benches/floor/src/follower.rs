@@ -15,7 +15,7 @@ pub const HEADER: usize = 4;
 /// The byte with which a follower acknowledges a durable batch.
 pub const DONE: u8 = 1;
 
-/// Follows one leader until it disconnects.
+/// Runs a follower until the leader disconnects.
 pub async fn run(runtime: GlommioRuntime, address: SocketAddr, mut log: Log) -> io::Result<()> {
     let listener = runtime.listen(address).await?;
     let mut leader = listener.accept().await?;

@@ -17,7 +17,7 @@ use crate::follower::{DONE, HEADER};
 use crate::log::Log;
 use crate::resp;
 
-/// How many times the leader tries to connect to a follower, which takes about a minute in total.
+/// How many times the leader tries to connect to a follower. All attempts together take about a minute.
 const CONNECT_ATTEMPTS: u32 = 600;
 const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -45,7 +45,7 @@ struct Batch {
     puts: Vec<(Bytes, Bytes)>,
 }
 
-/// Leads until its log fails.
+/// Runs the leader until a write to its log fails.
 pub async fn run(runtime: GlommioRuntime, address: SocketAddr, log: Log, ports: &[u16]) -> io::Result<()> {
     let leader = Rc::new(Leader::default());
     let mut followers = Vec::new();

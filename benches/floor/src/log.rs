@@ -28,7 +28,7 @@ impl Log {
         Ok(Self { file, position: 0 })
     }
 
-    /// Writes a batch; it is on disk on return.
+    /// Writes a batch, and returns once it is durable.
     pub async fn write(&mut self, batch: &[u8]) -> io::Result<()> {
         let mut buffer = self.file.buffer(batch.len().next_multiple_of(BLOCK_SIZE));
         let length = buffer.len() as u64;

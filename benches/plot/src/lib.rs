@@ -40,7 +40,7 @@ pub mod color {
 /// The throughput and tail latency at one position on the x axis.
 #[derive(Clone, Copy, Debug)]
 pub struct Sample {
-    /// The position.
+    /// The position on the x axis.
     pub x: f64,
     /// Operations per second.
     pub per_second: f64,
@@ -62,7 +62,7 @@ pub struct Series<'a> {
 /// One row of a [`timeline`]: several systems under the same workload.
 #[derive(Clone, Debug)]
 pub struct Workload<'a> {
-    /// The start of the panels' titles.
+    /// The prefix of the title of each panel in this row.
     pub title: String,
     /// The length of the x axis.
     pub minutes: f64,

@@ -29,9 +29,9 @@ pub(crate) struct Line<'a> {
 /// The appearance of a panel. Sizes are in pixels, and `None` selects plotters' default.
 #[derive(Clone, Copy)]
 pub(crate) struct Style {
-    /// Top, right, bottom and left.
+    /// The top, right, bottom and left margins.
     pub(crate) margins: [u32; 4],
-    /// The height of the x axis' text, and the width of the y axis' text.
+    /// The height of the x axis' label area, and the width of the y axis' label area.
     pub(crate) label_areas: (u32, u32),
     /// The font sizes of tick labels and of axis titles.
     pub(crate) font_sizes: Option<(u32, u32)>,

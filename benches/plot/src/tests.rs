@@ -31,7 +31,7 @@ fn logarithmic_range_spans_at_least_a_factor_of_ten() {
 }
 
 #[test]
-fn curve_is_a_small_png() {
+fn curve_chart_is_encoded_as_a_small_png() {
     for points in [1, 9] {
         let ticks: Vec<_> = (1..=points).map(|x| (f64::from(x), x.to_string())).collect();
         let series = [series("put", color::VERMILION, points), series("get", color::BLUE, points - 1)];
@@ -68,7 +68,7 @@ fn runs_chart_is_an_svg_with_title_axes_and_legend() {
 }
 
 #[test]
-fn space_amplification_has_one_color_per_store() {
+fn space_amplification_chart_has_one_color_per_store() {
     let store = |name: &str, y| Amplification { name: name.to_owned(), points: vec![(0.0, 1.0), (2.0, y)] };
     let file = space_amplification("Title", &[store("one", 1.7), store("two", 3.0)]).unwrap();
     assert_eq!(inspect(&file, color::BLUE), ((1200, 700), true));

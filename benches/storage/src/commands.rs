@@ -255,7 +255,7 @@ pub fn memory(bench: &Bench, works: &[Work], budget: Budget, gets: u64) -> Resul
     Ok(report)
 }
 
-/// Measures sequentially issued gets with cold caches.
+/// Measures the cost of gets, issued one at a time, with cold caches.
 pub fn cold_reads(bench: &Bench, works: &[Work], budget: Budget, gets: u64) -> Result<Report, Failure> {
     let title = format!(
         "{} reads of random existing keys, then as many of absent keys, one at a time, from a store just \

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counters_are_readable_after_a_write() {
+    fn io_counters_can_be_read_after_a_file_is_written() {
         let directory = std::env::temp_dir().join(format!("krita-measure-{}", std::process::id()));
         fs::create_dir_all(&directory).expect("a directory for temporary files");
         let path = directory.join("file");

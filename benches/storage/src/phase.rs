@@ -28,13 +28,13 @@ const CHURN_REPORT_PUTS: u64 = 1_000;
 /// The parameters of a phase.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Phase {
-    /// Which store.
+    /// The store to measure.
     pub store: StoreKind,
     /// The store's own directory.
     pub directory: PathBuf,
-    /// Keys, values and batches.
+    /// The workload: its keys, values and batch sizes.
     pub work: Work,
-    /// The store's memory.
+    /// The store's memory budget.
     pub budget: Budget,
     /// What to do.
     pub task: Task,
@@ -82,7 +82,7 @@ pub struct Scanned {
 /// One sample of the size on disk.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Sample {
-    /// Overwrites so far.
+    /// The number of overwrites so far.
     pub puts: u64,
     /// The time since the first overwrite.
     pub seconds: f64,
@@ -95,17 +95,17 @@ pub struct Sample {
 pub struct Written {
     /// How long the writes took.
     pub seconds: f64,
-    /// How long the store then took to become idle.
+    /// How long the store took to become idle after the writes.
     pub settle_seconds: f64,
     /// Bytes of keys and values.
     pub user_bytes: u64,
-    /// Bytes that the process wrote to the device until it was idle.
+    /// Bytes that the process wrote to the device before the store became idle.
     pub process_bytes: u64,
     /// The part of `process_bytes` that was written to preallocate files. Each file is preallocated once.
     pub preparation_bytes: u64,
     /// Written bytes by purpose, if the store reports them.
     pub written_for: Vec<(String, u64)>,
-    /// Bytes that all processes wrote to the device meanwhile.
+    /// Bytes that all processes wrote to the device during the phase.
     pub device_bytes: Option<u64>,
     /// The size on disk once the store was idle.
     pub disk_bytes: u64,
@@ -133,7 +133,7 @@ pub struct Resident {
     pub after_reads_bytes: u64,
 }
 
-/// What reads of one kind cost.
+/// The latency and I/O of one kind of read.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct ReadCost {
     /// Mean latency.
@@ -142,7 +142,7 @@ pub struct ReadCost {
     pub p50_micros: u64,
     /// The p99 latency.
     pub p99_micros: u64,
-    /// Bytes that the process fetched from the device, for each read.
+    /// Bytes that the process fetched from the device, per get.
     pub bytes_per_get: f64,
     /// Read requests that the device completed for all processes, per get.
     pub device_reads_per_get: Option<f64>,

@@ -96,14 +96,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_readable() {
+    fn numbers_are_formatted_with_units_and_separators() {
         assert_eq!((number(0).as_str(), number(1_234_567).as_str()), ("0", "1,234,567"));
         assert_eq!((bytes(512).as_str(), bytes(3 << 19).as_str()), ("512 B", "1.5 MiB"));
         assert_eq!(ratio(3, 2), "1.50");
     }
 
     #[test]
-    fn a_table_lines_up() {
+    fn report_table_aligns_its_columns() {
         let report = Report {
             title: "Title".into(),
             notes: vec!["note".into()],

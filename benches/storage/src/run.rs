@@ -24,7 +24,7 @@ const LOADED: &str = "loaded.json";
 pub struct Bench {
     /// The parent directory of all stores.
     pub directory: PathBuf,
-    /// Which stores, in the order of the tables.
+    /// The stores to measure, in the order in which the tables list them.
     pub stores: Vec<StoreKind>,
     /// Keep loaded stores for the next command.
     pub keep: bool,

@@ -70,7 +70,7 @@ pub fn value(number: u64, generation: u32, length: usize) -> Vec<u8> {
     bytes
 }
 
-/// A stream of numbers that is the same in every run.
+/// A stream of pseudorandom numbers that is the same in every run.
 #[derive(Clone, Debug)]
 pub struct Choices(u64);
 
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_load_puts_every_key_once() {
+    fn initial_load_puts_every_key_once() {
         let work = Work { keys: 1001, value_bytes: 8, batch: 1, load_batch: 100 };
         let puts: Vec<Put> = load_batches(work).flatten().collect();
         assert_eq!(puts.len(), 1001);

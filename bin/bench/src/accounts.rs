@@ -10,7 +10,7 @@ use clap::ValueEnum;
 /// The amount of one payment. With a fee, the merchant and the fee account each receive half.
 const AMOUNT: i64 = 2;
 
-/// The bound on a payer's balance. The database checks it in every payment, but no run reaches it.
+/// The lower bound on a payer's balance. The database checks it in every payment, but no run reaches it.
 const CREDIT_LIMIT: i64 = -1_000_000_000_000_000;
 
 /// How an operation changes balances.
@@ -23,7 +23,7 @@ pub enum Method {
 }
 
 impl Method {
-    /// Its name on the command line.
+    /// The method's name on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Add => "add",
@@ -72,14 +72,14 @@ pub fn key(account: u64) -> Bytes {
 /// Counts of operations by outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Outcomes {
-    /// Applied.
+    /// The number of operations that were applied.
     pub acknowledged: u64,
-    /// Possibly applied.
+    /// The number of operations that may or may not have been applied.
     pub unknown: u64,
 }
 
 impl Pattern {
-    /// Returns what each hot account receives in one operation.
+    /// Returns the amount that each hot account receives in one operation.
     fn credits(self) -> &'static [i64] {
         match self {
             Self::Distinct => &[],
@@ -148,7 +148,7 @@ mod tests {
     const THREE: Outcomes = Outcomes { acknowledged: 3, unknown: 0 };
 
     #[test]
-    fn payments_conserve_money_and_name_each_account_once() {
+    fn payment_postings_conserve_money_and_use_distinct_accounts() {
         for (pattern, payers, accounts) in [
             (Pattern::Distinct, &[1, 0][..], &[1, 0][..]),
             (Pattern::Merchant, &[0], &[1, 0]),
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_outcome_may_or_may_not_count() {
+    fn balance_check_accepts_either_result_of_a_payment_with_unknown_outcome() {
         let outcomes = Outcomes { unknown: 1, ..THREE };
         let check = |count| Pattern::Counter.check(&[0], &[count], outcomes).is_ok();
         assert_eq!([2, 3, 4, 5].map(check), [false, true, true, false]);

@@ -132,7 +132,7 @@ pub enum TargetName {
 }
 
 impl TargetName {
-    /// Its name on the command line.
+    /// The target's name on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Krita => "krita",
@@ -230,12 +230,12 @@ impl Arguments {
         }
     }
 
-    /// How balances are changed.
+    /// Returns the method by which payments change balances.
     pub fn method(&self) -> Method {
         self.method.unwrap_or(if self.target.is_krita() { Method::Add } else { Method::ReadModifyWrite })
     }
 
-    /// How keys are chosen.
+    /// Returns the distribution from which keys are chosen.
     pub fn distribution(&self) -> Distribution {
         self.distribution.unwrap_or_else(|| self.workload.distribution())
     }
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn every_file_and_directory_is_checked_as_a_path() {
+    fn every_file_and_directory_argument_is_checked_as_a_path() {
         let mut commands = vec![Arguments::command(), crate::scenarios::Arguments::command()];
         while let Some(command) = commands.pop() {
             for argument in command.get_arguments() {
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn command_line_is_consistent() {
+    fn clap_definition_is_valid() {
         Arguments::command().debug_assert();
         let line = "krita-bench --clients 1,64,256 --seconds 10 --value-size uniform:16-200 ycsb-a -o json";
         let arguments = parse(line);

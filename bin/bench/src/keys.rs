@@ -11,13 +11,13 @@ use krita_proto::ring::slice_of;
 
 use crate::values::{Random, Shape, mixed};
 
-/// The skew of YCSB.
+/// YCSB's skew parameter for the zipfian distribution.
 const THETA: f64 = 0.99;
 
 /// The share of operations that the hot-shard distribution sends to the hot shard.
 const HOT_PERCENT: u64 = 90;
 
-/// The hot slice. Its shard is the hot shard.
+/// The hot-shard distribution sends most operations to the shard that owns this slice.
 const HOT_SLICE: u32 = 1;
 
 /// How keys are chosen.
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn each_distribution_has_its_skew() {
+    fn each_key_distribution_picks_keys_with_the_expected_skew() {
         let uniform = picks(Distribution::Uniform, 1_000);
         assert!(uniform.iter().all(|times| (40..220).contains(times)), "{uniform:?}");
         let mut zipfian = picks(Distribution::Zipfian, 1_000);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_partition_the_keys() {
+    fn each_key_belongs_to_exactly_one_thread() {
         let mut all: Vec<u64> = Vec::new();
         for thread in 0..3 {
             let keys = Keys::new(Distribution::Uniform, 100, thread, 3, &shape(), 64);

@@ -1,10 +1,10 @@
 //! Verifies reads against the writes of one thread. Each write of a key has a sequence number. A read that starts after
-//! a write was acknowledged must return that write, or one that did not end before that write started.
+//! a write was acknowledged must return that write, a concurrent one, or a later one.
 //!
 //! Concurrent writes of a key may take effect in any order, so they form a group. A write joins the current group if
-//! one of its writes is still in flight, and starts a new group otherwise. Once any write of a group is acknowledged,
-//! reads must not return an earlier group. A write with an unknown outcome stays in flight permanently. That weakens
-//! the checks of its key, but never causes a false alarm.
+//! any write of that group is still in flight, and starts a new group otherwise. Once any write of a group is
+//! acknowledged, reads must not return a value from an earlier group. A write with an unknown outcome stays in flight
+//! permanently. That weakens the checks of its key, but never causes a false alarm.
 
 use crate::values::{Shape, mixed, write_id_of};
 
@@ -121,11 +121,11 @@ impl Ledger {
 
     /// Records that the outcome of a write is unknown.
     pub fn lost(&mut self, write: PendingWrite) {
-        // It may still be applied, so it stays in flight.
+        // The write may still be applied, so it stays in flight.
         drop(write);
     }
 
-    /// Returns the expectation for a read that starts now.
+    /// Returns the oldest write that a read may return if it starts now.
     pub fn expect(&mut self, position: u64) -> Expectation {
         Expectation { floor: self.state(position).floor }
     }
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn run_without_load_accepts_earlier_values() {
+    fn run_that_skips_the_load_accepts_values_from_earlier_runs() {
         let mut fixture = Fixture::new();
         let value = fixture.shape.value(4, 77 << 32 | 5);
         let expectation = fixture.ledger.expect(4);
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn length_is_checked_only_for_values_of_this_run() {
+    fn value_length_is_checked_only_for_writes_of_the_current_run() {
         let mut fixture = Fixture::new();
         let longer = Shape { values: "1000".parse().unwrap(), ..fixture.shape.clone() };
         let write = fixture.ledger.begin(4);

@@ -32,7 +32,7 @@ pub struct Row {
     pub per_second: Vec<f64>,
     /// The servers' counters at the start of the period.
     pub before: Sample,
-    /// The servers' counters at its end.
+    /// The servers' counters at the end of the period.
     pub after: Sample,
     /// The servers' peak resident memory, in bytes.
     pub memory_max: Option<u64>,
@@ -61,7 +61,7 @@ impl Row {
         Some(flushes as f64 / self.elapsed.as_secs_f64())
     }
 
-    /// Bytes that all servers wrote for each byte of keys and values that was acknowledged.
+    /// Bytes that all servers wrote to disk, per byte of acknowledged keys and values.
     pub fn disk_bytes_per_user_byte(&self) -> Option<f64> {
         let written = self.after.disk_written?.saturating_sub(self.before.disk_written?);
         let user = self.tally.bytes_written;
@@ -73,10 +73,10 @@ fn format_or_dash(number: Option<f64>, digits: usize) -> String {
     number.map_or_else(|| "-".to_owned(), |number| format!("{number:.digits$}"))
 }
 
-/// Writes one row of the table, preceded by the header if it is the first.
+/// Writes one row of the table. The first row is preceded by the header.
 ///
 /// # Errors
-/// It cannot be written.
+/// The output cannot be written.
 pub fn table(out: &mut impl Write, row: &Row, is_first: bool, arguments: &Arguments) -> io::Result<()> {
     if is_first {
         writeln!(
@@ -156,7 +156,7 @@ pub fn table(out: &mut impl Write, row: &Row, is_first: bool, arguments: &Argume
 /// Writes all results as one JSON document.
 ///
 /// # Errors
-/// It cannot be written.
+/// The output cannot be written.
 pub fn json(out: &mut impl Write, rows: &[Row], arguments: &Arguments) -> io::Result<()> {
     writeln!(out, "{}", document(rows, arguments))
 }
@@ -180,7 +180,7 @@ pub fn write_chart(path: &Path, rows: &[Row], arguments: &Arguments) -> Result<(
         .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
 }
 
-/// Converts the result of printing. A closed pipe, as with `| head`, is not an error.
+/// Converts a print error to a failure. A closed pipe, as with `| head`, is not an error.
 ///
 /// # Errors
 /// Printing failed for another reason.

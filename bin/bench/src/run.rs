@@ -130,7 +130,7 @@ enum ThreadEvent {
     Ended(Result<(), Failure>),
 }
 
-/// The part of a run with one number of clients.
+/// One stage of a run, during which the number of clients is fixed.
 struct Phase<'a> {
     arguments: &'a Arguments,
     settings: &'a ClientSettings,
@@ -162,7 +162,7 @@ struct ThreadConfig {
     events: Sender<ThreadEvent>,
 }
 
-/// The threads of a phase, as the main thread sees them.
+/// The main thread's handle on the worker threads of a phase.
 struct Threads {
     control: Arc<Control>,
     tallies: Vec<Arc<SharedTally>>,

@@ -12,11 +12,11 @@ const TICK: Duration = Duration::from_millis(10);
 pub struct Servers {
     /// The process ids.
     pub pids: Vec<u32>,
-    /// A device of `/proc/diskstats`.
+    /// The disk's device name, as listed in `/proc/diskstats`.
     pub device: Option<String>,
 }
 
-/// The counters of all servers, summed since they started.
+/// The cumulative counters of the servers, summed over all of them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Sample {
     /// CPU time; `None` if there are no processes, or one has exited.
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn own_process_can_be_sampled() {
+    fn resource_use_of_the_current_process_can_be_sampled() {
         let servers = Servers { pids: vec![std::process::id()], device: None };
         let sample = servers.sample();
         assert!(sample.cpu_time.is_some() && sample.memory > Some(1 << 20));

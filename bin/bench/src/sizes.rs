@@ -6,7 +6,7 @@ use std::str::FromStr;
 /// A distribution of sizes, as given on the command line.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Sizes {
-    /// `100`
+    /// `100`: every size is the same.
     Fixed(u32),
     /// `uniform:16-1000`: all sizes are equally likely. Both ends are inclusive.
     Uniform(u32, u32),
@@ -37,7 +37,7 @@ impl Sizes {
         }
     }
 
-    /// The shortest and the longest.
+    /// Returns the smallest and the largest size.
     pub fn bounds(&self) -> (u32, u32) {
         match self {
             Self::Fixed(length) => (*length, *length),
@@ -128,7 +128,7 @@ mod tests {
     use crate::values::Random;
 
     #[test]
-    fn distributions_parse_print_and_have_the_expected_mean() {
+    fn size_distributions_round_trip_and_have_the_expected_mean() {
         for (text, bounds, mean) in [
             ("100", (100, 100), 100.0),
             ("uniform:10-20", (10, 20), 15.0),

@@ -27,13 +27,13 @@ pub struct Tally {
     pub bytes_written: u64,
     /// Keys and values that were read, in bytes.
     pub bytes_read: u64,
-    /// Values that were read and checked.
+    /// The number of values that were read and verified.
     pub checked: u64,
     /// Reads that returned a value that was never written.
     pub never_written: u64,
     /// Reads that returned an overwritten value.
     pub stale: u64,
-    /// Reads that missed an existing key.
+    /// The number of reads that did not find an existing key.
     pub missing: u64,
 }
 
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn intervals_add_up() {
+    fn adding_tallies_sums_their_counts_and_latencies() {
         let shared = SharedTally::default();
         shared.lock().record(Operation::Read, Duration::from_micros(100));
         shared.lock().error("OVERLOADED");

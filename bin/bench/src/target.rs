@@ -13,7 +13,7 @@ use crate::accounts::Posting;
 pub struct Found {
     /// The value.
     pub value: Bytes,
-    /// Its version, for a swap; 0 if the database has no versions.
+    /// The value's version, for use in a swap; 0 if the database has no versions.
     pub version: u64,
 }
 
@@ -29,7 +29,7 @@ pub struct Change {
 }
 
 impl Change {
-    /// Returns one change per posting, which applies the posting to its balance in `found`.
+    /// Returns one change per posting. Each change applies its posting to the corresponding balance in `found`.
     ///
     /// # Errors
     /// A balance is missing from the response or is invalid.
@@ -126,22 +126,23 @@ pub enum Reply {
 pub struct Problem {
     /// A short name, by which errors are counted.
     pub name: String,
-    /// The outcome is unknown: a write may have been applied, or may still be.
+    /// True if the outcome is unknown: a write may have been applied, or may be applied later.
     pub is_unknown: bool,
 }
 
 impl Problem {
-    /// The request was definitely not applied.
+    /// Creates the error for a request that was definitely not applied.
     pub fn refused(name: impl Into<String>) -> Self {
         Self { name: name.into(), is_unknown: false }
     }
 
-    /// The outcome of the request is unknown.
+    /// Creates the error for a request whose outcome is unknown.
     pub fn unknown(name: impl Into<String>) -> Self {
         Self { name: name.into(), is_unknown: true }
     }
 
-    /// The response does not match the request, which is a bug in this program or in the database.
+    /// Creates the error for a response that does not match its request. That is a bug in this program or in the
+    /// database.
     pub fn unexpected_response() -> Self {
         Self::unknown("UNEXPECTED_ANSWER")
     }

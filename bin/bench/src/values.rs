@@ -24,7 +24,7 @@ pub struct Shape {
 }
 
 impl Shape {
-    /// The text of a key: `bench:`, eight digits, and `x` up to its length.
+    /// Returns the key with this number: `bench:` and eight digits, padded with `x` to the key's length.
     pub fn key(&self, number: u64) -> Bytes {
         let length = self.keys.pick(mixed(number)) as usize;
         let mut key = format!("{KEY_PREFIX}{number:08}").into_bytes();
@@ -83,12 +83,12 @@ pub fn mixed(state: u64) -> u64 {
     state ^ state >> 31
 }
 
-/// A stream of random numbers that its seed determines.
+/// A stream of pseudorandom numbers, determined by its seed.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
 impl Random {
-    /// The stream of a seed.
+    /// Creates the stream for a seed.
     pub fn new(seed: u64) -> Self {
         Self(mixed(seed))
     }
@@ -99,7 +99,7 @@ impl Random {
         mixed(self.0)
     }
 
-    /// A number below `bound`, which is not 0.
+    /// Returns a number below `bound`. `bound` must not be 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         // The high bits of the product avoid a division. The bias is negligible for a benchmark.
         ((u128::from(self.draw()) * u128::from(bound)) >> 64) as u64
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_intact_values_of_the_same_key_are_valid() {
+    fn value_is_valid_only_if_intact_and_generated_for_its_key() {
         for values in ["16", "100", "4096", "uniform:20-300", "16*1,1000*1"] {
             let shape = Shape { keys: "14".parse().unwrap(), values: values.parse().unwrap() };
             for write_id in [0, 1, 42, u64::MAX] {

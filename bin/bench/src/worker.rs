@@ -27,7 +27,7 @@ const LOAD_BATCH: u64 = 50;
 /// The number of workers per thread that load keys.
 const LOADERS: u32 = 16;
 
-/// The maximum number of attempts of a load request before the run fails.
+/// The run fails if a request that loads keys fails this many times.
 const LOAD_ATTEMPTS: u32 = 1_000;
 
 /// The pause after a failed request.
@@ -43,15 +43,15 @@ pub struct Control {
     pub go: AtomicBool,
     /// Set when the workers must start no more operations.
     pub stop: AtomicBool,
-    /// Keys that have been loaded.
+    /// The number of keys loaded so far.
     pub loaded: AtomicU64,
-    /// Operations of an open loop that were due and had not begun when it ended.
+    /// The number of operations that were due but had not started when an open loop ended.
     pub backlog: AtomicU64,
-    /// Changes of balances that were acknowledged, including those of the warm-up.
+    /// The number of acknowledged payments, including those of the warm-up.
     pub payments_acknowledged: AtomicU64,
-    /// Changes of balances that ended with an unknown outcome.
+    /// The number of payments that ended with an unknown outcome.
     pub payments_unknown: AtomicU64,
-    /// Threads whose last operation has ended.
+    /// The number of threads whose last operation has ended.
     pub threads_ended: AtomicU64,
 }
 
@@ -81,17 +81,17 @@ pub struct ThreadParts {
     pub plan: Plan,
     /// The keys that the thread uses.
     pub keys: Keys,
-    /// Their write histories.
+    /// The write histories of the thread's keys.
     pub ledger: Ledger,
     /// The source of all random choices.
     pub random: Random,
-    /// Operations per second; `None`: a closed loop.
+    /// The operations per second of an open loop, or `None` for a closed loop.
     pub rate: Option<f64>,
     /// How an open loop spaces its operations.
     pub arrivals: Arrivals,
-    /// Receives the results.
+    /// The tally in which the thread records its results.
     pub tally: Arc<SharedTally>,
-    /// Shared with the main thread.
+    /// The flags and counters that are shared with the main thread.
     pub control: Arc<Control>,
 }
 
@@ -104,7 +104,7 @@ pub struct Thread<T> {
     random: RefCell<Random>,
     rate: Option<f64>,
     arrivals: Arrivals,
-    /// Set once an open loop has started.
+    /// The schedule of an open loop; `None` until the loop has started.
     schedule: RefCell<Option<Schedule>>,
     tally: Arc<SharedTally>,
     control: Arc<Control>,
@@ -197,7 +197,7 @@ impl<T: Target> Thread<T> {
         (256 * 1024 / u64::from(self.plan.shape.values.bounds().1).max(1)).clamp(1, LOAD_BATCH)
     }
 
-    /// Runs the workers from `go` until `stop`, and waits for their last operations.
+    /// Runs the workers from the time `go` is set until `stop` is set, and waits for their last operations.
     pub async fn run(self: &Rc<Self>) {
         while !self.control.go.load(Ordering::Acquire) {
             self.target.sleep(POLL_INTERVAL).await;
@@ -441,8 +441,8 @@ impl<T: Target> Thread<T> {
         let most = u64::from(self.plan.scan_items);
         let items = self.random.borrow_mut().below(most) + 1;
         let start = self.plan.shape.key(self.number(position));
-        // Record expectations for this thread's keys in the range. Values of other threads are checked only for
-        // integrity.
+        // Record the oldest allowed write of each of this thread's keys in the range. Values of other threads are
+        // checked only for integrity.
         let expected: Vec<_> = (position..position + items)
             .map(|position| (position, self.ledger.borrow_mut().expect(position)))
             .collect();

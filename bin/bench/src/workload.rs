@@ -84,7 +84,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// All of them, in the order of their histograms.
+    /// All operations, in the order of their histograms.
     pub const ALL: [Self; 11] = [
         Self::Read,
         Self::Update,
@@ -99,7 +99,7 @@ impl Operation {
         Self::UpdateHotKey,
     ];
 
-    /// Its name in results.
+    /// The operation's name in the results.
     pub fn name(self) -> &'static str {
         match self {
             Self::Read => "get",
@@ -116,14 +116,14 @@ impl Operation {
         }
     }
 
-    /// Its index in [`Operation::ALL`].
+    /// The operation's index in [`Operation::ALL`].
     pub fn position(self) -> usize {
         self as usize
     }
 }
 
 impl Workload {
-    /// Its operations and their shares in percent, which add up to 100.
+    /// Returns the workload's operations and their shares in percent, which add up to 100.
     pub fn mix(self) -> &'static [(Operation, u64)] {
         use Operation::{Batch, BatchGet, Insert, Read, ReadModifyWrite, Scan, Swap, Transfer, Update};
         match self {
@@ -144,7 +144,7 @@ impl Workload {
         }
     }
 
-    /// Its default key distribution.
+    /// Returns the workload's default key distribution.
     pub fn distribution(self) -> Distribution {
         match self {
             Self::Put
@@ -165,7 +165,7 @@ impl Workload {
         }
     }
 
-    /// Which accounts it changes, if it is a payment workload.
+    /// Returns which accounts a payment workload changes, or `None` for other workloads.
     pub fn pattern(self) -> Option<Pattern> {
         match self {
             Self::Pay => Some(Pattern::Distinct),
@@ -190,7 +190,7 @@ impl Workload {
         }
     }
 
-    /// The next operation.
+    /// Picks the next operation at random, according to the mix.
     pub fn pick(self, random: &mut Random) -> Operation {
         let mix = self.mix();
         if let [(only, _)] = mix {
@@ -206,7 +206,7 @@ impl Workload {
         mix[0].0
     }
 
-    /// Its name on the command line.
+    /// The workload's name on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Put => "put",
@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn operations_are_picked_by_their_shares() {
+    fn operations_are_picked_in_proportion_to_their_shares() {
         for workload in Workload::value_variants() {
             assert_eq!(workload.mix().iter().map(|(_, share)| share).sum::<u64>(), 100);
             let typed = workload.to_possible_value().unwrap();

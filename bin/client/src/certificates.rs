@@ -51,7 +51,7 @@ pub struct Certificate {
     pub issuer: String,
     /// The certificate's purpose.
     pub role: Role,
-    /// The names and addresses for which it is valid.
+    /// The host names and addresses for which the certificate is valid.
     pub names: Vec<String>,
     /// The start of its validity, in seconds since 1970.
     pub from: u64,
@@ -63,10 +63,10 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// All certificates of a file, at least one.
+    /// Parses all certificates in a file. The result has at least one.
     ///
     /// # Errors
-    /// The file has no certificate, or a malformed one. The message is meant to follow the file's name.
+    /// The file has no certificate, or a malformed one. The caller should prefix the message with the file's name.
     pub fn all(file: &[u8]) -> Result<Vec<Self>, String> {
         let text = String::from_utf8_lossy(file);
         let blocks = text.split_inclusive(END).filter_map(|block| block.find(BEGIN).map(|at| &block[at..]));
@@ -74,7 +74,7 @@ impl Certificate {
         if found.is_empty() { Err("contains no certificate in PEM format".to_owned()) } else { Ok(found) }
     }
 
-    /// The contents of a file with these certificates.
+    /// Returns these certificates as the contents of a PEM file.
     pub fn pem_of(all: &[Self]) -> String {
         all.iter().map(|certificate| certificate.pem.as_str()).collect()
     }
@@ -123,7 +123,7 @@ impl Certificate {
     /// Whether `file` contains this certificate's private key.
     ///
     /// # Errors
-    /// The file has no key, or one of an unsupported type. The message is meant to follow the file's name.
+    /// The file has no key, or one of an unsupported type. The caller should prefix the message with the file's name.
     pub fn has_key(&self, file: &[u8]) -> Result<bool, String> {
         let key = PrivateKeyDer::from_pem_slice(file)
             .map_err(|error| {
@@ -158,8 +158,8 @@ fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
     names.map(|names| names.value.general_names.iter().filter_map(text).collect()).unwrap_or_default()
 }
 
-/// Validates the host names and addresses given with `flag` for node certificates. If a host includes a port, the text
-/// `port` is added to the error message.
+/// Validates the host names and addresses that `flag` gave for node certificates. `port` is advice that is appended to
+/// the error message if a host includes a port.
 ///
 /// # Errors
 /// A host is invalid or listed twice. The message is for the user.
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn file_may_hold_several_certificates() {
+    fn all_certificates_in_a_file_are_parsed() {
         let (a, b) = (generate(&[]).unwrap(), generate(&[]).unwrap());
         let text = format!("# The old one.\r\n{}# The new one.\n{}\n", a.ca_crt, b.ca_crt);
         let found = Certificate::all(text.as_bytes()).unwrap();

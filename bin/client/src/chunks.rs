@@ -1,4 +1,4 @@
-//! Writes many keys in chunks, and retries each chunk through node failures.
+//! Writes many keys in chunks, and retries each chunk if a node fails.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -38,8 +38,8 @@ pub(crate) fn put(
         .map_or(Ok(()), Err)
 }
 
-/// Deletes the keys, and counts those that existed. If a delete is found to be applied after an unknown outcome, its
-/// key counts as having existed.
+/// Deletes the keys, and counts those that existed. If a delete's outcome is unknown at first and later resolves to
+/// applied, its key counts as having existed.
 pub(crate) fn delete(client: &Client, keys: Vec<Bytes>, on_timeout: OnTimeout) -> ChunkResult {
     let existed = |outcome| matches!(outcome, OperationOutcome::Deleted { existed: true });
     let send = |keys: Vec<Bytes>| {
@@ -55,7 +55,7 @@ fn settle(client: &Client, errors: Vec<Error>) -> Vec<Result<u64, Error>> {
 }
 
 /// Whether the nodes can resolve the unknown outcome of a write. They cannot during an upgrade from an early release.
-/// Returns true if the feature version is unreadable.
+/// Assumes that they can if the feature version cannot be read.
 fn settles(client: &Client) -> bool {
     client.read_cluster(true).map_or(true, |state| state.feature >= Feature::Transactions.version())
 }
@@ -143,8 +143,8 @@ mod tests {
         Error::new(code, "")
     }
 
-    /// Writes "a" and "b"; the first outcome of "b" is unknown. From call number `reached` on, `settle` succeeds and
-    /// reports `applied`. Returns the result and the calls, in order.
+    /// Simulates writing "a" and "b", where the outcome of "b" is unknown at first. `settle` fails before its call
+    /// number `reached`, and from then on reports `applied`. Returns the result and the calls, in order.
     fn lost(reached: usize, applied: bool) -> (ChunkResult, Vec<String>) {
         let (calls, settle_calls) = (RefCell::new(Vec::new()), Cell::new(0));
         let send = |parts: Vec<&str>| {
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn write_is_resent_if_the_cluster_cannot_settle() {
+    fn write_is_resent_if_the_cluster_cannot_resolve_unknown_outcomes() {
         for (lost, complete) in [(1, true), (ATTEMPTS - 1, true), (ATTEMPTS, false)] {
             let sent = Cell::new(0);
             let send = |parts: Vec<&str>| {
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn explicit_timeout_allows_no_further_request() {
+    fn failed_chunk_is_not_retried_if_the_user_set_a_timeout() {
         for code in [ErrorCode::UnknownOutcome, ErrorCode::Unavailable] {
             let send = |_| vec![Ok(true), Err(error(ErrorCode::Unavailable)), Err(error(code))];
             let done = write(vec![1, 2, 3], OnTimeout::Fail, send, |_| panic!("settle"), || panic!("read"));

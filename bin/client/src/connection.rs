@@ -64,8 +64,8 @@ fn trimmed(text: &str) -> Result<String, String> {
     Ok(text.trim().to_owned())
 }
 
-/// The placeholder for an invalid `KRITA_PORT`. clap would reject the variable at once, but it is an error only if no
-/// flag gives the port.
+/// The placeholder for an invalid `KRITA_PORT`. clap would reject the variable at once, but an invalid variable is an
+/// error only if no flag gives the port.
 const INVALID_PORT: u16 = 0;
 
 #[derive(Clone)]
@@ -137,8 +137,8 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
 }
 
 impl ConnectionArguments {
-    /// Resolves the connection options: flags and environment variables first, then the named profile or the one in
-    /// `here`.
+    /// Resolves the connection options. Flags and environment variables take precedence over the profile, which is the
+    /// named one or else the one in the directory `here`.
     ///
     /// # Errors
     /// The named profile does not exist, or one of its files is unreadable.
@@ -166,8 +166,8 @@ impl ConnectionArguments {
         Ok(typed.or(found))
     }
 
-    /// Returns the host and the port. A port from a flag overrides one from a variable, even if it is part of a
-    /// `HOST:PORT`.
+    /// Returns the host and the port. A port from a flag overrides a port from an environment variable, even if a port
+    /// is given as part of `HOST:PORT`.
     fn host_and_port(
         &self,
         variable: impl Fn(&str) -> Option<String>,
@@ -266,7 +266,7 @@ impl Target {
         Ok(self.client.get_or_init(|| client))
     }
 
-    /// Returns the client for a command that waits, without connecting first. An outage therefore counts against the
+    /// Returns the client for a long-waiting command, without connecting first. An outage therefore counts against the
     /// command's own time limit, if it has one. If no node is reachable, a note is printed, because the address may be
     /// wrong.
     pub(crate) fn waiting_client(&self) -> Result<&Client, Failure> {
@@ -332,14 +332,14 @@ mod tests {
     }
 
     #[test]
-    fn timeouts_have_units() {
+    fn timeout_is_parsed_with_or_without_a_unit() {
         for (text, milliseconds) in [("10", 10_000), ("10s", 10_000), ("500ms", 500), ("2m", 120_000)] {
             assert_eq!(parse_timeout(text), Ok(Duration::from_millis(milliseconds)), "{text}");
         }
     }
 
     #[test]
-    fn values_are_trimmed() {
+    fn white_space_is_trimmed_from_connection_flags() {
         let words = ["test", "--port", " 9\n", "--token", "t\r\n", "--host", "h "];
         let read = Bare::try_parse_from(words).unwrap_or_else(|error| panic!("{error}")).connection;
         assert_eq!((read.port, read.token.as_deref(), read.host.as_deref()), (Some(9), Some("t"), Some("h")));
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_port_variable_fails_only_without_a_flag() {
+    fn invalid_port_variable_is_an_error_only_if_no_flag_gives_the_port() {
         let words = |port: Option<u16>| ConnectionArguments { port, ..parse("") };
         let variable = |_: &str| Some("many".to_owned());
         let error = words(Some(INVALID_PORT)).host_and_port(variable).unwrap_err().message().unwrap();

@@ -12,7 +12,7 @@ use crate::output::Printer;
 /// Prints the completions of a command for a shell.
 ///
 /// # Errors
-/// They cannot be written.
+/// The output cannot be written.
 pub fn completions(mut command: Command, shell: Shell, print: &mut Printer<'_>) -> Result<(), Failure> {
     let name = command.get_name().to_owned();
     let mut script = Vec::new();
@@ -31,7 +31,7 @@ pub fn completions(mut command: Command, shell: Shell, print: &mut Printer<'_>) 
 /// Writes the man pages of a command and of its subcommands into a folder.
 ///
 /// # Errors
-/// They cannot be written.
+/// A page cannot be written.
 pub fn manual(mut command: Command, folder: &Path, print: &mut Printer<'_>) -> Result<(), Failure> {
     command = command.disable_help_subcommand(true);
     command.build();

@@ -38,7 +38,7 @@ pub enum Failure {
     },
     /// A line of a script failed, and the later lines were not run.
     OfLine {
-        /// Its number, from 1.
+        /// The line's number, from 1.
         number: u64,
         /// Why it failed.
         failure: Box<Self>,
@@ -57,7 +57,7 @@ pub enum Failure {
     Exit {
         /// The exit code.
         code: u8,
-        /// The reason, unless the command has printed its own.
+        /// The message to print, or `None` if the command has printed its own.
         message: Option<String>,
     },
     /// Reading the input or writing the output failed.
@@ -65,7 +65,8 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// A syntax error in a flag or argument. Two more lines show its `text`, with a caret under the mistake.
+    /// Creates the failure for a syntax error in a flag or argument. Two extra lines of the message show `text`, with a
+    /// caret under the mistake.
     pub(crate) fn syntax(name: &str, text: &str, error: &kritaclient::json::Error) -> Self {
         Self::Usage(format!("invalid {name}: {}", error.annotate(text)))
     }
@@ -83,8 +84,8 @@ impl From<Error> for Failure {
 }
 
 impl Failure {
-    /// Converts an error that occurred before any request. Such an error concerns files or flags, and already includes
-    /// advice.
+    /// Converts an error that occurred before any request was sent. Such an error concerns files or flags, and already
+    /// includes advice.
     pub(crate) fn of_setup(error: Error) -> Self {
         match error {
             Error::Configuration(detail) => Self::Refused(detail.message),
@@ -145,7 +146,7 @@ pub fn finish(command: &str, result: Result<(), Failure>) -> ! {
             failure.exit_code()
         }
     };
-    // Returning from `main` would wait for a runtime that is still resolving a name.
+    // Exit directly, because returning from `main` would wait for any DNS lookup that the runtime is still running.
     std::process::exit(code.into())
 }
 
@@ -163,7 +164,7 @@ mod tests {
     use kritaclient::ErrorCode;
 
     #[test]
-    fn exit_codes_follow_the_table() {
+    fn each_failure_has_its_documented_exit_code() {
         for (failure, exit_code) in [
             (Failure::Krita(Error::new(ErrorCode::InvalidArgument, "")), 1),
             (Failure::Krita(Error::new(ErrorCode::WrongCluster, "")), 1),

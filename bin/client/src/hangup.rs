@@ -4,8 +4,8 @@
 
 use kritaclient::blocking::Client;
 
-/// Runs `wait`, and closes `client` if stdout loses its reader meanwhile. That ends the client's waits and watches.
-/// Returns `None` in that case.
+/// Runs `wait`. If the reader of stdout exits meanwhile, closes `client` to end its waits and watches, and returns
+/// `None`.
 #[cfg(unix)]
 pub(crate) fn until_hangup<T, E>(
     client: &Client,

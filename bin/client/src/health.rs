@@ -27,10 +27,10 @@ pub fn require_healthy(members: &[MemberHealth]) -> Result<(), Failure> {
     if all_healthy { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
-/// The released name of [`require_healthy`].
+/// An alias of [`require_healthy`], kept because it was part of a release.
 pub use self::require_healthy as judge;
 
-/// Fails if a member rejected the token or the client's configuration, with the first such error.
+/// Fails if a member rejected the token or the client's configuration. Returns the first such error.
 pub(crate) fn check_access(members: &[MemberHealth]) -> Result<(), Failure> {
     let mut errors = members.iter().filter_map(|member| member.status.as_ref().err());
     errors.find(|error| print::is_refusal(error)).map_or(Ok(()), |error| Err(error.clone().into()))
@@ -39,7 +39,8 @@ pub(crate) fn check_access(members: &[MemberHealth]) -> Result<(), Failure> {
 /// The health of the node at `--host`, or of all members, including unreachable ones.
 pub(crate) fn fetch_health(target: &Target, all: bool) -> Result<Vec<MemberHealth>, Failure> {
     let mut members = fetch_statuses(target, all)?;
-    // If only one node is checked, keep its problems with peers: they are the only sign that another node is down.
+    // If only one node is checked, keep the problems that it reports about its peers: they are the only sign that
+    // another node is down.
     if all {
         let lost: Vec<MemberHealth> =
             members.iter().filter(|member| is_unreachable(member)).cloned().collect();
@@ -52,7 +53,7 @@ fn is_unreachable(member: &MemberHealth) -> bool {
     member.status.as_ref().is_err_and(|error| !print::is_refusal(error))
 }
 
-/// Removes from a member's problems those that only say that a `lost` member is unreachable.
+/// Removes each of a member's problems that only says that a member in `lost` is unreachable.
 fn drop_problems_about(member: &mut MemberHealth, lost: &[MemberHealth]) {
     let Ok(status) = &mut member.status else { return };
     status.problems =
@@ -73,7 +74,8 @@ fn fetch_statuses(target: &Target, all: bool) -> Result<Vec<MemberHealth>, Failu
     }
 }
 
-/// Converts one node's response. Only unavailability is a health state; any other error fails the command.
+/// Converts one node's response to its health. An unavailable node is reported as unhealthy; any other error fails the
+/// command.
 fn member(
     address: &str,
     status: Result<kritaclient::v1::NodeStatusReply, Error>,

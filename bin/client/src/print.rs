@@ -27,7 +27,7 @@ impl ValueForm {
 /// Prints the version of a write.
 ///
 /// # Errors
-/// It cannot be written.
+/// The output cannot be written.
 pub fn written(print: &mut Printer<'_>, written: Written) -> io::Result<()> {
     if print.output() == Output::Raw {
         return Ok(());
@@ -41,7 +41,7 @@ pub fn written(print: &mut Printer<'_>, written: Written) -> io::Result<()> {
 /// Prints the result of an add: the sum, or the version if there is no sum.
 ///
 /// # Errors
-/// It cannot be written.
+/// The output cannot be written.
 pub fn added(print: &mut Printer<'_>, added: Added) -> io::Result<()> {
     match added.value {
         None => written(print, Written { version: added.version }),
@@ -55,7 +55,7 @@ pub fn added(print: &mut Printer<'_>, added: Added) -> io::Result<()> {
 /// Prints the result of a delete.
 ///
 /// # Errors
-/// It cannot be written.
+/// The output cannot be written.
 pub fn deleted(print: &mut Printer<'_>, deleted: Deleted) -> io::Result<()> {
     if print.output() == Output::Raw {
         return Ok(());
@@ -73,7 +73,7 @@ pub fn deleted(print: &mut Printer<'_>, deleted: Deleted) -> io::Result<()> {
 /// Prints what a write would do, for a dry run.
 ///
 /// # Errors
-/// It cannot be written.
+/// The output cannot be written.
 pub fn would(print: &mut Printer<'_>, what: &str, current_version: u64) -> io::Result<()> {
     let text = |out: &mut dyn Write| match current_version {
         0 => writeln!(out, "would {what}: the key is absent now"),
@@ -85,7 +85,7 @@ pub fn would(print: &mut Printer<'_>, what: &str, current_version: u64) -> io::R
 /// Prints a value that was read.
 ///
 /// # Errors
-/// It cannot be written.
+/// The output cannot be written.
 pub fn entry(print: &mut Printer<'_>, entry: &Record, form: ValueForm) -> io::Result<()> {
     if print.output() == Output::Raw {
         return print.bytes(&entry.value);
@@ -108,7 +108,7 @@ pub fn entry(print: &mut Printer<'_>, entry: &Record, form: ValueForm) -> io::Re
 /// Prints one key of a list, with its value unless `form` is `None`.
 ///
 /// # Errors
-/// It cannot be written.
+/// The output cannot be written.
 pub fn scanned(
     print: &mut Printer<'_>,
     key: &[u8],
@@ -167,7 +167,8 @@ pub(crate) fn insert_deadline(object: &mut Map<String, Value>, deadline: Option<
     }));
 }
 
-/// Ends a line of text. The deadline is appended only on a terminal, because scripts read the text as the value.
+/// Ends a line of text. The deadline is appended only on a terminal, because a script would read it as part of the
+/// value.
 fn end_line(out: &mut dyn Write, deadline: Option<Deadline>, style: Style) -> io::Result<()> {
     match deadline.filter(|_| style.is_terminal()) {
         Some(deadline) => {
@@ -204,7 +205,7 @@ pub(crate) fn bytes(out: &mut dyn Write, bytes: &[u8], style: Style) -> io::Resu
     Ok(())
 }
 
-/// Whether a member serves and has nothing to report.
+/// Whether a member is serving requests and reports no problems.
 pub fn is_healthy(member: &MemberHealth) -> bool {
     member
         .status
@@ -212,7 +213,8 @@ pub fn is_healthy(member: &MemberHealth) -> bool {
         .is_ok_and(|status| kritaclient::condition::is_serving(status) && status.problems.is_empty())
 }
 
-/// Whether a member rejected the token or the client's configuration. That says nothing about its health.
+/// Whether a member rejected the token or the client's configuration. Such an error says nothing about the member's
+/// health.
 pub fn is_refusal(error: &Error) -> bool {
     matches!(error, Error::Denied(_) | Error::Configuration(_))
 }
@@ -220,7 +222,7 @@ pub fn is_refusal(error: &Error) -> bool {
 /// Prints the health of each member.
 ///
 /// # Errors
-/// It cannot be written.
+/// The output cannot be written.
 pub fn health(print: &mut Printer<'_>, members: &[MemberHealth]) -> io::Result<()> {
     let style = print.style();
     print.result(
@@ -239,7 +241,7 @@ pub(crate) fn health_value(members: &[MemberHealth]) -> Value {
 /// Writes a member's health as one line, and one more for each problem.
 ///
 /// # Errors
-/// It cannot be written.
+/// The output cannot be written.
 pub fn health_text(out: &mut dyn Write, member: &MemberHealth, style: Style) -> io::Result<()> {
     let name = if member.node_id.is_empty() { "?" } else { &member.node_id };
     let name = style.strong(name);
@@ -329,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn values_print_in_each_form() {
+    fn values_are_printed_in_each_output_format() {
         let entry_of = |value: &'static [u8]| Record::new(value.to_vec().into(), 7);
         for (output, value, expected) in [
             (Output::Text, &b"v"[..], &b"v\n"[..]),
@@ -361,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn json_form_keeps_numbers_exact_and_other_values_as_bytes() {
+    fn json_form_preserves_numbers_and_prints_non_json_values_as_bytes() {
         let json = "{ \"n\": 9007199254740993.10 }\n";
         let text = |output, value: &'static str| {
             let record = Record::new(value.into(), 7);
@@ -374,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn json_values_in_a_yaml_list_read_back() {
+    fn json_values_round_trip_through_a_yaml_list() {
         let record = Record::new(r#"{"a":["NO",null]}"#.into(), 7);
         let yaml = printed(Output::Yaml, |print| {
             (0..2).try_for_each(|_| scanned(print, b"k", &record, Some(ValueForm::Json)))?;
@@ -402,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_members_appear_and_are_unhealthy() {
+    fn unreachable_members_are_listed_as_unhealthy() {
         let serving = v1::NodeStatusReply {
             state: "serving".to_owned(),
             shards_total: 64,
@@ -428,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_refuses_the_token_is_not_called_unhealthy() {
+    fn member_that_rejects_the_token_is_not_reported_as_unhealthy() {
         let refused = member(Err(Error::new(ErrorCode::Unauthenticated, "who are you")));
         let text = printed(Output::Text, |print| health(print, std::slice::from_ref(&refused)));
         assert!(!String::from_utf8(text).unwrap().contains("unhealthy"));

@@ -28,7 +28,7 @@ pub fn find(name: Option<&str>, here: &Path) -> Result<Profile, Failure> {
     Profile::of_folder(&folder).map_err(Failure::of_setup)
 }
 
-/// The krita.yaml of the profile that is named, or of `here`; `None` if it has none.
+/// Returns the path of the krita.yaml in the named profile, or else in `here`. Returns `None` if there is no such file.
 ///
 /// # Errors
 /// There is no such profile.
@@ -52,7 +52,7 @@ mod tests {
         "cluster_name: \"c\"\nport: 9001\npeers:\n  - address: \"a:1\"\n  - address: \"b:2\"\n";
 
     #[test]
-    fn directories_of_init_and_demo_are_profiles() {
+    fn directories_created_by_init_and_demo_load_as_profiles() {
         let here = std::env::temp_dir().join(format!("krita-cli-profile-{}", std::process::id()));
         let demo = here.join(DEMO_FOLDER);
         fs::create_dir_all(demo.join("node1")).unwrap();

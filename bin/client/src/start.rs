@@ -94,7 +94,7 @@ fn without_unset_variables(command: Command) -> Command {
 }
 
 /// Whether an environment variable counts as unset. An empty `KRITA_TOKEN` does not: it means "send no token". If it
-/// counted as unset, the profile's token would be sent, and with `--insecure` in plain text.
+/// counted as unset, the profile's token would be sent, even in plain text if `--insecure` is given.
 fn counts_as_unset(name: &str, text: &str) -> bool {
     name != "KRITA_TOKEN" && meant(name, text).is_none()
 }
@@ -105,7 +105,7 @@ fn log_to_stderr() {
         .with_env_filter(EnvFilter::from_default_env())
         .with_ansi(Style::of(&io::stderr()).has_colour())
         .with_writer(io::stderr)
-        // Otherwise a failed write to stderr would be reported on stderr, which panics.
+        // Do not log internal errors: a failed write to stderr would be reported on stderr, which panics.
         .log_internal_errors(false)
         .init();
 }

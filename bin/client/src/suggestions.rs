@@ -1,14 +1,15 @@
 //! Corrects the tips for an unknown command or flag.
 //!
-//! clap suggests any similar name, such as `get` for `set` or `drain` for `undrain`. Here a name from Redis or etcdctl
-//! gets the command that does the same, and any other name gets a suggestion only if it is a misspelling.
+//! clap suggests any similar name, such as `get` for `set` or `drain` for `undrain`. This module suggests the
+//! equivalent Krita command for a command of Redis or etcdctl. Any other name gets a suggestion only if it is a
+//! misspelling.
 
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{Command, Error};
 
-/// Maps commands of other tools, separated by spaces, to an example of the equivalent Krita command.
+/// A space-separated list of other tools' command names, and an example of the equivalent Krita command.
 type Equivalent = (&'static str, &'static str);
 
 const DATA: [Equivalent; 20] = [
@@ -122,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn every_example_parses() {
+    fn every_suggested_example_command_parses() {
         for (program, table) in [("kritaclient", &DATA[..]), ("kritactl", &CONTROL)] {
             for (_, example) in table {
                 assert_eq!(parse(&format!("{program} {example}")), Ok(()));
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn tip_names_the_command_that_does_the_same() {
+    fn unknown_command_suggests_the_equivalent_command() {
         for (line, tip) in [
             ("kritaclient set a 1", "use 'put', as in: put KEY VALUE"),
             ("kritaclient --port 1 SET a 1", "use 'put'"),

@@ -206,13 +206,13 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn the_command_lines_are_consistent() {
+    fn clap_definitions_are_valid() {
         Arguments::command().debug_assert();
         InitCommand::command().debug_assert();
     }
 
     #[test]
-    fn flags_become_keys() {
+    fn flags_are_converted_to_configuration_keys() {
         let line = "kritad --port 9 --insecure --set cores=2 --set log_level=a=debug";
         let arguments = Arguments::parse_from(line.split(' '));
         let keys = arguments.node.keys().unwrap();
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn subcommands_parse_and_conflict_with_node_flags() {
+    fn subcommands_parse_but_cannot_be_combined_with_node_flags() {
         let demo = Arguments::parse_from(["kritad", "demo", "--nodes", "1"]);
         assert!(matches!(demo.command, Some(Command::Demo(DemoArguments { nodes: Some(1), .. }))));
         for flag in ["--port", "--base-port"] {

@@ -80,7 +80,7 @@ pub(crate) fn start(settings: &Audit) -> Result<AuditLog, Failure> {
     Ok(AuditLog::new(Sink { records, counts }))
 }
 
-/// Opens or reopens the file in these settings. The returned function switches the log to it.
+/// Opens or reopens the file that these settings name. Calling the returned function switches the log to that file.
 ///
 /// # Errors
 /// As for [`start`].
@@ -192,7 +192,8 @@ impl RotatingFile {
         }
         let Some(length) = self.length else { return streams::write_all(&mut self.file, line.as_bytes()) };
         if let Err(error) = self.file.write_all(line.as_bytes()) {
-            // Remove a partial line, which would corrupt the next one. If that fails too, the next write probably will.
+            // Remove a partially written line, which would corrupt the next one. If the truncation fails, the next
+            // write will probably fail too.
             let _cut_off = self.file.set_len(length);
             return Err(error);
         }
@@ -226,7 +227,7 @@ impl RotatingFile {
             0 | 1 => ignore_missing(fs::remove_file(&self.path))?,
             _ => ignore_missing(fs::rename(&self.path, numbered(1)))?,
         }
-        // Remove the files beyond the limit. They exist if the limit has been lowered.
+        // Remove the files that are numbered above the limit. They exist if the limit has been lowered.
         for number in self.files_max.max(1).. {
             if fs::remove_file(numbered(number)).is_err() {
                 break;

@@ -80,7 +80,7 @@ impl VerifiedSet {
         Ok(Some(Self { path: folder.join(NODE_CERTIFICATE_FILE), files, verification }))
     }
 
-    /// Returns the contents of the files, in the form that the node takes.
+    /// Returns the contents of the certificate files, in the form that the node expects.
     pub(crate) fn files(&self) -> Certificates {
         self.files.clone()
     }
@@ -100,7 +100,7 @@ impl VerifiedSet {
         self.refuse(|defect| has_peers(config) && !defect.is_about_time())
     }
 
-    /// Fails if the set must not replace the running one.
+    /// Fails if a reload must not replace the running certificate set with this one.
     pub(crate) fn check_reload(&self, running: Option<&Self>) -> Result<(), Failure> {
         let is_tolerated = |defect: &Defect, running: &Self| match defect.is_about_time() {
             // An expired certificate must not block other changes, such as the first step of a CA replacement.
@@ -124,7 +124,7 @@ impl VerifiedSet {
             .find_map(|defect| if let Defect::NotYetValid(from) = defect { Some(*from) } else { None })
     }
 
-    /// Logs the defects and warnings of a set that is used despite them. [`Self::log_expiry`] logs the expiry.
+    /// Logs the defects and warnings of a set that the node uses anyway. [`Self::log_expiry`] logs the expiry.
     pub(crate) fn log_defects(&self) {
         let defects = self.defects().filter(|(defect, _)| !matches!(defect, Defect::Expired(_)));
         for message in defects.map(|(_, message)| message).chain(self.warnings()) {
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn reload_refuses_only_new_defects() {
+    fn reload_rejects_only_defects_that_the_running_certificates_lack() {
         let running = set("old", &[Defect::NoClientAuth]);
         assert!(set("new", &[Defect::NoClientAuth]).check_reload(Some(&running)).is_ok());
         assert!(set("new", &[Defect::BadSignature]).check_reload(Some(&running)).is_err());
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn expiry_is_logged_daily_before_and_hourly_after() {
+    fn warning_is_logged_daily_before_expiry_and_hourly_after_expiry() {
         let next = |now| set("any", &[]).log_expiry(now);
         assert_eq!([0, 70 * DAY_S, EXPIRES_AT - 1].map(next), [70 * DAY_S, 71 * DAY_S, EXPIRES_AT]);
         assert_eq!(next(EXPIRES_AT), EXPIRES_AT + HOUR_S);

@@ -15,9 +15,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The process group of a node, which decides whether the terminal's Ctrl-C reaches it.
 #[derive(Clone, Copy)]
 pub(crate) enum ProcessGroup {
-    /// The group of this command.
+    /// The node shares this command's process group.
     Shared,
-    /// A new group.
+    /// The node gets a new process group.
     Own,
 }
 
@@ -57,8 +57,8 @@ impl NodeProcess {
         for set in start.set {
             command.arg("--set").arg(set);
         }
-        // The caller's `KRITA_*` variables are meant for a single node or a client, and must not override these nodes'
-        // files.
+        // Remove the caller's `KRITA_*` variables. They are meant for a single node or a client, and must not override
+        // these nodes' configuration files.
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("KRITA_") {
                 command.env_remove(&name);
@@ -100,7 +100,7 @@ impl NodeProcess {
 impl Drop for NodeProcess {
     fn drop(&mut self) {
         if self.is_running() {
-            // It may have ended just now.
+            // Ignore errors, because the process may have just exited.
             let _gone = self.child.kill();
             let _gone = self.child.wait();
         }

@@ -30,7 +30,7 @@ const DEFAULT_PORT: u16 = 8080;
 const DEFAULT_DIRECTORY: &str = ".krita-demo";
 const LOADED_FILE: &str = "examples.loaded";
 
-/// How long the cluster may take to become healthy. It takes a second or two.
+/// How long to wait for the cluster to become healthy. That usually takes a second or two.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Two cores, so that the shards are spread over more than one.
@@ -323,7 +323,7 @@ pub(crate) fn command_line(command: &str) -> String {
     typed(command, &folder.join(command), std::env::split_paths(&path))
 }
 
-/// The bare name if PATH resolves it to `program`, and otherwise the path.
+/// Returns the bare command name if PATH resolves it to `program`, and otherwise the program's path.
 fn typed(command: &str, program: &Path, mut path: impl Iterator<Item = PathBuf>) -> String {
     let found = path.find_map(|place| Some(place.join(command)).filter(|it| it.is_file()));
     let real = |path: &Path| path.canonicalize().ok();
@@ -351,7 +351,7 @@ pub(crate) fn shown(path: &Path) -> String {
     if text.chars().all(plain) { text } else { format!("'{}'", text.replace('\'', "'\\''")) }
 }
 
-/// The end of a log, for a message.
+/// Returns the last lines of a log, for use in an error message.
 pub(crate) fn last_lines(path: &Path) -> String {
     let text = fs::read_to_string(path).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn demo_rejects_a_directory_with_other_nodes() {
+    fn demo_rejects_a_directory_with_nodes_of_another_cluster() {
         let folder = std::env::temp_dir().join(format!("krita-foreign-{}", std::process::id()));
         let file = folder.join("node1").join(CONFIG_FILE);
         fs::create_dir_all(file.parent().unwrap()).unwrap();

@@ -82,8 +82,8 @@ fn is_healthy(member: &MemberHealth) -> bool {
     })
 }
 
-/// Writes the example keys, and returns their total number. Existing keys are kept, because the cluster may have been
-/// used after an interrupted earlier run.
+/// Writes the example keys, and returns their total number. Existing keys are not overwritten, because the cluster may
+/// have been used since an earlier run was interrupted.
 pub(crate) fn load(client: &Client) -> Result<usize, Failure> {
     let pairs = pairs();
     let count = pairs.len();
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_are_1000_distinct_example_keys() {
+    fn example_data_has_1000_distinct_keys() {
         let keys: std::collections::BTreeSet<Bytes> = pairs().into_iter().map(|(key, _)| key).collect();
         assert_eq!(keys.len(), 1000);
     }

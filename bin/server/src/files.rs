@@ -21,8 +21,8 @@ pub const CONFIG_FILE: &str = "krita.yaml";
 /// The admin token's file, next to the configuration.
 pub const TOKEN_FILE: &str = "admin.token";
 
-/// Permanently removes a node's own files from its data directory, and leaves all others. The identity is removed
-/// first, so that a node cannot start as the old member with partly erased data.
+/// Permanently removes a node's own files from its data directory, and leaves all other files. The node's identity is
+/// removed first, so that the node cannot start as the old member with partly erased data.
 ///
 /// # Errors
 /// A file cannot be removed.
@@ -125,7 +125,8 @@ fn check_certificates(mut loaded: Loaded) -> Result<Loaded, ConfigError> {
             }
             loaded.warnings.extend(set.iter().flat_map(VerifiedSet::warnings));
         }
-        // This is only a warning: the configuration may be meant for another machine, or the key for another user.
+        // An unreadable file is only a warning: the configuration may be meant for another machine, or the key may
+        // belong to another user.
         Err(LoadError::Unreadable(reason)) => {
             loaded.warnings.push(format!("the certificates were not checked: {reason}"));
         }
@@ -156,7 +157,8 @@ fn load_and_validate(arguments: &NodeArguments) -> Result<Loaded, ConfigError> {
             || flags.iter().any(|(key, _)| key == "node_id");
     let mut loaded = load(&[]);
     let mut unreadable = Vec::new();
-    // The token file is only a fallback. If another source gives the token, the file is not read and may be unreadable.
+    // The token file is only a fallback. If another source gives the token, the file is not read, so it need not be
+    // readable.
     if !loaded.as_ref().is_ok_and(|loaded| loaded.config.token_digest.is_some()) {
         match read_text(&path.with_file_name(TOKEN_FILE)) {
             Ok(None) => {}
@@ -263,12 +265,13 @@ mod tests {
     }
 
     #[test]
-    fn token_file_is_only_a_fallback() {
+    fn token_file_is_read_only_if_no_other_source_gives_the_token() {
         let text = "cluster_name: c\nnode_id: n\ndata_directory: d\n";
         let digest = krita_node::auth::TokenDigest::of("t").to_hex();
         let with_digest = format!("{text}token_sha256: \"{digest}\"\n");
         let (folder, arguments) = folder("token", with_digest.as_bytes());
-        // Root can read a file with any mode, but not a symbolic link to itself.
+        // Make the file unreadable with a symbolic link that points to itself, because root can read a file with any
+        // mode.
         symlink(TOKEN_FILE, folder.join(TOKEN_FILE)).unwrap();
         assert!(load_config(&arguments).unwrap().config.token_digest.is_some());
         fs::write(folder.join(CONFIG_FILE), text).unwrap();

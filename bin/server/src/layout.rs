@@ -27,7 +27,7 @@ pub(crate) fn certificates(folder: &Path, hosts: &[String]) -> Result<bool, Fail
         check_names(&certs.join("node.crt"), hosts)?;
         return Ok(false);
     }
-    // `ca.key` is written first, so an interrupted run may have left only that.
+    // Check `ca.key` too: it is written first, so an interrupted run may have left only that file.
     if missing.len() < names.len() || certs.join("ca.key").exists() {
         return Err(Failure::new(format!(
             "{} is missing {}: restore the missing files, or move the directory away to generate new certificates",

@@ -93,7 +93,7 @@ fn document(
     let style = Style::of(&out);
     let mut print = Printer::new(&mut out, Output::Text, style);
     let made = make(Arguments::command(), &mut print).and(print.flush().map_err(Into::into));
-    // A failure without a message is a closed stdout, which is not an error.
+    // A failure without a message means that stdout was closed, which is not an error.
     made.or_else(|failure| failure.message().map_or(Ok(()), |message| Err(Failure::new(message))))
 }
 

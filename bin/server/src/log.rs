@@ -33,7 +33,7 @@ static FILTER: OnceLock<SetFilter> = OnceLock::new();
 
 enum Message {
     Line(Vec<u8>),
-    /// Switch to this destination.
+    /// Switch the log to this destination.
     SwitchTo(Box<dyn Write + Send>),
     Flush(SyncSender<()>),
 }
@@ -78,7 +78,7 @@ fn remember(set_filter: impl Fn(EnvFilter) -> Result<(), String> + Send + Sync +
 /// Opens or reopens the log file, and sets the level. `RUST_LOG` overrides `level`.
 ///
 /// # Errors
-/// As for [`start`]; nothing has changed then.
+/// As for [`start`]. After an error, the log's settings are unchanged.
 pub(crate) fn reconfigure(file: Option<&Path>, level: &str) -> Result<(), Failure> {
     let (Some(writer), Some(set_filter)) = (WRITER.get(), FILTER.get()) else { return Ok(()) };
     let filter = filter(level, std::env::var("RUST_LOG").ok().as_deref())?;
@@ -106,7 +106,7 @@ fn filter(level: &str, variable: Option<&str>) -> Result<EnvFilter, Failure> {
 
 /// Opens the log's destination, and returns whether it is a terminal.
 fn open(file: Option<&Path>) -> Result<(Box<dyn Write + Send>, bool), Failure> {
-    // Record the mode even without a file: a reload may add one after the node has changed its umask.
+    // Record the mode even if there is no log file, because a reload may add one after the node has changed its umask.
     let mode = *MODE.get_or_init(|| mode_under(readable::umask()));
     let Some(path) = file else { return Ok((Box::new(io::stderr()), io::stderr().is_terminal())) };
     if let Some(stream) = streams::standard_stream(path) {
@@ -165,7 +165,7 @@ fn write_lines(lines: &Receiver<Message>, mut out: Box<dyn Write + Send>, format
     }
 }
 
-/// Gives each event a writer.
+/// Creates a writer for each log event.
 struct Lines(SyncSender<Message>);
 
 impl<'a> MakeWriter<'a> for Lines {
@@ -176,7 +176,7 @@ impl<'a> MakeWriter<'a> for Lines {
     }
 }
 
-/// Queues one event, which the formatter passes in a single write.
+/// A writer that queues one log event. The formatter passes the whole event in a single write.
 struct Line<'a>(&'a SyncSender<Message>);
 
 impl Write for Line<'_> {

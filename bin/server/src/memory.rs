@@ -6,7 +6,7 @@ use std::path::{Component, Path, PathBuf};
 /// Where control groups are mounted.
 const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
 
-/// The memory from which the default budgets are derived, in bytes; `None` if it is unknown.
+/// Returns the memory size from which the default budgets are derived, in bytes; `None` if it is unknown.
 pub(crate) fn machine_bytes() -> Option<u64> {
     let machine = fs::read_to_string("/proc/meminfo").ok().as_deref().and_then(total_of);
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn lowest_limit_of_a_cgroup_and_its_ancestors_applies() {
+    fn memory_limit_is_the_lowest_among_a_cgroup_and_its_ancestors() {
         let root = std::env::temp_dir().join(format!("krita-control-groups-{}", std::process::id()));
         let write = |file: &str, text: &str| {
             let file = root.join(file);

@@ -269,7 +269,7 @@ fn warn_of_small_reserve(config: &Config) {
     }
 }
 
-/// The folder itself, or the nearest one above it that exists.
+/// Returns `path` if it exists, or else its nearest existing ancestor.
 fn existing_parent(path: &Path) -> PathBuf {
     let here = || PathBuf::from(".");
     let exists = |folder: &&Path| !folder.as_os_str().is_empty() && folder.is_dir();
@@ -285,7 +285,7 @@ struct PidFile {
 impl PidFile {
     fn write(&self) -> Result<(), Failure> {
         let Some(path) = &self.path else { return Ok(()) };
-        // A supervisor must be able to read it, whichever user it runs as.
+        // Make the pid file world-readable, because a supervisor may run as any user.
         readable::open(path, OpenOptions::new().write(true).truncate(true), 0o644)
             .and_then(|mut file| writeln!(file, "{}", std::process::id()))
             .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))?;

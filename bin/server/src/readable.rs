@@ -13,11 +13,11 @@ pub(crate) fn open(path: &Path, options: &OpenOptions, mode: u32) -> io::Result<
     }
     match options.clone().create_new(true).mode(0o600).open(path) {
         Ok(file) => {
-            // Some file systems have no modes.
+            // Ignore errors, because some file systems do not support modes.
             let _best_effort = file.set_permissions(Permissions::from_mode(mode));
             Ok(file)
         }
-        // Another process has just created it, or it is a symbolic link to a file that does not exist yet.
+        // Another process has just created the file, or the path is a symbolic link to a file that does not exist yet.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => options.clone().create(true).open(path),
         Err(error) => Err(error),
     }

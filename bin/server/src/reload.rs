@@ -45,7 +45,7 @@ struct Watcher {
     known: Contents,
     /// The certificates that the node uses.
     certificates: Option<VerifiedSet>,
-    /// When a certificate that was installed too early becomes valid, in seconds since 1970.
+    /// When to retry loading a certificate that is not valid yet: the start of its validity, in seconds since 1970.
     retry_at: Option<u64>,
     /// When to check next whether the certificates have expired or will soon, in seconds since 1970.
     log_expiry_at: u64,
@@ -96,8 +96,8 @@ impl Watcher {
                         Reload::Refused(reason) => Some(reason),
                     });
                 }
-                // Record the contents from before the load, so that a later change is noticed. If the certificate
-                // directory has changed, read its files now instead.
+                // Record the file contents as they were before the load, so that a later change is noticed. If the
+                // configuration now names another certificate directory, read the files again instead.
                 self.known =
                     if self.config.tls_cert_path == folder { contents.clone() } else { self.contents() };
                 // The node has stopped.
@@ -139,7 +139,7 @@ impl Watcher {
         }
     }
 
-    /// Loads and verifies the files. If they are valid, switches to the logs that they name.
+    /// Loads and verifies the files. If they are valid, switches to the log files that the new configuration names.
     fn load(&mut self) -> Result<(Config, Option<VerifiedSet>), Failure> {
         let loaded = load_config(&self.arguments)?;
         let certificates = VerifiedSet::load(&loaded.config, now())?;

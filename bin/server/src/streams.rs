@@ -8,8 +8,8 @@ use std::path::Path;
 
 use crate::wait;
 
-/// A duplicate of this process's standard output or error, if `path` is a symbolic link to it, as `/dev/stdout` is.
-/// Opening the link instead fails if the stream is a socket (journald) or another user's pipe (containers).
+/// Duplicates this process's standard output or error if `path` is a symbolic link to it, such as `/dev/stdout`.
+/// Opening the link would fail if the stream is a socket (journald) or another user's pipe (containers).
 pub(crate) fn standard_stream(path: &Path) -> Option<File> {
     let target = fs::metadata(path).ok().filter(|_| path.is_symlink())?;
     let streams = [io::stdout().as_fd().try_clone_to_owned(), io::stderr().as_fd().try_clone_to_owned()];
@@ -18,7 +18,8 @@ pub(crate) fn standard_stream(path: &Path) -> Option<File> {
     })
 }
 
-/// Whether `path` names an inherited descriptor, as `/dev/fd/3` does. It cannot be renamed, whatever it refers to.
+/// Whether `path` names an inherited file descriptor, such as `/dev/fd/3`. Such a path cannot be renamed, even if it
+/// refers to a regular file.
 pub(crate) fn is_descriptor(path: &Path) -> bool {
     path.parent().and_then(|parent| parent.canonicalize().ok()).is_some_and(|it| it.starts_with("/proc"))
 }

@@ -17,7 +17,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{Failure, wait};
 
-/// The variables through which systemd addresses its service. Child processes must not inherit them.
+/// The environment variables through which systemd communicates with the service. Child processes must not inherit
+/// them.
 pub(crate) const VARIABLES: [&str; 2] = [NOTIFY_SOCKET, RUNTIME_DIRECTORY];
 
 const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
@@ -30,8 +31,8 @@ const END: char = '\0';
 /// How long `kritad reload` waits for the result.
 const RELOAD_MAX: Duration = Duration::from_secs(30);
 
-/// Reports that the node has accepted its configuration and data directory, and listens. It may still lack a quorum:
-/// waiting for one would block the start of a cluster's first node. Does nothing outside systemd.
+/// Notifies systemd that the node has accepted its configuration and data directory, and is listening. The node may
+/// still lack a quorum: waiting for one would block the start of a cluster's first node. Does nothing outside systemd.
 pub(crate) fn notify_ready() {
     let Some(name) = std::env::var_os(NOTIFY_SOCKET).filter(|name| !name.is_empty()) else { return };
     let send = || {

@@ -28,7 +28,7 @@ use crate::wait;
 
 const DIRECTORY_PREFIX: &str = "krita-temporary-";
 
-/// One core, and just enough shards for transactions and watches to span several.
+/// One core, and just enough shards for transactions and watches to span several shards.
 const SETTINGS: &str = "cores: 1\nshards: 4\n";
 
 /// How long the command may take to exit after SIGTERM or SIGHUP before it is killed.
@@ -56,9 +56,9 @@ pub(crate) fn run(arguments: &DemoArguments) -> Result<ExitCode, Failure> {
     })?;
     let demo = Demo { directory: directory.path.clone(), ports };
     let token = demo.set_up(SETTINGS)?;
-    // Declared after the directory, so that the nodes are killed before it is deleted.
+    // `nodes` is declared after the directory, so that the nodes are killed before the directory is deleted.
     let mut nodes = Vec::new();
-    // Ctrl-C must not stop the nodes while the command still uses them.
+    // Give the nodes their own process groups, so that Ctrl-C does not stop them while the command still uses them.
     if demo.start(&mut nodes, ProcessGroup::Own, &token, &signals)?.is_none() {
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     }
@@ -86,7 +86,7 @@ fn report_ended_node(demo: &Demo, nodes: &mut [NodeProcess]) {
     }
 }
 
-/// Prints the variables for a shell, and waits for a signal.
+/// Prints the cluster's environment variables in shell syntax, and waits for a signal.
 fn serve(
     variables: &Variables,
     signals: &Signals,
@@ -134,7 +134,7 @@ fn run_command(
             None => kill_at.filter(|at| Instant::now() >= *at).map(|_| ProcessSignal::KILL),
         };
         if let Some(signal) = forwarded {
-            // The child has not been reaped, so its process ID is still its own.
+            // The child has not been reaped, so its process ID cannot have been reused.
             let _already_exiting = kill_process(Pid::from_child(&child), signal);
         }
         wait::pause();
@@ -205,8 +205,8 @@ impl Drop for TemporaryDirectory {
     }
 }
 
-/// Deletes a directory of this user, unless a process holds its lock. A directory without a token file is kept, because
-/// it may be new and not locked yet.
+/// Deletes a temporary directory that this user owns, unless a process holds its lock. A directory without a token file
+/// is kept, because it may be new and not locked yet.
 fn remove_if_abandoned(path: &Path) -> io::Result<()> {
     let metadata = fs::symlink_metadata(path)?;
     if !metadata.is_dir() || metadata.uid() != geteuid().as_raw() || !path.join(TOKEN_FILE).exists() {

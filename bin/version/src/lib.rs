@@ -3,5 +3,5 @@
 /// The output of `--version`: the release, the commit and its date, as in `0.2.0 (3be08e4f2a 2026-01-31)`.
 pub const VERSION: &str = env!("KRITA_VERSION");
 
-/// What a node reports to the cluster and in its metrics, as a semantic version: `0.2.0+3be08e4f2a`.
+/// The version that a node reports to the cluster and in its metrics, as a semantic version: `0.2.0+3be08e4f2a`.
 pub const SEMVER: &str = env!("KRITA_SEMVER");

@@ -9,7 +9,7 @@ use std::process::Command;
 use super::{Options, Target};
 use crate::servers::{Krita, Servers, check_port_free, spawn, wait_for};
 
-/// The ports reserved for each target, which is more than any of them needs.
+/// The number of ports reserved for each target. No target needs this many.
 const PORTS_EACH: u16 = 20;
 
 /// A running database of the comparison.
@@ -63,7 +63,7 @@ fn start_etcd(folder: &Path, program: &Path, port: u16) -> Result<Servers, Strin
         command.args(["--listen-client-urls", &client(number), "--advertise-client-urls", &client(number)]);
         command.args(["--listen-peer-urls", &peer(number), "--initial-advertise-peer-urls", &peer(number)]);
         command.args(["--initial-cluster", &all, "--initial-cluster-state", "new"]);
-        // etcd retains every version, so it would soon reach its default quota of 2 GiB.
+        // Raise the quota: etcd retains every version, so it would soon reach its default of 2 GiB.
         command.args(["--quota-backend-bytes", "8589934592", "--log-level", "error"]);
         let package = "; it is Debian's package etcd-server, or name it with --etcd";
         processes.push(spawn(&mut command, &folder.join(format!("n{number}")), package)?);

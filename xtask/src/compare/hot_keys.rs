@@ -1,5 +1,5 @@
-//! `cargo xtask compare --hot-keys`: payments to one merchant and other contended workloads, each as a ratio to its
-//! baseline from the same run.
+//! `cargo xtask compare --hot-keys`: measures payments to one merchant and other contended workloads. Reports each rate
+//! as a ratio to a baseline from the same run.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,7 +16,8 @@ const ACCOUNTS: u64 = 10_000;
 const SECONDS: u32 = 2;
 const ROUNDS_MAX: u32 = 3;
 
-/// The time limit. A round does not start if, at the previous round's duration, it would end after the limit.
+/// The time limit for all rounds. A round is skipped if it would exceed the limit, assuming that it takes as long as
+/// the previous one.
 const DURATION_MAX: Duration = Duration::from_secs(270);
 
 const ADD: &str = "add";
@@ -72,7 +73,8 @@ fn ratios() -> Vec<Ratio> {
     ratios.extend([
         // Contention slows etcd down, so its best rate may be at fewer clients.
         ratio("add, merchant / etcd's best", merchant, &[1, 4, CLIENTS].map(|it| etcd("pay-merchant", it))),
-        // Distinct accounts are roughly the upper bound for any etcd data model that works around the hot key.
+        // etcd's rate on distinct accounts is roughly the upper bound for any etcd data model that works around the hot
+        // key.
         ratio("add, merchant / etcd, distinct accounts", merchant, &[etcd("pay", CLIENTS)]),
         ratio("read-modify-write, merchant / one client", update("pay-merchant", CLIENTS), &one_client),
         ratio(

@@ -284,8 +284,8 @@ fn compare(root: &Path, options: &Options) -> Result<Vec<Row>, String> {
     Ok(rows)
 }
 
-/// Returns the runs for one operation and number of clients. Each is a cluster and the number of connections that the
-/// clients share.
+/// Returns the runs for one operation and number of clients. Each run is a cluster, with the number of connections that
+/// its clients share.
 fn turns<'a>(options: &Options, clusters: &'a [Cluster], clients: u32) -> Vec<(&'a Cluster, Option<u32>)> {
     let mut turns: Vec<_> = clusters.iter().map(|cluster| (cluster, options.connections)).collect();
     if let Some(shared) = options.also_shared.filter(|shared| *shared < clients) {

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_connections_get_a_row_of_their_own() {
+    fn runs_with_shared_connections_get_a_separate_row() {
         let mut rows = Vec::new();
         for connections in [None, Some(3), None, Some(3)] {
             add(&mut rows, Case { connections, ..case(Target::KritaGrpc) }, 100, &result(1.0, 0)).unwrap();

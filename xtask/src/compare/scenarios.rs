@@ -37,7 +37,7 @@ enum Run {
     Scenario(&'static str),
 }
 
-/// A name, a run, and the results to report.
+/// One benchmark case: its name, how to run it, and the names of the results to report.
 type Case = (&'static str, Run, &'static [&'static str]);
 
 const RATE: &[&str] = &["ops_per_second", "p99_us"];
@@ -130,7 +130,7 @@ impl Feature {
         }
     }
 
-    /// A case that runs once after all rounds, because it changes its cluster.
+    /// Returns the case that runs only once, after all rounds, because it changes its cluster.
     fn last_case(self) -> Option<(Target, Case)> {
         (self == Self::Sharding).then_some((Target::KritaAuto, ("split", Run::Scenario("split"), SPLIT)))
     }
@@ -143,7 +143,7 @@ impl Feature {
     }
 }
 
-/// One result of one case on one target, in every round.
+/// The values of one result in all rounds, for one case and one target.
 pub(super) struct Row {
     case: &'static str,
     result: &'static str,

@@ -126,7 +126,7 @@ pub(super) fn write_csv(path: &Path, all: &[Steady]) -> Result<(), String> {
         for (number, interval) in (0..).zip(&steady.intervals) {
             let second: u32 = number * INTERVAL_SECONDS;
             let Interval { per_second, p99_us, disk_bytes } = interval;
-            // Writing to a string does not fail.
+            // Writing to a string cannot fail.
             let _ = writeln!(
                 text,
                 "{operation},{clients},{target},{second},{per_second:.0},{p99_us:.0},{disk_bytes:.2}"
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interval_requires_a_rate_and_correct_reads() {
+    fn interval_is_rejected_if_it_lacks_a_rate_or_has_wrong_reads() {
         let result = |wrong: u64| json!({ "ops_per_second": 50.0, "p99_us": 7, "values_wrong": wrong });
         let interval = Interval::of(&result(0)).unwrap();
         assert_eq!((interval.per_second, interval.p99_us, interval.disk_bytes.is_nan()), (50.0, 7.0, true));

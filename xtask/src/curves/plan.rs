@@ -54,7 +54,8 @@ impl Setting {
         Duration::from_secs(self.shards / 15)
     }
 
-    /// The warm-up in seconds. It grows with the data, because a long load leaves background work.
+    /// The warm-up in seconds. It grows with the amount of data, because loading many keys leaves background work to
+    /// finish.
     pub(crate) fn warm_up(self) -> u64 {
         1 + self.keys / 1_000_000
     }
@@ -128,7 +129,7 @@ impl Curve {
     /// A point's position on the logarithmic x axis. Node counts grow linearly, so they are exponentiated to be evenly
     /// spaced.
     pub(crate) fn position(self, x: u64) -> f64 {
-        // Exact up to 2^53.
+        // The conversion is exact up to 2^53.
         let x = x as f64;
         if self == Self::Nodes { x.exp2() } else { x }
     }
@@ -176,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn curves_cover_their_ranges() {
+    fn each_curve_has_the_expected_endpoints_and_number_of_points() {
         let ends = |curve: Curve| {
             let points = curve.points(10_000_000);
             (points.len(), curve.label(points[0]), curve.label(points[points.len() - 1]))

@@ -4,7 +4,7 @@ use clap::ValueEnum;
 
 use super::plan::Curve;
 
-/// The operations measured at each point, in order. Puts come first, so that gets run on the state that they leave.
+/// The operations measured at each point, in order. Puts come first, so that gets run on the state that the puts leave.
 pub(crate) const OPERATIONS: [&str; 2] = ["put", "get"];
 
 /// The header line.

@@ -38,7 +38,7 @@ const REPLAY_BYTES_MAX: usize = 4 << 20;
 
 /// Opens Krita's engine on the executor of this thread.
 pub struct OpenKrita {
-    /// The core.
+    /// The runtime of this thread's core.
     pub runtime: GlommioRuntime,
 }
 
@@ -46,7 +46,7 @@ pub struct OpenKrita {
 pub struct KritaStore {
     store: krita_engine::Store<GlommioRuntime>,
     runtime: GlommioRuntime,
-    /// The last entry of each shard.
+    /// The index of each shard's last entry.
     last: Vec<Index>,
     is_ending: Rc<Cell<bool>>,
     has_ended: Rc<Cell<bool>>,

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::work::Put;
 
-/// Any error. It ends the measurement, and is printed.
+/// An error of any type. It ends the measurement, and is printed.
 pub type Failure = Box<dyn Error>;
 
 /// Which store.
@@ -55,7 +55,7 @@ impl StoreKind {
     }
 }
 
-/// The memory that a store may use, the same for each.
+/// The memory that a store may use. All stores get the same budget.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Budget {
     /// Bytes of cache for blocks and values.
@@ -66,7 +66,7 @@ pub struct Budget {
 
 /// Opens a store.
 pub trait Opener {
-    /// What it opens.
+    /// The type of store that this opener opens.
     type Store: Store;
 
     /// Opens or creates the store in `directory`. On return, recovery is complete.
@@ -78,7 +78,7 @@ pub trait Opener {
 
 /// An open store.
 pub trait Store {
-    /// Puts the whole batch; durable on return.
+    /// Writes the whole batch, and returns once it is durable.
     fn write(&mut self, batch: Vec<Put>) -> impl Future<Output = Result<(), Failure>>;
 
     /// The value of a key.

@@ -1,4 +1,4 @@
-//! What the scenarios need from a database, and the implementation for Krita.
+//! The database interface that the scenarios use, and its implementation for Krita.
 
 use std::time::Duration;
 
@@ -12,14 +12,15 @@ use crate::targets::on_tokio;
 
 /// A database with watches and locks.
 pub(crate) trait Database {
-    /// What a client needs before it can lock.
+    /// The state that a client needs before it can acquire a lock.
     type Session;
     /// A lock that is held.
     type Lock;
 
     async fn put(&self, client: u32, key: Bytes, value: Bytes) -> Result<(), Failure>;
 
-    /// Returns once the watch is established. Each item has the values of the puts in one message.
+    /// Starts a watch, and returns once it is established. Each item of the stream has the values of the puts in one
+    /// message.
     async fn watch(
         &self,
         client: u32,
@@ -35,7 +36,7 @@ pub(crate) trait Database {
     /// Acquires a lock and then abandons it, as a killed process would: the lock is neither renewed nor released.
     async fn lock_and_die(&self, key: Bytes, ttl: Duration) -> Result<(), Failure>;
 
-    /// The client, if this is Krita.
+    /// Returns the Krita client, or `None` for another database.
     fn krita(&self) -> Option<&Client> {
         None
     }

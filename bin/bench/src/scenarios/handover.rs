@@ -30,7 +30,7 @@ pub(super) struct Options {
 enum State {
     Unused,
     Held,
-    /// The holder began to release it at this time.
+    /// The holder began to release the lock at this time.
     Released(Instant),
 }
 

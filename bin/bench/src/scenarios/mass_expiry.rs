@@ -9,7 +9,7 @@ use super::probes::{self, PERIOD};
 use super::{Results, fresh_prefix};
 use crate::Failure;
 
-/// The keys count as reclaimed once the indexes hold no more than this share of them.
+/// The expired keys count as reclaimed once the indexes hold no more than this fraction of them.
 const RECLAIMED_SHARE: f64 = 0.05;
 const RECLAIM_TIME_MAX: Duration = Duration::from_secs(600);
 
@@ -27,7 +27,7 @@ pub(super) struct Options {
     after: u64,
 }
 
-/// The storage of all nodes.
+/// The storage usage of all nodes.
 #[derive(Clone, Copy, Default)]
 struct Usage {
     keys: f64,

@@ -87,7 +87,7 @@ enum System {
     Etcd,
 }
 
-/// Results by name. A name ends with its unit.
+/// Results by name. Each name ends with the result's unit.
 type Results = Vec<(&'static str, f64)>;
 
 /// Whether the first word of a command line names a scenario, and not a workload.
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn command_line_is_consistent() {
+    fn clap_definition_is_valid() {
         <Arguments as clap::CommandFactory>::command().debug_assert();
     }
 

@@ -1,4 +1,4 @@
-//! A light, steady load that shows how much other work delays requests, and the bulk load that precedes it.
+//! A light, steady load that shows how much other work delays requests. Also the bulk load of keys that runs first.
 
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
@@ -43,7 +43,7 @@ pub(super) async fn wait_until(due: Instant) -> Instant {
     Instant::now()
 }
 
-/// Runs the steady load for one period.
+/// Runs the steady load for one period, and returns its p99 latency in milliseconds.
 pub(super) async fn p99_ms(client: &Client, prefix: &str) -> Result<f64, Failure> {
     let (start, latencies) = (Instant::now(), RefCell::new(Latencies::default()));
     let probe = async |probe: u32| {

@@ -84,7 +84,7 @@ impl Documents<'_> {
         Query::prefix(self.prefix.clone())
     }
 
-    /// Spreads consecutive samples over all documents.
+    /// Maps a sample number to a document number, so that consecutive samples are spread over all documents.
     fn scattered(&self, sample: u64) -> u64 {
         sample.wrapping_mul(0x9e37_79b9_7f4a_7c15) % self.count
     }
@@ -133,7 +133,7 @@ impl Documents<'_> {
         Ok(vec![("filter_seconds", filtered.as_secs_f64()), ("count_seconds", began.elapsed().as_secs_f64())])
     }
 
-    /// Measures the latency of other requests, with and without a concurrent query that repeats and matches nothing.
+    /// Measures the latency of other requests, with and without a background loop of queries that match nothing.
     async fn interference(&self) -> Result<Results, Failure> {
         let (probed, mut pages) = (fresh_prefix("probe")?, Latencies::default());
         let alone = probes::p99_ms(self.client, &probed).await?;
@@ -162,8 +162,8 @@ impl Documents<'_> {
         ])
     }
 
-    /// Measures the servers' CPU time per put in two cases: the prefix has no index, and the put changes an indexed
-    /// field.
+    /// Measures the servers' CPU time per put in two cases: when the prefix has no index, and when the put changes an
+    /// indexed field.
     async fn put_costs(&self, servers: &Servers) -> Result<Results, Failure> {
         let plain = Documents { prefix: fresh_prefix("plain")?, ..*self };
         let mut totals = [Duration::ZERO; 2];
@@ -189,7 +189,7 @@ impl Documents<'_> {
     }
 }
 
-/// Returns a unique address whose order is unrelated to that of the keys.
+/// Returns a unique email address. The addresses sort in an order that is unrelated to that of the keys.
 fn email(number: u64, revision: u64) -> String {
     format!("{:08x}.{revision}@example.org", (number as u32).wrapping_mul(0x9e37_79b1))
 }
@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_are_json_of_the_stated_size() {
+    fn generated_documents_are_json_of_the_expected_size() {
         for number in [0, 99_999_999] {
             let bytes = document(number, 3);
             let parsed: serde_json::Value = serde_json::from_slice(&bytes).unwrap();

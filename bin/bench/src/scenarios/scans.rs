@@ -31,14 +31,14 @@ pub(super) struct Options {
     scans: u32,
 }
 
-/// Scans of one prefix, one at a time.
+/// A series of scans of one prefix, which run one at a time.
 struct Series {
     prefix: String,
     scans: u32,
     servers: Servers,
 }
 
-/// The median latency of a scan, and its mean CPU time on the servers if their processes are known.
+/// The median latency of a scan. Also the servers' mean CPU time per scan, if their process ids are known.
 struct Cost {
     p50_ms: f64,
     cpu_us: Option<f64>,

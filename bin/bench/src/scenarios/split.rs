@@ -45,14 +45,14 @@ pub(super) struct Options {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Normal,
-    /// Lasts from the split request until the shard map changes.
+    /// The phase from the split request until the shard map changes.
     Copying,
-    /// Lasts from the change of the shard map until the job ends.
+    /// The phase from the change of the shard map until the job ends.
     Purging,
     Done,
 }
 
-/// The puts, and their latencies by the phase in which they ended.
+/// The put workload. It records each put's latency under the phase in which the put ended.
 struct Puts<'a> {
     client: &'a Client,
     prefix: String,

@@ -1,6 +1,6 @@
 //! The `watch` scenario: writers put numbered values under a prefix while watchers follow it.
 //!
-//! The first watcher's events give the latency, and it must receive every acknowledged put exactly once.
+//! Latency is measured at the first watcher, which must receive every acknowledged put exactly once.
 
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
@@ -41,7 +41,7 @@ pub(super) struct Options {
     seconds: u64,
 }
 
-/// The times of one put.
+/// When one put was sent, acknowledged and delivered.
 struct Put {
     sent: Instant,
     acknowledged: Option<Instant>,
@@ -50,7 +50,7 @@ struct Put {
 
 #[derive(Default)]
 struct Timeline {
-    /// Indexed by the number in the value.
+    /// All puts, indexed by the number that each one stores in its value.
     puts: Vec<Put>,
     acknowledged: usize,
     /// `delivered` counts the first watcher's events, and `events` counts those of all watchers.
@@ -58,7 +58,7 @@ struct Timeline {
     events: usize,
 }
 
-/// The counters at one time.
+/// A snapshot of the counters.
 struct Reading {
     at: Instant,
     started: usize,
@@ -167,7 +167,7 @@ async fn put_next(
     Ok(())
 }
 
-/// Counts a watcher's events until it fails.
+/// Counts a watcher's events until its watch fails.
 async fn follow(
     watcher: usize,
     mut watch: LocalBoxStream<'static, Result<Vec<Bytes>, Failure>>,

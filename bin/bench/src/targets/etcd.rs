@@ -82,8 +82,7 @@ struct ResponseOp {
     range: Option<RangeResponse>,
 }
 
-/// A condition on a key's last revision. `result` 0 means "equal", and `target` 2 selects the revision of the last
-/// change.
+/// A condition on the revision of a key's last change. `result` 0 means "equal", and `target` 2 selects that revision.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Compare {
     #[prost(int32, tag = "1")]
@@ -121,7 +120,7 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Connects. Plain text only.
+    /// Connects to the nodes. TLS is not supported.
     ///
     /// # Errors
     /// A node cannot be reached.

@@ -28,7 +28,7 @@ pub struct KritaGrpc {
 }
 
 impl KritaGrpc {
-    /// Connects.
+    /// Connects to the nodes.
     ///
     /// # Errors
     /// A node cannot be reached, or the token contains characters that are not valid in an HTTP header.
@@ -263,7 +263,8 @@ fn failed(status: &Status) -> Failed {
     Failed { problem: problem(status), is_retryable }
 }
 
-/// Converts an error. Only a few codes prove that a write was not applied; a broken stream, for example, does not.
+/// Converts a gRPC status to a problem. Only a few codes prove that a write was not applied; a broken stream, for
+/// example, does not.
 fn problem(status: &Status) -> Problem {
     let is_known = matches!(
         status.code(),

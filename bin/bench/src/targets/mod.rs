@@ -66,8 +66,8 @@ impl ClientSettings {
         }
     }
 
-    /// Returns the address for a connection, round-robin. Callers add their thread's number, to start at different
-    /// nodes.
+    /// Returns the node address for a connection, in round-robin order. Callers add their thread's number to `number`,
+    /// so that threads start at different nodes.
     fn node(&self, number: usize) -> &str {
         &self.nodes[number % self.nodes.len()]
     }
@@ -76,7 +76,7 @@ impl ClientSettings {
 /// How long one request may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long connecting may take: with many clients the handshakes queue up.
+/// How long connecting may take. With many clients, the handshakes queue up.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Fails a request that takes longer than [`REQUEST_TIMEOUT`].

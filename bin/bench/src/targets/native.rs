@@ -52,7 +52,7 @@ struct Group {
 /// The state of one connection of a group.
 enum Slot {
     Open(Rc<Link>),
-    /// A worker is connecting it.
+    /// A worker is opening the connection.
     Connecting,
     Empty,
 }
@@ -192,7 +192,7 @@ impl Native {
             }
             Err(_) => {
                 *group.slots[slot].borrow_mut() = Slot::Empty;
-                // The retry goes to another node, which knows the new leader.
+                // Mark the node as failed, so that the retry goes to another node, which knows the new leader.
                 self.topology.borrow_mut().failed(group.destination.node_number, self.now());
                 self.by_shard.borrow_mut().clear();
                 Err(Problem::refused("NOT_CONNECTED"))
@@ -531,7 +531,7 @@ pub(super) fn unchanged(found: Option<&Found>) -> v1::Condition {
     v1::Condition { condition: Some(v1::condition::Condition::IfVersion(version)) }
 }
 
-/// Returns one add per posting. If there is only one, it requests the new balance, as the client library's `add` does.
+/// Returns one add per posting. A single add also requests the new balance, as the client library's `add` does.
 pub(super) fn add_operations(postings: &[Posting]) -> Vec<v1::Operation> {
     let return_value = postings.len() == 1;
     let adds = postings.iter().cloned().map(|Posting { key, delta, at_least }| v1::OperationAdd {

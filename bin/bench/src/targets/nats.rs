@@ -19,7 +19,7 @@ use crate::target::{Found, Problem, Reply, Request, Target};
 /// The name of the stream, and the prefix of its subjects.
 const STREAM: &str = "bench";
 
-/// One connection, and its handle of the stream.
+/// One connection, and its handle to the JetStream stream.
 struct Link {
     context: Context,
     stream: Stream,
@@ -31,7 +31,7 @@ pub struct Nats {
 }
 
 impl Nats {
-    /// Connects, and creates the stream if it does not exist. Plain text only.
+    /// Connects, and creates the stream if it does not exist. TLS is not supported.
     ///
     /// # Errors
     /// A node cannot be reached, or the stream cannot be created.

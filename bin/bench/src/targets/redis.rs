@@ -11,7 +11,7 @@ use super::{CONNECT_TIMEOUT, ClientSettings, REQUEST_TIMEOUT};
 use crate::Failure;
 use crate::target::{Found, Problem, Reply, Request, Target};
 
-/// Compare-and-swap as a Lua script, which Redis runs atomically. Redis has no such command.
+/// Compare-and-swap as a Lua script, which Redis runs atomically. Redis has no compare-and-swap command.
 const SWAP: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then redis.call('SET', KEYS[1], ARGV[2]) return 1 end \
                     return 0";
 
@@ -22,7 +22,7 @@ pub struct Redis {
 }
 
 impl Redis {
-    /// Connects. Plain text only.
+    /// Connects to the server. TLS is not supported.
     ///
     /// # Errors
     /// The server cannot be reached.
@@ -51,7 +51,7 @@ fn problem(error: RedisError) -> Problem {
     Problem { name, is_unknown: error.is_timeout() || error.is_io_error() || error.is_connection_dropped() }
 }
 
-/// Bytes as an argument of a command.
+/// Converts bytes to an argument of a Redis command.
 fn argument(bytes: &Bytes) -> impl ToRedisArgs + '_ {
     &bytes[..]
 }

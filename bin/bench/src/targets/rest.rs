@@ -35,7 +35,7 @@ pub struct KritaRest {
     settings: ClientSettings,
     thread: usize,
     tls: Option<Arc<ClientConfig>>,
-    /// Indexed by worker. An entry is `None` while its request is in flight, and after a connection error.
+    /// One connection per worker. An entry is `None` while its request is in flight, and after a connection error.
     senders: RefCell<Vec<Option<Sender>>>,
     retries: SafeRetries,
 }
@@ -308,7 +308,7 @@ impl KritaRest {
 async fn start<S: AsyncRead + AsyncWrite + Unpin + 'static>(stream: S) -> Result<Sender, String> {
     let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
     tokio::task::spawn_local(async move {
-        // A pending request receives the error too.
+        // The connection's error can be ignored here, because a pending request receives it too.
         let _ended = connection.await;
     });
     Ok(sender)

@@ -1,5 +1,6 @@
-//! Retries of the native target. The client library's state machine decides, so the benchmark sees what an
-//! application would: a leader handover adds latency, and only a request that finally fails counts as an error.
+//! Retries requests over the native protocol. The client library's state machine decides when to retry, so the
+//! benchmark behaves like an application: a leader handover adds latency, and only a request that finally fails counts
+//! as an error.
 
 use kritaclient::core::Moment;
 use kritaclient::core::call::{Attempt, Call, CallKind, Next, Retry};
@@ -9,10 +10,10 @@ use kritaclient::{Error, ErrorCode, RetryPolicy};
 use super::REQUEST_TIMEOUT;
 use crate::target::Problem;
 
-/// The server's response or error, or the reason why there is neither.
+/// The server's response or error. The outer error says why the server returned neither.
 pub(super) type Outcome = Result<Result<Response, ServerError>, Problem>;
 
-/// What follows an attempt.
+/// The next step after an attempt.
 #[derive(PartialEq, Debug)]
 pub(super) enum Step {
     /// The request has ended with this outcome.
@@ -38,12 +39,12 @@ impl Retries {
         now >= self.call.deadline()
     }
 
-    /// The server-side timeout of the next attempt. Never 0, which would mean the server's default.
+    /// The server-side timeout of the next attempt. It is never 0, because 0 selects the server's default.
     pub(super) fn remaining_ms(&self, now: Moment) -> u32 {
         u32::try_from(self.call.deadline().since(now)).unwrap_or(u32::MAX).max(1)
     }
 
-    /// Fails a request that no single shard can serve any more; see [`Call::check_route`].
+    /// Fails a request whose keys no longer belong to a single shard; see [`Call::check_route`].
     pub(super) fn check_route(&self, is_divided: impl FnOnce() -> bool) -> Result<(), Problem> {
         self.call.check_route(is_divided).map_err(|error| match error {
             Error::UnknownOutcome(detail) => Problem::unknown(detail.code.name()),
@@ -51,7 +52,7 @@ impl Retries {
         })
     }
 
-    /// Decides what follows an attempt with this outcome. `random` supplies the jitter.
+    /// Decides the next step after an attempt with this outcome. `random` supplies the jitter.
     pub(super) fn after(&mut self, outcome: Outcome, now: Moment, random: impl FnOnce() -> u64) -> Step {
         let attempt = match &outcome {
             Ok(Ok(_)) => return Step::Done(outcome),
@@ -83,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_handover_is_retried_until_the_deadline() {
+    fn request_is_retried_during_a_leader_handover_until_its_deadline() {
         let mut retries = Retries::new(WRITE, Moment(0));
         for code in [ErrorCode::NotLeader, ErrorCode::Unavailable] {
             assert!(matches!(retries.after(Ok(Err(refused(code))), Moment(1), || 0), Step::Retry(_)));
@@ -99,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_write_stays_unknown_after_a_refused_retry() {
+    fn write_outcome_stays_unknown_if_its_retry_is_refused() {
         let mut retries = Retries::new(WRITE, Moment(0));
         assert!(matches!(retries.after(Err(Problem::unknown("LOST")), Moment(1), || 0), Step::Retry(_)));
         let last = retries.after(Ok(Err(refused(ErrorCode::Unavailable))), Moment(60_000), || 0);

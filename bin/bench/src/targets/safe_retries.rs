@@ -9,8 +9,8 @@ use super::ClientSettings;
 use crate::Failure;
 use crate::target::Problem;
 
-/// How long after it is sent a write may register its session. This exceeds the request timeout, and is below the
-/// node's limit of 30 s.
+/// A write may register its session for this long after the write was sent. This exceeds the request timeout, and is
+/// below the node's limit of 30 s.
 const REGISTRATION_MS: u64 = 15_000;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
@@ -56,7 +56,7 @@ impl SafeRetries {
             session: self.first_session + u64::from(worker),
             sequence,
             lowest_unacknowledged: sequence,
-            // Any write may be the session's first on its shard.
+            // Every write may register the session, because any write can be the session's first on its shard.
             register_until_ms: log_time_ms + learned_at.elapsed().as_millis() as u64 + REGISTRATION_MS,
             coordinate_by_key: true,
         };

@@ -1,4 +1,4 @@
-//! The payment workloads on one thread: it performs payments, and the first thread also loads and reads all accounts.
+//! The payment workloads. Each thread performs payments, and the first thread also loads and reads all accounts.
 
 use std::sync::atomic::Ordering;
 
@@ -83,7 +83,7 @@ impl<T: Target> Thread<T> {
         Err(problem)
     }
 
-    /// Overwrites one key that all threads share, as the baseline for adds to one key.
+    /// Overwrites one key that all threads share. This is the baseline against which adds to one key are compared.
     pub(super) async fn put_hot_key(&self, worker: u32) -> Result<(), Problem> {
         let value = self.plan.shape.value(0, self.random.borrow_mut().draw());
         self.target.perform(worker, Request::Put { key: "hot-key".into(), value }).await.map(drop)

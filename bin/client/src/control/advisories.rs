@@ -1,5 +1,5 @@
-//! The part of `kritactl status` that concerns the whole cluster: waiting splits, old clients and the replication
-//! factor. These advisories do not make a node unhealthy.
+//! The part of `kritactl status` that concerns the whole cluster: splits that are waiting, old clients and the
+//! replication factor. These advisories do not make a node unhealthy.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -40,7 +40,7 @@ impl<'a> Advisories<'a> {
         }
     }
 
-    /// Writes nothing if there is nothing to report.
+    /// Writes the advisories as text, or nothing if there are none.
     pub(super) fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
         if let Some((factor, target)) = self.low_factor {
             writeln!(out, "the replication factor is {factor}, below its target of {target}")?;
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn single_replicas_are_reported_if_there_are_other_nodes() {
+    fn unreplicated_shards_are_reported_if_the_cluster_has_several_nodes() {
         let member = |node_number| {
             let status = v1::NodeStatusReply {
                 replication_factor: 1,
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_needs_attention_is_reported() {
+    fn advisories_are_printed_only_if_the_cluster_needs_attention() {
         let healthy =
             v1::NodeStatusReply { replication_factor: 3, replication_factor_target: 3, ..Default::default() };
         assert_eq!(text(healthy.clone()), "");

@@ -133,7 +133,7 @@ fn member_state(member: &v1::MetaMember) -> &'static str {
     }
 }
 
-/// Commands every member to erase its data.
+/// Tells every member to erase its data.
 pub(super) fn destroy(
     target: &Target,
     name: Option<&str>,

@@ -1,5 +1,5 @@
 //! Commands that change membership, placement or settings, such as `kritactl node drain`. The leader of shard 0 applies
-//! each change. A long one becomes a job, which `kritactl job` shows.
+//! each change. A long-running change becomes a job, which `kritactl job` shows.
 
 use kritaclient::admin::{SETTINGS, SettingRow, find_member, member_name, node_of_replica};
 use kritaclient::blocking::Client;
@@ -50,7 +50,8 @@ fn dry_run_change(client: &Client, change: Trial) -> Result<(), Error> {
     }
 }
 
-/// Compatibility: whether the error comes from a release that does not support trial changes. Only the text shows this.
+/// Whether the error comes from an older release that does not support trial changes. Only the error's message
+/// identifies this case.
 fn is_trial_unsupported(error: &Error) -> bool {
     let rejection = "the change is empty or not known to this node";
     matches!(error, Error::InvalidRequest(detail) if detail.message == rejection)
@@ -256,7 +257,7 @@ fn check_value(row: &SettingRow, value: u64) -> Result<(), Error> {
     Err(Error::new(ErrorCode::InvalidArgument, message))
 }
 
-/// Prints what changing a setting to `value` deletes or puts at risk.
+/// Prints a warning about what would be deleted or put at risk if the setting changed to `value`.
 pub(super) fn warn(row: &SettingRow, value: u64, state: &v1::MetaSnapshot) {
     row.warnings(value, state).iter().for_each(|warning| note::say(format_args!("warning: {warning}")));
 }
@@ -327,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_are_counted_without_the_meta_group() {
+    fn replica_count_excludes_the_meta_group() {
         assert_eq!([1, 2, 3].map(|number| replicas_on(&state(), number)), [1, 1, 0]);
     }
 
@@ -353,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn release_without_trials_is_recognized_by_its_error() {
+    fn missing_support_for_trial_changes_is_detected_from_the_error() {
         for (code, message, is_excused) in [
             (ErrorCode::InvalidArgument, "the change is empty or not known to this node", true),
             (ErrorCode::InvalidArgument, "the others cannot hold 3 replicas of each shard", false),

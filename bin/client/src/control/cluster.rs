@@ -84,7 +84,7 @@ pub(super) fn verify(target: &Target, shard: Option<u32>, print: &mut Printer<'_
         status.members.iter().map(|member| (member.node_number, member.node_id.as_str())).collect();
     let shards = match shard {
         Some(shard) => vec![shard],
-        // A shard without a hash range is about to be filled or removed, and has no data of its own.
+        // Skip shards without a hash range: such a shard is about to be filled or removed, and has no data of its own.
         None => status.hash_ranges().into_keys().collect(),
     };
     let verified = client.verify_all(shards.clone());
@@ -136,7 +136,7 @@ fn verified_text(
         Err(error) => return writeln!(out, "shard {shard}  not compared: {error}"),
     };
     let word = match verdict(reply) {
-        // Print nothing for an equal shard, so that the problems stand out.
+        // Print nothing for a shard whose replicas are equal, so that the problems stand out.
         Verdict::Equal => return Ok(()),
         Verdict::Partial => style.doubtful("partly compared"),
         Verdict::Different => style.bad("DIFFERENT"),
@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shard_is_equal_only_if_all_replicas_report_the_same_hash() {
+    fn shard_passes_verification_only_if_all_replicas_report_the_same_hash() {
         let reply = |hashes: &[Option<u64>]| {
             let replicas = (1..).zip(hashes).map(|(node_number, hash)| v1::ReplicaHash {
                 node_number,

@@ -17,7 +17,7 @@ use crate::progress::Progress;
 /// A node compacts in the background and sends no notification, so the command polls its status.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How many polls in a row may find the node unavailable: a busy node can miss one.
+/// How many consecutive polls may find the node unavailable. A busy node can miss a poll.
 const POLL_FAILURES_MAX: u32 = 10;
 
 const HELP: &str = "\
@@ -118,8 +118,8 @@ fn compact(client: &Client, address: &str, shard: Option<u32>) -> Result<v1::Com
     Ok(status)
 }
 
-/// Converts an error. An older node rejects the request as invalid, and the usual advice to correct the request would
-/// then mislead.
+/// Converts an error to a failure. An older node rejects the request as invalid, so the usual advice to correct the
+/// request is omitted.
 fn failure_of(error: Error) -> Failure {
     match error {
         Error::InvalidRequest(detail) => Failure::Refused(detail.message),
@@ -139,7 +139,7 @@ impl Report<'_> {
         match self.outcome {
             Err(Failure::Krita(error)) => Some(error.to_string()),
             Err(failure) => failure.message(),
-            // In a dry run, the problems are those of an earlier compaction.
+            // In a dry run, ignore the reported problems, because they come from an earlier compaction.
             Ok(status) => (!self.dry_run && !status.problems.is_empty()).then(|| status.problems.join("; ")),
         }
     }
@@ -188,7 +188,7 @@ impl Report<'_> {
     }
 }
 
-/// The node's disk space before and after, in bytes.
+/// Returns the disk space that the node used before and after the compaction, in bytes.
 fn totals(status: &v1::CompactionStatus) -> (u64, u64) {
     let before = status.run_bytes_before.saturating_add(status.log_bytes_before);
     (before, status.run_bytes_after.saturating_add(status.log_bytes_after))
@@ -202,7 +202,8 @@ fn mebibytes(bytes: u64) -> String {
 mod tests {
     use super::*;
 
-    /// Returns the nodes that are chosen in a cluster of three, whose only shard is on the first two.
+    /// Returns the nodes that these arguments select. The cluster has three nodes, and its only shard is on the first
+    /// two.
     fn chosen(node: Option<&str>, shard: Option<u32>) -> Option<Vec<u32>> {
         let member = |node_number| v1::Member {
             node_number,
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn node_and_shard_narrow_the_choice() {
+    fn node_and_shard_flags_select_the_nodes_to_compact() {
         assert_eq!(chosen(None, None), Some(vec![1, 2, 3]));
         assert_eq!(chosen(Some("n3"), None), Some(vec![3]));
         assert_eq!(chosen(None, Some(1)), Some(vec![1, 2]));
@@ -228,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_choice_is_an_error() {
+    fn flags_that_select_no_node_are_an_error() {
         assert_eq!(
             [chosen(Some("n4"), None), chosen(None, Some(2)), chosen(Some("n3"), Some(1))],
             [None, None, None]
@@ -236,13 +237,13 @@ mod tests {
     }
 
     #[test]
-    fn an_older_node_is_reported_without_generic_advice() {
+    fn error_from_an_older_node_is_printed_without_generic_advice() {
         let error = Error::new(kritaclient::ErrorCode::InvalidArgument, "upgrade it");
         assert_eq!(failure_of(error).message().as_deref(), Some("upgrade it"));
     }
 
     #[test]
-    fn a_failed_shard_is_reported() {
+    fn report_names_a_shard_that_could_not_be_compacted() {
         let problems = vec!["cannot compact shard 2: the disk is full".to_owned()];
         let outcome = Ok(v1::CompactionStatus { shards_total: 2, problems, ..Default::default() });
         let report = Report { node: "n1", outcome: &outcome, dry_run: false };

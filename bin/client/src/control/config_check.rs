@@ -12,7 +12,7 @@ use crate::output::Printer;
 /// The server's executable.
 const NODE: &str = "kritad";
 
-/// Checks the file alone. `KRITA_*` variables are removed, because this shell's environment is not the node's.
+/// Checks only the file. `KRITA_*` variables are removed, because this shell's environment is not the node's.
 pub(super) fn check(file: &Path, print: &mut Printer<'_>) -> Result<(), Failure> {
     let program =
         std::env::current_exe().ok().map(|own| own.with_file_name(NODE)).filter(|path| path.is_file());
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn problem_position_is_parsed() {
+    fn position_is_parsed_from_a_configuration_error() {
         let placed = problem("a/k.yaml:3:1: unknown key prot; did you mean port?", "a/k.yaml");
         assert_eq!((&placed["line"], &placed["column"]), (&json!(3), &json!(1)));
         assert_eq!(placed["message"], "unknown key prot; did you mean port?");

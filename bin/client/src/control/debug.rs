@@ -137,7 +137,8 @@ fn split_path(path: &Path) -> (Folder, String) {
     (Folder(parent.to_owned()), name)
 }
 
-/// The log's identity, from the manifest in the file's directory. `--nonce` overrides the manifest's nonce.
+/// Returns the log's identity, from the manifest in the same directory as the file. `--nonce` overrides the manifest's
+/// nonce.
 fn context(files: &FileArguments) -> Result<LogContext, Failure> {
     let (folder, _) = split_path(&files.path);
     let mut identity = None;

@@ -89,7 +89,7 @@ pub(super) fn run(target: &Target, command: &Feed, print: &mut Printer<'_>) -> R
     }
 }
 
-/// A prefix for text output.
+/// Formats a prefix for text output.
 pub(super) fn label(prefix: &[u8]) -> String {
     if prefix.is_empty() { "(all keys)".to_owned() } else { shown(prefix).into_owned() }
 }

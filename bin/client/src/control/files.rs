@@ -39,7 +39,7 @@ impl ReadAt for OpenFile {
     }
 }
 
-/// A folder.
+/// A directory on the local file system.
 pub(super) struct Folder(pub(super) PathBuf);
 
 impl Directory for Folder {

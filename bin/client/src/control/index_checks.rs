@@ -21,18 +21,19 @@ impl IndexChecks {
     /// Checks every index on these shards.
     pub(super) fn run(client: &Client, shards: &[u32]) -> Self {
         let check = |name: String| Checked { shards: client.verify_index_on(&name, shards.to_vec()), name };
-        // Read the cluster state, because a request for the indexes fails on a release without index support.
+        // Get the indexes from the cluster state, because a request to list them fails on a release without index
+        // support.
         let state = client.read_cluster(true);
         Self(state.map(|state| state.indexes.into_iter().map(|index| check(index.name)).collect()))
     }
 
-    /// Whether an index lacks a key.
+    /// Whether an index lacks the entry for a key.
     pub(super) fn found_corruption(&self) -> bool {
         self.0.iter().flatten().any(|index| index.sum(|check| check.missing) > 0)
     }
 
-    /// Whether a check failed to run. A shard that is still building its index does not count, because queries do not
-    /// use that index.
+    /// Whether a check failed to run. A shard that is still building its index does not count as a failure, because
+    /// queries do not use that index.
     pub(super) fn is_incomplete(&self) -> bool {
         self.0.as_ref().map_or(true, |indexes| indexes.iter().any(|index| index.failures() > 0))
     }
@@ -128,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_key_is_corruption_and_is_named() {
+    fn key_missing_from_an_index_is_reported_as_corruption() {
         let mut check = IndexCheck::default();
         (check.keys, check.missing, check.missing_keys) = (5, 1, vec!["acct/ann".into()]);
         let (checks, mut out) = (checks(Ok(check)), Vec::new());

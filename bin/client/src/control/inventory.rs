@@ -59,7 +59,7 @@ pub(super) fn nodes(target: &Target, print: &mut Printer<'_>) -> Result<(), Fail
     require_healthy(&members)
 }
 
-/// The gossip state of each member, by number, from the first member that reports any.
+/// Returns the gossip state of each member, by node number. The states come from the first member that reports any.
 fn sightings(members: &[MemberHealth]) -> BTreeMap<u32, v1::NodeSighting> {
     let reports = members.iter().filter_map(|member| member.status.as_ref().ok());
     let view = reports.map(|status| &status.sightings).find(|sightings| !sightings.is_empty());
@@ -142,7 +142,8 @@ pub(super) fn name(names: &BTreeMap<u32, String>, number: u32) -> String {
     }
 }
 
-/// The shard map of the connected node. For shards whose leader it does not know, queries the nodes that have replicas.
+/// Returns the connected node's shard map. If that node does not know a shard's leader, queries the nodes that have
+/// replicas of the shard.
 pub(super) fn map(client: &Client) -> Result<v1::ClusterStatusReply, Error> {
     let mut map = client.cluster_status()?;
     let cluster_id = map.cluster_id.clone();
@@ -242,7 +243,7 @@ fn replica_value(node: &str, replica: &v1::ShardStatus, names: &BTreeMap<u32, St
         "recordings": replica.recordings,
         "history_bytes": replica.history_bytes,
         "history_floor": replica.history_floor,
-        // A string, because some JSON parsers round 64-bit integers.
+        // Print the hash as a string, because some JSON parsers round 64-bit integers.
         "state_hash": format!("{:#018x}", replica.state_hash),
     })
 }

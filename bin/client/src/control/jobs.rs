@@ -92,7 +92,7 @@ fn text(
     write!(out, "{}  {shown}  {}", job.job, what(state, job).0)?;
     match (TransferAim::of(job), total) {
         (None, _) => write!(out, "  {done}/{total}")?,
-        // A short transfer ends before its size is recorded.
+        // The total is 0 if a short transfer ended before its size was recorded.
         (Some(_), 0) => {}
         (Some(_), _) => write!(out, "  {done}/{total} bytes")?,
     }
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn running_transfer_shows_the_report_of_its_source() {
+    fn running_transfer_shows_the_progress_reported_by_its_source_shard() {
         let transfer = v1::MetaTransfer { kind: 2, source: 5, target: 4, phase: 1, ..Default::default() };
         let job =
             v1::MetaJob { job: 7, state: 1, kind: Some(Kind::Transfer(transfer)), ..Default::default() };

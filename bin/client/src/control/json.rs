@@ -39,7 +39,7 @@ pub(super) fn verdict(report: &mut Value, findings: &Findings) {
     object.insert("findings".to_owned(), all.into());
 }
 
-/// A log's directory.
+/// Formats the report on a log's directory.
 pub(super) fn log(path: &str, report: &LogReport) -> Value {
     let shards = report.shards.iter().map(|(shard, of_shard)| {
         let mut value = counts(of_shard);
@@ -80,7 +80,7 @@ fn counts(counts: &RecordCounts) -> Value {
     })
 }
 
-/// A segment.
+/// Formats the summary of a segment.
 pub(super) fn segment(summary: &SegmentSummary) -> Value {
     let strays = summary.strays.iter().map(|stray| {
         json!({ "segment": stray.segment.0, "first_sequence": stray.first, "last_sequence": stray.last })
@@ -105,7 +105,7 @@ pub(super) fn segment(summary: &SegmentSummary) -> Value {
     })
 }
 
-/// A batch.
+/// Formats a batch of the log.
 pub(super) fn batch(batch: &BatchInfo) -> Value {
     json!({
         "batch": batch.sequence,
@@ -120,7 +120,7 @@ pub(super) fn batch(batch: &BatchInfo) -> Value {
     })
 }
 
-/// A record.
+/// Formats a record of the log.
 pub(super) fn record(record: &RecordInfo) -> Value {
     json!({
         "record": record.name.name(),
@@ -141,7 +141,7 @@ fn hard_state(state: &HardState) -> Value {
     json!({ "term": state.term.0, "vote": state.vote, "commit": state.commit.0 })
 }
 
-/// A manifest.
+/// Formats the report on a manifest.
 pub(super) fn manifest(report: &ManifestReport) -> Value {
     let identity = report.identity.map(|identity| {
         json!({
@@ -204,7 +204,7 @@ fn shard(shard: &ShardSummary) -> Value {
     object
 }
 
-/// A frame of a manifest.
+/// Formats a frame of a manifest.
 pub(super) fn frame(frame: &FrameInfo) -> Value {
     let changes =
         frame.changes.iter().map(|change| json!({ "change": change.name, "shard": change.shard.0 }));
@@ -217,7 +217,7 @@ pub(super) fn frame(frame: &FrameInfo) -> Value {
     })
 }
 
-/// A run.
+/// Formats the report on a run file.
 pub(super) fn run(report: &RunReport) -> Value {
     let segments =
         report.segments.iter().map(|(segment, bytes)| json!({ "segment": segment.0, "bytes": bytes }));
@@ -250,7 +250,7 @@ pub(super) fn run(report: &RunReport) -> Value {
     Value::Object(object)
 }
 
-/// A key of a run.
+/// Formats one key of a run file.
 pub(super) fn run_item(item: &RunItem<'_>) -> Value {
     let mut object = Map::new();
     insert_bytes(&mut object, "key", item.key);
@@ -272,7 +272,7 @@ fn extent(extent: &Extent) -> Value {
     json!({ "segment": extent.segment.0, "offset": extent.offset, "length": extent.length })
 }
 
-/// A checkpoint file.
+/// Formats the report on a checkpoint file.
 pub(super) fn checkpoint(report: &CheckpointReport) -> Value {
     let meta = report.meta.as_ref().map(|meta| {
         json!({

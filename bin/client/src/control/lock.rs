@@ -7,11 +7,12 @@ use std::path::Path;
 /// The file that a node locks in its data directory.
 const LOCK_FILE: &str = "lock";
 
-/// How many levels are searched for the lock file: the path itself, its log directory, and the data directory.
+/// How many directory levels are searched for the lock file: the path itself, its log directory, and the data
+/// directory.
 const LEVELS: usize = 3;
 
-/// Whether a running node uses `path` or the data directory that contains it. The lock is released at once, so that a
-/// node can still start.
+/// Whether a running node uses `path` or the data directory that contains it. This check releases the lock at once, so
+/// that a node can still start.
 pub(super) fn is_in_use(path: &Path) -> io::Result<bool> {
     let path = path.canonicalize()?;
     for directory in path.ancestors().take(LEVELS) {

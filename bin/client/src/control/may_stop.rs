@@ -43,7 +43,7 @@ pub(super) fn may_stop(target: &Target, node: &str, print: &mut Printer<'_>) -> 
     if may { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
-/// The shards that would have no up-to-date majority without the node.
+/// Returns the shards that would have no up-to-date majority if the node stopped.
 fn interrupted_shards(client: &Client, mut survey: Survey, number: u32) -> Result<BTreeSet<u32>, Error> {
     let committed = survey.commit_indexes();
     let mut rechecks = 0;

@@ -572,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definition_is_valid() {
         Arguments::command().debug_assert();
     }
 
@@ -599,7 +599,7 @@ mod tests {
     }
 
     #[test]
-    fn the_documented_forms_parse() {
+    fn documented_command_lines_parse() {
         for line in [
             "status",
             "--host h --port 9 status -o json",
@@ -701,7 +701,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nonce_is_decimal_or_hexadecimal() {
+    fn nonce_flag_accepts_decimal_and_hexadecimal() {
         assert_eq!((parse_nonce("31"), parse_nonce("0x1f")), (Ok(31), Ok(31)));
         assert!(parse_nonce("1f").is_err());
     }

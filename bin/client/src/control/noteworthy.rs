@@ -15,7 +15,7 @@ use crate::output::Printer;
 /// The most keys that `top` lists.
 const TOP_MAX: usize = 20;
 
-/// Lists the last slow requests, the newest last.
+/// Lists the most recent slow requests, oldest first.
 pub(super) fn slow(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
     let members = member_statuses(target)?;
     let of_member = |member: &MemberHealth| {
@@ -109,7 +109,7 @@ fn member_statuses(target: &Target) -> Result<Vec<MemberHealth>, Failure> {
 }
 
 /// Checks that the token may read all keys, because nodes silently omit hot keys otherwise. The test is a scan from the
-/// empty key, which is denied exactly if the token lacks that permission.
+/// empty key, which is denied if and only if the token lacks that permission.
 fn check_reads_all_keys(target: &Target) -> Result<(), Failure> {
     let before_first_key =
         ScanOptions { end: Bytes::from_static(&[0]), keys_only: true, ..Default::default() };

@@ -123,7 +123,7 @@ pub(super) fn recover(
     }
 }
 
-/// Counts the shards that were reported, and how many of them have no usable replica.
+/// Counts the shards that this command has reported, and how many of them have no usable replica.
 #[derive(Default)]
 struct Tally {
     shards: u32,
@@ -165,8 +165,8 @@ fn recover_shard(
 /// Resolves the `--lost` arguments to node numbers.
 ///
 /// A name also matches retired nodes, which shards may still count as voters. If a new member has reused such a name,
-/// that member counts as lost only if it does not respond. Any number is accepted, because the connected node may not
-/// know that member yet.
+/// that member counts as lost only if it does not respond. Any node number is accepted, because the connected node may
+/// not know that member yet.
 fn lost_numbers(
     status: &v1::ClusterStatusReply,
     known: &[v1::MetaMember],
@@ -194,7 +194,7 @@ fn lost_numbers(
     Ok(lost)
 }
 
-/// Fails if a node that is said to be lost responds. Its data is not lost, and it would keep acknowledging writes.
+/// Fails if a node that the user declared lost responds. Its data is not lost, and it would keep acknowledging writes.
 fn refuse_if_running(survey: &Survey, lost: &BTreeSet<u32>) -> Result<(), Failure> {
     let running = lost.iter().find(|number| survey.responds(**number)).map(|number| survey.name_of(*number));
     running.map_or(Ok(()), |name| {
@@ -231,7 +231,7 @@ fn survivors(
     Ok(shards)
 }
 
-/// The data shards that have no majority without the lost nodes.
+/// Returns the data shards whose surviving replicas do not form a majority.
 fn without_majority(status: &v1::ClusterStatusReply, lost: &BTreeSet<u32>) -> impl Iterator<Item = u32> {
     let is_stuck = |place: &&v1::ShardPlace| {
         let left = place.nodes.iter().filter(|node| !lost.contains(node)).count();

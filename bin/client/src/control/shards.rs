@@ -73,11 +73,11 @@ pub struct JobArguments {
 /// The size and load of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct Usage {
-    /// This field and the next two come from the replica with the highest applied index.
+    /// `applied_index`, `bytes` and `writes_per_second` come from the replica with the highest applied index.
     applied_index: u64,
     bytes: u64,
     writes_per_second: u64,
-    /// Summed over the replicas.
+    /// Reads per second, summed over the replicas.
     reads_per_second: u64,
 }
 
@@ -139,7 +139,7 @@ pub(super) fn merge(
     run(target, (Change::Merge(merge), Trial::Merge(merge)), &what, &arguments.job, print)
 }
 
-/// The error for a shard number that the map lacks.
+/// The error for a shard number that is not in the shard map.
 pub(super) fn unknown(shard: u32) -> Failure {
     Failure::Refused(format!("shard {shard} does not exist; see `kritactl shard list`"))
 }

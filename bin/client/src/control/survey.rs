@@ -21,8 +21,8 @@ const LEARNER: u8 = 2;
 pub(super) struct Survey {
     map: v1::ClusterStatusReply,
     reports: BTreeMap<u32, v1::NodeStatusReply>,
-    /// The voters of shard 0, which the map does not list. Empty if they cannot be read, or if the leader of shard 0
-    /// reports `needed_nodes`, which makes this list unnecessary.
+    /// The voters of shard 0, which the shard map does not list. The list is empty if the voters cannot be read. It is
+    /// also empty if the leader of shard 0 reports `needed_nodes`, because it is then not needed.
     meta_nodes: Vec<u32>,
 }
 
@@ -91,14 +91,14 @@ impl Survey {
     /// The commit index of each data shard that has a leader.
     pub(super) fn commit_indexes(&self) -> BTreeMap<u32, u64> {
         let of_data = self.leaders().filter(|leader| leader.shard != 0);
-        // Sorted, so that a deposed leader's lower index is overwritten.
+        // Sort the indexes, so that a deposed leader's lower index is overwritten by the current leader's.
         let sorted: BTreeSet<(u32, u64)> =
             of_data.map(|leader| (leader.shard, leader.commit_index)).collect();
         sorted.into_iter().collect()
     }
 
-    /// Returns the shards on this node that lack a majority of other replicas that have applied `committed`. Without
-    /// the node, writes to those shards would stall until a replica has caught up.
+    /// Returns the node's shards in which the other replicas that have applied `committed` do not form a majority. If
+    /// the node stopped, writes to those shards would stall until a replica has caught up.
     pub(super) fn lagging_without(&self, number: u32, committed: &BTreeMap<u32, u64>) -> BTreeSet<u32> {
         let is_lagging = |place: &&v1::ShardPlace| {
             let Some(committed) = committed.get(&place.shard) else { return true };
@@ -137,7 +137,7 @@ impl Survey {
         self.reports.get(&node)?.shards.iter().find(|replica| replica.shard == shard)
     }
 
-    /// Returns the shards on this node that lack a majority of other intact, reachable replicas. If the node were
+    /// Returns the node's shards in which the other intact, reachable replicas do not form a majority. If the node were
     /// retired, those shards would lose their quorum permanently.
     pub(super) fn lost_without(&self, number: u32) -> BTreeSet<u32> {
         let has = |node: &u32, shard| self.replica(*node, shard).is_some_and(|replica| !replica.suspect);
@@ -175,7 +175,7 @@ pub(super) fn listed(shards: &BTreeSet<u32>) -> String {
 mod tests {
     use super::*;
 
-    /// Three nodes of which the third is down; shard 1 is on all of them, shard 2 on the last two.
+    /// A survey of three nodes, of which the third is down. Shard 1 is on all three, and shard 2 on the last two.
     fn survey() -> Survey {
         let member = |number: u32| v1::Member {
             node_number: number,
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_are_counted_if_the_leader_is_an_older_release() {
+    fn quorum_is_computed_from_replica_states_if_the_leader_runs_an_older_release() {
         let stopped = |survey: &Survey| [1, 2, 3].map(|number| survey.stopped_without(number).len());
         assert_eq!(stopped(&older_release(&[])), [0, 0, 0], "any one node may stop");
         assert_eq!(stopped(&older_release(&[3])), [2, 2, 0], "one is down already");
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn shard_stops_if_it_needs_the_node_or_has_no_leader() {
+    fn shard_counts_as_unavailable_if_it_needs_the_stopped_node_or_has_no_leader() {
         let survey = survey();
         assert_eq!(survey.stopped_without(1), [0, 1, 2].into());
         assert_eq!(survey.stopped_without(2), [1, 2].into());
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn survey_covers_shards_without_a_range_and_ignores_slices() {
+    fn survey_includes_rangeless_shards_and_does_not_mistake_slices_for_shards() {
         let mut survey = survey();
         let place = |shard| v1::ShardPlace { shard, nodes: vec![1, 2, 3], ..Default::default() };
         survey.map.ranges.push(v1::ShardRange { hash_range: None, place: Some(place(1)) });

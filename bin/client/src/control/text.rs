@@ -9,7 +9,7 @@ use krita_engine::inspect::{
     Severity, ShardSummary,
 };
 
-/// A log's directory.
+/// Writes the report on a log's directory.
 pub(super) fn log(out: &mut dyn Write, path: &str, report: &LogReport) -> io::Result<()> {
     writeln!(out, "{path}")?;
     if let Some(found) = &report.manifest {
@@ -83,7 +83,7 @@ pub(super) fn findings(out: &mut dyn Write, findings: &Findings) -> io::Result<(
     }
 }
 
-/// A segment.
+/// Writes the summary of a segment.
 pub(super) fn segment(out: &mut dyn Write, summary: &SegmentSummary) -> io::Result<()> {
     let SegmentSummary { file, length, .. } = summary;
     match summary.state {
@@ -108,7 +108,7 @@ pub(super) fn segment(out: &mut dyn Write, summary: &SegmentSummary) -> io::Resu
     writeln!(out, "  records: {}", counts(&summary.records))
 }
 
-/// A batch.
+/// Writes a description of a batch.
 pub(super) fn batch(out: &mut dyn Write, batch: &BatchInfo) -> io::Result<()> {
     let what = if batch.is_seal { "a seal".to_owned() } else { format!("{} records", batch.records) };
     writeln!(
@@ -124,7 +124,7 @@ pub(super) fn batch(out: &mut dyn Write, batch: &BatchInfo) -> io::Result<()> {
     )
 }
 
-/// A record.
+/// Writes a description of a record.
 pub(super) fn record(out: &mut dyn Write, record: &RecordInfo) -> io::Result<()> {
     write!(out, "  byte {}: {} of {} {}", record.offset, record.name.name(), record.shard, record.replica)?;
     match record.name {
@@ -151,7 +151,7 @@ fn hard_state(state: &krita_engine::HardState) -> String {
     format!("{}, {vote}, commit {}", state.term, state.commit.0)
 }
 
-/// A manifest.
+/// Writes the report on a manifest.
 pub(super) fn manifest(out: &mut dyn Write, report: &ManifestReport) -> io::Result<()> {
     let file = &report.file;
     match &report.identity {
@@ -206,7 +206,7 @@ fn shard_lines(out: &mut dyn Write, shard: &ShardSummary) -> io::Result<()> {
     )
 }
 
-/// A frame of a manifest.
+/// Writes a description of a manifest's frame.
 pub(super) fn frame(out: &mut dyn Write, frame: &FrameInfo) -> io::Result<()> {
     let whole = if frame.is_full_state { ", full state" } else { "" };
     write!(out, "frame {} at byte {}: {} bytes{whole}", frame.sequence, frame.offset, frame.length)?;
@@ -216,7 +216,7 @@ pub(super) fn frame(out: &mut dyn Write, frame: &FrameInfo) -> io::Result<()> {
     writeln!(out)
 }
 
-/// A run, with the verdict.
+/// Writes the report on a run file, followed by its findings and the verdict.
 pub(super) fn run(out: &mut dyn Write, report: &RunReport) -> io::Result<()> {
     run_lines(out, report)?;
     for (segment, bytes) in &report.segments {
@@ -247,7 +247,7 @@ fn run_lines(out: &mut dyn Write, report: &RunReport) -> io::Result<()> {
     }
 }
 
-/// A key of a run.
+/// Writes one key of a run file.
 pub(super) fn run_item(out: &mut dyn Write, item: &RunItem<'_>) -> io::Result<()> {
     write!(out, "{} version {}", escaped(item.key), item.version.0)?;
     let Some(slot) = item.slot else { return writeln!(out, " deleted") };
@@ -266,7 +266,7 @@ pub(super) fn run_item(out: &mut dyn Write, item: &RunItem<'_>) -> io::Result<()
     writeln!(out)
 }
 
-/// A checkpoint file, with the verdict.
+/// Writes the report on a checkpoint file, followed by the verdict.
 pub(super) fn checkpoint(out: &mut dyn Write, report: &CheckpointReport) -> io::Result<()> {
     checkpoint_lines(out, report)?;
     findings(out, &report.findings)

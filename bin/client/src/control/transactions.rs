@@ -10,7 +10,7 @@ use crate::failure::Failure;
 use crate::note;
 use crate::output::{Printer, insert_bytes, shown};
 
-/// The number of locks that `shard recover` examines.
+/// The maximum number of locks that `shard recover` examines.
 const RECOVERY_LOCKS_MAX: u32 = 1_000;
 
 const HALF_APPLIED: &str = "warning: recovery can leave a transaction half applied: its writes are lost on a \
@@ -97,7 +97,8 @@ pub(super) fn warn_of_half_applied(client: &Client, recovered: &[u32], shard_cou
     }
 }
 
-/// Whether a recovered shard may have lost the transaction's commit decision, or its own prepared writes.
+/// Whether a recovered shard may have lost the transaction's commit decision, or the writes that the shard had
+/// prepared.
 fn may_be_half_applied(lock: &LockInfo, recovered: &[u32]) -> bool {
     match lock.kind() {
         LockKind::Write => recovered.contains(&lock.coordinator_shard),
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn line_shows_age_coordinator_and_key() {
+    fn lock_listing_shows_age_coordinator_and_key() {
         let (key, transaction) = (Some("balance/\n".into()), 0xab);
         let lock = LockInfo {
             key,
@@ -208,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn hidden_key_and_missing_coordinator_are_omitted() {
+    fn lock_listing_omits_a_hidden_key_and_a_missing_coordinator() {
         let lock = lock(LockKind::ForUpdate, 0, &[]);
         assert_eq!(line(&lock), "0.0 s  for-update  shard 2  transaction 0000000000000000");
         assert_eq!((value(&lock).get("key"), &value(&lock)["coordinator_shard"]), (None, &Value::Null));

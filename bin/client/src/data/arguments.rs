@@ -413,7 +413,7 @@ pub enum Freshness {
 }
 
 impl Freshness {
-    /// The client library's equivalent.
+    /// Converts the flag's value to the client library's consistency level.
     pub fn consistency(self) -> Consistency {
         match self {
             Self::Linearizable => Consistency::Linearizable,
@@ -546,12 +546,12 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definition_is_valid() {
         Arguments::command().debug_assert();
     }
 
     #[test]
-    fn documented_forms_accept_flags_before_and_after_the_command() {
+    fn documented_commands_accept_flags_before_and_after_the_command_name() {
         let flags = "--host H --port 9 --cluster-name C --token T";
         for command in [
             "put K V",
@@ -598,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_usage_is_refused() {
+    fn invalid_command_lines_are_rejected() {
         for line in [
             "",
             "put K",
@@ -652,7 +652,7 @@ mod tests {
     }
 
     #[test]
-    fn condition_flags_become_conditions() {
+    fn condition_flags_are_converted_to_write_conditions() {
         let version = ConditionArguments { if_version: Some(7), if_value: None };
         assert_eq!(version.condition(false), Condition::IfVersion(7));
         let value = ConditionArguments { if_version: None, if_value: Some("v".to_owned()) };
@@ -662,7 +662,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_may_be_base64() {
+    fn key_argument_can_be_given_in_base64() {
         assert_eq!(key_bytes("/w==", true).unwrap(), Bytes::from_static(&[0xff]));
         assert_eq!(key_bytes("/w==", false).unwrap(), Bytes::from_static(b"/w=="));
         assert!(matches!(key_bytes("w", true), Err(Failure::Usage(_))));

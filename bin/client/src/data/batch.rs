@@ -34,7 +34,7 @@ const ADVICE: Advice = Advice { keep: "put quotes around the field", trim: "remo
 /// The atomicity of a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Atomicity {
-    /// A plain batch, which is atomic at most per slice.
+    /// A plain batch, in which at most the operations on one slice are atomic.
     PerSlice,
     /// One transaction.
     Transaction,
@@ -126,7 +126,7 @@ pub(super) fn run(
     let (mut failed, mut settled, mut printed) = (None, OutcomeResolver::new(client), Ok(()));
     for (operation, result) in operations.iter().zip(results) {
         let result = match (result, operation) {
-            // A get changes nothing, so it can simply be repeated.
+            // If a get's outcome is unknown, repeat the get, because it changes nothing.
             (Err(Error::UnknownOutcome(_)), BatchOperation::GetRecord(key)) => {
                 client.get_record(key.clone()).map(Outcome::Got)
             }
@@ -150,7 +150,7 @@ pub(super) fn run(
     failed.map_or_else(|| Ok(printed?), |error| Err(error.into()))
 }
 
-/// Adds the key to the message of a failed condition. The error's index refers to the operations followed by the
+/// Adds the key to the message of a failed condition. The error's index counts the operations first, and then the
 /// checks.
 fn with_failed_key(error: Error, operations: &[BatchOperation], checks: &[(Bytes, u64)]) -> Error {
     let Error::ConditionFailed { current_version, operation, mut detail } = error else { return error };
@@ -420,7 +420,7 @@ enum Outcome {
     },
     Touched(Option<Written>),
     Added(Added),
-    /// It was applied, at this version.
+    /// The operation was applied at this version.
     Applied(u64),
 }
 
@@ -487,7 +487,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patch_that_is_not_an_object_has_a_warning() {
+    fn patch_that_is_not_a_json_object_causes_a_warning() {
         let file = "op,key,value\npatch,a,{}\npatch,b,null\npatch,c,[]\nput,d,1\n";
         let warnings = read(file.as_bytes(), "f").unwrap().warnings;
         let [warning] = &warnings[..] else { panic!("{warnings:?}") };
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn the_documented_lines_are_operations() {
+    fn documented_batch_lines_parse_as_operations() {
         for (line, expected) in [
             (r#"{"op":"put","key":"a","value":"1"}"#, Operation::put("a", "1")),
             (
@@ -548,14 +548,14 @@ mod tests {
     }
 
     #[test]
-    fn add_is_parsed_in_both_forms() {
+    fn add_is_parsed_in_flat_and_rest_syntax() {
         let expected = Ok(Line::Operation(Add::new("a", -5).at_least(0).without_value().into()));
         assert_eq!(parse(br#"{"op":"add","key":"a","delta":-5,"at_least":0}"#), expected);
         assert_eq!(parse(br#"{"add":{"key":"a","delta":-5,"at_least":0}}"#), expected);
     }
 
     #[test]
-    fn check_requires_a_version_or_if_absent() {
+    fn check_operation_requires_a_version_or_an_if_absent_field() {
         let check = parse(br#"{"op":"check","key":"a","if_version":7}"#);
         assert_eq!(check, Ok(Line::Check("a".into(), 7)));
         assert_eq!(parse(br#"{"op":"check","key":"a","if_absent":true}"#), Ok(Line::Check("a".into(), 0)));

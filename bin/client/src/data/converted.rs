@@ -20,7 +20,7 @@ struct ConvertedText<I> {
     items: I,
     /// The number of lines emitted, including the pending `gap` and `text`.
     lines: u64,
-    /// Empty lines that come before `text`.
+    /// The number of blank lines to emit before `text`.
     gap: u64,
     text: Cursor<Vec<u8>>,
     /// An error to return after the blank lines.

@@ -115,7 +115,7 @@ fn detect_utf16_by_zeros(head: &[u8]) -> Option<&'static Encoding> {
 /// Converts a stream to UTF-8. Unlike `encoding_rs_io`, it rejects malformed input instead of replacing it.
 struct Transcoder<R> {
     from: R,
-    /// `None` after the end of the input.
+    /// The decoder, or `None` after the end of the input.
     decoder: Option<Decoder>,
 }
 
@@ -163,7 +163,7 @@ impl<R: Read> Read for CarriageReturnConverter<R> {
 pub(super) mod tests {
     use super::*;
 
-    /// A text in every supported encoding.
+    /// Returns the text encoded in each supported encoding.
     pub(in crate::data) fn forms(text: &str) -> Vec<(&'static str, Vec<u8>)> {
         let marked = format!("\u{feff}{text}");
         let wide = |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect();
@@ -185,7 +185,7 @@ pub(super) mod tests {
 
     #[test]
     fn all_encodings_decode_to_the_same_text() {
-        // Spans several buffers, with surrogate pairs on their boundaries.
+        // This text spans several buffers, with surrogate pairs on the buffer boundaries.
         let long = "Ärger, 😀😀😀\n".repeat(5_000);
         for text in ["", "a,b\n", "名,値\nü,\"x\ny\"\n", &long] {
             for (form, bytes) in forms(text) {
@@ -213,7 +213,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn first_line_does_not_wait_for_the_second() {
+    fn first_line_is_decoded_before_the_second_arrives() {
         struct Typed(u8);
         impl Read for Typed {
             fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {

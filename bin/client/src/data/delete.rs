@@ -113,7 +113,7 @@ fn count(client: &Client, range: &ScanOptions) -> Result<u64, Failure> {
     }
 }
 
-/// Returns the number of keys that it deleted.
+/// Deletes the selected keys, and returns how many were deleted.
 fn remove(
     client: &Client,
     range: &ScanOptions,
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_narrow_the_prefix_and_are_named_in_the_question() {
+    fn bounds_narrow_the_prefix_and_appear_in_the_confirmation_prompt() {
         let selected = selection(&["--prefix", "log/", "--end", "log/2026"]).unwrap();
         assert_eq!((&selected.range.start[..], &selected.range.end[..]), (&b"log/"[..], &b"log/2026"[..]));
         assert_eq!(selected.description(), r#"all keys with prefix "log/" and end "log/2026""#);

@@ -73,7 +73,7 @@ impl Destination {
     }
 }
 
-/// Copies the owner, group and mode of the replaced file, as far as this user may.
+/// Copies the owner, group and mode of the replaced file, as far as this user's privileges allow.
 #[cfg(unix)]
 fn copy_permissions(out: &File, replaced: &fs::Metadata) -> io::Result<()> {
     use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};

@@ -17,7 +17,7 @@ pub(super) struct Elements<R> {
 }
 
 impl<R: BufRead> Elements<R> {
-    /// `from` must begin with `[`, after optional white space.
+    /// Creates the iterator. `from` must begin with `[`, after optional white space.
     pub(super) fn new(from: R) -> Self {
         Self { bytes: from.bytes(), line: 1, has_begun: false, has_ended: false }
     }
@@ -56,7 +56,7 @@ impl<R: BufRead> Elements<R> {
                 b',' if depth == 0 => return Ok(Some(element)),
                 _ => {}
             }
-            // Removing this space would turn a mistake such as `1 000` into valid JSON.
+            // Removing the space before this byte would turn a mistake such as `1 000` into valid JSON.
             if std::mem::take(&mut follows_space)
                 && is_of_word(byte)
                 && element.last().copied().is_some_and(is_of_word)
@@ -106,8 +106,8 @@ fn is_of_word(byte: u8) -> bool {
     !b"{}[],:\"".contains(&byte)
 }
 
-/// The names and raw values of an object's fields. Parsing a number such as 12.50, or one with thirty digits, would
-/// change its text.
+/// Returns the names and unparsed values of an object's fields. Parsing a number such as 12.50, or one with thirty
+/// digits, would change its text.
 ///
 /// # Errors
 /// The text is not a JSON object.
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn array_is_split_despite_nested_brackets_and_strings() {
+    fn array_splitting_ignores_nested_brackets_and_string_contents() {
         let list = "[\n {\"a\": [1,\n 2]}, {\"b\": \"],\\\"\"},\n3\n]\n";
         let found = [(2, r#"{"a":[1,2]}"#), (3, r#"{"b":"],\""}"#), (4, "3")];
         assert_eq!(elements(list), found.map(|(line, text)| (line, Ok(text.to_owned()))));

@@ -110,13 +110,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ttl_is_seconds_or_has_units() {
+    fn ttl_is_parsed_as_seconds_or_as_a_duration_with_units() {
         let parsed = ["60", "0.5", "500ms", "1h30m", "7d"].map(|text| parse_ttl(text).unwrap().as_millis());
         assert_eq!(parsed, [60_000, 500, 500, 5_400_000, 604_800_000]);
     }
 
     #[test]
-    fn invalid_ttl_is_explained() {
+    fn invalid_ttl_is_rejected_with_a_reason() {
         for (texts, reason) in [
             (&["0", "0s"][..], "at least 1 ms"),
             (&["-1", "-5m"], "negative"),

@@ -30,7 +30,7 @@ use crate::progress::Progress;
 /// The size of the output buffer.
 const OUT_BYTES: usize = 1024 * 1024;
 
-/// How many snapshots an export tries. If the last one expires too, it continues without one.
+/// How many snapshots an export tries. If the last one expires too, the export continues without a snapshot.
 const SNAPSHOTS_MAX: u32 = 3;
 
 /// Exports to a file, or to stdout.

@@ -44,7 +44,7 @@ pub struct Columns {
     pub spaces: Spaces,
 }
 
-/// What a row was read from.
+/// The kind of input that a row was read from.
 #[derive(Clone, Copy)]
 enum Shape {
     Table,
@@ -76,7 +76,8 @@ impl Columns {
         self.key_column.as_deref().unwrap_or("key")
     }
 
-    /// Converts a row to a line. `whole` returns the entire row as JSON. Omitted columns are added to `warnings`.
+    /// Converts a row to a JSON line. `whole` returns the entire row as JSON. Columns that are not imported are added
+    /// to `warnings`.
     fn line(
         &self,
         row: &Row,
@@ -141,7 +142,7 @@ impl Columns {
         let is_text = |wanted: &str| {
             fields.iter().any(|(name, value)| name.eq_ignore_ascii_case(wanted) && value.starts_with('"'))
         };
-        // A null key is missing; it must not become the key "null".
+        // Treat a null key as missing, so that it does not become the key "null".
         let is_key = |name: &str| name.eq_ignore_ascii_case(self.key_name());
         // A base64 field counts only if it is a string. A null `key` or `value` is ignored if its base64 field is set.
         let is_present = |(name, value): &&(String, &str)| match name.to_ascii_lowercase().as_str() {
@@ -170,7 +171,7 @@ fn find<'r>(row: &'r Row, wanted: &str) -> Option<&'r str> {
     position(row, wanted).map(|at| row[at].1.as_str())
 }
 
-/// The positions of the columns that are read for `name`.
+/// Returns the positions of the column `name` and, for `key` and `value`, of its `_base64` variant.
 fn positions(row: &Row, name: &str) -> impl Iterator<Item = usize> + use<> {
     let encoded = match name {
         "key" => position(row, "key_base64"),
@@ -208,7 +209,7 @@ fn bytes_of(row: &Row, name: &str) -> Result<Option<Vec<u8>>, String> {
     }
 }
 
-/// Converts a row to a JSON object. At most one unnamed column may have data.
+/// Converts a row to a JSON object. Fails if more than one unnamed column has data.
 fn as_object(row: &Row) -> Result<String, String> {
     if row.iter().filter(|(name, text)| name.is_empty() && !text.is_empty()).count() > 1 {
         let reason = "several unnamed columns contain data: name them in the header row, or select the value \
@@ -301,7 +302,7 @@ fn operation(row: &Row) -> String {
 /// An input file, converted to one JSON object per line.
 pub(super) struct JsonLines<'r> {
     pub(super) lines: Lines<Box<dyn BufRead + 'r>>,
-    /// The file is a table.
+    /// True if the file is a table.
     pub(super) is_table: bool,
     /// The warnings about the file. They are complete only after all lines have been read.
     pub(super) warnings: Warnings,
@@ -416,7 +417,8 @@ mod tests {
         for text in &texts {
             for end in ["\n", "\r\n", "\r"] {
                 for last in ["", end] {
-                    // A spreadsheet uses a line feed inside quotes, regardless of how it ends rows.
+                    // A spreadsheet writes a line break inside quotes as a line feed, whichever line ending it uses for
+                    // rows.
                     let text = (text.replace('\n', end) + last).replace('¶', "\n");
                     for (form, bytes) in forms(&text) {
                         assert_eq!(pairs(&bytes, "", ""), wanted, "{form}: {text:?}");
@@ -478,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn layout_of_an_array_is_not_stored() {
+    fn white_space_between_json_tokens_is_not_imported() {
         let list = "[\n  {\n\t\"id\" : \"a\",  \n    \"n\": [\n      1.50,\n      1e999\n    ],\n    \
                     \"\\ud83d\": \" x  \\\" \\ud83d\"\n  }\n]\n";
         let whole = r#"{"id":"a","n":[1.50,1e999],"\ud83d":" x  \" \ud83d"}"#;
@@ -493,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_keep_their_digits() {
+    fn imported_numbers_keep_all_their_digits() {
         let object = r#"{"id":12345678901234567890123,"sum":12.50}"#;
         assert_eq!(pairs(object.as_bytes(), "id", "sum"), expected(&[("12345678901234567890123", "12.50")]));
         assert_eq!(pairs(object.as_bytes(), "sum", ""), expected(&[("12.50", object)]));
@@ -529,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_may_hold_operations() {
+    fn table_rows_are_converted_to_batch_operations() {
         let table = "op,key,value,if_version,if_absent\nput,a,,,TRUE\nput,b,1,7,\ndelete,c,,,\n";
         let mut lines = as_lines(table.as_bytes(), InputKind::Operations).unwrap().lines;
         let wanted = [

@@ -11,11 +11,12 @@ const FORMULA: [char; 4] = ['=', '+', '-', '@'];
 /// Characters after which a spreadsheet may start a new cell.
 const CELL_BREAKS: [char; 4] = [';', '\t', '\r', '\n'];
 
-/// The prefix of a field that has guards inside it. Other text that starts like this gets a third apostrophe, so the
-/// prefix is unambiguous.
+/// The prefix of a field that has guard apostrophes inside it. Any other text that starts with this prefix gets a third
+/// apostrophe, so the prefix is unambiguous.
 const MARKER: &str = "'' ";
 
-/// Guards a key. A negative number is guarded too, because it may share a cell with the value that follows it.
+/// Adds apostrophes so that a key is not evaluated as a formula. A negative number is guarded too, because it may share
+/// a cell with the value that follows it.
 pub(super) fn guarded_key(text: &str) -> String {
     let mut cells = text.split_inclusive(CELL_BREAKS);
     let first = cells.next().unwrap_or_default();
@@ -36,7 +37,7 @@ pub(super) fn guarded_key(text: &str) -> String {
     guarded
 }
 
-/// Guards a value. A negative number stays a number.
+/// Adds apostrophes so that a value is not evaluated as a formula. A negative number is left unchanged.
 pub(super) fn guarded_value(text: &str) -> String {
     let digits =
         text.strip_prefix('-').filter(|rest| rest.starts_with(|letter: char| letter.is_ascii_digit()));
@@ -44,7 +45,7 @@ pub(super) fn guarded_value(text: &str) -> String {
     if is_number { text.to_owned() } else { guarded_key(text) }
 }
 
-/// Removes the guards from a field.
+/// Removes the guard apostrophes from a field.
 pub(super) fn unguarded(text: &str) -> String {
     if let Some(marked) = text.strip_prefix(MARKER) {
         let mut cells = marked.split_inclusive(CELL_BREAKS);
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn apostrophes_inside_fields_of_older_exports_are_data() {
+    fn apostrophes_inside_fields_of_older_exports_are_preserved() {
         for (written, text) in [("x;'=1", "x;'=1"), ("a\n'''b", "a\n'''b"), ("'=a;'-b", "=a;'-b")] {
             assert_eq!(unguarded(written), text);
         }
@@ -117,7 +118,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn import_reverses_export(key in FIELD, value in FIELD) {
+        fn removing_formula_guards_restores_the_original_text(key in FIELD, value in FIELD) {
             let file = exported(&key, &value);
             let table = rows(Text::of_file(&file[..]).unwrap(), Spaces::Auto).unwrap();
             let fields: Vec<String> = table.rows.flat_map(|(_, row)| row.unwrap()).map(|field| field.1).collect();
@@ -125,7 +126,7 @@ mod tests {
         }
 
         #[test]
-        fn no_separator_exposes_a_formula(key in FIELD, value in FIELD) {
+        fn guarded_text_has_no_formula_cell_with_any_separator(key in FIELD, value in FIELD) {
             let file = exported(&key, &value);
             for separator in [b',', b';', b'\t'] {
                 let mut reader = csv::ReaderBuilder::new();

@@ -227,9 +227,9 @@ struct ImportProgress {
     /// All lines before this offset have been written.
     offset: u64,
     keys: u64,
-    /// The SHA-256 of those lines.
+    /// The SHA-256 of the lines before `offset`.
     digest: String,
-    /// The chunk's last key among those that have no deadline.
+    /// The last key in the chunk that has no deadline.
     last_key: Option<Bytes>,
 }
 
@@ -268,8 +268,8 @@ impl<'c> Import<'c> {
         if source.offset() == state.offset && is_same { Ok(()) } else { Err(changed(name)) }
     }
 
-    /// Writes the rest of a file, and saves the progress. The state file is written first, so that nothing is imported
-    /// if it is unwritable.
+    /// Imports the rest of a file, and saves the progress. The state file is written first, so that nothing is imported
+    /// if the state file cannot be written.
     fn put_file(
         &mut self,
         source: &mut ImportReader<'_>,
@@ -297,7 +297,8 @@ impl<'c> Import<'c> {
             state.write(state_file).map_err(|error| unwritable(error, then()))
         });
         if put.is_err() && self.keys == 0 {
-            // There is nothing to resume. A failure to remove the file must not hide the first error.
+            // Remove the state file, because there is nothing to resume. A failure to remove it must not hide the first
+            // error.
             let _ = remove(state_file);
         }
         put
@@ -368,7 +369,7 @@ impl<'c> Import<'c> {
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 struct State {
     cluster_name: String,
-    /// Distinguishes clusters with the same name. `None` if an older release wrote the state.
+    /// The cluster's ID, which distinguishes clusters with the same name. `None` if an older release wrote the state.
     cluster_id: Option<String>,
     columns: Columns,
     /// The input's length, to detect a changed file.
@@ -376,7 +377,7 @@ struct State {
     /// All lines before this offset have been written. For a table, it is an offset in the converted lines.
     offset: u64,
     keys: u64,
-    /// The SHA-256 of those lines.
+    /// The SHA-256 of the lines before `offset`.
     digest: Option<String>,
     /// A key of the last chunk.
     last_key: Option<Bytes>,
@@ -484,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_keys_in_a_table_require_last_wins() {
+    fn duplicate_keys_in_a_table_require_the_last_wins_flag() {
         let column = Columns { key_column: Some("country".to_owned()), ..Columns::default() };
         let table = "id,country\n1,DE\n2,FR\n3,DE\n4,DE\n5,FR\n6,IT\n";
         let error = check_text(table, &column).expect_err("two rows would be lost");

@@ -23,7 +23,7 @@ pub(super) enum Listing {
 }
 
 impl Listing {
-    /// How the values are printed, if they are.
+    /// Returns how values are printed, or `None` if only keys are listed.
     pub(super) fn value_form(self) -> Option<ValueForm> {
         match self {
             Self::Keys => None,
@@ -119,7 +119,8 @@ fn note_inconsistent_read(error: &Error) {
     ));
 }
 
-/// A scan that resumes after its last key when the cluster was unavailable, as long as each attempt makes progress.
+/// A scan that resumes after its last key if the cluster becomes unavailable. It keeps retrying as long as each attempt
+/// makes progress.
 pub(super) struct ResumingScan<'c> {
     client: &'c Client,
     /// The snapshot to read; `None` reads the current data.
@@ -146,11 +147,11 @@ impl<'c> ResumingScan<'c> {
         }
     }
 
-    /// Scans the keys of a prefix after `after`, with a snapshot if `mode` calls for one.
+    /// Scans the keys that have a prefix and sort after `after`. Uses a snapshot if `mode` calls for one.
     ///
     /// # Errors
-    /// The snapshot cannot be taken. If it is only preferred, this is an error only if access is denied or `--timeout`
-    /// has passed.
+    /// The snapshot cannot be taken. With `SnapshotMode::Preferred`, that is an error only if access is denied or
+    /// `--timeout` has passed.
     pub(super) fn at(
         mode: SnapshotMode,
         on_timeout: OnTimeout,
@@ -210,7 +211,7 @@ impl<'c> ResumingScan<'c> {
         }
     }
 
-    /// Scans the keys of a prefix after `after`.
+    /// Scans the keys that have a prefix and sort after `after`.
     pub(super) fn of_prefix(client: &'c Client, prefix: &Bytes, after: Option<&[u8]>) -> Self {
         let mut options = ScanOptions::prefix(prefix.clone());
         if let Some(after) = after {
@@ -219,7 +220,7 @@ impl<'c> ResumingScan<'c> {
         Self::new(client, options)
     }
 
-    /// The keys to export. A lease is omitted, because its holder would not know of a copy.
+    /// Returns the keys to export. Leases are omitted, because a copied lease would have no holder that knows about it.
     pub(super) fn without_leases(self) -> impl Iterator<Item = Result<(Bytes, Record), Error>> {
         let is_lease = |record: &Record| record.deadline.is_some_and(|deadline| deadline.is_lease);
         self.filter(move |item| !item.as_ref().is_ok_and(|(_, record)| is_lease(record)))
@@ -275,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_narrowed() {
+    fn start_and_end_flags_narrow_the_prefix_range() {
         for (line, start, end, limit) in [
             ("", "", "", None),
             ("b", "b", "c", None),

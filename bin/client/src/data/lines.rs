@@ -21,8 +21,8 @@ use crate::output::{base64_decoded, insert_bytes};
 /// The version of the export format.
 const FORMAT: u64 = 1;
 
-/// The field or column with a key's deadline, in milliseconds since 1970. The `krita_` prefix keeps a field in
-/// unrelated data from making keys expire.
+/// The name of the field or column that holds a key's deadline, in milliseconds since 1970. The `krita_` prefix ensures
+/// that a field of unrelated data is not mistaken for a deadline.
 pub(super) const DEADLINE: &str = "krita_expires_at_ms";
 
 /// The valid deadlines: the years 2001 to 2286. A number outside this range must be in another unit.
@@ -31,7 +31,7 @@ const DEADLINES_MS: std::ops::Range<u64> = 1_000_000_000_000..10_000_000_000_000
 /// The longest line: the largest value with every byte escaped, and its key.
 pub(super) const LINE_BYTES_MAX: u64 = 112 * 1024 * 1024;
 
-/// The limits of a node. A file that exceeds them is rejected before anything is written.
+/// A node's limits on the size of keys and values. A file that exceeds them is rejected before anything is written.
 const KEY_BYTES_MAX: usize = 4 * 1024;
 pub(super) const VALUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
@@ -53,7 +53,7 @@ pub(super) enum Line {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Header {
     pub(super) cluster_name: String,
-    /// Distinguishes clusters with the same name. Older exports lack it.
+    /// The cluster's ID, which distinguishes clusters with the same name. Older exports lack it.
     pub(super) cluster_id: Option<String>,
     pub(super) prefix: Bytes,
 }
@@ -65,7 +65,7 @@ impl Header {
         is_same_cluster && (&self.cluster_name, &self.prefix) == (&other.cluster_name, &other.prefix)
     }
 
-    /// Its line, without a line feed.
+    /// Formats the header as a line, without a line feed.
     pub(super) fn line(&self) -> String {
         let mut object = Map::new();
         object.insert("krita_export".to_owned(), FORMAT.into());
@@ -132,7 +132,7 @@ pub(super) fn parse_object(object: &Map<String, Value>) -> Result<Line, String> 
         let keys = object.get("keys").and_then(Value::as_u64);
         return keys.map(Line::End).ok_or_else(|| "the export's end marker has no key count".to_owned());
     }
-    // A get that has a value is output of `batch -o json`, and can be imported.
+    // A `get` line that has a value is a result printed by `batch -o json`, so it can be imported.
     let is_result = object.get("op").is_some_and(|op| op == "get")
         && (object.contains_key("value") || object.contains_key("value_base64"));
     let is_present = |value: &Value| !matches!(value, Value::Null | Value::Bool(false));
@@ -197,7 +197,7 @@ fn check_length(name: &str, bytes: &[u8], max: usize) -> Result<(), String> {
     }
 }
 
-/// Returns the fields of a key's line that are not imported. The version that `export` and `scan` add is not listed,
+/// Returns the fields of a line that the import ignores. The version that `export` and `scan` add is not listed,
 /// because it is not user data.
 pub(super) fn ignored_fields(object: &Map<String, Value>) -> impl Iterator<Item = &str> {
     let is_ignored = |(name, value): &(&String, &Value)| match name.as_str() {
@@ -273,14 +273,14 @@ pub(super) struct Lines<R> {
     from: R,
     /// The number of the line that was read last, from 1.
     pub(super) number: u64,
-    /// Bytes up to the end of that line.
+    /// The byte offset of the end of the line that was read last.
     pub(super) offset: u64,
     line: Vec<u8>,
     element: Element,
 }
 
 impl<R: BufRead> Lines<R> {
-    /// `offset` is the position of `from` in the file.
+    /// Creates a reader. `offset` is the position of `from` in the file.
     pub(super) fn new(from: R, offset: u64) -> Self {
         Self { from, number: 0, offset, line: Vec::new(), element: Element::default() }
     }
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_deadline_that_scan_printed_is_imported() {
+    fn deadline_field_is_imported_only_in_the_format_that_scan_prints() {
         let with = |deadline| {
             parse(json!({ "key": "k", "value": "v", "deadline": deadline }).to_string().as_bytes())
         };

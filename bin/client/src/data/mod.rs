@@ -116,7 +116,7 @@ fn get(wanted: &GetArguments, target: &Target, print: &mut Printer<'_>) -> Resul
     Ok(print::entry(print, &record.ok_or(Failure::Absent)?, form)?)
 }
 
-/// The error for a condition that this command has checked itself.
+/// The error for a failed condition that this command evaluated locally.
 fn condition_failed(message: String, current_version: u64) -> Failure {
     let detail = Detail { code: ErrorCode::ConditionFailed, message, retry_after: None };
     Error::ConditionFailed { current_version, operation: 0, detail }.into()

@@ -23,9 +23,9 @@ pub(super) fn open_existing(part: &Path) -> Result<Option<File>, Failure> {
 /// The permissions of an unfinished export.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Readers {
-    /// The default for new files, according to the umask.
+    /// The default permissions for new files, according to the umask.
     Usual,
-    /// Only its owner can read it.
+    /// Only the file's owner can read it.
     Owner,
 }
 
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_export_at_a_time_writes_a_file() {
+    fn concurrent_exports_cannot_write_the_same_file() {
         let part = std::env::temp_dir().join(format!("krita-export-{}.part", std::process::id()));
         let is_taken = |result: Result<(), Failure>| {
             let reason = result.expect_err("the file is locked").message().unwrap();

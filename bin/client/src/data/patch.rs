@@ -23,7 +23,7 @@ Examples:
   kritaclient patch pay/17 '{\"status\": \"paid\", \"reminder\": null}'
   kritaclient patch acct/ann --file change.json --if-version 41";
 
-/// The second half of the warning about a patch that is not an object.
+/// The second half of the warning that is printed if a patch is not a JSON object.
 pub(super) const REPLACES_VALUE: &str = "is not a JSON object, so it replaces the whole value; to change fields, write \
                                          an object such as {\"status\": \"paid\"}";
 

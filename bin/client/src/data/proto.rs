@@ -30,7 +30,7 @@ const FILES: &[(&str, &str)] = embedded![
 
 /// Writes each file under its import path in `directory`, and prints the paths.
 pub(super) fn write(directory: &Path, print: &mut Printer<'_>) -> Result<(), Failure> {
-    // Printing comes last: a closed pipe must not end the command with files missing.
+    // Print the paths only after all files are written, so that a closed pipe cannot end the command early.
     for (name, text) in FILES {
         let path = directory.join(name);
         write_file(&path, text)
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn every_published_file_is_written() {
+    fn proto_command_writes_every_published_proto_file() {
         let directory = std::env::temp_dir().join(format!("krita-proto-{}", std::process::id()));
         write(&directory, &mut Printer::new(&mut Vec::new(), Output::Text, Style::PLAIN)).unwrap();
         let written = contents(&directory);

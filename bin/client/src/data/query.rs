@@ -122,7 +122,7 @@ pub(super) fn count(client: &Client, query: Query, print: &mut Printer<'_>) -> R
     Ok(explanation)
 }
 
-/// Prints a range in descending order, in the form of a forward scan.
+/// Prints a range in descending order, in the same output format as a forward scan.
 pub(super) fn scan_reverse(
     client: &Client,
     query: Query,
@@ -174,7 +174,8 @@ struct Columns(Vec<(String, Path)>);
 impl Columns {
     fn new(select: &[Path]) -> Self {
         let column = |path: &Path| match path.to_string() {
-            // Quote the name, so that it differs from the key's column. The quoted form denotes the same path.
+            // Quote the field's name, so that its column differs from the key's column. The quoted form denotes the
+            // same path.
             name if name == "key" || name == "key_base64" => (format!("\"{name}\""), path.clone()),
             name => (name, path.clone()),
         };
@@ -198,7 +199,7 @@ impl Columns {
         let style = print.style();
         let text = |out: &mut dyn Write| {
             print::bytes(out, key, style)?;
-            // A tab or a line feed in a string would shift the columns.
+            // Escape the cells, because a tab or a line feed in a string would shift the columns.
             cells.iter().try_for_each(|cell| write!(out, "\t{}", crate::output::shown(cell.as_bytes())))?;
             writeln!(out)
         };
@@ -249,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn syntax_error_has_a_caret_and_is_a_usage_error() {
+    fn query_syntax_error_is_a_usage_error_with_a_caret() {
         let failure = query(&["--where", "a = 1 and b ? 2"]).unwrap_err();
         let message = failure.message().unwrap();
         assert!(message.starts_with("invalid --where: column 13"), "{message}");

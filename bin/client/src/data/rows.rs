@@ -30,10 +30,11 @@ pub(super) struct Table<'r> {
     pub(super) rows: Box<dyn Iterator<Item = Numbered> + 'r>,
 }
 
-/// Opens a table. Rows without any text are skipped, also above the header: spreadsheets write them for cleared cells.
+/// Opens a table. Rows without any text are skipped, even above the header, because spreadsheets write such rows for
+/// cleared cells.
 ///
 /// # Errors
-/// The header row is invalid; returned with its line.
+/// The header row is invalid. The error includes its line number.
 pub(super) fn rows(text: Text<'_>, spaces: Spaces) -> Result<Table<'_>, (u64, io::Error)> {
     let Text { head, mut all } = text;
     let end = head.iter().position(|byte| matches!(byte, b'\r' | b'\n')).unwrap_or(head.len());
@@ -65,7 +66,7 @@ pub(super) fn rows(text: Text<'_>, spaces: Spaces) -> Result<Table<'_>, (u64, io
     let reader = reader.delimiter(separator).flexible(true).has_headers(false).from_reader(scanner);
     let mut last = first_line;
     let mut records = reader.into_records().map(move |record| {
-        // A read error may have no row of its own; it then gets the previous row's line.
+        // A read error may belong to no row. It is then reported at the previous row's line.
         last = row_starts.borrow_mut().pop_front().unwrap_or(last);
         (last, record.map_err(of_table))
     });
@@ -161,7 +162,7 @@ struct RowScanner<R> {
     state: ScanState,
     line: u64,
     after_return: bool,
-    /// The line of the last quote that was opened.
+    /// The line of the most recent opening quote.
     quote: u64,
     row_starts: RowStarts,
     /// An error in the next row. It is returned once the earlier rows have been read.
@@ -268,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn separator_is_detected_or_declared() {
+    fn separator_is_detected_or_read_from_the_sep_line() {
         for table in
             ["\"a,\";b\n1;2", "sep=;\r\n\"a,\";b\r\n1;2", "sep=\t\n\"a,\"\tb\n1\t2", "sep=;\r\"a,\";b\r1;2"]
         {
@@ -310,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_before_a_malformed_one_are_intact() {
+    fn rows_before_a_malformed_row_are_returned_unchanged() {
         let long = "x".repeat(100_000);
         let table = format!("a,b\n1,2\n\"y\ny\",{long}\n3,\"{long}\"z\n4,5\n");
         let rows = rows(Text::of_file(table.as_bytes()).unwrap(), Spaces::Auto).unwrap().rows;

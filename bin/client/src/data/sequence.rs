@@ -11,7 +11,7 @@ use ring::digest::{SHA256, digest};
 use super::lines::Line;
 use crate::output::shown;
 
-/// The most keys that are tracked if duplicates are only counted, not rejected. This many keys take about 100 MB.
+/// The most keys to track when duplicates are allowed and only counted. This many keys take about 100 MB.
 const TRACKED_KEYS_MAX: usize = 3_000_000;
 
 /// Checks each line of an import against the earlier ones. A file without a header is a plain list of pairs.
@@ -23,7 +23,7 @@ pub(crate) struct SequenceCheck {
     has_end: bool,
     /// The keys seen so far. `None` for an export, for a file that is already validated, or if there are too many keys.
     seen: Option<Seen>,
-    /// Beyond this many keys, tracking stops unless duplicates are rejected.
+    /// If duplicates are allowed, tracking stops after this many keys.
     tracked_max: usize,
     /// Whether a duplicate key is an error.
     rejects_duplicates: bool,
@@ -71,7 +71,7 @@ impl SequenceCheck {
             }
             Line::Header(_) if self.pairs == 0 && !self.has_header => {
                 self.has_header = true;
-                // An export has each key once.
+                // Stop tracking keys, because an export has no duplicates.
                 self.seen = None;
             }
             Line::Header(_) => {
@@ -116,7 +116,7 @@ type Hash = [u8; 16];
 /// The keys seen so far. Each takes about 50 bytes, regardless of its length.
 #[derive(Default)]
 struct Seen {
-    /// The first line of each key, saturating at `u32::MAX`.
+    /// The line on which each key first appeared, saturating at `u32::MAX`.
     lines: HashMap<Hash, u32>,
     duplicates: HashSet<Hash>,
 }
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_tracking_is_bounded_unless_duplicates_are_rejected() {
+    fn number_of_tracked_keys_is_limited_if_duplicates_are_allowed() {
         let take = |rejects_duplicates, keys: &[&'static str]| {
             let mut order = SequenceCheck { tracked_max: 2, ..SequenceCheck::of_unknown(rejects_duplicates) };
             let lines = keys.iter().map(|key| Line::Pair((*key).into(), "v".into(), 0));

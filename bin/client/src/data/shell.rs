@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_line_yields_one_line_with_a_suggestion() {
+    fn invalid_command_yields_a_one_line_error_with_a_suggestion() {
         let message = one_line(&words("list-kyes a").unwrap_err());
         assert!(
             message.starts_with("unrecognized subcommand 'list-kyes'") && message.contains("'list-keys'"),

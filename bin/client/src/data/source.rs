@@ -44,7 +44,7 @@ impl<'r> ImportReader<'r> {
         Ok(order)
     }
 
-    /// The rules for the sequence of lines in this file.
+    /// Returns a new check for the order of the lines in this file.
     pub(super) fn order(&self) -> SequenceCheck {
         SequenceCheck::of_unknown(self.formed.is_table && !self.columns.last_wins)
     }
@@ -117,7 +117,7 @@ mod tests {
         r#"[{"id":"p1","payer":"ann","payee":"bob","value":12.50,"currency":"EUR"}]"#,
     ];
 
-    /// The pairs as `key=value`, and the warnings.
+    /// Parses a file with these flags. Returns its pairs as `key=value`, and the warnings.
     fn import(file: &str, flags: &str) -> Result<(Vec<String>, String), String> {
         let words = ["kritaclient", "import", "f"].into_iter().chain(flags.split_whitespace());
         let Command::Import { columns, .. } = Arguments::parse_from(words).command else { panic!("{flags}") };
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_ignored_in_favor_of_value_are_reported() {
+    fn extra_columns_beside_the_value_column_are_reported_as_ignored() {
         for file in PAYMENTS {
             let (pairs, warnings) = import(file, "--key-column id").unwrap();
             assert_eq!(pairs, ["p1=12.50"]);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn complete_imports_have_no_warnings() {
+    fn import_that_ignores_no_data_has_no_warnings() {
         for (file, flags) in [
             ("key,value,version\na,1,7\n", ""),
             ("key,value,note\na,1,\n", ""),
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_row_stores_every_column() {
+    fn whole_row_flag_imports_every_column() {
         let table = r#"{"currency":"EUR","id":"p1","payee":"bob","payer":"ann","value":"12.50"}"#;
         for (file, value) in PAYMENTS.into_iter().zip([table, PAYMENTS[1], PAYMENTS[1]]) {
             let imported = import(file, "--key-column id --whole-row");
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn spaces_in_keys_are_reported_if_the_header_has_none() {
+    fn spaces_around_keys_are_reported_if_the_header_has_no_spaces() {
         let table = "value,key\n1,a\n2, b\n";
         let (pairs, warnings) = import(table, "--key-prefix p/").unwrap();
         assert_eq!(pairs, ["p/a=1", "p/ b=2"]);

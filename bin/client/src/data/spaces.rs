@@ -34,7 +34,7 @@ impl Spaces {
     }
 }
 
-/// A table without unquoted spaces around its fields. Line numbers are unchanged.
+/// A reader that removes the unquoted spaces around a table's fields. Line numbers are unchanged.
 pub(super) struct Trimmed<R> {
     from: R,
     separator: u8,
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn header_decides_whether_to_trim_by_default() {
+    fn spaces_in_the_header_enable_trimming_by_default() {
         for (head, trims) in [
             ("a, b, c\n1,2,3", true),
             ("\r\n,,\r\na, b,\r\n", true),

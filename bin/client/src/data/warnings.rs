@@ -43,7 +43,7 @@ impl Warnings {
         }
     }
 
-    /// Records that spaces are removed although the user did not ask for it.
+    /// Records that spaces were removed from fields although the user did not request that.
     pub(super) fn trim_spaces(&self) {
         self.0.borrow_mut().is_trimmed = true;
     }
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn padded_keys_are_counted_and_the_first_is_shown() {
+    fn warning_counts_keys_with_surrounding_spaces_and_shows_the_first() {
         let warnings = Warnings::default();
         for (line, key) in (2..).zip(["a b", " b", "c\t", "\u{a0}d"]) {
             warnings.check_key(key.as_bytes(), line);

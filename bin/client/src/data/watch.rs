@@ -190,7 +190,8 @@ fn with_advice(error: Error) -> Failure {
     error.into()
 }
 
-/// Returns what to report when a watch pauses, resumes, or starts to wait for further shards.
+/// Returns the notice to print when a watch pauses or resumes, or when a paused watch starts waiting for additional
+/// shards.
 fn pause_notice(before: Option<&Pause>, now: Option<&Pause>) -> Option<String> {
     match (before, now) {
         (None, None) | (Some(Pause::Nodes(_)), Some(Pause::Nodes(_))) => None,
@@ -233,7 +234,7 @@ fn change_value(change: &Change) -> Value {
     let mut value = Value::Object(object);
     value["kind"] = change.kind.name().into();
     value["version"] = change.version.into();
-    // Print the ID as a string, because JavaScript would lose digits of a number.
+    // Print the ID as a string, because JavaScript would round it if it were a number.
     value["transaction"] = format!("{:016x}", change.transaction).into();
     value["ends_transaction"] = change.ends_transaction.into();
     value["initial"] = change.initial.into();
@@ -272,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_select_the_range_and_the_start() {
+    fn watch_flags_select_the_key_range_and_the_starting_point() {
         for (line, expected) in [
             ("", Some(WatchOptions::prefix(""))),
             ("a/ --since 10m", Some(WatchOptions::prefix("a/").since(Duration::from_secs(600)))),
@@ -288,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn pause_is_reported_once_and_names_the_shards() {
+    fn paused_watch_is_reported_once_with_the_shards_that_it_waits_for() {
         let pause = Pause::Shards(vec![3, 4, 7, 8, 9]);
         let notice = pause_notice(None, Some(&pause));
         assert_eq!(notice.as_deref(), Some("note: the watch is paused: shards 3, 4, 7 to 9 are unavailable"));

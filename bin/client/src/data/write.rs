@@ -109,7 +109,7 @@ pub(super) fn settled(client: &Client, error: Error) -> Result<u64, Failure> {
     }
 }
 
-/// Resolves the unknown outcomes of one batch, like [`settled`].
+/// Resolves the unknown outcomes of the writes in one batch, as [`settled`] does for a single write.
 pub(crate) struct OutcomeResolver<'c> {
     client: &'c Client,
     /// Caches the results by error message. The operations on one slice are one write, so they share a message and a

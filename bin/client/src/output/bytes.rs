@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn field_name_distinguishes_text_from_base64() {
+    fn bytes_that_are_not_utf8_are_printed_in_a_base64_field() {
         let mut object = Map::new();
         insert_bytes(&mut object, "a", b"text");
         insert_bytes(&mut object, "b", &[0xff, 0xfe, 0xfd]);

@@ -1,4 +1,4 @@
-//! Stored JSON values in results. They are handled as text, because parsing would round their numbers.
+//! Formats stored JSON values for output. They are handled as text, because parsing would round their numbers.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn one_line_keeps_numbers_and_the_contents_of_strings() {
+    fn single_line_formatting_preserves_numbers_and_string_contents() {
         let value =
             document("{\n  \"a b\": [1.10, 9007199254740993, 1e400],\n  \"c\": \"x, \\\"y\\\": \\\\\"\n}\n");
         assert_eq!(value.compact(), r#"{"a b":[1.10,9007199254740993,1e400],"c":"x, \"y\": \\"}"#);
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_are_respelled_for_yaml_and_terminals() {
+    fn strings_are_escaped_for_yaml_and_terminals() {
         assert_eq!(document("\"\u{9b}\\ud83d\\ude00\"").flow(), "\"\\u009b\u{1f600}\"");
         assert_eq!(document(r#""\ud83d""#).compact(), r#""\ud83d""#);
     }

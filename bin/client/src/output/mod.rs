@@ -48,7 +48,7 @@ pub struct Printer<'w> {
 }
 
 impl<'w> Printer<'w> {
-    /// Prints to `out`; `style` says whether that is a terminal.
+    /// Creates a printer that writes to `out`. `style` says whether `out` is a terminal.
     pub fn new(out: &'w mut dyn Write, output: Output, style: Style) -> Self {
         Self { out, output, style, table: Table::default(), items: 0 }
     }
@@ -71,7 +71,7 @@ impl<'w> Printer<'w> {
     /// Prints the only result of a command.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The output cannot be written.
     pub fn result(
         &mut self,
         text: impl FnOnce(&mut dyn Write) -> io::Result<()>,
@@ -86,10 +86,10 @@ impl<'w> Printer<'w> {
         }
     }
 
-    /// Prints one result of many; [`Printer::end_list`] follows the last.
+    /// Prints one item of a list. Call [`Printer::end_list`] after the last item.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The output cannot be written.
     pub fn item(
         &mut self,
         text: impl FnOnce(&mut dyn Write) -> io::Result<()>,
@@ -109,7 +109,7 @@ impl<'w> Printer<'w> {
     /// Like [`Printer::result`] for JSON and YAML, but appends `document` as a last field named `json`.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The output cannot be written.
     pub fn result_with_document(
         &mut self,
         fields: Map<String, Value>,
@@ -125,10 +125,10 @@ impl<'w> Printer<'w> {
         }
     }
 
-    /// Like [`Printer::result_with_document`], for one result of many.
+    /// Like [`Printer::result_with_document`], but for one item of a list.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The output cannot be written.
     pub fn item_with_document(
         &mut self,
         fields: Map<String, Value>,
@@ -153,7 +153,7 @@ impl<'w> Printer<'w> {
     /// Ends a list of items, which may be empty.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The output cannot be written.
     pub fn end_list(&mut self) -> io::Result<()> {
         let table = std::mem::take(&mut self.table);
         table.end(self.out, self.style)?;
@@ -163,10 +163,10 @@ impl<'w> Printer<'w> {
         Ok(())
     }
 
-    /// Prints bytes as they are, whatever the format.
+    /// Prints bytes unchanged, regardless of the output format.
     ///
     /// # Errors
-    /// They cannot be written.
+    /// The output cannot be written.
     pub fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.out.write_all(bytes)
     }
@@ -174,7 +174,7 @@ impl<'w> Printer<'w> {
     /// Writes all buffered output.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The output cannot be written.
     pub fn flush(&mut self) -> io::Result<()> {
         self.end_table()?;
         self.out.flush()
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn late_column_starts_a_new_table_heading() {
+    fn row_with_a_new_column_starts_a_new_table_heading() {
         let mut values = vec![json!({ "key": "a", "value": "1" }); 1_000];
         values.extend([json!({ "key": "b", "value_base64": "AP8=" }), json!({ "key": "c", "value": "3" })]);
         let table = printed(Output::Table, &values);

@@ -1,4 +1,4 @@
-//! Decides whether to colour the output: by default only on a terminal, and as the environment variables specify.
+//! Decides whether to colour the output. By default only a terminal gets colour; environment variables override that.
 
 use std::env;
 use std::io::IsTerminal;
@@ -11,7 +11,7 @@ pub struct Style {
 }
 
 impl Style {
-    /// For files and pipes.
+    /// The style for files and pipes: no colour, and not a terminal.
     pub const PLAIN: Self = Self { has_colour: false, is_terminal: false };
 
     /// The style for this stream, given the environment variables.

@@ -15,7 +15,8 @@ fn is_named_like_a_path(argument: &Arg) -> bool {
         && words.any(|word| ["file", "files", "dir", "directory", "folder", "path", "paths"].contains(&word))
 }
 
-/// For each path argument at or below `command`, the words that precede its value.
+/// Returns, for each path argument of `command` and its subcommands, the command-line words that precede the argument's
+/// value.
 fn lines_to_paths(command: &Command, words: &[String]) -> Vec<Vec<String>> {
     let mut lines = Vec::new();
     for argument in command.get_arguments().filter(|it| is_path(it) || is_named_like_a_path(it)) {
@@ -38,7 +39,7 @@ fn every_path_argument_rejects_a_url() {
     for name in ["kritad", "init", "kritaclient", "kritactl"] {
         for line in lines_to_paths(&program(name), &[name.to_owned()]) {
             let parse = |path: &str| {
-                // The line lacks the other required arguments.
+                // Ignore parse errors, because the line lacks the other required arguments.
                 let mut program = program(name).ignore_errors(true);
                 try_matches(&mut program, line.iter().map(String::as_str).chain([path])).map(drop)
             };

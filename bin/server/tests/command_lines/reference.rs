@@ -27,7 +27,8 @@ impl Page {
         }
     }
 
-    /// Adds the new paragraphs of a help text, without its examples. Indented lines become code blocks.
+    /// Adds the paragraphs of a help text that the page does not have yet, without its examples. Indented lines become
+    /// code blocks.
     fn prose(&mut self, help: &str) {
         for paragraph in help.split("\n\n").filter(|paragraph| !paragraph.starts_with("Examples:")) {
             if !self.seen.insert(paragraph.to_owned()) {
@@ -116,7 +117,7 @@ fn synopsis(argument: &Arg) -> String {
     }
 }
 
-/// A help text on one line, with the final period that clap removes.
+/// Formats a help text as one line, and restores the final period that clap removes.
 fn sentence(help: &str) -> String {
     let words: Vec<&str> = help.split_whitespace().collect();
     format!("{}.", escaped(&words.join(" ")).trim_end_matches('.'))

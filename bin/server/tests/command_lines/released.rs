@@ -15,7 +15,7 @@ pub(crate) fn program(name: &str) -> Command {
 }
 
 #[test]
-fn released_invocations_parse() {
+fn command_lines_of_earlier_releases_still_parse() {
     let lines =
         include_str!("released.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     for line in lines {
@@ -27,7 +27,7 @@ fn released_invocations_parse() {
 }
 
 #[test]
-fn released_environment_variables_are_read() {
+fn environment_variables_of_earlier_releases_are_still_read() {
     for name in ["kritaclient", "kritactl"] {
         let program = program(name);
         for flag in ["profile", "host", "port", "cluster-name", "token", "tls-cert-path"] {

@@ -81,7 +81,7 @@ pub(crate) struct Session {
 }
 
 impl Etcd {
-    /// The lease that all puts of this thread share, which is etcd's cheapest way to expire keys.
+    /// Returns the lease that all puts of this thread share. A shared lease is etcd's cheapest way to expire keys.
     pub(super) async fn shared_lease(&self, ttl: Duration) -> Result<i64, Problem> {
         self.lease.get_or_try_init(|| self.grant(0, ttl)).await.copied()
     }

@@ -73,7 +73,7 @@ impl Native {
         })
     }
 
-    /// The transaction's function: reads all balances together, and writes the new ones.
+    /// Runs one attempt of the transaction: reads all balances together, and writes the new ones.
     async fn run_attempt(
         &self,
         worker: u32,

@@ -20,7 +20,8 @@ use crate::failure::Failure;
 const BUFFER_BYTES_MAX: usize = 64 << 20;
 const RECORD_OVERHEAD_BYTES: usize = 192;
 
-/// The most snapshots that may expire while the backup fetches the values that the log omits.
+/// The backup fetches the values that the log omits from a snapshot. This limits how many snapshots may expire during
+/// that step.
 const END_ATTEMPTS_MAX: u32 = 20;
 
 /// A change to one key.
@@ -28,7 +29,7 @@ const END_ATTEMPTS_MAX: u32 = 20;
 pub(super) enum Change {
     /// The key's new state.
     Complete(Record),
-    /// A put of a large value that has been overwritten since.
+    /// A put whose value the change stream omits, because the value is large and has since been overwritten.
     ValueOmitted { key: Bytes, version: u64 },
 }
 
@@ -42,7 +43,7 @@ impl Change {
     }
 }
 
-/// All changes to all keys, in version order.
+/// A stream of all changes to all keys, in version order.
 pub(super) trait ChangeStream {
     /// Returns the next changes, and the version up to which the stream is now complete.
     fn next_page(&mut self) -> Result<(Vec<Change>, u64), Error>;
@@ -56,7 +57,7 @@ pub(super) trait End {
     fn record(&self, key: Bytes) -> Result<Record, Error>;
 }
 
-/// The changes of one backup.
+/// The changes that were made during one backup.
 pub(super) struct ChangeLog<'f, S> {
     stream: S,
     folder: &'f Path,
@@ -73,13 +74,13 @@ pub(super) struct ChangeLog<'f, S> {
 
 #[derive(Clone, Default)]
 struct SliceLog {
-    /// The last change to each key since the last part.
+    /// The latest change to each key since the previous part was written.
     buffer: BTreeMap<Bytes, Record>,
     parts: Vec<Part>,
 }
 
 impl<'f, S: ChangeStream> ChangeLog<'f, S> {
-    /// Starts the log. It records every change to a page that is copied after this call returns.
+    /// Starts the log. The log records all later changes to the pages that are copied after this call returns.
     pub(super) fn start(mut stream: S, folder: &'f Path, slice_count: usize) -> Result<Self, Failure> {
         let (changes, resolved_version) = stream.next_page()?;
         let mut log = Self {
@@ -221,7 +222,7 @@ mod tests {
         })
     }
 
-    /// Returns two writes per page.
+    /// A fake change stream that returns two writes per page.
     struct Writes<'w>(&'w [Write], usize);
 
     impl ChangeStream for Writes<'_> {

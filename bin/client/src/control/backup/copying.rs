@@ -37,10 +37,10 @@ impl PageSource for Snapshot {
     }
 }
 
-/// Records the progress of a slice's copy, so that a resumed backup need not repeat it.
+/// A callback that records the progress of a slice's copy, so that a resumed backup can skip the finished work.
 type Save<'c> = dyn Fn(u32, &ShardCopy) -> Result<(), Failure> + Sync + 'c;
 
-/// Adjacent slices that are being copied.
+/// The state for copying a group of adjacent slices.
 pub(super) struct Copying<'c, M> {
     pub(super) snapshot: &'c M,
     /// The shards' versions when the copy started. No page of `snapshot` is older.
@@ -56,7 +56,8 @@ pub(super) struct Copying<'c, M> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Copied {
     pub(super) keys: u64,
-    /// The number of slices that were rolled back: the cluster has lost changes that the earlier copy contains.
+    /// The number of slices for which the cluster was rolled back, so that it has lost changes that the earlier copy
+    /// contains.
     pub(super) rolled_back: usize,
 }
 
@@ -84,8 +85,8 @@ impl<M: PageSource> Copying<'_, M> {
             let (mut next, keys_before) = (page.next, keys_in(&slices));
             for item in page.items {
                 if until.as_ref().is_some_and(|until| item.key >= *until) {
-                    // The rest of the page belongs to another span, which may need other values. Request that part
-                    // again.
+                    // The rest of the page belongs to another span, which may need values that this page omits. Request
+                    // the rest again.
                     next = until;
                     break;
                 }
@@ -130,8 +131,8 @@ impl<M: PageSource> Copying<'_, M> {
     }
 }
 
-/// Selects each slice's span for the page that begins at `start`. Returns the lowest version at which those spans were
-/// copied, and the key at which the first of them ends.
+/// Finds, in each slice's earlier copy, the span that contains `start`. Returns the lowest version at which those spans
+/// were copied, and their lowest end key.
 fn known_at(slices: &mut [SliceCopy<'_>], start: &Bytes) -> Result<(u64, Option<Bytes>), Failure> {
     let (mut since, mut until) = (u64::MAX, None);
     for slice in slices {
@@ -152,7 +153,7 @@ struct SliceCopy<'c> {
     earlier: ShardCopy,
     /// The keys of `earlier` that have not been compared yet.
     before: Merged,
-    /// Whether the current page's span in `earlier` was copied by this command, and not by an earlier one.
+    /// True if this command, and not an earlier one, copied the span of `earlier` that contains the current page.
     is_fresh: bool,
     copy: ShardCopy,
     /// The span that describes this copy once it is complete.
@@ -165,7 +166,7 @@ struct SliceCopy<'c> {
 /// The result of copying one item.
 enum ItemOutcome {
     Done,
-    /// The node omitted the value of this key, and the earlier copy lacks it.
+    /// The node omitted the value of this key, and the earlier copy lacks that value.
     NeedsValue(Bytes),
 }
 
@@ -183,7 +184,7 @@ impl<'c> SliceCopy<'c> {
     fn take(&mut self, item: v1::ScanItem) -> Result<ItemOutcome, Failure> {
         self.remove_before(Some(&item.key))?;
         let deadline_ms = match item.deadline {
-            // Leases are omitted: the holder would not know of a restored lease.
+            // Leases are not backed up, because a restored lease would have no holder that knows about it.
             Some(deadline) if deadline.lease => return Ok(ItemOutcome::Done),
             deadline => deadline.map_or(0, |deadline| deadline.at_ms),
         };
@@ -206,7 +207,7 @@ impl<'c> SliceCopy<'c> {
         Ok(ItemOutcome::Done)
     }
 
-    /// Records a removal for each key before `end` that is in the earlier copy and has not been compared yet.
+    /// Records a removal for each key of the earlier copy that is before `end` and has not been compared yet.
     fn remove_before(&mut self, end: Option<&[u8]>) -> Result<(), Failure> {
         while let Some(gone) = self.before.next_before(end).map_err(suggest_full_backup)? {
             self.out.write(&self.copy, &Record::removed(gone.key, gone.version))?;
@@ -247,7 +248,8 @@ impl ShardCopy {
         Ok((None, None))
     }
 
-    /// Returns the list of spans that results from copying all keys before `end` again.
+    /// Returns this copy's spans after all keys before `end` have been copied again. `now` supplies the versions of
+    /// those keys' span.
     fn spans_after(&self, end: Option<&Bytes>, now: &Span) -> Result<Vec<Span>, Failure> {
         let mut spans = vec![Span { end: end.map(|end| BASE64_STANDARD.encode(end)), ..now.clone() }];
         let Some(copied_to) = end else { return Ok(spans) };

@@ -32,10 +32,11 @@ use crate::note;
 use crate::output::Printer;
 use crate::progress::Progress;
 
-/// The most backups that a new one may depend on. Beyond that, a full backup is made.
+/// The most earlier backups that an incremental backup may depend on. If it would need more, a full backup is made.
 const CHAIN_MAX: usize = 60;
 
-/// The most consecutive snapshots that may expire without any progress. The next constant limits the total per backup.
+/// The most consecutive snapshots that may expire without any progress. `SNAPSHOTS_MAX` limits the total number of
+/// snapshots per backup.
 const STALLED_SNAPSHOTS_MAX: u32 = 5;
 const SNAPSHOTS_MAX: u32 = 500;
 
@@ -109,10 +110,11 @@ pub(super) fn create(
     Ok(())
 }
 
-/// Reports the backup to the cluster, which exports its time as a metric. A failure here does not fail the backup.
+/// Reports the backup to the cluster, which exports the backup's time as a metric. A failed report does not fail the
+/// backup.
 fn record(client: &Client) {
     match client.change_cluster(Change::RecordBackup(true)) {
-        // Older releases do not know the request.
+        // Older releases do not support this request.
         Ok(_) | Err(Error::InvalidRequest(_)) => {}
         Err(error) => {
             note::say(format_args!("note: cannot record the backup's time for monitoring: {error}"))
@@ -264,7 +266,7 @@ impl BackupRun {
         let (snapshots, versions) = SuccessiveSnapshots::start(&self.client)?;
         thread::scope(|scope| {
             let copying = scope.spawn(|| self.copy_shards(&snapshots, &versions, progress, steps));
-            // If the log fails, the copy still completes, and the next attempt builds on it.
+            // If the change log fails, the copy still completes, and the next attempt builds on that copy.
             while !copying.is_finished() {
                 log.advance()?;
             }

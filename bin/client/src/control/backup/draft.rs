@@ -19,8 +19,8 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Draft {
     pub(super) folder: PathBuf,
     manifest: Mutex<Manifest>,
-    /// When the manifest was last written. The writing thread holds this lock; `update` skips its write instead of
-    /// waiting.
+    /// When the manifest was last written. A thread holds this lock while it writes. If the lock is held, `update`
+    /// skips its write instead of waiting.
     written_at: Mutex<Instant>,
 }
 

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_live_members_that_have_reported_hold_the_feature_version_back() {
+    fn retired_members_and_members_without_a_version_do_not_block_snapshots() {
         let member = |node_number, version, state, feature_max| v1::MetaMember {
             node_number,
             version,

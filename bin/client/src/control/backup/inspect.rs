@@ -18,7 +18,7 @@ use crate::progress::Progress;
 pub(super) struct Backups {
     pub(super) complete: Vec<PathBuf>,
     pub(super) unfinished: Vec<PathBuf>,
-    /// The error for an unreadable subdirectory that is not named like a backup, such as `lost+found`.
+    /// The error for an unreadable subdirectory whose name is not a backup's name, such as `lost+found`.
     inaccessible: Option<Failure>,
 }
 
@@ -29,8 +29,8 @@ pub(super) fn backups_in(folder: &Path) -> Result<Backups, Failure> {
         let path = entry.map_err(|error| unreadable(folder, &error))?.path();
         match is_backup(&path) {
             Ok(true) => paths.push(path),
-            // A failed copy of a backup may leave an empty directory, which must be reported. An empty `.part`
-            // directory is skipped, because it may be a backup that is just starting.
+            // An empty directory must be reported, because it may be left from a failed attempt to copy a backup. An
+            // empty `.part` directory is skipped, because it may be a backup that is just starting.
             Ok(false) if has_backup_name(&path) && !is_unfinished(&path) => paths.push(path),
             Ok(false) => {}
             Err(_) if has_backup_name(&path) => paths.push(path),
@@ -46,8 +46,8 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
     Failure::Refused(format!("cannot read {}: {error}", path.display()))
 }
 
-/// Whether the directory contains at least one backup file. One is enough, because an incomplete copy may lack the
-/// rest.
+/// Whether the directory contains at least one backup file. One file is enough, because an incompletely copied backup
+/// may lack the others.
 fn is_backup(path: &Path) -> io::Result<bool> {
     if path.join(MANIFEST).is_file() {
         return Ok(true);

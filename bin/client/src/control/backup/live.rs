@@ -19,13 +19,13 @@ const ATTEMPTS_PER_PAGE_MAX: u32 = 10;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 const PAGE_CHANGES: u32 = 10_000;
 
-/// How long the watch may be paused by an unavailable shard.
+/// How long an unavailable shard may keep the watch paused.
 const PAUSE_MAX: Duration = Duration::from_secs(180);
 
-/// Reads each page from the current snapshot, and takes another when that has expired.
+/// Reads each page from the current snapshot, and takes a new snapshot when the current one expires.
 pub(super) struct SuccessiveSnapshots<'c> {
     client: &'c Client,
-    /// The snapshot, and how many preceded it.
+    /// The current snapshot, and the number of snapshots that preceded it.
     current: Mutex<(Snapshot, u64)>,
 }
 
@@ -37,7 +37,7 @@ impl<'c> SuccessiveSnapshots<'c> {
         Ok((Self { client, current: Mutex::new((first, 0)) }, versions))
     }
 
-    /// Replaces the snapshot with this number, unless another thread already has.
+    /// Replaces the snapshot whose number is `expired`, unless another thread has already replaced it.
     fn replace(&self, expired: u64) -> Result<(), Error> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if current.1 == expired {
@@ -115,7 +115,8 @@ impl End for Snapshot {
     }
 }
 
-/// Builds the record of a key. Leases are omitted, because the holder would not know of a restored lease.
+/// Builds the backup record of a key. Leases are not backed up, because a restored lease would have no holder that
+/// knows about it.
 fn record(key: Bytes, version: u64, value: Bytes, deadline: Option<Deadline>) -> Record {
     match deadline {
         None => Record::new(key, version, value),

@@ -14,7 +14,8 @@ use super::metadata::Metadata;
 use super::part::{Part, digest_of_text};
 use crate::failure::Failure;
 
-/// The format that is written. Format 2 has no deadlines and feeds; format 1 has no metadata or checksums either.
+/// The format version that this release writes. Format 2 lacks deadlines and feeds. Format 1 also lacks metadata and
+/// checksums.
 const FORMAT: u32 = 3;
 
 pub(super) const MANIFEST: &str = "manifest.json";
@@ -51,7 +52,7 @@ pub(super) struct ShardCopy {
     pub(super) parts: Vec<Part>,
 }
 
-/// A range of keys.
+/// A range of keys, and the shard version at which it was copied.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Span {
     /// The exclusive end, in base64; `None` if unbounded.
@@ -61,13 +62,13 @@ pub(super) struct Span {
     /// The lowest version of the shards that shared the slice, if their versions differed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) applied_index_min: Option<u64>,
-    /// True if this command copied the range. The cluster has then not been rolled back since the copy.
+    /// True if the running command copied the range. In that case, the cluster has not been rolled back since the copy.
     #[serde(skip)]
     pub(super) is_fresh: bool,
 }
 
 impl Span {
-    /// Returns a lower bound: every change made after the range was copied has a higher version.
+    /// Returns the lowest version at which the range was copied. Every change made after the copy has a higher version.
     pub(super) fn lowest(&self) -> u64 {
         self.applied_index_min.unwrap_or(self.applied_index)
     }
@@ -150,7 +151,7 @@ impl Manifest {
         self.parts().filter(|part| !part.file.contains('/'))
     }
 
-    /// The backups that this one needs.
+    /// The names of the earlier backups that this backup depends on.
     pub(super) fn builds_on(&self) -> BTreeSet<&str> {
         self.parts().filter_map(|part| part.file.split_once('/')).map(|(name, _)| name).collect()
     }
@@ -186,7 +187,7 @@ pub(super) fn is_unfinished(folder: &Path) -> bool {
     folder.extension().is_some_and(|extension| extension == &UNFINISHED[1..])
 }
 
-/// A line as `sha256sum` writes it.
+/// Formats a line in the format of `sha256sum`.
 fn sum_line(digest: &str, file: &str) -> String {
     format!("{digest}  {file}")
 }

@@ -18,7 +18,8 @@ const SMALL_BUFFER_BYTES: usize = 16 * 1024;
 /// The read state of one part.
 struct Run {
     path: PathBuf,
-    /// `None` until the merge reaches the part's first key, and again after the part's last key.
+    /// The part's reader. It is `None` until the merge reaches the part's first key, and again after the part's last
+    /// key.
     reader: Option<PartReader>,
     /// The record that has been read but not yet returned.
     head: Option<Record>,
@@ -127,7 +128,7 @@ mod tests {
     use super::super::part::PartWriter;
     use super::*;
 
-    /// More parts than there are large buffers.
+    /// A number of parts that exceeds the number of large buffers.
     const PARTS: usize = LARGE_BUFFERS_MAX + 10;
 
     #[test]

@@ -22,7 +22,7 @@ use crate::failure::Failure;
 pub(super) struct Metadata {
     roles: BTreeMap<String, Vec<Grant>>,
     tokens: BTreeMap<String, Token>,
-    /// Only the settings that were set explicitly.
+    /// The cluster settings that were set explicitly.
     settings: BTreeMap<String, u64>,
     #[serde(default)]
     feeds: Vec<Feed>,
@@ -59,7 +59,7 @@ struct Token {
     roles: Vec<String>,
     grants: Vec<Grant>,
     created_ms: u64,
-    /// 0 = it does not expire.
+    /// The expiry time in milliseconds since 1970, or 0 if the token does not expire.
     expires_ms: u64,
     /// Rotated secrets that are still valid, the newest first.
     previous: Vec<PreviousSecret>,
@@ -71,7 +71,7 @@ struct PreviousSecret {
     until_ms: u64,
 }
 
-/// Bytes that JSON holds as base64.
+/// Bytes that are encoded as base64 in JSON.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 struct Base64(Bytes);
@@ -95,9 +95,9 @@ impl Inaccessible {
 /// What a restore will change, and what it leaves alone.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(super) struct Plan {
-    /// Roles come before the tokens that use them.
+    /// The changes to apply, in order. Roles come before the tokens that use them.
     pub(super) changes: Vec<Change>,
-    /// One sentence for each object of the backup that is not restored.
+    /// One message for each object in the backup that is not restored.
     pub(super) skipped: Vec<String>,
 }
 
@@ -122,7 +122,8 @@ impl Metadata {
     }
 
     fn of(state: v1::MetaSnapshot) -> Result<Self, Inaccessible> {
-        // An older node ignores the request for digests, and silently returns only what the token may see.
+        // An older node ignores the request for digests, and silently returns only the objects that the client's token
+        // may see.
         if state.feature < Feature::MetadataBackups.version() {
             return Err(Inaccessible::OlderRelease);
         }
@@ -169,7 +170,8 @@ impl Metadata {
         }
         for (name, token) in &self.tokens {
             let reason = match token.roles.iter().find(|role| conflicting.contains(role)) {
-                // With the cluster's role of the same name, the token would get permissions that it never had.
+                // Skip the token. Otherwise it would use the cluster's role of the same name, and get permissions that
+                // it never had.
                 Some(role) => format!("its role {role:?} is not restored"),
                 None if present.tokens.get(name).is_some_and(|other| other != token) => {
                     "a different token has this name".to_owned()
@@ -353,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_cluster_gets_everything_back() {
+    fn restore_into_an_empty_cluster_adds_all_metadata() {
         let plan = backed_up().plan(&metadata(vec![], vec![], None));
         let expected = [
             Change::CreateRole(v1::ClusterRole { name: "shop".to_owned(), grants: role(b"a/\xff").grants }),
@@ -391,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn feeds_are_restored_unless_their_retention_differs() {
+    fn feed_is_restored_unless_the_cluster_has_it_with_another_retention() {
         let with_feed = |retain_ms| {
             let feeds = vec![Feed { prefix: Base64("pay/".into()), retain_ms }];
             Metadata { feeds, ..metadata(vec![], vec![], None) }
@@ -426,14 +428,14 @@ mod tests {
     }
 
     #[test]
-    fn backup_from_before_indexes_is_readable() {
+    fn backup_without_an_indexes_field_is_readable() {
         let stored: Metadata =
             serde_json::from_str(r#"{"roles": {}, "tokens": {}, "settings": {}}"#).unwrap();
         assert_eq!(stored.plan(&with_index("x")), Plan::default());
     }
 
     #[test]
-    fn older_cluster_is_not_mistaken_for_one_without_tokens() {
+    fn reading_metadata_fails_if_the_feature_version_is_too_low() {
         let state =
             v1::MetaSnapshot { feature: Feature::MetadataBackups.version() - 1, ..Default::default() };
         assert_eq!(Metadata::of(state), Err(Inaccessible::OlderRelease));

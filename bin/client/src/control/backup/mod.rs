@@ -40,26 +40,27 @@ use crate::output::Printer;
 use manifest::Manifest;
 use part::PartReader;
 
-/// Shards that are copied or restored at the same time.
+/// The number of shards that are copied or restored concurrently.
 const SHARDS_AT_ONCE: usize = 8;
 
 /// The timeout for reading a page or writing a chunk, unless `--timeout` is given.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether these bytes are the manifest of a backup.
+/// Whether these bytes parse as the manifest of a backup.
 pub fn reads_manifest(file: &[u8]) -> bool {
     let manifest = std::str::from_utf8(file).ok().and_then(|text| Manifest::parse(text).ok());
     manifest.is_some_and(|manifest| manifest.builds_on().len() <= manifest.parts().count())
 }
 
-/// Whether these bytes are a part of a backup.
+/// Whether these bytes parse as a part file of a backup.
 pub fn reads_part(file: &[u8]) -> bool {
     let is_read = |wants_values| -> io::Result<()> {
         let mut part = PartReader::of(io::BufReader::new(io::Cursor::new(file)), wants_values)?;
         while part.next()?.is_some() {}
         Ok(())
     };
-    // Skipping values does not detect a truncated last value. The commands check a part's length and digest first.
+    // A reader that skips values does not detect a truncated last value. The commands detect that by checking a part's
+    // length and digest first.
     is_read(false).is_ok() && is_read(true).is_ok()
 }
 
@@ -150,7 +151,7 @@ fn unwritable(folder: &Path, error: &io::Error) -> Failure {
     Failure::Refused(format!("cannot write to {}: {error}", folder.display()))
 }
 
-/// Creates or truncates a file. Only its owner can read a new one.
+/// Creates or truncates a file. A new file is readable only by its owner.
 fn private_file(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true);
@@ -189,14 +190,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_cannot_be_synced_is_accepted() {
+    fn unsupported_directory_sync_is_not_an_error() {
         let folder = Path::new("/proc/self");
         assert!(File::open(folder).unwrap().sync_all().is_err(), "procfs rejects fsync, as some shares do");
         sync_folder(folder).unwrap();
     }
 
     #[test]
-    fn a_failed_sync_is_an_error() {
+    fn directory_sync_failure_on_a_full_disk_is_an_error() {
         assert!(ignore_unsupported(Err(io::ErrorKind::StorageFull.into())).is_err());
     }
 }

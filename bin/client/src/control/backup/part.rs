@@ -31,13 +31,13 @@ use serde::{Deserialize, Serialize};
 const MARK: &[u8; 8] = b"krita-b3";
 const REMOVED: u32 = u32::MAX;
 
-/// A node's size limits. A greater length in a part means corruption.
+/// A node's limits on the size of keys and values. A greater length in a part means corruption.
 const KEY_BYTES_MAX: u32 = 4 * 1024;
 const VALUE_BYTES_MAX: u32 = 16 * 1024 * 1024;
 
 pub(super) const BUFFER_BYTES: usize = 256 * 1024;
 
-/// The formats of a part. Each adds one field.
+/// The format versions of a part. Each version adds one field to the records.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Format {
     Plain,
@@ -54,7 +54,7 @@ pub(super) struct Record {
     pub(super) checksum: u32,
     /// When the key expires, in milliseconds since 1970; 0 = never.
     pub(super) deadline_ms: u64,
-    /// `None` = the key was removed.
+    /// The value, or `None` if the key was removed.
     pub(super) value: Option<Bytes>,
 }
 
@@ -72,7 +72,7 @@ impl Record {
 /// A part's entry in the manifest.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Part {
-    /// `FILE` in this backup's directory, or `NAME/FILE` in another backup's.
+    /// The part's path: `FILE` if it is in this backup's directory, or `NAME/FILE` if it is in the backup `NAME`.
     pub(super) file: String,
     /// Its first key, in base64.
     pub(super) first_key: String,
@@ -181,7 +181,7 @@ impl<F: Read + Seek> PartReader<F> {
         Ok(Self { from, wants_values, format })
     }
 
-    /// The next record, or `None` at the end. Its value may be empty unless `wants_values` is set.
+    /// Returns the next record, or `None` at the end. If `wants_values` is false, the record's value may be empty.
     pub(super) fn next(&mut self) -> io::Result<Option<Record>> {
         let mut header = [0; 16];
         let read = self.from.read(&mut header)?;

@@ -34,7 +34,7 @@ pub(super) struct RestoreOptions {
     pub(super) dry_run: bool,
 }
 
-/// What a restore expects of the cluster, and what it restores.
+/// Whether a restore expects an empty cluster, and whether it restores the metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Mode {
     /// Restores keys and metadata into a cluster without keys.
@@ -64,7 +64,7 @@ pub(super) fn restore(
         return Err(Failure::Refused(reason.to_owned()));
     }
     if !options.dry_run {
-        // This also waits until a new cluster has raised its feature version.
+        // Advancing the versions also waits until a new cluster has raised its feature version.
         advance_versions(&client, version_floor(manifest.version_max(), SystemTime::now()))?;
     }
     let plan = plan_metadata(&manifest, options.mode, &client)?;
@@ -122,7 +122,8 @@ fn warn_about_settings(plan: &Plan, client: &Client) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Which roles, tokens and settings to restore; `None` for keys only. Prints what is left out, and why.
+/// Plans which roles, tokens and settings to restore, or returns `None` if only keys are restored. Prints what is left
+/// out, and why.
 fn plan_metadata(manifest: &Manifest, mode: Mode, client: &Client) -> Result<Option<Plan>, Failure> {
     let reason = match (&manifest.metadata, mode) {
         (_, Mode::Mix) => "--mix never restores them",
@@ -141,10 +142,10 @@ fn plan_metadata(manifest: &Manifest, mode: Mode, client: &Client) -> Result<Opt
     Ok(None)
 }
 
-/// Returns the version above which restored keys start. Usually the clock is past the backup's highest version, so new
-/// versions also exceed those that were issued after the backup. If the old cluster's clock was ahead, every restore of
-/// this backup would count up from the same version. An offset of up to 72 minutes, derived from the current time,
-/// prevents that.
+/// Returns the floor for the versions of restored keys. Usually the clock is past the backup's highest version, so new
+/// versions also exceed those that the old cluster issued after the backup. If the old cluster's clock was ahead, every
+/// restore of this backup would count up from the same version. An offset of up to 72 minutes, derived from the current
+/// time, prevents that.
 fn version_floor(version_max: u64, now: SystemTime) -> u64 {
     let now_us = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
     match version_max > now_us {
@@ -153,7 +154,8 @@ fn version_floor(version_max: u64, now: SystemTime) -> u64 {
     }
 }
 
-/// Makes the cluster assign only versions above `floor`, so that a version read before the backup never matches.
+/// Makes the cluster assign only versions above `floor`, so that a version that a client read before the backup never
+/// matches a restored key.
 fn advance_versions(client: &Client, floor: u64) -> Result<(), Failure> {
     let mut attempts = 0;
     loop {
@@ -242,7 +244,7 @@ fn put_shard(
             && bytes < CHUNK_BYTES
             && let Some(record) = keys.next_before(None)?
         {
-            // Writing an expired key would remove a newer key of the same name.
+            // Skip an expired key, because writing it would remove a newer key of the same name.
             if (1..=now_ms).contains(&record.deadline_ms) {
                 expired += 1;
                 continue;
@@ -269,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn restores_of_a_backup_from_the_future_start_at_different_versions() {
+    fn restores_start_at_different_versions_if_the_backup_is_ahead_of_the_clock() {
         let at = |seconds| UNIX_EPOCH + std::time::Duration::from_secs(seconds);
         let version_max = 1_800_000_000_000_000;
         let [first, second] = [1_799_990_000, 1_799_990_060].map(|now| version_floor(version_max, at(now)));

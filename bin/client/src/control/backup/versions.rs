@@ -17,7 +17,7 @@ const STREAM_SLICES_MAX: u32 = 64;
 #[derive(Clone, Debug)]
 pub(super) struct Versions {
     slice_count: u32,
-    /// Each shard's range and version. They cover the ring, in its order.
+    /// Each shard's hash range and version, in ring order. The ranges cover the whole ring.
     shards: Vec<(HashRange, u64)>,
 }
 
@@ -52,7 +52,7 @@ impl Versions {
         self.shards.iter().map(|(_, version)| *version).max().unwrap_or(0)
     }
 
-    /// Describes a complete copy of a slice.
+    /// Returns the span that describes a complete copy of a slice from this snapshot.
     pub(super) fn span_of(&self, slice: u32) -> Span {
         let versions = self.shards[self.owners_of(slice)].iter().map(|(_, version)| *version);
         let (lowest, highest) = (versions.clone().min(), versions.max().unwrap_or(0));
@@ -60,7 +60,7 @@ impl Versions {
         Span { end: None, applied_index: highest, applied_index_min, is_fresh: true }
     }
 
-    /// Groups adjacent slices that have the same owners, so that a shard is read once and not once per slice.
+    /// Groups adjacent slices that are owned by the same shards, so that a shard is read once and not once per slice.
     pub(super) fn streams(&self) -> Vec<RangeInclusive<u32>> {
         let mut streams: Vec<RangeInclusive<u32>> = Vec::new();
         for slice in 1..=self.slice_count {
@@ -75,7 +75,7 @@ impl Versions {
         streams
     }
 
-    /// The hash range of adjacent slices.
+    /// Returns the combined hash range of these adjacent slices.
     pub(super) fn range_of_all(&self, slices: &RangeInclusive<u32>) -> HashRange {
         let (first, last) = (self.range_of(*slices.start()).first(), self.range_of(*slices.end()).last());
         HashRange::new(first, last).expect("a stream has a slice")

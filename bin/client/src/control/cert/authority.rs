@@ -50,8 +50,8 @@ pub(super) fn add(
 ) -> Result<(), Failure> {
     let all = authorities(folder)?;
     let (key, old_key) = (folder.join(AUTHORITY_KEY_FILE), folder.join(OLD_KEY_FILE));
-    // The new key is written last. So if both key files are equal, an earlier `--add` was interrupted before it saved
-    // the newest CA's key.
+    // The new key is written last. So if the current and old key files are equal, an earlier `--add` was interrupted
+    // before it saved the newest CA's key.
     let was_interrupted = all.len() > 1 && key.exists() && old_key.exists() && read(&key)? == read(&old_key)?;
     let known = &all[..all.len() - usize::from(was_interrupted)];
     // If `ca.key` is lost, the current replacement cannot be finished, so another CA may be added.

@@ -28,7 +28,7 @@ const BACKDATE: Duration = Duration::from_secs(60 * 60);
 /// The certificate holder to use for a node whose number of cores is unknown.
 pub(super) const ANY_NODE: Holder = Holder::Node { cores: 1 };
 
-/// The given directory, or else the one from `--tls-cert-path` or the profile.
+/// Returns the certificate directory: the given one, or else the one from `--tls-cert-path` or the profile.
 pub(super) fn folder_of(typed: Option<&Path>, connection: &ConnectionArguments) -> Result<PathBuf, Failure> {
     if let Some(folder) = typed {
         return Ok(folder.to_owned());
@@ -79,7 +79,7 @@ pub(super) struct CertificatePair {
     pub(super) path: PathBuf,
     pub(super) key_path: PathBuf,
     pub(super) certificate: Certificate,
-    /// The whole file.
+    /// The contents of the certificate file.
     pub(super) text: Vec<u8>,
     pub(super) key: Vec<u8>,
 }
@@ -111,7 +111,8 @@ pub(super) fn certificate_pairs(
     Ok(found)
 }
 
-/// Whether a certificate is meant for a node. This is always true for `node.crt`, even if it lacks the required names.
+/// Whether a certificate is meant for a node. This is always true for `node.crt`, even if it lacks the names that a
+/// node certificate requires.
 pub(super) fn is_for_node(path: &Path, certificate: &Certificate) -> bool {
     certificate.role == Role::Node || path.ends_with(NODE_CERTIFICATE_FILE)
 }
@@ -208,7 +209,8 @@ impl Signer {
         Err(Failure::Refused(format!("cannot sign with the CA \"{}\": {reason}", self.own.subject)))
     }
 
-    /// The validity of a new certificate: from now for `length`, or as long as possible. It never outlasts the CA.
+    /// Returns the validity period of a new certificate. It starts now and lasts `length`, or as long as possible if
+    /// that is `None`. It never outlasts the CA.
     pub(super) fn validity(&self, length: Option<Duration>) -> Validity {
         let Validity { from, until } = validity(length);
         Validity { from, until: until.min(self.own.until) }

@@ -66,7 +66,7 @@ pub(super) fn client(
     put(folder, &signer, &made, [&certificate, &key], &about, &arguments.signed, print)
 }
 
-/// Writes a certificate and its key to a directory, and `ca.crt` if that is missing.
+/// Writes a certificate and its key to a directory. Also writes `ca.crt` if the directory lacks it.
 fn put(
     folder: &Path,
     signer: &Signer,

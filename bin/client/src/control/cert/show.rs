@@ -14,7 +14,7 @@ use crate::certificates::{Certificate, Role};
 use crate::failure::Failure;
 use crate::output::{Printer, shown};
 
-/// Where the current time is in a certificate's validity period.
+/// Where the current time falls relative to a certificate's validity period.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     Valid,
@@ -97,7 +97,8 @@ struct Findings {
     warnings: Vec<String>,
 }
 
-/// Verifies the chain in a file. This needs the CAs; the key is checked if it is readable.
+/// Verifies the certificate chain in a file against the CAs, if they are known. Also checks the private key if it is
+/// readable.
 fn findings(file: &Path, chain: &[Certificate], authorities: Option<&[Certificate]>, now: u64) -> Findings {
     let Some(authorities) = authorities else { return Findings::default() };
     let holder = match chain[0].role {

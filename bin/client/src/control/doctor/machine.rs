@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use super::{Check, Subject};
 use crate::control::cert::timestamp;
 
-/// A clock that shows an earlier time is wrong. This is 2026-01-01, in seconds since 1970.
+/// The earliest plausible time: 2026-01-01, in seconds since 1970. A clock that shows an earlier time is wrong.
 const CLOCK_MIN: u64 = 1_767_225_600;
 
 pub(super) fn checks(subject: &Subject) -> Vec<Check> {
@@ -30,7 +30,7 @@ fn clock() -> Check {
 
 #[cfg(not(target_os = "linux"))]
 mod linux {
-    //! Nodes run only on Linux.
+    //! A stub for other systems, because nodes run only on Linux.
 
     use super::super::{Check, Subject};
 
@@ -99,7 +99,7 @@ mod linux {
         let mut number = || numbers.next()?.parse::<u32>().ok();
         let version = number().zip(number());
         let (major, minor) = KERNEL_MIN;
-        // Distributions backport io_uring features to older kernels.
+        // Probe io_uring itself, because distributions backport its features to older kernels.
         let has_newer_ring = || match io_uring::IoUring::new(2) {
             Ok(ring) => ring.params().is_feature_native_workers(),
             // The io_uring check reports why the ring cannot be created.
@@ -144,7 +144,7 @@ mod linux {
 
     fn memlock(cores: u64) -> Check {
         let needed = cores.saturating_mul(MEMLOCK_PER_CORE).max(MEMLOCK_MIN);
-        // A node raises its soft limit to the hard limit.
+        // Check the hard limit, because a node raises its soft limit to the hard limit.
         let limit = getrlimit(Resource::Memlock).maximum;
         let advice = "use fewer cores, or raise the limit. systemd: LimitMEMLOCK=infinity in the unit. Docker, Podman: \
                       --ulimit memlock=-1:-1 (if rootless, raise the user's limit on the host first). Kubernetes: pods \

@@ -27,7 +27,7 @@ use crate::profile;
 enum Verdict {
     /// No problem was found.
     Good,
-    /// It works now, but may fail later or in some cases.
+    /// The checked item works now, but may fail later or in some cases.
     Warning,
     /// The problem must be fixed.
     Bad,
@@ -102,7 +102,7 @@ impl Check {
     }
 }
 
-/// The settings of a node that the checks use.
+/// The node settings that the checks use.
 struct Subject {
     data_directory: PathBuf,
     reserve_bytes: u64,
@@ -119,7 +119,7 @@ const SEGMENT_BYTES: u64 = 64 << 20;
 const CLUSTER_FILE: &str = "cluster";
 
 impl Subject {
-    /// `data_directory` overrides the one in the configuration.
+    /// Collects the settings. `data_directory` overrides the data directory in the configuration.
     fn of(config: Option<&NodeFile>, data_directory: Option<&Path>, certificates: Option<PathBuf>) -> Self {
         let available = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
         let configured = || config.and_then(|node| node.path("data_directory"));
@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_directory_flag_overrides_config_and_decides_whether_to_join() {
+    fn data_directory_flag_decides_whether_join_addresses_are_checked() {
         let here = std::env::temp_dir().join(format!("krita-doctor-subject-{}", std::process::id()));
         let (config, member) = (here.join("krita.yaml"), here.join("member"));
         fs::create_dir_all(&member).unwrap();

@@ -11,8 +11,8 @@ use super::Check;
 /// The timeout of each request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long direct pings to a node must fail, while it replies to other nodes, before a partition is reported. This
-/// keeps one lost packet from counting as a partition.
+/// A partition is reported once direct pings to a node have failed for this long, although it replies to other nodes.
+/// This keeps one lost packet from counting as a partition.
 const UNREACHED_MIN_MS: u64 = 5_000;
 
 /// Returns a failed check for each partitioned pair and each node that is down, or one passed check. Returns nothing if
@@ -63,7 +63,7 @@ fn gone(reports: &[(&MemberHealth, &v1::NodeStatusReply)]) -> BTreeMap<u32, Chec
     gone
 }
 
-/// Pairs of live nodes in which at least one cannot reach the other.
+/// Returns a check for each pair of live nodes in which at least one node cannot reach the other.
 fn partitions(reports: &[(&MemberHealth, &v1::NodeStatusReply)], gone: &BTreeSet<u32>) -> Vec<Check> {
     // Maps (from, to) to both names and the reason that `from` reports.
     let mut cut: BTreeMap<(u32, u32), (String, String, String)> = BTreeMap::new();

@@ -148,8 +148,8 @@ mod tests {
     use std::net::TcpListener;
 
     #[test]
-    fn each_failed_step_has_its_own_message() {
-        // The client port of an open connection has no listener, and no other process can bind it.
+    fn each_kind_of_peer_connection_failure_has_its_own_message() {
+        // Use the client port of an open connection: nothing listens on it, and no other process can bind it.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let streams = [(); 2].map(|()| TcpStream::connect(listener.local_addr().unwrap()).unwrap());
         let [closed, gone] = streams.each_ref().map(|stream| stream.local_addr().unwrap().to_string());

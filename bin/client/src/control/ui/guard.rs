@@ -30,7 +30,8 @@ impl Guard {
         Self { address, user_id }
     }
 
-    /// Whether the socket that connected from `peer` is known to belong to the user. It reads files, so it blocks.
+    /// Whether the socket that connected from `peer` is known to belong to the user. This call reads files, so it
+    /// blocks.
     pub(super) fn is_own_connection(self, peer: SocketAddr) -> bool {
         let mut tables = SOCKET_TABLES.iter().cycle().take(LOOKUPS_MAX * SOCKET_TABLES.len());
         tables.find_map(|path| owner(&fs::read_to_string(path).ok()?, peer, self.address))
@@ -63,7 +64,8 @@ fn owner(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
     table.lines().find_map(|row| {
         let fields: Vec<&str> = row.split_whitespace().take(10).collect();
         let [_, from, to, _state, _, _, _, user_id, _, inode] = fields[..] else { return None };
-        // A socket that its process has closed has no inode, and may be listed as root's regardless of its user.
+        // Skip a socket that its process has closed. It has no inode, and the table may list root as its owner
+        // regardless of the real user.
         let is_open = inode != "0";
         (is_open && parse_address(from)? == local && parse_address(to)? == remote)
             .then(|| user_id.parse().ok())?
@@ -101,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn owner_is_read_from_the_client_socket() {
+    fn connection_owner_is_the_user_of_the_client_socket() {
         assert_eq!([0x1000, 0x1002, 0x1003].map(owner_of), [Some(1000), Some(1001), None]);
     }
 

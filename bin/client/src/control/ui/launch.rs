@@ -23,7 +23,7 @@ pub(in crate::control) fn run(
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
     let mut options = target.options()?;
-    // This needs no quorum. It also reports a wrong token or certificate here instead of in the browser.
+    // Fetching the status needs no quorum. It also reports a wrong token or certificate here instead of in the browser.
     for member in target.client()?.cluster_status()?.members {
         if !options.nodes.contains(&member.address) {
             options.nodes.push(member.address);

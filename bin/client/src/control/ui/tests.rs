@@ -122,7 +122,7 @@ async fn send(proxy: SocketAddr, method: &str, headers: &[&str]) -> u16 {
 const HOST: &str = "host: 127.0.0.1:PORT";
 
 #[tokio::test]
-async fn console_request_gets_the_token_and_streams_its_response() {
+async fn proxy_adds_the_token_to_a_console_request_and_streams_the_response() {
     let node = Node::start(Behavior::Respond).await;
     let proxy = start_proxy(own_user_id(), &[&node]).await;
     let headers = [HOST, "origin: http://127.0.0.1:PORT", "sec-fetch-site: same-origin", "cookie: other=app"];
@@ -136,7 +136,7 @@ async fn console_request_gets_the_token_and_streams_its_response() {
 }
 
 #[tokio::test]
-async fn other_origins_and_host_names_are_refused() {
+async fn proxy_rejects_foreign_origins_and_host_names() {
     let node = Node::start(Behavior::Respond).await;
     let proxy = start_proxy(own_user_id(), &[&node]).await;
     for headers in [
@@ -158,7 +158,7 @@ async fn other_origins_and_host_names_are_refused() {
 }
 
 #[tokio::test]
-async fn other_users_are_refused() {
+async fn proxy_rejects_connections_from_other_users() {
     let node = Node::start(Behavior::Respond).await;
     let proxy = start_proxy(own_user_id() + 1, &[&node]).await;
     assert_eq!(send(proxy, "GET", &[HOST]).await, 403);
@@ -183,7 +183,7 @@ async fn interrupted_write_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn read_that_no_node_answers_is_a_bad_gateway() {
+async fn read_returns_bad_gateway_if_no_node_responds() {
     let node = Node::start(Behavior::Crash).await;
     assert_eq!(send(start_proxy(own_user_id(), &[&node]).await, "GET", &[HOST]).await, 502);
 }

@@ -27,11 +27,12 @@ use tokio_rustls::TlsConnector;
 
 use crate::failure::Failure;
 
-/// During a request, a silent node is pinged after `PING_INTERVAL`, and abandoned `PING_TIMEOUT` later.
+/// During a request, the proxy pings a node that has been silent for `PING_INTERVAL`. It drops the connection if there
+/// is no reply within `PING_TIMEOUT`.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How many nodes a read is sent to.
+/// The maximum number of nodes on which a read is attempted.
 const READ_ATTEMPTS_MAX: usize = 3;
 
 /// Headers that are not forwarded, because they describe the browser's connection to the proxy. Cookies belong to other
@@ -66,9 +67,9 @@ pub(super) struct Upstream {
     nodes: Vec<String>,
     tls: Option<TlsConnector>,
     connect_timeout: Duration,
-    /// The token and the cluster name, for requests that lack them.
+    /// The headers with the token and the cluster name. They are added to requests that lack them.
     credentials: HeaderMap,
-    /// Locked while a connection is made, so that concurrent requests share the attempt.
+    /// The current connection. The mutex is held while connecting, so that concurrent requests share one attempt.
     current: Mutex<Current>,
 }
 
@@ -80,7 +81,8 @@ struct Current {
 }
 
 impl Upstream {
-    /// Does not connect yet. The first request connects to the first node in `options.nodes` that accepts.
+    /// Creates the upstream without connecting. The first request connects to the first node in `options.nodes` that
+    /// accepts the connection.
     pub(super) fn new(options: &Options) -> Result<Self, Failure> {
         assert!(!options.nodes.is_empty(), "a profile names at least one node");
         let tls = match &options.security {
@@ -152,7 +154,7 @@ impl Upstream {
         head
     }
 
-    /// The open connection, or a new one to the next node that accepts.
+    /// Returns the open connection, or else connects to the next node that accepts the connection.
     async fn sender(&self) -> Result<Sender, UpstreamError> {
         let mut current = self.current.lock().await;
         if let Some(sender) = current.sender.as_ref().filter(|sender| !sender.is_closed()) {

@@ -38,7 +38,7 @@ pub(super) struct Job {
 
 enum Terminal {
     Unused,
-    /// The command is stopped until it gets the terminal.
+    /// The command needs the terminal, and stays stopped until it gets the terminal.
     Wanted,
     Lent(File),
 }

@@ -1,4 +1,4 @@
-//! `lock`: runs a command while it holds a distributed lock, and stops the command before the lock can end.
+//! `lock`: holds a distributed lock while it runs a command, and stops the command before the lock can expire.
 
 #[cfg(unix)]
 mod job;
@@ -79,7 +79,8 @@ pub(super) fn run(arguments: &LockArguments, target: &Target) -> Result<(), Fail
         Outcome::Exited(code) => code,
         Outcome::Stopped(reason) => return Err(lost(format!("{reason}; the command was stopped"))),
     };
-    // Check for a loss again, because releasing the lock detects a key that was deleted since the last renewal.
+    // Check again whether the lock was lost, because releasing it detects whether its key was deleted since the last
+    // renewal.
     if let Some(loss) = fence.loss() {
         let reason = &loss.detail().message;
         return Err(lost(format!(
@@ -97,7 +98,7 @@ pub(super) fn run(arguments: &LockArguments, target: &Target) -> Result<(), Fail
 enum Outcome {
     /// The command exited by itself, with this exit code.
     Exited(u8),
-    /// It was stopped, because the lock was lost or about to be.
+    /// The command was stopped, because the lock was lost or about to expire.
     Stopped(String),
 }
 

@@ -1,4 +1,5 @@
-//! Waits for a command that runs under a lock. Forwards signals to it, and stops it before the lock can end.
+//! Waits for a command that runs under a lock. Forwards signals to the command, and stops it before the lock can
+//! expire.
 
 use std::process::Command;
 use std::task::Poll;
@@ -17,7 +18,7 @@ use crate::failure::Failure;
 const TERMINATE_DIVISOR: u32 = 10;
 const KILL_DIVISOR: u32 = 50;
 
-/// The longest sleep. Timers stop while the machine is suspended, but the lease does not.
+/// The longest sleep between checks. Timers stop while the machine is suspended, but the lease keeps running.
 const SLEEP_MAX: Duration = Duration::from_millis(250);
 
 const HANDLED: [Signal; 6] =
@@ -80,7 +81,7 @@ const NOT_RENEWED: &str = "cannot renew the lock in time";
 #[derive(Clone, Copy)]
 enum Stage {
     Running,
-    /// The command was sent SIGTERM. If a renewal still succeeds, it has more time to exit.
+    /// The command was sent SIGTERM. If a renewal of the lock still succeeds, the command has more time to exit.
     Terminating,
 }
 

@@ -74,12 +74,13 @@ impl PageSource for FakeSnapshot {
     }
 }
 
-/// Two shards that share slice 2.
+/// Returns the versions of two shards that each own part of slice 2.
 fn halves(low: u64, high: u64) -> Versions {
     Versions::new(SLICES, vec![(HashRange::of_slice(1, 2), low), (HashRange::of_slice(2, 2), high)])
 }
 
-/// Copies all streams on top of `copies`. Also returns the manifest's slices before and after each step.
+/// Copies all streams on top of `copies`. Also returns the slices that the manifest would list, before and after each
+/// step.
 fn copy_all(
     folder: &Path,
     snapshot: &FakeSnapshot,
@@ -152,7 +153,7 @@ fn unchanged_values_are_not_transferred_again() {
 }
 
 #[test]
-fn other_values_under_the_same_versions_are_copied() {
+fn changed_value_is_copied_even_if_its_version_is_unchanged() {
     let (first, second) =
         (FakeSnapshot::new(&accounts("mistake"), 10), FakeSnapshot::new(&accounts("tuesday"), 10));
     let (copied, restored) = incremental("same-versions", &first, &second);
@@ -160,7 +161,7 @@ fn other_values_under_the_same_versions_are_copied() {
 }
 
 #[test]
-fn a_shard_whose_version_fell_is_reported_as_rolled_back() {
+fn shard_is_reported_as_rolled_back_if_its_version_decreased() {
     let (first, second) =
         (FakeSnapshot::new(&accounts("monday"), 20), FakeSnapshot::new(&accounts("monday"), 15));
     let (copied, restored) = incremental("fell", &first, &second);
@@ -168,7 +169,7 @@ fn a_shard_whose_version_fell_is_reported_as_rolled_back() {
 }
 
 #[test]
-fn without_checksums_from_the_node_values_are_compared() {
+fn values_are_compared_if_the_node_sends_no_checksums() {
     let first = FakeSnapshot::new(&accounts("mistake"), 10);
     let second = FakeSnapshot { reports_checksums: false, ..FakeSnapshot::new(&accounts("tuesday"), 10) };
     assert_eq!(incremental("older-node", &first, &second).1, second.keys);
@@ -191,7 +192,7 @@ fn shard_is_read_once_for_all_of_its_slices() {
 }
 
 #[test]
-fn change_on_the_slower_shard_of_a_divided_slice_is_no_rollback() {
+fn shards_that_share_a_slice_at_different_versions_are_not_reported_as_rolled_back() {
     let mut names = (0..).map(|number| Bytes::from(format!("key{number}")));
     let key = names.find(|key| slice_of(key, SLICES) == 2 && slice_of(key, 2) == 1).unwrap();
     let keys = |version: u64| Keys::from([(key.clone(), (version, version.to_string().into()))]);
@@ -202,7 +203,7 @@ fn change_on_the_slower_shard_of_a_divided_slice_is_no_rollback() {
 }
 
 #[test]
-fn leases_are_omitted() {
+fn backup_omits_leases() {
     let deadline = Some(v1::Deadline { at_ms: 99, lease: true, ..Default::default() });
     let second = FakeSnapshot { deadline, ..FakeSnapshot::new(&accounts("holder"), 10) };
     let (copied, restored) = incremental("leases", &FakeSnapshot::new(&accounts("monday"), 10), &second);
@@ -212,7 +213,7 @@ fn leases_are_omitted() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
     #[test]
-    fn copy_equals_last_snapshot(
+    fn finished_copy_equals_the_last_snapshot(
         rounds in prop::collection::vec(
             (prop::collection::btree_map(0u8..30, prop::option::of(0u8..9), 0..20), 0usize..12, 0usize..4), 1..5),
         seed: u64,
@@ -240,7 +241,7 @@ proptest! {
             }
             let (copied, mut saved) = copy_all(&folder, &snapshot, &copies);
             if copied.is_err() {
-                // The manifest may lack the last steps, although their parts exist.
+                // Simulate a manifest that lacks the last steps, although their parts were written.
                 saved.truncate(saved.len().saturating_sub(lost).max(1));
             }
             copies = saved.pop().expect("the initial state is never truncated");
