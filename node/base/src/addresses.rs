@@ -25,7 +25,7 @@ struct Table {
     seed: u64,
     /// The number of client connections, plus the connections that have not identified themselves yet.
     slots: AtomicU32,
-    /// The connections of clients only; at most `slots`.
+    /// The number of client connections alone; at most `slots`.
     client_slots: AtomicU32,
     connections: Vec<AtomicU32>,
     handshakes: Vec<AtomicU64>,
@@ -124,7 +124,7 @@ fn add_to_bucket(
     Some(least + 1)
 }
 
-/// Counts a connection that is not known to come from another node, until it is dropped.
+/// Counts one connection that is not known to come from another node. Dropping the slot ends the count.
 pub struct ConnectionSlot {
     table: Arc<Table>,
     is_client: bool,

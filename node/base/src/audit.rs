@@ -34,8 +34,8 @@ pub struct AuditRecord {
 /// The request that a record is about.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AuditEvent {
-    /// The command as `kritaclient` or `kritactl` names it, or the method and path of an HTTP request that was rejected
-    /// early.
+    /// The command's name in `kritaclient` or `kritactl`. For an HTTP request that was rejected early, its method and
+    /// path.
     pub what: String,
     /// The command's target and arguments; may be empty.
     pub details: String,
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_one_line() {
+    fn audit_record_is_encoded_as_one_json_line() {
         assert_eq!(
             record(vec![("put", b"order/1".to_vec())]).to_json("now"),
             concat!(

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn token_is_the_prefix_and_base64url_bytes() {
+    fn generated_token_consists_of_the_prefix_and_base64url_bytes() {
         let token = Token::generate(&[0xfb; 32]);
         assert_eq!(token.reveal(), "krita_-_v7-_v7-_v7-_v7-_v7-_v7-_v7-_v7-_v7-_v7-_s");
         assert_eq!(token.reveal().len(), TOKEN_PREFIX.len() + 43);

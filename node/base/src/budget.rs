@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use futures_channel::oneshot;
 
-/// A semaphore of bytes. Tasks that would exceed it wait, first in, first out.
+/// A semaphore that counts bytes. A task that would exceed the budget waits in a first-in, first-out queue.
 pub struct Budget {
     bytes_max: u64,
     free: Cell<u64>,
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_granted_in_order_and_returned() {
+    fn budget_grants_bytes_in_request_order_and_reclaims_dropped_shares() {
         let budget = Budget::new(10);
         let first = budget.take(6).now_or_never().expect("it is free");
         let mut large = Box::pin(budget.take(50));

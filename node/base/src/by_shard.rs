@@ -9,7 +9,7 @@ const NONE: u32 = u32::MAX;
 /// A map from shard numbers to `T`.
 #[derive(Debug)]
 pub struct ByShard<T> {
-    /// Sorted by shard.
+    /// The shards and their values, sorted by shard.
     all: Vec<(ShardNumber, T)>,
     /// Each shard's index in `all`, by shard number.
     positions: Vec<u32>,
@@ -54,7 +54,7 @@ impl<T> ByShard<T> {
         self.all.iter_mut().map(|(_, value)| value)
     }
 
-    /// Sets the shard's value, and returns the previous one. This and [`ByShard::remove`] take linear time.
+    /// Sets the shard's value, and returns the previous one. This method and [`ByShard::remove`] take linear time.
     pub fn insert(&mut self, shard: ShardNumber, value: T) -> Option<T> {
         let before = self.remove(shard);
         let position = self.all.partition_point(|(other, _)| *other < shard);
@@ -95,7 +95,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn behaves_like_a_btree_map(steps in prop::collection::vec((any::<bool>(), 0..12_u32, any::<u8>()), 0..60)) {
+        fn by_shard_behaves_like_a_btree_map(
+            steps in prop::collection::vec((any::<bool>(), 0..12_u32, any::<u8>()), 0..60),
+        ) {
             let (mut by_shard, mut expected) = (ByShard::default(), BTreeMap::new());
             for (is_insert, shard, value) in steps {
                 match is_insert {

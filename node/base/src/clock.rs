@@ -17,16 +17,17 @@ use krita_runtime::Instant;
 /// With at least this many clocks, the median is used.
 const MEDIAN_CLOCKS_MIN: usize = 3;
 
-/// For this long after its start, a node does not trust its own clock more than the first peer's.
+/// For this long after a node starts, it trusts its own clock no more than the clock of the first peer that it reaches.
 const STARTUP_PERIOD: Duration = Duration::from_secs(10);
 
 /// How often clocks are compared.
 const SET_INTERVAL: Duration = Duration::from_millis(100);
 
-/// With too few clocks for a median, time is corrected by at most the elapsed time divided by this.
+/// With too few clocks for a median, an adjustment corrects the time by at most the elapsed time divided by this
+/// number.
 const SLEW_DIVISOR: i64 = 10;
 
-/// A shard whose log time is ahead runs at half speed until the clock has caught up.
+/// While a shard's log time is ahead of the clock, the log time advances at half speed.
 const AHEAD_DIVISOR: u32 = 2;
 
 /// One core's estimate of the cluster's time: the value at the last adjustment, plus the monotonic time since.
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn two_clocks_move_time_only_if_they_agree() {
+    fn time_follows_a_jump_of_two_clocks_only_if_both_jump() {
         let start_ms = 10 * HOUR;
         for (own, peer, moved) in
             [(HOUR, 0, 0), (-HOUR, 0, 0), (0, HOUR, 0), (0, -HOUR, 0), (HOUR, HOUR, 2_000)]
@@ -239,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn log_time_jump_is_detected_but_idleness_is_not_a_jump() {
+    fn jump_detection_distinguishes_a_log_time_jump_from_an_idle_period() {
         let mut time = LogTime::default();
         time.proposed(at(500), 1_000_500);
         assert!(!time.is_steady_since(at(600)), "it does not lead");

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The maximum number of handshakes in progress beyond the client limit. They are needed because only the hello shows
-/// whether a connection comes from a node.
+/// The maximum number of handshakes in progress beyond the client limit. These extra slots are needed because only the
+/// hello message shows whether a connection comes from a node or a client.
 const HANDSHAKES_MAX: u64 = 1024;
 
 /// The number of clients that are always admitted, so that an operator can connect.
@@ -45,7 +45,7 @@ impl Descriptors {
     /// How many client connections are admitted now, given the setting `connections_max`.
     pub fn clients_max(&self, configured: u32) -> u32 {
         let Some(limit) = self.limit else { return configured };
-        // The margin is for growth, since open connections are not closed when the reserve rises.
+        // The margin leaves descriptors for growth, because open connections are not closed when the reserve rises.
         let internal = self.internal.load(Ordering::Relaxed);
         let reserved = (limit / 2).max(internal + internal / 4 + UNCOUNTED);
         let available = limit.saturating_sub(reserved + u64::from(self.handshakes_max())).max(CLIENTS_MIN);
@@ -76,14 +76,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn client_limit_follows_the_file_limit() {
+    fn client_limit_grows_with_the_file_descriptor_limit() {
         let clients = |limit| Descriptors::new(limit).clients_max(10_000);
         assert_eq!([1024, 4096, 22_048, u64::MAX].map(clients), [384, 1536, 10_000, 10_000]);
         assert_eq!(Descriptors::default().clients_max(10_000), 10_000);
     }
 
     #[test]
-    fn reserve_follows_the_storage_of_all_cores() {
+    fn descriptors_used_by_any_core_lower_the_client_limit() {
         let descriptors = Descriptors::new(4096);
         let (mut first, mut second) = (descriptors.of_core(), descriptors.of_core());
         first.report(1200);

@@ -1,4 +1,5 @@
-//! The names of the log events that the simulator counts. A name is not printed, so the message can be reworded freely.
+//! The names of the log events that the simulator counts. The names do not appear in the log, so an event's message can
+//! be reworded freely.
 
 /// A replica won an election. Fields: `shard`, `term`.
 pub const BECAME_LEADER: &str = "became_leader";

@@ -21,9 +21,9 @@ pub struct Failure {
     pub hint: Option<v1::ServedBy>,
     /// The shard's log time in milliseconds since 1970, for a client whose session was rejected; 0 = unknown.
     pub log_time_ms: u64,
-    /// The request failed while it waited for a lock on the key or range of `operation`.
+    /// True if the request failed while it waited for a lock on the key or range of `operation`.
     pub contended: bool,
-    /// `InvalidArgument`: the idempotency key was already used for a different request.
+    /// For `InvalidArgument`, true if the idempotency key was already used for a different request.
     pub idempotency_key_reused: bool,
 }
 
@@ -76,7 +76,7 @@ impl Failure {
         ))
     }
 
-    /// The shard does not own a key or a slice of the request, or not yet; nothing was applied.
+    /// The shard does not own, or does not own yet, a key or a slice of the request; nothing was applied.
     pub fn not_owner() -> Self {
         let message = "the hash range is moving to another shard; nothing was applied: retry";
         Self { retry_after_ms: 10, ..Self::new(ErrorCode::NotLeader, message) }

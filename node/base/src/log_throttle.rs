@@ -14,7 +14,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 pub struct LogThrottle(RefCell<BTreeMap<&'static str, (Instant, u64)>>);
 
 impl LogThrottle {
-    /// Records an event. If it should be logged, returns how many with the same cause were suppressed before it.
+    /// Records an event. Returns `None` if the event must not be logged, and otherwise the number of events with the
+    /// same cause that were suppressed before it.
     pub fn admit(&self, cause: &'static str, now: Instant) -> Option<u64> {
         let mut causes = self.0.borrow_mut();
         match causes.get_mut(cause) {

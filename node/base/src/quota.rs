@@ -21,7 +21,7 @@ pub struct Quota {
     counts: Rc<RefCell<Counts>>,
 }
 
-/// Counts against a quota until it is dropped.
+/// One slot of a quota. Dropping it frees the slot.
 pub struct QuotaSlot {
     counts: Rc<RefCell<Counts>>,
     tenant: Tenant,
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_limits_apply_until_a_slot_is_dropped() {
+    fn quota_enforces_the_per_token_and_total_limits_until_a_slot_is_dropped() {
         let quota = Quota::new(QuotaLimits { per_token: 2, total: 3 });
         let (first, second) = (Tenant::ADMIN, Tenant::default());
         let mut slots = Vec::from([first, first, second].map(|tenant| quota.take(tenant).unwrap()));

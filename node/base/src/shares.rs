@@ -16,7 +16,7 @@ use crate::tenant::Tenant;
 const SCANS_MAX: usize = 64;
 const SCANS_HARD_MAX: usize = 4 * SCANS_MAX;
 
-/// Scans that a token may run on one core while the memory budget is exhausted.
+/// The number of scans that a token may run on one core while the memory budget is exhausted.
 const SCANS_WITHOUT_MEMORY: usize = 4;
 
 /// How long a token counts as active after its last request.
@@ -45,7 +45,7 @@ pub enum ScanMemory {
     Exhausted,
 }
 
-/// Counts one scan until it is dropped.
+/// The slot of one running scan. Dropping it frees the slot.
 pub struct ScanSlot {
     running: Rc<RefCell<BTreeMap<Tenant, usize>>>,
     tenant: Tenant,
@@ -98,7 +98,7 @@ pub struct ShareExceeded;
 pub struct LockPermit {
     tenant: Tenant,
     began: Instant,
-    /// `None` if the token is not being paced.
+    /// The token's turn in its queue; `None` if the token is not being paced.
     turn: Option<Share>,
 }
 
@@ -143,8 +143,8 @@ impl LockShares {
 
     fn has_competition(&self, tenant: Tenant, now: Instant) -> bool {
         let mut recent = [self.latest.get(), self.previous.get()].into_iter().flatten();
-        // The default tenant is never paced: its requests, which an older node forwarded, may come from the active
-        // token itself.
+        // The default tenant is never paced. Its requests were forwarded by an older node, and may come from the token
+        // that seems to compete with it.
         tenant != Tenant::default() && recent.any(|(other, at)| other != tenant && now.since(at) < ACTIVE_FOR)
     }
 
@@ -181,14 +181,14 @@ mod tests {
     }
 
     #[test]
-    fn single_token_gets_all_scans_and_returns_them() {
+    fn token_without_competition_may_use_all_scan_slots() {
         let shares = ScanShares::default();
         assert_eq!(admit_all(&shares, 1, ScanMemory::Available).len(), SCANS_MAX);
         assert!(shares.running.borrow().is_empty());
     }
 
     #[test]
-    fn stalled_scans_of_one_token_leave_another_its_share() {
+    fn stalled_scans_of_one_token_do_not_block_the_share_of_another_token() {
         let shares = ScanShares::default();
         let mut stalled = admit_all(&shares, 1, ScanMemory::Available);
         let others = admit_all(&shares, 2, ScanMemory::Available);

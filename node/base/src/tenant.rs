@@ -9,8 +9,8 @@ use prost::Message as _;
 
 use crate::auth::TokenDigest;
 
-/// Identifies a token on every node. The default stands for the cluster's own requests, and for requests that an older
-/// node forwarded.
+/// Identifies a token, with the same value on every node. The default stands for the cluster's own requests, and for
+/// requests that an older node forwarded.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Tenant(u64);
 

@@ -21,7 +21,7 @@ pub struct Twins<T> {
     /// The decoded content.
     pub value: T,
     content: Vec<u8>,
-    /// The file or copy that does not have this content, if any.
+    /// The path of the file or copy that does not have this content, if any.
     outdated: Option<PathBuf>,
 }
 

@@ -52,7 +52,8 @@ const UNPINNED_BYTES: usize = 16 * 1024;
 /// The field of a `RaftBurst` that has the messages.
 const MESSAGES: u32 = 1;
 
-// The estimated size of a message, and the most messages to reserve capacity for when a burst is decoded.
+// The estimated size of a message in bytes, and the maximum number of messages for which decoding a burst reserves
+// capacity.
 const MESSAGE_BYTES: usize = 32;
 const MESSAGES_EXPECTED_MAX: usize = 64;
 
@@ -174,7 +175,7 @@ fn heal_length(heal: Heal) -> usize {
 }
 
 impl GroupMessage {
-    /// The encoded length of the `RaftMessage`, given that of its body.
+    /// The encoded length of the `RaftMessage`, given the encoded length of its body.
     fn length(&self, body_bytes: usize) -> usize {
         let Message { from, to, term, body, marks } = &self.message;
         numbers_length(&[self.shard.0.into(), from.0, to.0, term.0])
@@ -384,7 +385,7 @@ pub fn read_burst(frame: &Bytes) -> Result<(v1::RaftBurst, Vec<GroupMessage>), M
     let mut header = v1::RaftBurst::default();
     let mut messages = Vec::with_capacity((frame.len() / MESSAGE_BYTES).min(MESSAGES_EXPECTED_MAX));
     let mut fields = Fields(frame);
-    // Prost decodes the header fields. It is called once for all the fields between two messages.
+    // Prost decodes the header fields, in one call for each run of header fields between two messages.
     let mut between = fields.0;
     loop {
         let before = fields.0;

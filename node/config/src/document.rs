@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_have_positions() {
+    fn parsed_keys_carry_their_position_in_the_file() {
         let positions = |text: &str| -> Vec<(u64, u64)> {
             let entries = entries(text).unwrap().unwrap();
             entries.iter().map(|(name, _)| (name.referenced.line(), name.referenced.column())).collect()
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn values_keep_their_released_meaning() {
+    fn yaml_values_are_parsed_as_in_earlier_releases() {
         use serde_json::json;
         for (text, expected) in [
             ("007", json!("007")),

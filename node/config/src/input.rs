@@ -34,7 +34,8 @@ pub struct NodeInput {
     pub build: Build,
 }
 
-/// The parts of a node that come from the program, so that a new commit does not recompile the libraries.
+/// The parts of a node that the executable supplies. They are not in the libraries, so a new commit does not recompile
+/// those.
 #[derive(Clone, Copy, Debug)]
 pub struct Build {
     /// The release and, if it is known, the commit: `0.2.0+3be08e4f2a`.
@@ -56,7 +57,8 @@ pub enum Reload {
         /// The reloaded certificates, unless the node runs with `insecure`.
         certificates: Option<Certificates>,
     },
-    /// The configuration or a certificate is invalid, for this reason. The node keeps its current configuration.
+    /// The configuration or a certificate is invalid; the string gives the reason. The node keeps its current
+    /// configuration.
     Refused(String),
 }
 

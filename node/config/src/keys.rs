@@ -263,7 +263,7 @@ impl Key {
         }
     }
 
-    /// Describes the valid values, to follow "expected" in an error message.
+    /// Describes the valid values, in a form that can follow the word "expected" in an error message.
     pub(super) fn wanted(&self) -> String {
         let units = "in bytes or with the unit KiB, MiB or GiB";
         match self.kind {
@@ -334,7 +334,7 @@ impl Key {
 /// The key most similar to `name`, if any is similar enough.
 pub(super) fn nearest(name: &str) -> Option<&'static str> {
     let name: String = name.chars().take(64).collect::<String>().to_ascii_lowercase().replace('-', "_");
-    // The user may have written the variable's name.
+    // The user may have written the name of the environment variable instead of the key.
     let name = name.strip_prefix("krita_").unwrap_or(&name);
     let likely = |key: &&Key| {
         let distance = strsim::levenshtein(name, key.name);

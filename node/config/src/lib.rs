@@ -95,13 +95,13 @@ pub struct Config {
     pub segment_bytes: u64,
     /// The free disk space below which puts are rejected.
     pub disk_reserve_bytes: u64,
-    /// Budget of all memtables, over all cores of the node.
+    /// The memory budget of all memtables, summed over the node's cores.
     pub memtable_bytes: u64,
-    /// Budget of the cache of index blocks, over all cores of the node.
+    /// The memory budget of the index block cache, summed over the node's cores.
     pub block_cache_bytes: u64,
-    /// Budget of the runs' filters, over all cores of the node.
+    /// The memory budget of the runs' filters, summed over the node's cores.
     pub filter_bytes: u64,
-    /// Budget of the value cache, over all cores of the node.
+    /// The memory budget of the value cache, summed over the node's cores.
     pub value_cache_bytes: u64,
     /// A core writes checkpoints once its log has grown by this much.
     pub checkpoint_after_bytes: u64,
@@ -145,7 +145,7 @@ pub enum LogFormat {
 pub struct Audit {
     /// The file that is being written; `None` = there is no audit log.
     pub file: Option<PathBuf>,
-    /// Whether writes are recorded too.
+    /// Whether the audit log also records writes of keys.
     pub writes: bool,
     /// The size at which the file is rotated.
     pub file_bytes: u64,
@@ -168,8 +168,8 @@ pub struct Sources<'a> {
     pub memory_bytes: Option<u64>,
     /// The number of cores available to this process.
     pub cores: u16,
-    /// Returns whether a host is this machine. It may resolve names, so it is called only when necessary. If it is
-    /// `None`, only loopback addresses count as this machine.
+    /// A function that returns whether a host name refers to this machine. It may resolve names, so it is called only
+    /// when necessary. If `None`, only loopback addresses count as this machine.
     pub is_here: Option<fn(&str) -> bool>,
 }
 
@@ -217,7 +217,8 @@ struct Errors<'a> {
 }
 
 impl Errors<'_> {
-    /// Reports an error that involves these keys, at the location of the first one that was set explicitly.
+    /// Reports an error that involves these keys. The error's location is that of the first key that was set
+    /// explicitly.
     fn report(&mut self, keys: &[&str], text: impl fmt::Display) {
         if keys.iter().any(|key| self.invalid_keys.contains(key)) {
             return;
@@ -235,8 +236,8 @@ impl Config {
         self.leader_lease.then(|| self.leader_lease_duration.unwrap_or(longest))
     }
 
-    /// The lease duration that is safe if other nodes promise to support a leader for only `promised` after they
-    /// receive its message.
+    /// The lease duration that is safe if other nodes promise to support a leader for only the duration `promised`
+    /// after they receive a message from it.
     pub fn lease_within(&self, promised: Duration) -> Option<Duration> {
         let lease = self.lease()?;
         if promised >= self.election_timeout {
@@ -245,7 +246,7 @@ impl Config {
         Some(lease.min(promised - 2 * (promised * self.max_clock_drift_percent / 100)))
     }
 
-    /// By how much two nodes' clocks may drift apart within one `election_timeout`.
+    /// The maximum drift between two nodes' clocks within one `election_timeout`.
     pub fn clock_drift_max(&self) -> Duration {
         self.election_timeout * self.max_clock_drift_percent / 100
     }
@@ -433,7 +434,7 @@ fn check_reachable(
         return;
     };
     let is_elsewhere = |address: &String| !values.is_local(address);
-    // One local member is enough to join, and the other entries may be outdated.
+    // One member on this machine is enough to join, and the other entries of `join` may be outdated.
     let member = join.first().filter(|_| join.iter().all(is_elsewhere)).map(|member| ("join", member));
     let peer = || peers.iter().find(|peer| is_elsewhere(peer)).map(|peer| ("peers", peer));
     let Some((key, other)) = member.or_else(peer) else { return };

@@ -23,7 +23,7 @@ const UNSET_BY_EMPTY_VARIABLES: [&str; 2] = ["KRITA_LOG_FILE", "KRITA_ZONE"];
 /// The maximum size of a configuration file.
 const FILE_BYTES_MAX: usize = 1024 * 1024;
 
-/// A value as text, with the directory that a relative path in it refers to.
+/// A value as text, with the directory against which a relative path in the value is resolved.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct RawValue {
     pub(super) text: String,
@@ -213,8 +213,9 @@ impl Merger {
     }
 }
 
-/// Whether Docker or Kubernetes set a variable (`name` lacks the prefix). Both do so if a service's name begins with
-/// `krita`: `KRITA_PORT=tcp://10.0.0.7:8080`, `KRITA_PORT_8080_TCP_ADDR`, `KRITA_SERVICE_HOST` and more.
+/// Whether Docker or Kubernetes set this variable; `name` lacks the prefix `KRITA_`. Both set such variables if a
+/// service's name begins with `krita`: `KRITA_PORT=tcp://10.0.0.7:8080`, `KRITA_PORT_8080_TCP_ADDR`,
+/// `KRITA_SERVICE_HOST` and more.
 fn is_service_link(name: &str, text: &str) -> bool {
     let is_port = name.ends_with("PORT") && text.contains("://");
     let is_part_of_port =
@@ -229,7 +230,7 @@ fn hint(name: &str) -> String {
     }
 }
 
-/// A hint for known keys that are nested under another key, as is common in other programs.
+/// Returns a hint if the value contains known keys, which the user has nested as is common in other programs.
 fn keys_within(value: &Value) -> Option<String> {
     let names = value.as_object()?.keys().map(String::as_str);
     let known: Vec<&str> = names.filter(|name| Key::by_name(name).is_some()).collect();
@@ -289,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_path_rejects_a_url_from_every_source() {
+    fn path_keys_reject_a_url_from_any_configuration_source() {
         for key in KEYS.iter().filter(|key| key.kind == Kind::Path) {
             let file = format!("{}: s3://bucket/x\n", key.name);
             let flags = [(key.name.to_owned(), "s3://bucket/x".to_owned())];

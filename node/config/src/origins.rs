@@ -5,12 +5,13 @@ use super::keys::split_address;
 /// The maximum number of entries in `cors_origins`.
 pub(super) const ORIGINS_MAX: usize = 64;
 
-/// Whether a browser could send exactly this in an `Origin` header. Anything else would silently never match.
+/// Whether a browser could send exactly this text in an `Origin` header. Any other entry would never match, and no
+/// error would show that.
 pub(super) fn is_origin(text: &str) -> bool {
     let (authority, default_port) = match text.split_once("://") {
         Some(("http", authority)) => (authority, 80),
         Some(("https", authority)) => (authority, 443),
-        // A page never has one of these schemes, or else its origin is "null".
+        // A page either cannot have one of these schemes, or sends the origin "null".
         Some(("ws" | "wss" | "ftp" | "file", _)) | None => return false,
         Some((scheme, authority)) => return is_app_origin(scheme, authority),
     };
@@ -21,7 +22,8 @@ pub(super) fn is_origin(text: &str) -> bool {
     is_canonical && !text.bytes().any(|byte| byte.is_ascii_uppercase())
 }
 
-/// The origin of an app or a browser extension. Its host keeps its case, and its scheme has no default port.
+/// Whether this is the origin of an app or a browser extension. In such an origin the host keeps its case, and the
+/// scheme has no default port.
 fn is_app_origin(scheme: &str, authority: &str) -> bool {
     let is_scheme = scheme.starts_with(|letter: char| letter.is_ascii_lowercase())
         && scheme

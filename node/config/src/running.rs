@@ -41,7 +41,8 @@ pub struct Differences {
 }
 
 impl Config {
-    /// Returns this configuration with the reloadable keys of `newer`, and the keys that differ.
+    /// Returns this configuration with its reloadable keys taken from `newer`. Also returns the keys that differ
+    /// between the two.
     #[must_use]
     pub fn with_running(&self, newer: &Self) -> (Self, Differences) {
         // The pattern is exhaustive, so that every new key must be classified here.

@@ -3,7 +3,7 @@
 use serde_saphyr::granit_parser::ErrorKind;
 use serde_saphyr::{Error, ExternalMessageSource};
 
-/// A line and a column, from 1.
+/// A line and a column, both counted from 1.
 type LineColumn = (usize, usize);
 
 /// Returns the position of the mistake, if it has one, and an explanation.

@@ -70,7 +70,7 @@ fn the_documented_example_works_unchanged() {
 }
 
 #[test]
-fn variables_win_over_the_file_and_flags_over_variables() {
+fn flags_override_variables_and_variables_override_the_file() {
     let environment = [
         ("KRITA_CLUSTER_NAME", "other"),
         ("KRITA_DATA_DIRECTORY", "data"),
@@ -104,7 +104,7 @@ fn file_overrides_fallbacks() {
 }
 
 #[test]
-fn everything_may_come_from_the_environment() {
+fn environment_variables_alone_can_configure_a_node() {
     let environment = [
         ("KRITA_CLUSTER_NAME", "c"),
         ("KRITA_NODE_ID", "n"),
@@ -252,7 +252,7 @@ fn remote_members_require_a_reachable_address() {
     assert!(join(r#"["192.0.2.1:8080"]"#, "bind_address: 0.0.0.0").is_err());
     assert!(with(r#"peers: ["localhost:8081", "other.example:8080"]"#).is_err());
     for (members, more) in [
-        // A member to join is on this machine.
+        // One of the members in `join` is on this machine.
         (r#"["127.0.0.1:8080"]"#, ""),
         (r#"["localhost:8080", "other.example:8080"]"#, ""),
         (r#"["[::1]:8080"]"#, "bind_address: 0.0.0.0"),
@@ -270,7 +270,7 @@ fn remote_members_require_a_reachable_address() {
 }
 
 #[test]
-fn host_name_listens_on_ipv4_and_ipv6() {
+fn node_with_a_host_name_listens_on_ipv4_and_ipv6() {
     let base = "cluster_name: c\nnode_id: n\ndata_directory: d\ntoken: t\n";
     let listens = |lines: &str| {
         let config = load_with(&format!("{base}{lines}"), &[], &[]).expect(lines).config;
@@ -285,7 +285,7 @@ fn host_name_listens_on_ipv4_and_ipv6() {
 }
 
 #[test]
-fn insecure_needs_no_certificates_or_token_and_warns() {
+fn insecure_mode_loads_with_a_warning_without_certificates_or_token() {
     let loaded = load_with(&format!("{EXAMPLE}insecure: true"), &[], &[]).expect("valid");
     assert_eq!((loaded.config.tls_cert_path, loaded.config.token_digest), (None, None));
     assert!(loaded.warnings[0].contains("can read and change all data"), "{:?}", loaded.warnings);
@@ -361,7 +361,7 @@ fn lease_always_allows_for_clock_drift() {
 }
 
 #[test]
-fn a_lease_ends_before_the_shortest_promise_of_another_node() {
+fn lease_is_shortened_if_another_node_has_a_shorter_election_timeout() {
     let config = accepted("election_timeout_ms: 2400");
     let promised = |ms| config.lease_within(Duration::from_millis(ms));
     assert_eq!(promised(750), Some(Duration::from_millis(600)));
@@ -387,7 +387,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn arbitrary_file_never_panics(
+    fn loading_an_arbitrary_file_never_panics(
         text in "\\PC{0,80}",
         lines in "([a-z_]{1,20}: ?[\\[\\]{}a-z0-9\":,-]{0,12}\n){0,5}",
     ) {
@@ -397,7 +397,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_value_never_panics(at in 0..KEYS.len(), value in "\\PC{0,24}") {
+    fn loading_an_arbitrary_value_never_panics(at in 0..KEYS.len(), value in "\\PC{0,24}") {
         let _ = load_with(EXAMPLE, &[("KRITA_TOKEN", "x")], &[(KEYS[at].name, value.as_str())]);
     }
 }

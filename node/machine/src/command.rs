@@ -84,17 +84,17 @@ use transfer::{RANGE_BYTES, put_range, take_range};
 /// The format of every command until the cluster is at [`Feature::SessionEviction`].
 pub const FORMAT_VERSION: u8 = 1;
 
-/// Has the same bytes as format 1, but the shard evicts idle sessions if its session table is full.
+/// A format with the same layout as format 1, in which the shard evicts idle sessions if its session table is full.
 const FORMAT_EVICTS_SESSIONS: u8 = 2;
 
-/// Has the same bytes as format 1, but the session stores a [`digest`] of the write with its outcome.
+/// A format with the same layout as format 1, in which the session stores a [`digest`] of the write with its outcome.
 const FORMAT_HAS_DIGEST: u8 = 3;
 
-/// Only for steps: a four-byte [`digest`] of the client's whole request follows the step.
+/// A format only for steps, in which a four-byte [`digest`] of the client's whole request follows the step.
 const FORMAT_STEP_HAS_DIGEST: u8 = 4;
 
-/// Has the same bytes as format 3 for writes and format 4 for steps, but the command's version comes from the shard's
-/// clock.
+/// A format with the layout of format 3 for writes and of format 4 for steps, in which the command's version comes from
+/// the shard's clock.
 const FORMAT_CLOCKED: u8 = 5;
 
 /// Like [`FORMAT_CLOCKED`], followed by a scope.
@@ -149,13 +149,14 @@ const _: () = {
 /// Makes a retried write apply once; see `RequestId` in `data.proto`.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct RequestId {
-    /// Random, chosen by the client, one per shard and client; 0 = the write is not deduplicated.
+    /// The session id; 0 = the write is not deduplicated. A client chooses a random id for each shard.
     pub session: u64,
-    /// Strictly increasing per session, from 1.
+    /// The write's number within the session. Numbers start at 1 and strictly increase.
     pub sequence: u64,
     /// The client has received the responses for all lower sequences, so the shard can drop their results.
     pub lowest_unacknowledged: u64,
-    /// An unknown session is registered only up to this log time, in milliseconds; 0 = never.
+    /// The last log time, in milliseconds, at which a shard may register the session if it is unknown; 0 = never
+    /// register it.
     pub register_until_ms: u64,
 }
 
@@ -211,7 +212,7 @@ pub enum CommandError {
     /// A transfer step exceeds a limit, or does not match its command's operations.
     #[error("the transfer step is invalid")]
     InvalidTransferStep,
-    /// A step has a receipt although its kind allows none, or its list of records is too long or unsorted.
+    /// A step has a receipt although its kind allows none, or the step's list of records is too long or unsorted.
     #[error("the receipt or the list of idempotency records is invalid")]
     InvalidReceipt,
     /// A hash range ends before it starts.
@@ -300,12 +301,13 @@ impl CommandError {
 /// One write as the log carries it. It is within all limits, and its keys are distinct.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteCommand {
-    /// From [`FORMAT_VERSION`] to [`FORMAT_RECEIPT`]. It determines whether `scope` and `receipt` are set.
+    /// The format version, from [`FORMAT_VERSION`] to [`FORMAT_RECEIPT`]. It determines whether `scope` and `receipt`
+    /// are set.
     format: u8,
     log_time_ms: u64,
     request: RequestId,
     operations: Vec<Operation>,
-    /// Boxed, because most commands are plain writes.
+    /// The step, if the command has one. It is boxed because most commands are plain writes.
     step: Option<Box<Step>>,
     /// For a step, the digest of the client's whole request; 0 = unknown.
     request_digest: u32,
@@ -600,7 +602,8 @@ fn check_limits(operations: &[Operation], step: Option<&Step>) -> Result<(), Com
     check_distinct(operations)
 }
 
-/// Sorts indexes rather than the operations, because the results must be in the client's order.
+/// Checks that no key occurs twice. It sorts indexes rather than the operations, because the results must be in the
+/// client's order.
 fn check_distinct(operations: &[Operation]) -> Result<(), CommandError> {
     if operations.len() <= 1 {
         return Ok(());

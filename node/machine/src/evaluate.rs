@@ -13,7 +13,7 @@ use crate::{Changes, FailedOperation, KeyVersions, OperationOutcome, Outcome};
 
 const UNCHANGED: OperationOutcome = OperationOutcome { version: 0, existed: false, sum: None };
 
-/// What the operations' results depend on, besides their keys.
+/// The inputs, other than the state of the keys, on which the results of the operations depend.
 pub(super) struct Evaluation<'a> {
     /// The version of the command that is being applied.
     pub(super) command_version: u64,
@@ -137,7 +137,7 @@ impl Evaluation<'_> {
                 )
             }
             Action::Renew { ttl_ms } => {
-                // The holder may still rely on the longer TTL of an earlier renewal.
+                // The lease holder may still rely on the longer TTL of an earlier renewal.
                 let deadline = after(Expiry::Lease { ttl_ms: found.deadline.lease_ms.max(*ttl_ms) });
                 (
                     Change::Renew { key: key.clone(), deadline },
@@ -154,16 +154,16 @@ impl Evaluation<'_> {
         Ok(result)
     }
 
-    /// The log time from which a TTL counts. A participant uses the time of the commit version, because a fault can
-    /// delay its own commit until long after the acknowledgement. Leases are exempt: a lease must never be shorter than
-    /// its replica's timer shows.
+    /// The log time from which a TTL counts. A participant uses the time that corresponds to the commit version,
+    /// because a fault can delay its own commit until long after the acknowledgement. This does not apply to leases: a
+    /// lease must never be shorter than its replica's timer shows.
     fn ttl_start_ms(&self, expiry: Expiry) -> u64 {
         let decided_ms = (self.version / VERSIONS_PER_MS).max(self.expiry_time_ms);
         if matches!(expiry, Expiry::Lease { .. }) { self.now_ms } else { self.now_ms.min(decided_ms) }
     }
 }
 
-/// Whether the operation's condition holds. A renewal also requires a lease.
+/// Whether the operation's condition holds. For a renewal, the key must also be a lease.
 fn holds(operation: &Operation, found: FoundKey) -> bool {
     let is_version_right = match operation.condition {
         Condition::None => true,

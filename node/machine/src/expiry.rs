@@ -19,7 +19,7 @@ use crate::command::{DueKey, Expiry, Sweep};
 use crate::spaces::{DEADLINES, LEASES};
 use crate::{Applied, Cause, Changes, KeyVersions, Machine, OperationOutcome, Outcome};
 
-/// How long a sweep postpones a key that the shard stores for a transfer, but does not own.
+/// How long a sweep postpones the expiry of a key that the shard stores for a transfer but does not own.
 const MOVING_RETRY_MS: u32 = 1_000;
 
 /// A key space that lists keys by deadline. An item's key is a log time (u64, big-endian) followed by the key.
@@ -33,7 +33,7 @@ pub enum Queue {
 }
 
 impl Queue {
-    /// Indexed by discriminant.
+    /// All queues, indexed by discriminant.
     pub const ALL: [Self; 2] = [Self::Ttls, Self::Leases];
 
     /// The queue of a key with this deadline; `None` if it has none.
@@ -41,7 +41,7 @@ impl Queue {
         (!deadline.is_none()).then_some(if deadline.is_lease() { Self::Leases } else { Self::Ttls })
     }
 
-    /// Where its items are stored.
+    /// The key space that stores the queue's items.
     pub fn space(self) -> Space {
         match self {
             Self::Ttls => DEADLINES,
@@ -54,7 +54,7 @@ impl Queue {
         Self::of(deadline) == Some(self) && deadline.at_ms <= log_time_ms
     }
 
-    /// How long a sweep postpones a key that a transaction has locked.
+    /// How long a sweep postpones the expiry of a key that a transaction has locked.
     fn locked_retry_ms(self) -> u32 {
         match self {
             Self::Ttls => 1_000,
@@ -68,7 +68,7 @@ impl Queue {
     }
 }
 
-/// The item of a key that is due at this log time.
+/// The queue item for a key whose deadline is `at_ms`.
 pub fn queue_item(at_ms: u64, key: &[u8]) -> Bytes {
     let mut item = Vec::with_capacity(size_of::<u64>() + key.len());
     item.put_u64(at_ms);
@@ -81,7 +81,7 @@ pub fn parse_queue_item(item: &Bytes) -> Option<(u64, Bytes)> {
     Some((u64::from_be_bytes(*item.first_chunk()?), item.slice(size_of::<u64>()..)))
 }
 
-/// Whether a key with this deadline is absent at this log time, although it is still stored.
+/// Whether a key with this deadline counts as absent at this log time, even if it is still stored.
 #[inline]
 pub fn has_expired(deadline: Deadline, log_time_ms: u64) -> bool {
     Queue::Ttls.is_due(deadline, log_time_ms)
@@ -100,7 +100,7 @@ pub(super) fn deadline_after(expiry: Expiry, before: Deadline, now_ms: u64) -> D
     }
 }
 
-/// Moves a key's queue item. `before` is [`Deadline::NONE`] for a blind write.
+/// Moves a key's queue item from its old deadline to its new one. `before` is [`Deadline::NONE`] for a blind write.
 pub(super) fn requeue(changes: &mut Changes, key: &[u8], before: Deadline, after: Deadline, now_ms: u64) {
     if before == after {
         return;
@@ -149,7 +149,7 @@ impl Machine {
     }
 
     /// Whether a sweep must keep the key because a lock holder may depend on it. A reader that locked the key after its
-    /// TTL ended does not: it sees the key as absent, whether or not it is still stored.
+    /// TTL ended does not depend on it: the reader sees the key as absent, whether or not it is still stored.
     fn is_sweep_blocked(&self, key: &[u8], deadline: Deadline) -> bool {
         let oldest = self.transactions.oldest_lock(key);
         oldest.is_some_and(|lock| deadline.is_lease() || lock.precedes(deadline))

@@ -16,12 +16,12 @@ use crate::ranks::RANKS;
 pub enum FailedOperation {
     /// An index into the command's operations. For a transaction, these are the operations in the anchor's slice.
     Index(u16),
-    /// A rank around the transaction's anchor; see [`ranks`](crate::ranks).
+    /// A rank, which locates the operation relative to the transaction's anchor; see [`ranks`](crate::ranks).
     Rank(u16),
     /// A position in the client's request.
     InRequest(u16),
-    /// No operation failed: the batch's slice is divided between shards, so its writes are applied one by one and never
-    /// together. Only an idempotency record stores this.
+    /// No operation failed. The batch's slice is divided between shards, so its writes are applied one by one and never
+    /// together. Only an idempotency record stores this variant.
     Divided,
     /// No operation failed: the write was settled as not applied before it arrived.
     Settled,
@@ -48,7 +48,8 @@ impl FailedOperation {
         }
     }
 
-    /// Reads the stored form. A value outside the table becomes an index or a position that no request has.
+    /// Reads the stored form. A value that the module's table does not list decodes to an index or a position that is
+    /// too high for any request.
     pub fn decode(stored: u16) -> Self {
         match stored {
             SETTLED => Self::Settled,
@@ -74,7 +75,7 @@ mod tests {
     use crate::sessions::{decode_outcome, encode_outcome};
 
     #[test]
-    fn stored_bytes_do_not_change() {
+    fn failed_operation_keeps_its_released_encoding() {
         for (operation, [low, high]) in [
             (FailedOperation::Index(0), [0x00, 0x00]),
             (FailedOperation::Index(9_999), [0x0f, 0x27]),
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn every_stored_value_survives_decoding() {
+    fn every_stored_value_round_trips_through_decode_and_encode() {
         for stored in 0..=u16::MAX {
             assert_eq!(FailedOperation::decode(stored).encode(), stored);
         }

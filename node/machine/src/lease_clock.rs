@@ -10,7 +10,8 @@ use krita_proto::expiry::LEASE_MS_MAX;
 
 use crate::{Applied, Machine, MachineError, Outcome, TRUNCATED};
 
-/// The maximum number of marks. With this limit, removing marks understates the age of a lease by less than a tenth.
+/// The maximum number of marks. With this many, removing the excess marks understates the age of a lease by less than a
+/// tenth.
 const MARKS_MAX: usize = 256;
 
 /// The maximum size of the encoded clock, in bytes.
@@ -48,7 +49,8 @@ impl LeaseClock {
         self.marks.get(position).map(|mark| self.now_ms - mark.reading_ms)
     }
 
-    /// Applies a checkpoint, unless another has been applied since its leader began to measure `elapsed_ms`.
+    /// Applies a lease checkpoint, unless another one has been applied since the proposing leader began to measure
+    /// `elapsed_ms`.
     pub fn checkpoint(&mut self, after: u64, elapsed_ms: u32, log_time_ms: u64) {
         if after != self.checkpoints {
             return;
@@ -63,8 +65,8 @@ impl LeaseClock {
         }
     }
 
-    /// The index of the mark whose removal leaves the smallest gap relative to its age. The renewals that it dated then
-    /// get the next mark's reading.
+    /// The index of the mark whose removal leaves the smallest gap between readings, relative to the mark's age. After
+    /// the removal, the next mark dates the renewals that this one dated.
     fn least_useful_mark(&self) -> usize {
         let age_ms = |position: usize| u128::from(self.now_ms - self.marks[position].reading_ms);
         if age_ms(1) >= u128::from(LEASE_MS_MAX) {
@@ -144,21 +146,21 @@ mod tests {
     }
 
     #[test]
-    fn renewal_ages_from_the_first_checkpoint_with_a_later_log_time() {
+    fn age_of_a_renewal_is_measured_from_the_first_later_checkpoint() {
         let clock = clock_with([(70, 1_000), (200, 1_000), (300, 3_600_000), (400, 3_600_400)]);
         let ages = [999, 1_000, 3_600_000, 3_600_400].map(|renewed_ms| clock.age_ms(renewed_ms));
         assert_eq!(ages, [Some(900), Some(400), Some(0), None]);
     }
 
     #[test]
-    fn overlapping_measurements_count_once() {
+    fn checkpoint_is_ignored_if_its_interval_overlaps_an_applied_one() {
         let mut clock = clock_with([(0, 1_000), (200, 1_200)]);
         clock.checkpoint(1, 300, 1_300);
         assert_eq!(clock.age_ms(0), Some(200));
     }
 
     #[test]
-    fn thinning_never_overstates_an_age_and_loses_less_than_a_tenth() {
+    fn removing_marks_only_understates_a_lease_age_and_by_less_than_a_tenth() {
         const STEP_MS: u64 = 5_000;
         let end_ms = LEASE_MS_MAX + 1_000 * STEP_MS;
         let clock = clock_with((1..=end_ms / STEP_MS).map(|step| (STEP_MS as u32, step * STEP_MS)));

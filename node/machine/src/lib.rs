@@ -55,13 +55,13 @@ pub use failed_operation::FailedOperation;
 
 const FORMAT_VERSION: u8 = 1;
 
-/// Format 1, followed by the state of transactions.
+/// The format of a machine with transactions: format 1, followed by their state.
 const FORMAT_WITH_TRANSACTIONS: u8 = 2;
 
 /// The format of a machine whose version clock has started. It always includes the transactions.
 const FORMAT_WITH_CLOCK: u8 = 3;
 
-/// Format 3 with [`sections`], and with a clock that may not have started.
+/// The format of a machine with [`sections`]. It extends format 3, but its clock may not have started.
 const FORMAT_WITH_SECTIONS: u8 = 4;
 
 const HEADER_BYTES: usize = 1 + 3 * 8;
@@ -86,13 +86,14 @@ pub trait KeyVersions {
     /// The key's version, `None` if it is absent.
     fn version(&self, key: &[u8]) -> Option<u64>;
 
-    /// The deadline of the existing key whose version was just read. The default is for indexes that store none.
+    /// The deadline of the existing key whose version was just read. The default implementation is for indexes that
+    /// store no deadlines.
     fn deadline(&self, _key: &[u8]) -> Deadline {
         Deadline::NONE
     }
 
-    /// The value of a recorded key that the command touches; `None` if the history gets no copy of it. May be called in
-    /// any order.
+    /// The value of a key that the command touches and the history records; `None` if the history gets no copy of the
+    /// value. May be called in any order.
     fn touched_value(&self, _key: &[u8]) -> Option<Bytes> {
         None
     }
@@ -103,8 +104,8 @@ pub trait KeyVersions {
         None
     }
 
-    /// The value of an existing key to which the command adds; `None` if it is not a counter. An unreadable value must
-    /// not be reported as `None`: the caller must then not apply the command, or the replicas would diverge.
+    /// The value of an existing key that is the target of an add; `None` if it is not a counter. An unreadable value
+    /// must not be reported as `None`: the caller must then not apply the command, or the replicas would diverge.
     fn counter(&self, key: &[u8]) -> Option<i64>;
 }
 
@@ -181,13 +182,15 @@ pub enum Outcome {
         /// Why it failed.
         error: PatchError,
     },
-    /// A patched key changed after the leader had read it. Nothing was applied, and nothing is remembered.
+    /// A patched key changed after the leader had read it. Nothing was applied, and the session does not record this
+    /// outcome.
     LostRace,
-    /// The session is unknown or its result forgotten: this copy was not applied, an earlier one may have been.
+    /// The session is unknown, or has forgotten the write's result. This copy of the write was not applied, but an
+    /// earlier one may have been.
     SessionUnknown,
-    /// The session table is at its limit of sessions or results; this copy was not applied.
+    /// The session table is at its limit of sessions or results; this copy of the write was not applied.
     SessionsFull,
-    /// The sequence is too far above the session's lowest unacknowledged one; this copy was not applied.
+    /// The sequence is too far above the session's lowest unacknowledged one; this copy of the write was not applied.
     SequenceOutOfWindow,
     /// The request id was already used for a different write. Nothing was applied now.
     OtherRequest,
@@ -210,12 +213,13 @@ pub enum Outcome {
     Over,
     /// The shard is at a limit for transactions, transfers or idempotency records; nothing was applied.
     NoRoom,
-    /// The shard does not own a key or the scope of the command. Nothing was applied, and nothing is remembered.
+    /// The shard does not own one of the command's keys, or its scope. Nothing was applied, and the session does not
+    /// record this outcome.
     NotOwner,
 }
 
 impl Outcome {
-    /// An outcome that changes no key.
+    /// Wraps the outcome in an [`Applied`] that changes no key.
     fn alone(self) -> Applied {
         Applied { outcome: self, changes: SmallVec::new(), version: 0, cause: Cause::Write }
     }
@@ -287,7 +291,7 @@ impl Machine {
         self.write_unlocked(command, self.log_time_ms, versions)
     }
 
-    /// Like [`Self::write`], once the caller knows that no other transaction has locked the keys.
+    /// Applies a write like [`Self::write`], but assumes that no other transaction has locked its keys.
     fn write_unlocked(
         &mut self,
         command: &WriteCommand,

@@ -53,7 +53,8 @@ fn checks_version_read(step: &PatchStep, operation: u16) -> bool {
     }
 }
 
-/// The outcome of a rejected patch. The conditions in `checks` have held, so they give the key's current version.
+/// The outcome of a rejected patch. The version conditions in `checks` have passed, so they give the key's current
+/// version.
 fn rejected(operation: u16, reason: Rejection, checks: &[Operation]) -> Outcome {
     let current_version = match checks.first().map(|check| check.condition) {
         Some(Condition::IfVersion(version)) => version,

@@ -15,7 +15,7 @@ use crate::{FailedOperation, Outcome};
 /// The rank of the first key at or after the anchor. The keys before it have lower ranks.
 const RANK_OF_ANCHOR: usize = 2 * OPERATIONS_MAX;
 
-/// All ranks. They are higher than any index, so the stored form of a [`FailedOperation`] needs no tag.
+/// The range of all ranks. They are higher than any index, so the stored form of a [`FailedOperation`] needs no tag.
 pub const RANKS: std::ops::Range<usize> = OPERATIONS_MAX..3 * OPERATIONS_MAX;
 
 /// Returns the outcome with its failed operation converted to an index into `keys`. If the batch ran as a transaction,
@@ -53,7 +53,7 @@ pub(super) fn rank_failure(command: &WriteCommand, outcome: &mut Outcome) {
     }
 }
 
-/// The rank and the index of each key. There must be at most [`OPERATIONS_MAX`].
+/// The rank and the index of each key. There must be at most [`OPERATIONS_MAX`] keys.
 fn ranked<'a>(anchor: u64, keys: impl Iterator<Item = &'a Bytes>) -> impl Iterator<Item = (usize, usize)> {
     let mut sorted: Vec<_> = keys.enumerate().map(|(index, key)| (ring_position(key), key, index)).collect();
     sorted.sort_unstable();
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rank_from_one_shard_finds_the_same_key_in_the_transaction() {
+    fn rank_computed_on_one_shard_identifies_the_same_key_in_the_whole_transaction() {
         let keys: Vec<Bytes> = (0..40).map(|number| format!("key {number}").into()).collect();
         let anchor = 1 << 63;
         for (first, last) in [(0, u64::MAX), (anchor, 3 << 62), (1 << 62, anchor), (1 << 61, 5 << 61)] {

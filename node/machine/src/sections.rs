@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sections_round_trip_and_leave_the_rest() {
+    fn sections_round_trip_without_consuming_the_following_bytes() {
         let sections =
             Sections { expiry: Some(Bytes::new()), history: Some("ab".into()), ..Sections::default() };
         let mut out = BytesMut::new();

@@ -87,7 +87,7 @@ pub const SESSION_TTL_MS: u64 = 600_000;
 /// A full table may evict a session that was not used for longer than this, in log time.
 pub const IDLE_MS: u64 = 60_000;
 
-/// How far above its watermark a session's sequences may reach.
+/// The maximum distance between a session's watermark and the sequence of a new write.
 pub const SEQUENCE_WINDOW: u64 = 1024;
 
 /// The most sessions of one slice.
@@ -96,8 +96,8 @@ pub const SESSIONS_MAX: usize = 16_384;
 /// The maximum size of the encoded outcomes of one slice, in bytes.
 pub const RESULT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// A shard admits no write that would take the encoding of all its tables above this. It is enough for 64 slices with
-/// [`SESSIONS_MAX`] sessions and one outstanding put each.
+/// A shard admits no write that would make the encoding of all its session tables larger than this many bytes. That is
+/// enough for 64 slices with [`SESSIONS_MAX`] sessions and one outstanding put each.
 pub const ADMITTED_BYTES_MAX: usize = 64 << 20;
 
 /// The maximum size of all encoded sessions, in bytes. Only imports can take the size above [`ADMITTED_BYTES_MAX`].
@@ -125,7 +125,7 @@ const _: () = {
     );
 };
 
-/// The sessions of one shard. Deterministic: equal commands in equal order make equal tables.
+/// The sessions of one shard. They are deterministic: the same commands in the same order produce the same tables.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Sessions {
     /// The table of each slice, sorted by slice. No table is empty. If there is an [`UNSLICED`] table, it is the only
@@ -160,7 +160,7 @@ impl SessionRequest {
 /// What to do with a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Admission {
-    /// It is new: apply it, then [`Sessions::remember`] the outcome.
+    /// The command is new: apply it, then pass its outcome to [`Sessions::remember`].
     Apply,
     /// Return this outcome, and apply nothing.
     Respond(Outcome),
@@ -199,7 +199,7 @@ impl Sessions {
         }
     }
 
-    /// Keeps only the tables of the slices of which the shard still owns a part.
+    /// Drops the table of every slice of which the shard owns no part.
     pub fn retain(&mut self, owned: Option<RangeInclusive<SliceNumber>>) {
         self.tables.retain(|(slice, _)| owned.as_ref().is_some_and(|owned| owned.contains(slice)));
         self.table_bytes = self.tables.iter().map(|(_, table)| table.bytes()).sum();
@@ -223,7 +223,8 @@ impl Sessions {
         self.table(slice)?.remembered(request, digest)
     }
 
-    /// Remembers the outcome of a command that [`Sessions::admit`] admitted. `version` is that of its changes.
+    /// Remembers the outcome of a command that [`Sessions::admit`] admitted. `version` is the version of the command's
+    /// changes.
     pub(crate) fn remember(&mut self, incoming: SessionRequest, version: u64, outcome: &Outcome) {
         if incoming.request.session != 0 {
             let remembered = Remembered::new(incoming.digest, version, outcome);
@@ -297,7 +298,7 @@ impl Sessions {
         self.position(slice).ok().map(|position| &self.tables[position].1)
     }
 
-    /// Changes a slice's table, which exists only while it has sessions.
+    /// Applies `change` to a slice's table. The table is stored only while it has sessions.
     fn update<T>(&mut self, slice: SliceNumber, change: impl FnOnce(&mut Table) -> T) -> T {
         let position = self.position(slice).unwrap_or_else(|position| {
             self.tables.insert(position, (slice, Table::default()));
@@ -317,10 +318,11 @@ impl Sessions {
         result
     }
 
-    /// Forgets sessions in any slice, because an idle slice receives no commands that would expire its sessions.
+    /// Forgets expired sessions of other slices too, because an idle slice receives no commands that would expire its
+    /// sessions.
     fn clean_up(&mut self, incoming: SessionRequest, now_ms: u64) {
         if self.tables.len() > 1 {
-            // The choice must be the same on every replica, also after a restart.
+            // Every replica must choose the same table, even after a restart.
             let turn = now_ms.wrapping_add(incoming.request.sequence) % self.tables.len() as u64;
             self.update_at(turn as usize, |table| table.expire(0, now_ms));
         }

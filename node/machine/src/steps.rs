@@ -124,7 +124,7 @@ impl Machine {
             // No leader proposes a decision twice, but a duplicate must not be applied either.
             return Outcome::Settled(commit).alone();
         }
-        // A transaction with ranges has prepared here too, so the locks on its keys are its own.
+        // A transaction with ranges has also prepared on the coordinator, so it holds the locks on its keys itself.
         let holds_locks = self.transactions.locks().holds_ranges(&transaction);
         let applied = match holds_locks {
             true => self.write_unlocked(command, self.expiry_time_of(&transaction), versions),
@@ -170,7 +170,8 @@ impl Machine {
         {
             return refused;
         }
-        // Replicas of older releases record no time, and all replicas must encode the same state.
+        // Record the time only if the shard has deadlines: replicas of older releases record no time, and all replicas
+        // must encode the same state.
         let lock =
             LockTime { at_ms: if self.has_deadlines { self.log_time_ms } else { 0 }, holder: transaction };
         if !self.transactions.prepare(lock, step, &adds_as_puts(operations, &changes)) {

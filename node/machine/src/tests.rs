@@ -141,7 +141,7 @@ impl KeyVersions for SingleKey<'_> {
 }
 
 #[test]
-fn only_conditions_and_deletes_read_the_key() {
+fn machine_reads_a_key_only_for_a_condition_or_a_delete() {
     let key = Bytes::from_static;
     let operations = vec![
         Operation::put(key(b"blind"), key(b"1"), Condition::None),
@@ -265,7 +265,7 @@ fn a_restart_does_not_change_which_sessions_are_forgotten_first() {
     }
     let mut twin = shard.clone();
     twin.restart();
-    // By then, sessions 40 down to 11 have expired. Each command removes a limited number of them.
+    // By `later`, sessions 40 down to 11 have expired. Each command removes a limited number of them.
     let later = NOW + 70 + SESSION_TTL_MS + 1;
     for left in [24, 10, 10] {
         for shard in [&mut shard, &mut twin] {
@@ -386,7 +386,8 @@ fn command_of(copy: &Copy, now_ms: u64) -> WriteCommand {
 /// The first outcome of each request.
 type FirstOutcomes = BTreeMap<(u64, u64), Outcome>;
 
-/// Checks that no request is applied after it had an outcome, and that its outcomes agree.
+/// Checks that no request is applied after it has had an outcome, and that all copies of a request get the same
+/// outcome.
 fn check(outcomes: &mut FirstOutcomes, copy: &Copy, applied: &Applied) -> Result<(), TestCaseError> {
     if copy.session == 0 {
         return Ok(());
@@ -479,7 +480,7 @@ proptest! {
     }
 
     #[test]
-    fn corrupt_state_never_panics(
+    fn decoding_a_corrupt_state_never_panics(
         copies in vec(any_copy(), 0..40),
         at in any::<prop::sample::Index>(),
         byte in any::<u8>(),

@@ -88,7 +88,7 @@ const COMMIT_VERSIONS_BYTES_MAX: usize = DECIDED_BYTES_MAX / TRANSACTION_BYTES *
 /// Whether an encoding includes the commit versions of decisions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum CommitVersions {
-    /// The shard's version clock has not started, so all of them are 0.
+    /// The encoding omits them: the shard's version clock has not started, so all commit versions are 0.
     Omitted,
     Included,
 }
@@ -105,14 +105,14 @@ struct Committed {
 /// When a prepared transaction took its locks. Values are ordered by time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct LockTime {
-    /// The log time of the prepare; 0 if no key of the shard had had a deadline by then.
+    /// The log time of the prepare; 0 if the shard had never had a key with a deadline at that time.
     pub at_ms: u64,
     /// The transaction.
     pub holder: TransactionId,
 }
 
 impl LockTime {
-    /// Whether the holder may have seen a key with this deadline before it expired.
+    /// Whether the lock holder may have read a key with this deadline before the key expired.
     pub fn precedes(self, deadline: Deadline) -> bool {
         self.at_ms < deadline.at_ms
     }
@@ -124,7 +124,7 @@ pub struct Transactions {
     /// The prepare command of each prepared transaction, without its conditions. The command's log time is the
     /// transaction's [`LockTime`].
     prepared: BTreeMap<TransactionId, WriteCommand>,
-    /// Exactly the locks of `prepared`.
+    /// The locks of the transactions in `prepared`, and no others.
     locks: LockTable,
     /// The transactions that this shard has committed as coordinator, and that some participant has not finished yet.
     decided: BTreeMap<TransactionId, Committed>,
@@ -192,9 +192,9 @@ impl Transactions {
         self.decided.contains_key(transaction)
     }
 
-    /// Whether a leader should admit the transaction, given the log time of its next command. If other shards' log
-    /// times are far ahead, the deadline is distant and this shard must remember the transaction for a long time. Such
-    /// transactions may use only half of the capacity.
+    /// Whether a leader should admit the transaction, given the log time of the leader's next command. If other shards'
+    /// log times are far ahead, the transaction's deadline is distant and this shard must remember it for a long time.
+    /// Such transactions may use only half of the capacity for ended transactions.
     pub fn admits(&self, transaction: &TransactionId, log_time_ms: u64) -> bool {
         let is_remembered_long = transaction.deadline_ms > log_time_ms + 2 * ATTEMPT_TTL_MS;
         !is_remembered_long || self.ended.len() < ENDED_MAX / 2
@@ -245,7 +245,8 @@ impl Transactions {
             self.prepared_bytes -= 4 + command.encoded_bytes();
             self.locks.unlock(&transaction, command.operations());
         }
-        // An abort that precedes its prepare need not be recorded: a late prepare is settled with the coordinator.
+        // An abort that arrives before its prepare need not be recorded, because the shard settles a late prepare with
+        // the coordinator.
         if command.is_some() || self.can_end_another() {
             self.end(transaction, log_time_ms);
         }
@@ -264,7 +265,7 @@ impl Transactions {
         self.ended.len() + self.prepared.len() < ENDED_MAX
     }
 
-    /// Whether one more decision fits.
+    /// Whether one more commit decision fits within [`DECIDED_BYTES_MAX`].
     pub(super) fn can_decide(&self, others: &[ShardNumber]) -> bool {
         self.decided_bytes + decided_bytes(others) <= DECIDED_BYTES_MAX
     }

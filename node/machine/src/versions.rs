@@ -12,11 +12,11 @@
 //!
 //! [`Feature::ClockVersions`]: krita_proto::feature::Feature::ClockVersions
 
-/// No version in a command is above this, so that JSON numbers hold versions exactly.
+/// The highest version that a command may carry. JSON numbers can represent all versions up to it exactly.
 pub const VERSION_MAX: u64 = (1 << 53) - 1;
 
-/// Neither log time nor a restore moves a clock beyond this (the year 2223). The versions above it are reserved for the
-/// increment with each command.
+/// The highest value to which log time or a restore can advance a clock (the year 2223). The versions above it are
+/// reserved for the increment with each command.
 pub const CLOCK_MAX: u64 = 8_000_000_000_000_000;
 
 /// How many versions correspond to one millisecond of log time.

@@ -13,7 +13,7 @@ pub(crate) const TOKENS_MAX: usize = 4096;
 pub const GRANTS_MAX: usize = 64;
 /// The maximum number of roles that a token has.
 pub const TOKEN_ROLES_MAX: usize = 16;
-/// The maximum number of direct grants of a token. With more, a snapshot could exceed its size limit.
+/// The maximum number of direct grants of a token. With more, a snapshot of the metadata could exceed its size limit.
 pub const TOKEN_GRANTS_MAX: usize = 8;
 /// The maximum length of a grant's key prefix, in bytes.
 pub(crate) const PREFIX_BYTES_MAX: usize = 256;
@@ -66,7 +66,7 @@ impl Rights {
 /// Permissions on all keys that begin with a prefix.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Grant {
-    /// Empty = every key.
+    /// The prefix of the keys to which the grant applies; empty = every key.
     pub key_prefix: Bytes,
     /// The granted permissions.
     pub rights: Rights,
@@ -97,7 +97,7 @@ pub struct Token {
 pub struct TokenTerms {
     /// SHA-256 of the secret.
     pub digest: [u8; 32],
-    /// Names of roles, sorted, each once.
+    /// The names of the token's roles, sorted, without duplicates.
     pub roles: Vec<String>,
     /// Direct grants, in addition to those of its roles. Sorted by prefix, without duplicates.
     pub grants: Vec<Grant>,

@@ -166,9 +166,9 @@ impl MetaState {
         }
     }
 
-    /// Whether the change's new replica can never be added: it was never in the shard, and its node is retired or
-    /// removed, so shard leaders refuse to add it. A rollback then cannot add and remove the replica, which
-    /// [`not_undone`] would otherwise require.
+    /// Whether the change's new replica can never be added. That is so if it was never in the shard and its node is
+    /// retired or removed, because shard leaders refuse to add it. A rollback then cannot add and remove the replica,
+    /// which [`not_undone`] would otherwise require.
     ///
     /// A leader that does not yet know of the retirement could still execute a delayed command to add the replica. The
     /// shard's next membership change invalidates that command.

@@ -70,9 +70,9 @@ impl MetaState {
         Err(Refusal::VersionOutOfBounds { lowest, highest, active })
     }
 
-    /// The existing member that this node replaces because the node has lost its data directory. That member has the
-    /// node's name, and either has the same address, which two processes cannot share, or is known to be down.
-    /// Otherwise the name is a duplicate.
+    /// The existing member that this node replaces after losing its data directory. That member has the node's name,
+    /// and either has the same address, which two processes cannot share, or is known to be down. Any other member with
+    /// the node's name makes the name a duplicate.
     pub fn replaced_member(&self, node: &NodeDescription) -> Result<Option<NodeNumber>, Refusal> {
         let holds_name =
             |member: &&Member| member.state != MemberState::Retired && member.node.node_id == node.node_id;

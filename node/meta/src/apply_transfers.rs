@@ -28,8 +28,8 @@ impl MetaState {
         })
     }
 
-    /// Whether a shard boundary may be inside a slice. That is allowed only while clients that route by slice are
-    /// rejected.
+    /// Whether a shard boundary may be inside a slice. That is allowed only while the cluster rejects clients that
+    /// route by slice.
     pub fn may_divide_slices(&self) -> bool {
         self.settings.get(Setting::ClientLevelMin) >= u64::from(CLIENT_LEVEL_HASH_RANGES)
     }
@@ -75,7 +75,8 @@ impl MetaState {
             self.map.add_shard(transfer.target, node);
         }
         let owned = self.map.range_of(transfer.source).expect("the source owns the range");
-        // Keys are spread evenly. The product is below 2^128, and the quotient is at most the source's size.
+        // The estimate assumes that keys are spread evenly. The product is below 2^128, and the quotient is at most the
+        // source's size.
         let bytes = (u128::from(transfer.reason.bytes) * transfer.range.width() / owned.width()) as u64;
         self.jobs_numbered += 1;
         let job = JobNumber(self.jobs_numbered);
@@ -124,7 +125,7 @@ impl MetaState {
         if let Some(job) = shard.transfer {
             return Err(Refusal::Transferring { shard: number, job });
         }
-        // If the replica change still creates a replica, that replica deletes itself, like all replicas of a removed
+        // If the cancelled job's new replica is created anyway, it deletes itself, like all replicas of a removed
         // shard.
         if let Some(change) = shard.job {
             self.end_job(at, change, JobState::Cancelled, "");
@@ -151,7 +152,8 @@ impl MetaState {
                 "cannot lower client_level_min: a shard ends inside a slice; merge such shards first",
             ));
         }
-        // The source of a merge inside a slice still stores keys of that slice until the job ends.
+        // Check running transfers too: the source of a merge inside a slice still stores keys of that slice until the
+        // job ends.
         let slice_count = self.map.ring().slice_count();
         match self.transfers().find(|(_, transfer)| !transfer.range.is_whole_slices(slice_count)) {
             Some((job, _)) => {
@@ -222,7 +224,7 @@ impl MetaState {
         (first..(first + tried).min(MAP_SHARDS_MAX as u32)).min_by_key(sharing).map(ShardNumber)
     }
 
-    /// The range of a shard that is free to take part in a transfer.
+    /// The hash range of a shard. Fails unless the shard is free to take part in a transfer.
     fn transferable_range(&self, number: ShardNumber, expected: Version) -> Result<HashRange, Refusal> {
         if let Some(job) = self.expect_shard(number, expected)?.transfer {
             return Err(Refusal::Transferring { shard: number, job });
@@ -232,7 +234,7 @@ impl MetaState {
             .ok_or(Refusal::Configuration { shard: number, what: "it has no hash range" })
     }
 
-    /// Splits a shard's range into the part before a position and the part from it on. Fails if a boundary is not
+    /// Splits a shard's range in two, so that the second part starts at the given position. Fails if a boundary is not
     /// allowed there.
     fn divide(
         &self,

@@ -55,9 +55,10 @@ pub enum MetaChange {
     Access(AccessChange),
     /// Creates a token from a backup.
     RestoreToken(String, TokenTerms),
-    /// Makes every later version of a key greater than this. It changes the data shards, not shard 0.
+    /// Makes every later version of any key greater than this number. The change applies to the data shards, not to
+    /// shard 0.
     AdvanceVersions(u64),
-    /// A backup has completed.
+    /// Records that a backup has completed.
     RecordBackup,
     /// Creates, changes or deletes a feed.
     Feed(FeedChange),
@@ -168,7 +169,7 @@ impl MetaChange {
                     expected: Version(0),
                     terms: terms.clone(),
                 })),
-                // The response to an earlier attempt was lost.
+                // The token already has these terms, so this is a retry after a lost response.
                 Some(token) if token.terms == *terms => Ok(None),
                 Some(_) => {
                     let message = format!("cannot restore token {name:?}: another token has this name");
@@ -176,8 +177,8 @@ impl MetaChange {
                 }
             },
             Self::AdvanceVersions(_) => Ok(None),
-            // Below this feature version the time is not recorded. The backup is still complete, and the response
-            // reports no change.
+            // Below this feature version, the time of the backup is not recorded. The backup is still complete, and the
+            // response reports no change.
             Self::RecordBackup => Ok((state.feature().0 >= Feature::BackupTime.version())
                 .then_some(Command::RecordBackup { at_ms: now_ms })),
             Self::Move { shard, from, to } => move_command(state, *shard, *from, *to),
@@ -225,7 +226,7 @@ impl MetaChange {
     }
 }
 
-/// The change that a dry run tries.
+/// Converts a dry run into the change that it simulates.
 pub fn real_change(trial: Trial) -> Wire {
     match trial {
         Trial::Drain(number) => Wire::Drain(number),

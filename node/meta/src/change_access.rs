@@ -69,7 +69,7 @@ impl AccessChange {
         Ok(Self::Rotate(wire.name, digest_or_none(&wire.digest)?, wire.keep_ms))
     }
 
-    /// The digest to fill in, if the client left it to the server to generate the secret.
+    /// The digest that the server must fill in, if the client asked the server to generate the secret.
     pub fn missing_digest(&mut self) -> Option<&mut [u8; 32]> {
         let digest = match self {
             Self::CreateToken(_, terms, _) => &mut terms.digest,
@@ -344,7 +344,7 @@ mod tests {
         assert!(execute(&mut state, &AccessChange::DeleteRole(name), 0).is_err());
     }
 
-    /// Revokes from a role that has `granted` and an unrelated grant.
+    /// Creates a role with `granted` and one unrelated grant, and then revokes `revoked` from it.
     fn revoke(granted: &[Grant], revoked: &[Grant]) -> Result<bool, String> {
         let mut state = state();
         let granted = Permissions::of(granted.iter().chain([&grant("z/", Rights::WRITE)])).grants();

@@ -43,7 +43,7 @@ pub enum Command {
         /// The new state.
         to: MemberState,
     },
-    /// Gossip has declared a member dead, or alive again.
+    /// Records that gossip has declared a member dead, or alive again.
     ReportDown {
         /// The member.
         number: NodeNumber,
@@ -52,7 +52,7 @@ pub enum Command {
         /// When the member was declared dead, in the leader's log time (milliseconds since 1970); 0 = it is up.
         down_since_ms: u64,
     },
-    /// Replaces a leaving member that has no replicas with a tombstone.
+    /// Removes a leaving member that has no replicas left, and stores a tombstone for it.
     RemoveMember {
         /// The member.
         number: NodeNumber,
@@ -101,7 +101,7 @@ pub enum Command {
         job: JobNumber,
         /// The job's expected version.
         expected: Version,
-        /// The progress so far: bytes for a change or a transfer, replicas for a drain.
+        /// The progress so far, in bytes for a replica change or a transfer, and in replicas for a drain.
         done: u64,
     },
     /// Requests the cancellation of a job.
@@ -111,7 +111,8 @@ pub enum Command {
         /// The job's expected version.
         expected: Version,
     },
-    /// Cancels a split or merge that cannot continue, and records why, so that any leader ends it as failed.
+    /// Cancels a split or merge that cannot continue. It records the reason, so that any later meta leader also ends
+    /// the job as failed.
     FailTransfer {
         /// The job.
         job: JobNumber,
@@ -120,7 +121,7 @@ pub enum Command {
         /// The reason; not empty.
         failure: String,
     },
-    /// Ends a job. The command is refused unless the map confirms that the job has ended.
+    /// Ends a job. The command is refused unless the shard map shows that the job is completed or rolled back.
     FinishJob {
         /// The job.
         job: JobNumber,
@@ -135,7 +136,7 @@ pub enum Command {
     PutRole {
         /// Its name.
         name: String,
-        /// Its version; 0 = it must be new.
+        /// The role's expected version; 0 = the role must not exist yet.
         expected: Version,
         /// What it grants, sorted by prefix.
         grants: Vec<Grant>,
@@ -151,7 +152,7 @@ pub enum Command {
     PutToken {
         /// Its name.
         name: String,
-        /// Its version; 0 = it must be new.
+        /// The token's expected version; 0 = the token must not exist yet.
         expected: Version,
         /// Its new terms.
         terms: TokenTerms,
@@ -163,7 +164,7 @@ pub enum Command {
         /// Its version.
         expected: Version,
     },
-    /// A token was used.
+    /// Records that a token was used.
     UseToken {
         /// Its name.
         name: String,
@@ -172,7 +173,7 @@ pub enum Command {
         /// The log time of the use.
         at_ms: u64,
     },
-    /// A backup has completed.
+    /// Records that a backup has completed.
     RecordBackup {
         /// The log time at which the backup completed.
         at_ms: u64,
@@ -199,7 +200,8 @@ pub enum Command {
         /// The log time of the switch.
         at_ms: u64,
     },
-    /// Removes a shard that owns nothing and is in no transfer, and cancels the change of its replicas, if any.
+    /// Removes a shard that owns nothing and is in no transfer. Also cancels the shard's running replica change, if
+    /// any.
     RemoveShard {
         /// The shard.
         shard: ShardNumber,
@@ -213,7 +215,7 @@ pub enum Command {
 pub struct Join {
     /// The name of the cluster to join.
     pub cluster_name: String,
-    /// The cluster that its data directory belongs to, if any.
+    /// The cluster that the node's data directory belongs to, if any.
     pub cluster_id: Option<ClusterId>,
     /// The node's description.
     pub node: NodeDescription,
@@ -250,8 +252,8 @@ pub struct StartChange {
 }
 
 impl Command {
-    /// The feature version that introduced this command. It is refused until the cluster has reached that version, so
-    /// no node receives a command that it cannot decode.
+    /// The feature version that introduced this command. The command is refused until the cluster has reached that
+    /// version, so no node receives a command that it cannot decode.
     pub fn feature(&self) -> u32 {
         match self {
             Self::SetSetting { setting, value, .. } => setting.feature(*value),

@@ -24,7 +24,7 @@ use crate::types::{NodeNumber, ShardNumber, generation_of, node_of};
 /// A shard leader's report of its Raft group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardView {
-    /// The index of the configuration in the shard's own log. It is committed.
+    /// The index of the committed configuration in the shard's own log.
     pub configuration_index: u64,
     /// The configuration, sorted by id.
     pub replicas: Vec<Replica>,
@@ -54,9 +54,9 @@ pub enum ShardAction {
     AddLearner(ReplicaId),
     /// Promotes a learner, demotes a voter, or does both atomically.
     Swap {
-        /// A learner that has caught up.
+        /// The learner to promote. It has caught up.
         promote: Option<ReplicaId>,
-        /// A voter that does not lead.
+        /// The voter to demote. It is not the leader.
         demote: Option<ReplicaId>,
     },
     /// Removes a learner from the group.
@@ -135,7 +135,7 @@ pub fn next(
             let (held, of_meta) = state.map().held_by(node);
             node_job_next(job, held - of_meta, false)
         }
-        // Transfers have their own driver.
+        // This function does not advance transfers, which have their own driver.
         JobKind::Transfer(_) => Next::Wait(Waiting::ForOthers),
     }
 }
@@ -186,7 +186,8 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
             Some((id, None)) if self.change.enters_new && !self.was_in_group(id) => {
                 self.order(ShardAction::AddLearner(id))
             }
-            // The replica was in the group, but has been removed or lost. Replica ids are never reused.
+            // The new replica was in the group, but has been removed or lost. Its id cannot be reused, so cancel the
+            // job.
             Some((_, None)) => {
                 Next::Propose(Command::CancelJob { job: self.job.number, expected: self.job.version })
             }

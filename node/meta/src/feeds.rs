@@ -29,7 +29,7 @@ pub struct Feed {
 impl Feed {
     /// Decodes a feed. Its limits are checked when it is stored.
     pub fn from_wire(wire: v1::MetaFeed) -> Self {
-        // A copy, so that the state pins no frame in memory.
+        // Copy the prefix, so that the state pins no frame in memory.
         Self { prefix: Bytes::copy_from_slice(&wire.prefix), retain_ms: wire.retain_ms }
     }
 
@@ -100,7 +100,7 @@ impl FeedChange {
         }
     }
 
-    /// The command that makes the change. `None`: there is nothing to change, as after a lost response.
+    /// The command that makes the change. `None` if there is nothing to change, as in a retry after a lost response.
     pub fn command(&self, feeds: &Feeds) -> Result<Option<Command>, Failure> {
         let current = feeds.position(self.prefix()).ok().map(|position| &feeds.0[position]);
         match (self, current) {
@@ -138,7 +138,7 @@ mod tests {
         state
     }
 
-    /// Returns whether the state changed.
+    /// Applies a change, and returns whether the state changed.
     fn change(state: &mut MetaState, change: FeedChange) -> Result<bool, ErrorCode> {
         let Some(command) = change.command(&state.feeds).map_err(|failure| failure.code)? else {
             return Ok(false);
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_feed_requires_the_feature_version() {
+    fn creating_a_feed_is_refused_until_the_cluster_enables_feeds() {
         let refusal = apply(&mut formed(3, 8, 3), &Command::PutFeed(feed("pay/", 60_000)));
         assert!(
             matches!(refusal, Err(Refusal::Feature { needed, .. }) if needed == Feature::Watch.version()),

@@ -35,7 +35,7 @@ impl NamedIndex {
     pub fn from_wire(wire: v1::MetaIndex) -> Result<Self, Failure> {
         let field = Path::new(wire.field)
             .map_err(|error| Failure::invalid(format!("cannot index this field: {error}")))?;
-        // A copy, so that the state pins no frame in memory.
+        // Copy the prefix, so that the state pins no frame in memory.
         let prefix = Bytes::copy_from_slice(&wire.prefix);
         Ok(Self { name: wire.name, definition: Definition { id: IndexId(wire.id), prefix, field } })
     }
@@ -101,12 +101,13 @@ impl IndexCatalog {
         self.last_id
     }
 
-    /// Whether the index is known to have been dropped. A stale catalog does not know newer ids.
+    /// Whether the index is known to have been dropped. False for an id that is newer than this catalog, which may be
+    /// stale.
     pub fn has_dropped(&self, id: IndexId) -> bool {
         id <= self.last_id && self.get(id).is_none()
     }
 
-    /// The catalog of a snapshot; `None` if it breaks an invariant.
+    /// Decodes the catalog from a snapshot; `None` if it breaks an invariant.
     pub fn from_wire(indexes: Vec<v1::MetaIndex>, last_id: u64) -> Option<Self> {
         let mut catalog = Self::default();
         for index in indexes {
@@ -132,7 +133,8 @@ impl IndexCatalog {
         if self.indexes.len() >= INDEXES_MAX || id > IndexId::MAX {
             return Err(Refusal::Full("64 indexes"));
         }
-        // Checking the prefixes suffices: no key is covered by more indexes than some index's own prefix is.
+        // It suffices to check each index's prefix: a key is covered by the same indexes as the longest prefix that
+        // covers it.
         let all = || self.indexes.iter().chain([index]).map(|index| &index.definition);
         if all().any(|inner| all().filter(|outer| outer.covers(&inner.prefix)).count() > INDEXES_PER_KEY_MAX)
         {
@@ -162,7 +164,7 @@ pub enum IndexChange {
     Drop {
         /// The index's name.
         name: String,
-        /// The prefix that the request was authorized for. It must be the index's own.
+        /// The prefix that the request was authorized for. It must equal the index's prefix.
         prefix: Bytes,
     },
 }
@@ -185,7 +187,7 @@ impl IndexChange {
         }
     }
 
-    /// The command that makes the change. `None`: there is nothing to change, as after a lost response.
+    /// The command that makes the change. `None` if there is nothing to change, as in a retry after a lost response.
     ///
     /// A new id is at least the log time, because a forced recovery of shard 0 can lose `last_id`. If an id were
     /// reused, a shard could mistake the entries of an old index for those of a new one.
@@ -234,7 +236,7 @@ mod tests {
         state
     }
 
-    /// Returns whether the state changed.
+    /// Applies a change, and returns whether the state changed.
     fn change(state: &mut MetaState, change: &IndexChange) -> Result<bool, ErrorCode> {
         let Some(command) = change.command(&state.indexes, NOW_MS).map_err(|failure| failure.code)? else {
             return Ok(false);
@@ -257,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_start_at_log_time_and_are_not_reused_after_a_snapshot() {
+    fn index_ids_start_at_the_log_time_and_are_not_reused_after_a_snapshot_restore() {
         let mut state = cluster();
         create(&mut state, "a", "acct/", "email").unwrap();
         create(&mut state, "b", "acct/", "name").unwrap();
@@ -305,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn an_index_requires_the_feature_version() {
+    fn creating_an_index_is_refused_until_the_cluster_enables_indexes() {
         let index = NamedIndex::from_wire(wire("a", "acct/", "email")).unwrap();
         let refusal = apply(&mut formed(3, 8, 3), &Command::CreateIndex(index));
         assert!(

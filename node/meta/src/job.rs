@@ -189,7 +189,7 @@ pub struct Job {
     pub kind: JobKind,
     /// Its state.
     pub state: JobState,
-    /// Progress: bytes of a change or transfer, replicas of a drain. `done <= total`.
+    /// The progress, in bytes for a replica change or a transfer, and in replicas for a drain. `done <= total`.
     pub done: u64,
     /// The value of `done` at completion; 0 = unknown.
     pub total: u64,

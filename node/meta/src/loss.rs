@@ -7,18 +7,18 @@ use crate::member::Member;
 use crate::state::MetaState;
 use crate::types::{NodeNumber, ShardNumber};
 
-/// The shards that would lose their quorum, and the nodes that they would be missing.
+/// The shards that would lose their quorum, and the nodes whose absence causes that.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Loss {
-    /// In ascending order.
+    /// The shards that would lose their quorum, in ascending order.
     pub shards: Vec<ShardNumber>,
     /// The node whose loss is being evaluated, and the nodes that were already lost.
     pub nodes: BTreeSet<NodeNumber>,
 }
 
 impl MetaState {
-    /// The loss if `node` and all members that match `gone` never return. `node` may match `gone` too. Shards that lack
-    /// a quorum even with `node` are not included.
+    /// The shards that lose their quorum if `node` and all members that match `gone` never return. `node` may match
+    /// `gone` too. Shards that lack a quorum even with `node` are not included.
     pub fn loss_with(&self, node: NodeNumber, gone: impl Fn(&Member) -> bool) -> Loss {
         let is_gone = |number: NodeNumber| self.member(number).is_none_or(&gone);
         let mut loss = Loss::default();

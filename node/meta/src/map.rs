@@ -104,7 +104,7 @@ pub struct Shard {
     /// The start of the shard's hash range, which ends where the next shard's range begins. `None`: the shard owns
     /// nothing, like the meta group.
     pub arc_start: Option<u64>,
-    /// The last generation given to a replica. `generation_seen <= generation_given`.
+    /// The last generation number that was assigned to a replica of the shard. `generation_seen <= generation_given`.
     pub generation_given: u32,
     /// The highest generation that has been in the configuration. A new replica must have a higher one.
     pub generation_seen: u32,
@@ -112,9 +112,9 @@ pub struct Shard {
     pub replicas: Vec<Replica>,
     /// The preferred leader: a replica that votes, or will vote after the joint configuration ends.
     pub preferred_leader: ReplicaId,
-    /// The job that changes its replicas now.
+    /// The running job that changes the shard's replicas, if any.
     pub job: Option<JobNumber>,
-    /// The job that transfers a hash range to or from it now.
+    /// The running job that transfers a hash range to or from the shard, if any.
     pub transfer: Option<JobNumber>,
     /// For a shard that a split created: the node of its first replica, which may have moved since.
     pub first_node: Option<NodeNumber>,
@@ -186,13 +186,14 @@ pub(crate) fn configuration_fault(shard: ShardNumber, replicas: &[Replica]) -> O
 /// All shards and the ring that they share.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardMap {
-    /// Increases with every change that clients can see, such as replicas, roles and preferred leaders.
+    /// The map's version. It increases with every change that clients can see, such as a change of replicas, roles or
+    /// preferred leaders.
     pub epoch: u64,
     /// The shards by number, including the meta group. All numbers are below `next_number`.
     shards: BTreeMap<ShardNumber, Shard>,
     /// The lowest number that a split may assign. Numbers are never reused, and a skipped one counts as removed.
     next_number: ShardNumber,
-    /// Derived from `shards`.
+    /// The hash range of each shard, derived from `shards`.
     ring: Arc<ShardRing>,
 }
 
@@ -259,7 +260,7 @@ impl ShardMap {
         &self.shards[&META_SHARD]
     }
 
-    /// A shard that the caller has found in the map. The caller must not change its `arc_start`.
+    /// Mutable access to a shard that the caller knows to exist. The caller must not change its `arc_start`.
     pub(crate) fn shard_mut(&mut self, number: ShardNumber) -> &mut Shard {
         self.shards.get_mut(&number).expect("the shard is in the map")
     }
@@ -324,7 +325,7 @@ impl ShardMap {
         &self.ring
     }
 
-    /// How many replicas of any shard a node holds, and how many of these are of the meta group.
+    /// The total number of replicas that a node holds, and the number of these that belong to the meta group.
     pub fn held_by(&self, node: NodeNumber) -> (u64, u64) {
         let holds = |shard: &&Shard| shard.replica_on(node).is_some();
         let meta = u64::from(self.meta_group().replica_on(node).is_some());
@@ -372,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configuration_has_voters_on_distinct_nodes() {
+    fn valid_configuration_requires_a_voter_and_distinct_nodes() {
         let replica = |node, generation, role| Replica {
             id: replica_id(ShardNumber(1), NodeNumber(node), generation),
             role,

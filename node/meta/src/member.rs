@@ -26,9 +26,9 @@ pub struct NodeDescription {
     pub weight: u32,
     /// How many cores it runs on; at least 1.
     pub cores: u32,
-    /// The feature versions that its software supports: `1 <= feature_min <= feature_max`.
+    /// The lowest feature version that the node's software supports. `1 <= feature_min <= feature_max`.
     pub feature_min: u32,
-    /// See `feature_min`.
+    /// The highest feature version that the node's software supports.
     pub feature_max: u32,
 }
 

@@ -17,7 +17,8 @@ pub enum Order {
     Look,
     /// Change the group's membership or leader.
     Act {
-        /// The index of the configuration that the action applies to. The leader rejects the action for any other.
+        /// The index of the configuration that the action applies to. The leader rejects the action if its
+        /// configuration has another index.
         configuration_index: u64,
         /// The change.
         action: ShardAction,

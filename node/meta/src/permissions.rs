@@ -65,7 +65,7 @@ impl Permissions {
             if !end.is_empty() && from.as_slice() >= end {
                 return true;
             }
-            // Of the prefixes that cover `from`, the shortest one covers the most following keys.
+            // Choose the shortest prefix that covers `from`, because it reaches furthest into the range.
             let Some(prefix) = self.with(wanted).find(|prefix| from.starts_with(prefix)) else {
                 return false;
             };

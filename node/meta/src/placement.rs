@@ -19,7 +19,7 @@ use twox_hash::XxHash3_64;
 pub struct Candidate {
     /// The number that the cluster gave the node, from 1.
     pub node_number: u32,
-    /// The node's uuid; the scores depend on it alone.
+    /// The node's UUID, which is the only property of the node that affects its scores.
     pub node_uuid: [u8; 16],
 }
 
@@ -74,9 +74,9 @@ pub fn place(members: &[Candidate], shard_count: u32, replication_factor: u32) -
 
 /// A placement in progress. Members and shards are identified by their zero-based positions in sorted order.
 struct Table {
-    /// scores[shard][member]
+    /// The rendezvous scores, indexed as `scores[shard][member]`.
     scores: Vec<Vec<u64>>,
-    /// The members that hold each shard; the first leads.
+    /// The members that hold each shard. The first of them is the preferred leader.
     holders: Vec<Vec<usize>>,
     members: usize,
 }
@@ -161,7 +161,7 @@ impl Table {
     }
 
     fn leader_chain_from(&self, start: usize, led: &[usize]) -> Option<Vec<(usize, usize)>> {
-        // reached[member] = the shard whose leadership the chain passes to this member.
+        // `reached[member]` is the shard whose leadership the chain passes to this member.
         let mut reached: BTreeMap<usize, usize> = BTreeMap::new();
         let mut queue = VecDeque::from([start]);
         while let Some(from) = queue.pop_front() {
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn three_nodes_hold_everything_and_lead_a_third_each() {
+    fn each_of_three_nodes_holds_all_shards_and_leads_a_third_of_them() {
         let placements = place(&candidates(1, 3), 64, 3);
         assert_eq!(placements.len(), 64);
         let mut led: Vec<usize> = (1..=3).map(|node| count(&placements, node, leads)).collect();
@@ -316,7 +316,9 @@ mod tests {
 
         /// As with consistent hashing, a join moves few replicas beyond those that the new node takes.
         #[test]
-        fn a_new_node_moves_about_its_fair_share(seed in any::<u64>(), nodes in 3..12u32) {
+        fn adding_a_node_moves_about_as_many_replicas_as_its_fair_share(
+            seed in any::<u64>(), nodes in 3..12u32,
+        ) {
             let (shards, factor) = (256, 3);
             let before = place(&candidates(seed, nodes), shards, factor);
             let after = place(&candidates(seed, nodes + 1), shards, factor);

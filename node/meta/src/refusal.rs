@@ -21,8 +21,8 @@ pub enum Effect {
     Joined {
         /// Its number.
         number: NodeNumber,
-        /// The member with the same name that was retired, if the node has lost its data directory and replaces that
-        /// member.
+        /// The number of the retired member that this node replaces, if any. That member has the same name, and its
+        /// data directory is lost.
         retired: Option<NodeNumber>,
     },
     /// The node was already a member.
@@ -164,10 +164,10 @@ pub enum Refusal {
     /// No shard has this number.
     #[error("there is no shard {0}")]
     UnknownShard(ShardNumber),
-    /// A shard allows one replica change at a time.
+    /// The shard already has a running replica change, and allows only one at a time.
     #[error("job {0} is already changing this shard")]
     ShardBusy(JobNumber),
-    /// A shard takes part in one transfer at a time.
+    /// The shard is already in a transfer, and can take part in only one at a time.
     #[error("job {job} is already splitting or merging shard {shard}: wait for it, or cancel it")]
     Transferring {
         /// The shard.
@@ -183,10 +183,10 @@ pub enum Refusal {
     Configuration {
         /// The shard.
         shard: ShardNumber,
-        /// What does not fit.
+        /// A description of the mismatch.
         what: &'static str,
     },
-    /// Too few live voters before or after the change.
+    /// The shard would have too few live voters before or after the change.
     #[error("shard {shard} would have {live} live voters, but needs {quorum} for a quorum")]
     QuorumAtRisk {
         /// The shard.

@@ -42,7 +42,7 @@ pub const META_MACHINE_BYTES_MAX: usize = MACHINE_HEADER_BYTES + META_BYTES_MAX;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MetaMachine {
     state: Arc<MetaState>,
-    /// Equal on all replicas that have applied the same entries.
+    /// A rolling hash that is equal on all replicas that have applied the same entries.
     state_hash: u64,
 }
 

@@ -17,7 +17,7 @@ pub enum Resharding {
     Split {
         /// The shard to split.
         shard: ShardNumber,
-        /// The first position of the new shard; `None` = see [`split_position`].
+        /// The first ring position of the new shard; `None` = use [`split_position`].
         position: Option<u64>,
     },
     /// Moves a shard's whole range to an adjacent shard.
@@ -79,7 +79,7 @@ pub(crate) fn split_position(range: HashRange, slice_count: u32) -> u64 {
     inside.min_by_key(|position| position.abs_diff(middle)).unwrap_or(middle)
 }
 
-/// What a command would do, as sentences. Empty if it would be refused.
+/// Describes, in sentences, what a command would do. Empty if the command would be refused.
 pub fn steps(state: &MetaState, start: &StartTransfer) -> Vec<String> {
     let Ok(Transfer { source, target, range, .. }) = state.planned_transfer(start) else { return Vec::new() };
     let transfer = format!("Move the hash range {range} from shard {source} to shard {target}.");

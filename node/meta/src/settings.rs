@@ -7,7 +7,7 @@ use krita_proto::feature::Feature;
 
 use crate::types::Version;
 
-/// The highest `idempotency_records_max` that members below [`Feature::TokenTags`] allow.
+/// The highest `idempotency_records_max` that members accept if they do not support [`Feature::TokenTags`].
 const RECORDS_MAX_BEFORE_TOKEN_TAGS: u64 = 1_000_000_000;
 
 /// Every setting of the cluster. All are whole numbers.
@@ -27,9 +27,9 @@ pub enum Setting {
     MovesPerNodeMax,
     /// The rate at which a node sends data for moves, in bytes per second; 0 = no limit.
     MoveBytesPerSecondMax,
-    /// 0: a read without a quorum fails; 1: it may return a stale value, marked as stale.
+    /// What a read does without a quorum. 0: it fails; 1: it may return a stale value, marked as stale.
     ReadFallback,
-    /// 0: replicas move for repair and on request only; 1: also to balance.
+    /// Whether replicas move to balance the nodes. At 0, they move only for repair and on request.
     Balance,
     /// How long changes are retained for watches, in milliseconds, unless a feed asks for longer.
     HistoryRetainMs,
@@ -37,7 +37,7 @@ pub enum Setting {
     HistoryDiskPercent,
     /// 0: shards split and merge only on request; 1: also automatically.
     AutoShard,
-    /// The lowest level of a client that may connect. At 2, a shard may end inside a slice.
+    /// The lowest client level that may connect. At level 2, a shard boundary may be inside a slice.
     ClientLevelMin,
     /// The size at which a shard is split, in bytes.
     ShardBytesMax,
@@ -103,7 +103,7 @@ impl Setting {
         Self::ALL.into_iter().find(|setting| setting.number() == number)
     }
 
-    /// The feature version at which all members know the setting, and allow this value.
+    /// The lowest feature version at which all members know the setting and allow this value.
     pub fn feature(self, value: u64) -> u32 {
         match self {
             Self::IdempotencyRecordsMax if value > RECORDS_MAX_BEFORE_TOKEN_TAGS && self.allows(value) => {
@@ -139,7 +139,7 @@ impl Setting {
         self.row().name
     }
 
-    /// What it means, as in `docs/reference/cluster_settings.md`.
+    /// The setting's description, as in `docs/reference/cluster_settings.md`.
     pub fn description(self) -> &'static str {
         match self {
             Self::ReplicationFactor => "Replicas of each data shard, each on a different node",
@@ -218,7 +218,8 @@ impl Settings {
         self.set.get(&setting).map_or(default, |(value, _)| *value)
     }
 
-    /// The fewest replicas that a data shard is reduced to: the lower bound of the factor if it floats.
+    /// The minimum number of replicas to which a data shard may shrink: the lower bound of the replication factor if it
+    /// floats, and otherwise the factor itself.
     pub fn replicas_min(&self) -> u64 {
         match (self.get(Setting::ReplicationFactorMin), self.get(Setting::ReplicationFactor)) {
             (0, factor) => factor,
@@ -242,20 +243,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn even_number_of_voters_is_explained() {
+    fn error_for_an_even_meta_voter_count_says_that_it_must_be_odd() {
         let refusal = crate::Refusal::SettingValue { setting: Setting::MetaVoters, value: 4 };
         assert_eq!(refusal.to_string(), "meta_voters must be 1 to 7 and odd, not 4");
     }
 
     #[test]
-    fn default_limit_holds_5000_keyed_writes_per_second_on_one_shard() {
+    fn default_record_limit_allows_5000_idempotent_writes_per_second_per_shard() {
         let (_, _, longest_ms) = Setting::IdempotencyRetainMs.bounds();
         assert!(u32::try_from(longest_ms).is_ok(), "a receipt stores the retention in 32 bits");
         assert!(Settings::default().get(Setting::IdempotencyRecordsMax) > 2 * 5_000 * (longest_ms / 1_000));
     }
 
     #[test]
-    fn higher_record_limit_requires_the_feature_version() {
+    fn higher_idempotency_record_limit_requires_a_newer_feature_version() {
         let features =
             [1_000_000_000, 1_000_000_001].map(|value| Setting::IdempotencyRecordsMax.feature(value));
         assert_eq!(features, [15, 16]);

@@ -119,7 +119,8 @@ fn to_wire(state: &MetaState) -> v1::MetaSnapshot {
         members: state.members.values().map(member_to_wire).collect(),
         tombstones: state.tombstones.values().map(tombstone_to_wire).collect(),
         shards: (0..numbers).map(ShardNumber).map(entry).collect(),
-        // The slice count is 0 if the number of shards implies it, as in every snapshot from before feature version 15.
+        // The slice count is encoded as 0 if it equals the number of data shard numbers assigned, as in every snapshot
+        // from before feature version 15.
         slice_count: if slice_count == numbers - 1 { 0 } else { slice_count },
         recent_transfers: state.recent_transfers.iter().copied().map(PastTransfer::to_wire).collect(),
         settings: state

@@ -31,9 +31,9 @@ pub struct MetaState {
     pub applied_index: u64,
     /// The cluster's feature version. Every member that is not retired supports it.
     pub feature: u32,
-    /// When `feature` was last raised.
+    /// The metadata [`Version`] at which `feature` was last raised.
     pub feature_version: Version,
-    /// The last number given to a member; numbers of members and tombstones are at most this.
+    /// The last number that was assigned to a member. No member or tombstone has a higher one.
     pub(crate) nodes_numbered: u32,
     /// The last number given to a job.
     pub jobs_numbered: u64,
@@ -47,7 +47,7 @@ pub struct MetaState {
     pub map: ShardMap,
     /// The cluster-wide settings.
     pub settings: Settings,
-    /// The jobs by number: at most JOBS_RUNNING_MAX that have not ended, and the last JOBS_ENDED_MAX that have.
+    /// The jobs by number: at most JOBS_RUNNING_MAX running jobs, and the last JOBS_ENDED_MAX ended ones.
     pub jobs: BTreeMap<JobNumber, Job>,
     /// The access roles, by name.
     pub roles: BTreeMap<String, AccessRole>,
@@ -70,7 +70,7 @@ impl MetaState {
     /// # Panics
     /// If the placements are not those of the record.
     pub fn formed(record: &ClusterRecord, placements: &[ShardPlacement]) -> Self {
-        // The founders of a cluster that shards automatically have declared that they support it.
+        // The founders of a cluster that shards automatically have declared that they support this feature version.
         let feature = if record.auto_shards.is_some() { Feature::Sharding.version() } else { FEATURE_MIN };
         let members: BTreeMap<NodeNumber, Member> = record
             .members
@@ -116,10 +116,11 @@ impl MetaState {
         }
     }
 
-    /// Checks that every replica can decode a command before it is proposed, because a replica that cannot would stop.
+    /// Checks, before a command is proposed, that every replica can decode it. A replica that could not decode it would
+    /// stop.
     ///
     /// # Errors
-    /// A member may not know the command yet, or it is too long.
+    /// A member may not know the command yet, or the command is too long.
     pub fn check_proposal(&self, command: &Command) -> Result<(), Refusal> {
         let (needed, active) = (command.feature(), self.feature);
         if needed > active {

@@ -1,4 +1,4 @@
-//! Builds cluster metadata for the unit tests of this crate and those above it.
+//! Builds cluster metadata for the unit tests of this crate and of the crates that depend on it.
 
 #![allow(missing_docs, reason = "these are test helpers")]
 
@@ -124,7 +124,7 @@ pub fn set_state(state: &mut MetaState, node: u32, to: MemberState) -> Outcome {
     apply(state, &Command::SetMemberState { number: NodeNumber(node), expected, to })
 }
 
-/// The same state at the newest feature version, and with `client_level_min` 2.
+/// Raises `state` to the newest feature version, and sets `client_level_min` to 2.
 pub fn resharding_state(mut state: MetaState) -> MetaState {
     raise_feature(&mut state);
     set_client_level(&mut state, 2).unwrap();

@@ -118,7 +118,7 @@ pub enum TransferPlan {
         /// Its version.
         expected: Version,
     },
-    /// Only the part of the source's range on the target's side of `position` goes to that adjacent shard.
+    /// The part of the source's range between `position` and the adjacent target shard goes to that shard.
     Shift {
         /// The new boundary: the first position of the upper of the two shards.
         position: u64,

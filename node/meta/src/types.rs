@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn static_replicas_are_generation_zero() {
+    fn replicas_of_the_initial_placement_have_generation_zero() {
         for (shard, node) in [(1, 1), (64, 3), (65_536, 65_535)] {
             let id = replica_id(ShardNumber(shard), NodeNumber(node), 0);
             assert_eq!(id.0, static_replica_id(ShardNumber(shard), node));

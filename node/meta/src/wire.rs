@@ -388,7 +388,7 @@ pub(crate) fn grant_to_wire(grant: &Grant) -> v1::MetaGrant {
 
 pub(crate) fn grant_from_wire(grant: v1::MetaGrant) -> Result<Grant, CommandError> {
     let rights = Rights::from_bits(grant.rights).ok_or(Unknown("rights"))?;
-    // A copy, so that the state pins no frame in memory.
+    // Copy the prefix, so that the state pins no frame in memory.
     Ok(Grant { key_prefix: Bytes::copy_from_slice(&grant.key_prefix), rights })
 }
 

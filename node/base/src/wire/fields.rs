@@ -1,6 +1,6 @@
 //! Reads and writes protobuf fields by hand: varints, fixed-width numbers and length-delimited bytes.
 
-/// Large enough for the longest sequence of fields between two payloads.
+/// The size of a [`FieldBuffer`], which must hold the longest sequence of fields between two payloads.
 const BUFFER_BYTES: usize = 192;
 
 const KIND_VARINT: u32 = 0;

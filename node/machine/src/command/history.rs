@@ -41,9 +41,10 @@ pub enum HistoryStep {
     Record(Vec<KeyRange>),
     /// Stops the recordings that were not extended in time.
     StopIdle,
-    /// Stops only the recordings whose end time is before this log time.
+    /// Stops the recordings whose end time is before this log time.
     StopEndedBefore(u64),
-    /// Raises the ceiling: the leader may promise versions up to this one without another entry.
+    /// Raises the history's ceiling, so that the leader may promise readers versions up to this one without another
+    /// entry.
     Reserve(u64),
     /// Advances the shard's clock to a promised version, so that every later version is greater.
     Advance(u64),

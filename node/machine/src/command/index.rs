@@ -48,18 +48,18 @@ pub enum IndexStep {
     Drop(IndexId),
     /// Records that a dropped index has no entries left.
     Forget(IndexId),
-    /// Removes stale entries, except those that a put may have inserted again.
+    /// Removes stale index entries, except those that a put may have inserted again.
     Remove {
         /// The log index of the view in which the entries were stale.
         checked: u64,
         /// The entries.
         entries: Vec<Bytes>,
     },
-    /// Records that the writes up to this log index have left no stale entries.
+    /// Records that no stale index entries remain from the writes up to this log index.
     Cleaned(u64),
 }
 
-/// One step of a build, read from a view that already had the index.
+/// One batch of an index build. The leader read its keys from a view in which the index had already been added.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BuildBatch {
     /// The index.
@@ -106,7 +106,7 @@ impl IndexStep {
         }
     }
 
-    /// All lengths fit their fields, as [`Self::check`] ensures.
+    /// Appends the step. All lengths fit their fields, as [`Self::check`] ensures.
     pub(super) fn encode(&self, out: &mut BytesMut) {
         match self {
             Self::Add(definition) => {

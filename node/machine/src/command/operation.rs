@@ -63,9 +63,10 @@ pub enum Action<V = PutValue> {
     },
     /// Changes nothing: a transaction has read the key and depends on its version.
     Check,
-    /// Reads the key. Only in requests: the leader answers it from the index.
+    /// Reads the key. This action occurs only in requests, never in the log: the leader answers it from the index.
     Get,
-    /// Applies a JSON merge patch. Only in requests: the leader resolves it to a put.
+    /// Applies a JSON merge patch. This action occurs only in requests, never in the log: the leader resolves it to a
+    /// put.
     Patch(V),
 }
 
@@ -74,19 +75,19 @@ pub enum Action<V = PutValue> {
 pub enum Expiry {
     /// The key expires after a TTL.
     After {
-        /// At least 1.
+        /// The TTL in milliseconds; at least 1.
         ttl_ms: u64,
     },
     /// The key expires at a log time, which may have passed.
     At {
-        /// At least 1.
+        /// The deadline in milliseconds of log time; at least 1.
         at_ms: u64,
     },
     /// The key keeps its deadline, if it has one.
     Keep,
     /// The key becomes a lease.
     Lease {
-        /// At least 1.
+        /// The lease's TTL in milliseconds; at least 1.
         ttl_ms: u32,
     },
 }
@@ -128,8 +129,7 @@ impl<V> Action<V> {
     }
 
     /// Whether the action conflicts with shared locks, and takes an exclusive lock in a transaction. False for a
-    /// renewal, which changes neither value nor version, and which the lease holder's own fenced transactions must not
-    /// delay.
+    /// renewal: it changes neither value nor version, and the lease holder's own fenced transactions must not delay it.
     pub fn is_exclusive(&self) -> bool {
         self.is_write() && !self.is_renewal()
     }
@@ -139,7 +139,7 @@ impl<V> Action<V> {
         matches!(self, Self::Renew { .. })
     }
 
-    /// Whether it changes only the deadline, so that the store must copy the rest of the key's slot.
+    /// Whether the action changes only the deadline, in which case the store must copy the rest of the key's slot.
     pub fn keeps_value(&self) -> bool {
         matches!(self, Self::Touch { .. } | Self::Renew { .. })
     }
@@ -149,7 +149,7 @@ impl<V> Action<V> {
         self.expiry_fields().is_some()
     }
 
-    /// The kind of its expiry and the milliseconds, as a command encodes them.
+    /// The kind and the milliseconds of the action's expiry, as a command encodes them.
     #[inline]
     fn expiry_fields(&self) -> Option<(u8, u64)> {
         Some(match *self {
@@ -239,7 +239,7 @@ impl PutValue {
         self.payload_offset
     }
 
-    /// The length of that region in bytes.
+    /// The length in bytes of the region `[checksum u32][value]` in the encoded command.
     pub fn payload_length(&self) -> u32 {
         // The cast is safe: the length is at most VALUE_BYTES_MAX + 4, which the constructor of WriteCommand has
         // checked.
@@ -425,7 +425,7 @@ pub(super) fn encode_addition(addition: &Addition) -> [u8; ADDITION_BYTES] {
     bytes
 }
 
-/// Encodes an add's error as one byte, its error code, for steps and sessions.
+/// Encodes an add's error as its one-byte error code, which steps and sessions store.
 pub(crate) fn encode_add_error(error: AddError) -> u8 {
     error.code() as u8
 }

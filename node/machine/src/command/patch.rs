@@ -18,7 +18,7 @@ use super::{CommandError, OPERATIONS_MAX, Reader};
 const APPLY: u8 = 60;
 const REJECT: u8 = 61;
 
-/// The kinds of these steps.
+/// The step numbers of [`PatchStep`].
 pub(super) const STEPS: RangeInclusive<u8> = APPLY..=REJECT;
 
 /// The result of resolving a batch's patches against the versions that the leader read. `crate::patches` applies it.
@@ -50,7 +50,7 @@ pub enum Rejection {
 pub enum PatchError {
     /// The value is not JSON.
     NotJson = 1,
-    /// The value or the result exceeds the limit for patches, or the batch's results exceed an entry.
+    /// The value or the result exceeds the size limit for patches, or the batch's results do not fit in one log entry.
     TooLarge = 2,
 }
 

@@ -44,11 +44,11 @@ const SWEEP: u8 = 91;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReceiptId(pub [u8; ID_BYTES]);
 
-/// A hash of a token's name, by which records are counted.
+/// A hash of a token's name. A shard counts idempotency records per tag.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct TokenTag(pub u32);
 
-/// Makes a command apply once, however often it is proposed.
+/// The data with which a shard applies a command only once, however many times it is proposed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Receipt {
     /// Identifies the idempotency key.
@@ -57,7 +57,7 @@ pub struct Receipt {
     pub digest: u64,
     /// How long the outcome is stored, in milliseconds of log time.
     pub retain_ms: u32,
-    /// The token against whose limit the record counts.
+    /// The token that sent the request. The record counts toward this token's limit.
     pub token: TokenTag,
 }
 
@@ -77,14 +77,15 @@ impl TokenTag {
     /// The tag of every receipt before [`Feature::TokenTags`].
     pub const NONE: Self = Self(0);
 
-    /// The tag for a caller's name, as in the audit log. Tags are stored, so this function must never change.
+    /// The tag for a caller, given its name as the audit log shows it. Tags are stored, so this function must never
+    /// change.
     pub fn of(name: &str) -> Self {
         Self((XxHash3_64::oneshot(name.as_bytes()) as u32).max(1))
     }
 }
 
 impl Receipt {
-    /// The ring position of the key's claim.
+    /// The ring position at which the claim of this idempotency key is stored.
     pub fn claim_position(&self) -> u64 {
         u128::from_le_bytes(self.id.0) as u64
     }

@@ -11,8 +11,8 @@ use super::{
     OPERATION_TOUCH, VALUE_LENGTH_BYTES,
 };
 
-/// The locations of the keys and values that an encoded command puts. For a malformed payload, returns the locations
-/// before the first malformed operation. Every region is within the payload.
+/// The locations of the keys and values of the puts in an encoded command. For a malformed payload, returns the
+/// locations before the first malformed operation. Every region is within the payload.
 pub fn regions_of(payload: &[u8]) -> Vec<KeyRegion> {
     operations_of(payload).filter_map(|(_, region)| region).collect()
 }
@@ -29,7 +29,7 @@ pub fn stores_values(payload: &[u8]) -> bool {
     })
 }
 
-/// The kind of each operation and the region that it puts, up to the first malformed operation.
+/// The kind of each operation and, for a put, the region of its key and value. Stops at the first malformed operation.
 fn operations_of(payload: &[u8]) -> impl Iterator<Item = (u8, Option<KeyRegion>)> {
     let is_command = payload.len() <= ENTRY_BYTES_MAX && (is_write(payload) || is_step(payload));
     let count = payload.get(HEADER_BYTES - 2..HEADER_BYTES).and_then(|bytes| bytes.try_into().ok());
@@ -73,7 +73,8 @@ fn is_step(payload: &[u8]) -> bool {
     matches!(payload, [FORMAT_VERSION..=FORMAT_RECEIPT, KIND_STEP, ..])
 }
 
-/// The region that the operation at `position` puts, if any, and the operation's end. `None` if it is malformed.
+/// Parses the operation at `position`. Returns the region of its key and value if it is a put, and the offset of its
+/// end. `None` if it is malformed.
 fn region_at(payload: &[u8], position: usize) -> Option<(Option<KeyRegion>, usize)> {
     let header = payload.get(position..position + OPERATION_HEADER_BYTES)?;
     let key = position + OPERATION_HEADER_BYTES;

@@ -135,7 +135,7 @@ impl KeyRange {
         self.start <= *key && (self.end.is_empty() || *key < self.end[..])
     }
 
-    /// Whether it has no key.
+    /// Whether the range is empty.
     pub fn is_empty(&self) -> bool {
         !self.end.is_empty() && self.start >= self.end
     }
@@ -175,7 +175,7 @@ impl KeyRange {
 pub enum Decision {
     /// Every participant applies what it has prepared.
     Commit {
-        /// The version of all its writes; 0 = each participant assigns its own next version.
+        /// The version of all writes of the transaction; 0 = each participant assigns its own next version.
         version: u64,
     },
     /// No participant applies anything.
@@ -213,27 +213,27 @@ pub enum Step {
     Decide {
         /// The transaction to commit.
         transaction: TransactionId,
-        /// The other shards, which have prepared it.
+        /// The other participants, all of which have prepared the transaction.
         others: Vec<ShardNumber>,
         /// The highest version at which another shard prepared the transaction. The commit version must exceed it. 0 =
         /// unknown, and the transaction gets no commit version.
         above: u64,
     },
-    /// Ends the client's request: a condition did not hold on another shard.
+    /// Fails the client's request, because a condition did not hold on another shard.
     Refuse {
         /// The operation whose condition failed.
         operation: FailedOperation,
         /// Its key's version; 0 = absent.
         current_version: u64,
     },
-    /// Ends the client's request: an add failed on another shard.
+    /// Fails the client's request, because an add failed on another shard.
     RefuseAdd {
         /// The add that failed.
         operation: FailedOperation,
         /// Why it failed.
         error: AddError,
     },
-    /// Returns the decision for the transaction, and aborts it if there is none yet.
+    /// Returns the decision for the transaction. If there is no decision yet, aborts the transaction.
     Settle(TransactionId),
     /// Deletes the decisions of transactions that all participants have finished.
     Forget(Vec<TransactionId>),

@@ -21,16 +21,17 @@ use crate::expiry::Queue;
 /// The most keys in one sweep.
 pub const SWEEP_KEYS_MAX: usize = 1024;
 
-/// Removes the front of a deadline queue. The default removes nothing, and so only advances log time.
+/// A step that removes the earliest items of a deadline queue. The default removes nothing, and so only advances log
+/// time.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Sweep {
-    /// Which queue.
+    /// The queue to sweep.
     pub queue: Queue,
     /// The applied log time when the leader read the queue. A key with a later deadline has been written since.
     pub checked_ms: u64,
     /// The sweep removes the queue's items below this bound; empty = it removes none.
     pub below: Bytes,
-    /// The due keys among the removed items, in ascending order.
+    /// The keys of the removed items whose deadlines had passed, in ascending order.
     pub keys: Vec<DueKey>,
 }
 
@@ -57,7 +58,7 @@ impl Sweep {
         1 + 8 + 2 + self.below.len() + 2 + self.keys.iter().map(|due| 4 + 2 + due.key.len()).sum::<usize>()
     }
 
-    /// All lengths fit their fields, as [`Self::check`] ensures.
+    /// Appends the step. All lengths fit their fields, as [`Self::check`] ensures.
     pub(super) fn encode(&self, out: &mut BytesMut) {
         out.put_u8(self.queue as u8);
         out.put_u64_le(self.checked_ms);

@@ -89,7 +89,7 @@ fn compaction_finds_a_put_after_an_add() {
 }
 
 #[test]
-fn puts_and_adds_store_values_but_deletes_do_not() {
+fn stores_values_is_true_for_puts_and_adds_but_not_for_deletes() {
     let put = Operation::put(key("k"), key("value"), Condition::None);
     for (operation, stores) in
         [(put, true), (add(), true), (Operation::delete(key("k"), Condition::None), false)]
@@ -143,7 +143,7 @@ fn newer_formats_are_distinguished_from_corruption() {
 }
 
 #[test]
-fn size_limits_are_exact() {
+fn command_is_accepted_at_each_size_limit_and_rejected_above_it() {
     let key_of = |length: usize| Bytes::from(vec![b'k'; length]);
     assert!(one(Operation::delete(key_of(KEY_BYTES_MAX), Condition::None)).is_ok());
     for length in [0, KEY_BYTES_MAX + 1] {
@@ -183,12 +183,12 @@ fn step_digest_counts_towards_the_entry_limit() {
     assert_eq!(fits.encode().len(), ENTRY_BYTES_MAX);
     let one_more = of(free_bytes - DIGEST_BYTES + 1).with_request_digest(7);
     assert_eq!(one_more.clone().for_one_entry(), Err(CommandError::EntryLength(ENTRY_BYTES_MAX + 1)));
-    // Such a command still decodes, so a committed one does not stop a replica.
+    // A command that exceeds the limit only by its digest still decodes, so a committed one does not stop a replica.
     assert_eq!(WriteCommand::decode(&one_more.encode()), Ok(one_more));
 }
 
 #[test]
-fn a_key_may_occur_only_once() {
+fn command_with_a_duplicate_key_is_rejected() {
     let operations = ["b", "a", "b"].map(|name| Operation::delete(key(name), Condition::None)).to_vec();
     let refused = WriteCommand::new(0, RequestId::default(), operations);
     assert_eq!(refused, Err(CommandError::KeyTwice { operation: 2 }));
@@ -252,7 +252,9 @@ proptest! {
 
     /// Altering one byte gives an error, a checksum mismatch, or another command that encodes to the altered bytes.
     #[test]
-    fn an_altered_byte_never_panics(command in any_command(), at in any::<prop::sample::Index>(), change in 1..=255u8) {
+    fn decoding_a_command_with_an_altered_byte_never_panics(
+        command in any_command(), at in any::<prop::sample::Index>(), change in 1..=255u8,
+    ) {
         let mut bytes = command.encode().to_vec();
         let position = at.index(bytes.len());
         bytes[position] ^= change;
@@ -280,7 +282,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_never_panics(bytes in vec(any::<u8>(), 0..300)) {
+    fn decoding_arbitrary_bytes_never_panics(bytes in vec(any::<u8>(), 0..300)) {
         let _ = WriteCommand::decode(&Bytes::from(bytes.clone()));
         let mut versioned = vec![FORMAT_VERSION, KIND_WRITE];
         versioned.extend_from_slice(&bytes);

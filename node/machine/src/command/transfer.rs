@@ -91,25 +91,27 @@ pub struct TransferStep {
 /// What a [`TransferStep`] does.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TransferAction {
-    /// Target: starts to import a range that adjoins its own.
+    /// On the target, starts to import a range that adjoins the target's own range.
     Accept(HashRange),
-    /// Source: starts to journal the changes to a range, which is at one end of the shard's own range.
+    /// On the source, starts to journal the changes to a range at one end of the source's own range.
     Offer(Outgoing),
-    /// Target: stores a part of the range's state. [`ImportBatch`] builds it.
+    /// On the target, stores a part of the range's state. [`ImportBatch`] builds this action.
     Import(Import),
-    /// Source: drops the journal below this position, which the target has imported.
+    /// On the source, drops the journal items below this position. The target has imported them.
     TrimJournal(JournalPosition),
-    /// Source: stops owning the range, permanently.
+    /// On the source, permanently ends the ownership of the range.
     Seal,
-    /// Source: ends the transfer unless it is sealed, and keeps the range.
+    /// On the source, ends the transfer and keeps the range, unless the range is already sealed.
     Cancel,
-    /// Target: starts owning the range. [`Machine::take_over`](crate::Machine::take_over) builds it.
+    /// On the target, starts the ownership of the range. [`Machine::take_over`](crate::Machine::take_over) builds this
+    /// action.
     TakeOver(TakeOver),
-    /// Source: ends a sealed transfer, which the target has taken over. The range's keys become leftovers.
+    /// On the source, ends the transfer after the target has taken over the sealed range. The range's keys become
+    /// leftovers.
     Release,
-    /// Target: ends a transfer that the source has cancelled. The imported keys become leftovers.
+    /// On the target, ends a transfer that the source has cancelled. The imported keys become leftovers.
     Abandon,
-    /// Deletes leftovers.
+    /// Deletes one batch of leftovers: keys that the shard still stores but does not own.
     Purge(Purge),
     /// Ends any transfer, and makes the shard own this range. Only for a forced recovery, which may have lost steps.
     Reset(Option<HashRange>),
@@ -139,7 +141,8 @@ impl std::fmt::Debug for Outgoing {
 pub struct Import {
     /// The number of imports before this one.
     pub sequence: u64,
-    /// Where the source continues after this import. The target only stores it.
+    /// The position at which the source continues its export after this import. The target stores it without
+    /// interpreting it.
     pub cursor: Bytes,
     /// The version and deadline of each put, in the order of the puts.
     pub states: Vec<KeyState>,
@@ -166,7 +169,7 @@ pub enum LeaseTtls {
     Remaining,
 }
 
-/// What an imported key keeps besides its value.
+/// The version and deadline of an imported key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct KeyState {
     /// The key's version; never 0.
@@ -188,7 +191,7 @@ pub struct TakeOver {
     pub history: Handover,
 }
 
-/// Deletes the next leftovers in key order.
+/// A step that deletes one batch of leftovers, in key order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Purge {
     /// The value of [`Leftovers::round`](crate::ownership::Leftovers::round) before the leader read the keys.
@@ -222,7 +225,7 @@ impl ImportBatch {
         self.import.lease_ttls = lease_ttls;
     }
 
-    /// Adds a key that does not exist.
+    /// Adds the deletion of a key that no longer exists on the source.
     pub fn delete(&mut self, key: Bytes) {
         self.items_bytes += 2 + key.len();
         self.import.deleted.push(key);
@@ -248,7 +251,7 @@ impl ImportBatch {
         self.import.sessions = Some(chunk);
     }
 
-    /// The number of keys and records. Up to [`TRANSFER_ITEMS_MAX`] always fit.
+    /// The number of keys and records in the batch. One import always has capacity for [`TRANSFER_ITEMS_MAX`] of them.
     pub fn items(&self) -> usize {
         self.puts.len() + self.import.deleted.len() + self.import.history.len() + self.import.records.len()
     }
@@ -368,7 +371,7 @@ impl TransferStep {
         8 + 4 + 4 + action_bytes
     }
 
-    /// All lengths fit their fields, as [`Self::check`] ensures.
+    /// Appends the step. All lengths fit their fields, as [`Self::check`] ensures.
     pub(super) fn encode(&self, out: &mut BytesMut) {
         out.put_u8(self.action.kind());
         out.put_u64_le(self.id.0);

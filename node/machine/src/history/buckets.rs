@@ -14,7 +14,7 @@ const BUCKET_BYTES: u64 = 1 << 20;
 
 const BUCKETS_MAX: usize = 128;
 
-/// Changes this recent are never dropped, so that a reader that keeps up is not affected by a full disk.
+/// Changes younger than this are never dropped, so that a full disk does not affect a reader that keeps up.
 const RETAIN_MS_MIN: u64 = 1_000;
 
 pub(super) const ENCODED_BYTES_MAX: usize = 2 + BUCKETS_MAX * 4 * 8;
@@ -88,7 +88,7 @@ impl Buckets {
         }
     }
 
-    /// Counts a record that was imported from another shard. Its age is derived from its version.
+    /// Counts a record that was imported from another shard. The record's age is derived from its version.
     pub(super) fn add_imported(&mut self, version: u64, bytes: u64, now_ms: u64) {
         if self.0.len() == BUCKETS_MAX {
             self.merge_lightest_pair();
@@ -136,7 +136,8 @@ impl Buckets {
         self.0.len() <= BUCKETS_MAX && self.0.is_sorted_by_key(|bucket| bucket.through)
     }
 
-    /// Keeps the buckets about equally large, so that one trim drops a small part of the history.
+    /// Merges the two adjacent buckets with the lowest weight. That keeps the buckets about equally large, so that one
+    /// trim drops a small part of the history.
     fn merge_lightest_pair(&mut self) {
         let weight = |first: &usize| self.0[*first].weight.saturating_add(self.0[first + 1].weight);
         let first = (0..self.0.len() - 1).min_by_key(weight).expect("there are many buckets");
@@ -154,7 +155,7 @@ mod tests {
     const BY_TIME: Retention = Retention { retain_ms: HOUR_MS, bytes_max: u64::MAX };
 
     #[test]
-    fn a_trim_ends_at_the_last_change_that_it_drops() {
+    fn trim_version_is_the_version_of_the_last_expired_change() {
         let mut buckets = Buckets::default();
         buckets.add(7, 100, 0);
         assert_eq!(buckets.excess(BY_TIME, HOUR_MS - 1), None);
@@ -164,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn steady_writes_are_retained_for_little_more_than_the_retention() {
+    fn history_of_steady_writes_exceeds_the_retention_time_only_slightly() {
         let mut buckets = Buckets::default();
         let mut floor_ms = 0;
         for now_ms in (1_000..5 * HOUR_MS).step_by(1_000) {
@@ -192,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_limit_drops_the_oldest_changes_but_not_the_last_second() {
+    fn size_limit_drops_only_changes_that_are_older_than_one_second() {
         let mut buckets = Buckets::default();
         (1..=4).for_each(|number| buckets.add(number, BUCKET_BYTES, number * 1_000));
         let limited = |bytes_max| buckets.excess(Retention { bytes_max, ..BY_TIME }, 4_500);

@@ -39,23 +39,23 @@ pub(super) fn flatten<'a>(sides: impl Iterator<Item = &'a Periods>, version: u64
     Periods::new(parts.iter().map(|part| part.to_period(version)))
 }
 
-/// How far back the history of a hash range reaches.
+/// A hash range, with the version after which the history of each of its keys is complete.
 struct Part {
     hash_range: HashRange,
     /// Spans that together cover all keys, in order; at most [`RECORDINGS_MAX`].
     spans: Vec<Span>,
     /// See [`Period::newest`].
     newest: u64,
-    /// The version below which merging may have invalidated reader positions. Later positions that were valid stay
+    /// Merging parts may have invalidated reader positions below this version. Later positions that were valid stay
     /// valid.
     loss: u64,
 }
 
-/// The keys from `start` up to the next span.
+/// The keys from `start` up to the start of the next span.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Span {
     start: Bytes,
-    /// The history has every change with a greater version.
+    /// The history has every change to these keys with a version above this one.
     since: u64,
 }
 
@@ -161,7 +161,7 @@ impl Part {
     }
 }
 
-/// Divides all keys at these boundaries.
+/// Divides the whole key space into ranges at these boundaries.
 fn ranges_between<'a>(boundaries: impl Iterator<Item = &'a Bytes>) -> std::vec::IntoIter<KeyRange> {
     let starts: BTreeSet<Bytes> = boundaries.cloned().chain([Bytes::new()]).collect();
     let ends = starts.iter().skip(1).cloned().chain([Bytes::new()]);
@@ -170,7 +170,7 @@ fn ranges_between<'a>(boundaries: impl Iterator<Item = &'a Bytes>) -> std::vec::
     ranges.into_iter()
 }
 
-/// Whether the bounds enclose a single key that is not in the hash range.
+/// Whether `start..end` contains exactly one key, and that key is outside the hash range.
 fn is_outside(start: &[u8], end: &[u8], hash_range: HashRange) -> bool {
     end.split_last() == Some((&0, start)) && !hash_range.contains_key(start)
 }
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_parts_lose_only_the_oldest_positions() {
+    fn merging_excess_parts_invalidates_only_the_oldest_reader_positions() {
         let since = |slice| if slice == 7 { 900 } else { u64::from(slice) };
         let periods = flattened(&sides(200, |slice| vec![(KeyRange::default(), since(slice))]));
         for slice in 1..=200 {

@@ -73,21 +73,21 @@ impl History {
         self.floor
     }
 
-    /// The version after which the history has every change to these keys in a part of the shard's hash range. `None`
-    /// if some of the keys are not being recorded.
+    /// The version after which the history has every change to those of `keys` that hash into `part`, a part of the
+    /// shard's hash range. `None` if some of the keys are not being recorded.
     pub fn complete_after(&self, keys: &KeyRange, part: HashRange) -> Option<u64> {
         let since = self.recordings.coverage(keys)?.since.max(self.floor);
         Some(self.periods.extend_back(keys, part, since, self.floor))
     }
 
     /// The highest version that a leader may promise to readers. The first entry of the next term advances the clock to
-    /// it.
+    /// this version.
     pub fn ceiling(&self) -> u64 {
         self.ceiling
     }
 
-    /// The version of the last command that was applied during a recording. [`HistoryStep`]s do not count: readers
-    /// catch up to this version, so the steps proposed for them must not raise it again.
+    /// The version of the last command that was applied during a recording. [`HistoryStep`]s do not count. They are
+    /// proposed so that readers can catch up to this version, so they must not raise it again.
     pub fn latest(&self) -> u64 {
         self.latest
     }
@@ -173,7 +173,7 @@ impl Machine {
         }
     }
 
-    /// Makes every existing cursor fail.
+    /// Ends all recordings, which makes every existing cursor invalid.
     pub(super) fn end_recordings(&mut self) {
         self.history.recordings = Recordings::default();
         self.history.periods = Periods::default();

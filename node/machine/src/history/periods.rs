@@ -24,7 +24,7 @@ const _: () =
 /// The encoded size of a period without its recordings.
 pub(super) const PERIOD_HEADER_BYTES: usize = 5 * 8;
 
-/// The end of the period that lasts until the next take-over.
+/// The value of `until` for the open period, which lasts until the next take-over.
 pub(super) const OPEN: u64 = u64::MAX;
 
 /// A shard's periods, sorted by `until`.
@@ -36,7 +36,7 @@ pub(super) struct Periods(Vec<Period>);
 pub(super) struct Period {
     pub(super) hash_range: HashRange,
     pub(super) recordings: Recordings,
-    /// Changes up to this version had been dropped.
+    /// The period's floor: the changes up to this version had been dropped.
     pub(super) floor: u64,
     /// An upper bound on the versions of the period's changes. Raising the shard's floor above it drops nothing more
     /// from the period.
@@ -90,8 +90,8 @@ impl Periods {
         self.0.iter()
     }
 
-    /// Follows the periods back from `since`, after which the history of these keys in `part` is known to be complete.
-    /// Returns the lowest version after which it is complete.
+    /// Given that the history of these keys in `part` is complete after version `since`, follows the periods back in
+    /// time. Returns the lowest version after which that history is complete.
     pub(super) fn extend_back(&self, keys: &KeyRange, part: HashRange, since: u64, shard_floor: u64) -> u64 {
         // The result is constant between two period boundaries, so it suffices to check the first ring position after
         // each boundary.
@@ -111,8 +111,8 @@ impl Periods {
         boundaries.filter(|position| part.contains(*position)).map(at).fold(at(part.first()), u64::max)
     }
 
-    /// The periods clipped to a hash range. Their floors include `shard_floor`, so that they are valid on a shard with
-    /// a different floor.
+    /// The periods clipped to a hash range. Their floors are raised to account for `shard_floor`, so that they are
+    /// valid on a shard with a different floor.
     pub(super) fn within(&self, range: HashRange, shard_floor: u64) -> impl Iterator<Item = Period> {
         self.0.iter().filter_map(move |period| {
             let hash_range = period.hash_range.intersection(range)?;
@@ -128,7 +128,7 @@ impl Periods {
         }
     }
 
-    /// Drops the periods that no chain can reach any more.
+    /// Drops the periods that no chain of periods connects to the current recordings any more.
     pub(super) fn trim(&mut self, shard_floor: u64) {
         self.0.retain(|period| period.until >= shard_floor);
     }

@@ -68,9 +68,9 @@ const _: () =
 pub struct Position {
     /// The version of the change.
     pub version: u64,
-    /// Its transaction id; 0 is before every change of the version.
+    /// The id of the change's transaction; 0 sorts before every change with this version.
     pub transaction: u64,
-    /// The ring position of its key, if it was imported.
+    /// The ring position of the changed key, if the change was imported from another shard.
     pub imported: Option<u64>,
     /// The change's rank among its transaction's changes, on the shard that recorded it.
     pub ordinal: u16,
@@ -115,7 +115,7 @@ impl Position {
     }
 }
 
-/// A whole record on its way to another shard.
+/// A complete history record that a transfer copies to another shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HistoryRecord {
     /// The record's position on the target. Its `imported` field is set.
@@ -130,12 +130,12 @@ impl HistoryRecord {
         Self::new(position, value).filter(|record| record.position == position)
     }
 
-    /// The key of its items on the target, without the chunk number.
+    /// The key of the record's items on the target, without the chunk number.
     pub fn key(&self) -> Bytes {
         Bytes::copy_from_slice(&self.position.key()[..IMPORTED_KEY_BYTES - 1])
     }
 
-    /// The values of its items, concatenated.
+    /// The values of the record's items, concatenated.
     pub fn value(&self) -> &Bytes {
         &self.value
     }
@@ -149,7 +149,7 @@ impl HistoryRecord {
         self.position.version
     }
 
-    /// Returns the inserts that store it, and their size.
+    /// Returns the inserts that store the record, and their total size.
     pub(super) fn inserts(&self) -> (impl Iterator<Item = Change> + use<>, u64) {
         chunked(self.position, self.value.len(), |out| out.put_slice(&self.value))
     }
@@ -164,8 +164,8 @@ impl HistoryRecord {
     }
 }
 
-/// Finds the records among a command's changes whose changed key is in the hash range. Returns the key of each record's
-/// first item.
+/// Finds the history records in a command's changes that describe a key in the hash range. Returns the key of each
+/// record's first item.
 pub fn records_in(range: HashRange, changes: &[Change]) -> Vec<Bytes> {
     let mut assembler = Assembler::default();
     let first_keys = changes.iter().filter_map(|change| {
@@ -179,7 +179,7 @@ pub fn records_in(range: HashRange, changes: &[Change]) -> Vec<Bytes> {
 /// What happened to a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Event {
-    /// The value is `None` if the history keeps no copy.
+    /// The key was put. The value is `None` if the history keeps no copy of it.
     Put {
         value: Option<Bytes>,
         deadline: Deadline,
@@ -254,7 +254,7 @@ impl Iterator for Chunks {
 pub struct Assembler {
     /// The chunks of a record that is not complete yet.
     partial: BytesMut,
-    /// Where that record is stored.
+    /// The position of the incomplete record.
     position: Option<Position>,
 }
 

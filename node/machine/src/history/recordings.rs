@@ -15,14 +15,15 @@ use crate::command::{CommandError, Reader};
 /// A recording's end time is at least this long after its last extension, in log time.
 pub const RECORDING_TTL_MS: u64 = 10 * 60_000;
 
-/// Recordings end at multiples of this, so one entry per interval extends a recording for all of its readers.
+/// A recording's end time is a multiple of this interval, so one log entry per interval extends the recording for all
+/// of its readers.
 const EXTENSION_MS: u64 = 2 * 60_000;
 
-/// Below this many recordings, a new one covers exactly its range.
+/// While there are fewer recordings than this, a new recording covers exactly the requested range.
 const EXACT_MAX: usize = 128;
 
-/// The maximum number of recordings: fewer than [`EXACT_MAX`] recordings and their gaps, plus the two boundaries of one
-/// more range.
+/// The maximum number of recordings. It allows for fewer than [`EXACT_MAX`] recordings, one more in each gap between
+/// them, and the two boundaries of one more range.
 pub(super) const RECORDINGS_MAX: usize = 2 * EXACT_MAX + 1;
 
 /// The maximum length of a recording's bound, in bytes. A range with a longer bound is widened.
@@ -55,7 +56,8 @@ pub struct Coverage {
 }
 
 impl Recordings {
-    /// The recordings of a period, from their ranges and start versions. They must be [valid](Self::is_valid).
+    /// Builds the recordings of a past period from their ranges and start versions. The result must be
+    /// [valid](Self::is_valid).
     pub(super) fn ended(ranges: impl Iterator<Item = (KeyRange, u64)>) -> Self {
         Self(
             ranges
@@ -199,7 +201,7 @@ impl Recordings {
             [self.0.partition_point(|Recording { range, .. }| !range.end.is_empty() && range.end <= *key)..]
     }
 
-    /// Makes the key the start of a recording, if one contains it.
+    /// Splits the recording that contains the key, if any, so that a recording starts at the key.
     fn split_at(&mut self, key: &Bytes) {
         let position = self.0.len() - self.ending_after(key).len();
         if let Some(left) = self.0.get_mut(position).filter(|recording| recording.range.start < *key) {
@@ -249,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wider_recording_keeps_the_start_of_an_older_one() {
+    fn wider_recording_preserves_the_start_version_of_an_older_recording() {
         let mut recordings = Recordings::default();
         recordings.record(&range("b", "d"), 10, 0);
         assert_eq!(since(&recordings, &range("a", "c")), None);
@@ -261,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_between_recordings_is_not_covered() {
+    fn range_with_a_gap_between_recordings_has_no_coverage() {
         let mut recordings = Recordings::default();
         recordings.record(&range("a", "b"), 10, 0);
         recordings.record(&range("c", "d"), 10, 0);
@@ -270,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_narrow_reader_does_not_keep_a_wide_recording_alive() {
+    fn reader_of_a_narrow_range_does_not_extend_the_rest_of_a_wide_recording() {
         let mut recordings = Recordings::default();
         recordings.record(&range("", ""), 10, 0);
         assert!(!recordings.has_idle(RECORDING_TTL_MS));
@@ -281,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn many_ranges_coalesce_and_none_loses_its_history() {
+    fn many_recorded_ranges_coalesce_without_losing_history() {
         let key = |number: u64| format!("key/{:05}", number * 7_919 % 10_000);
         let of = |number| range(&key(number), &format!("{}\0", key(number)));
         let mut recordings = Recordings::default();
@@ -295,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn long_bounds_are_widened() {
+    fn range_with_long_bounds_is_recorded_as_a_wider_range() {
         for byte in [b'k', 0xff] {
             let long = KeyRange { start: vec![byte; 4_000].into(), end: vec![byte; 4_001].into() };
             let mut recordings = Recordings::default();

@@ -89,7 +89,7 @@ fn writes_of_two_shards_at_one_version_are_separate_transactions() {
 }
 
 #[test]
-fn every_step_survives_a_restart() {
+fn effects_of_history_steps_survive_a_restart() {
     let mut machine = recording();
     let ceiling = version_at(NOW_MS + 4_000);
     [
@@ -130,7 +130,7 @@ fn a_handover_keeps_its_released_encoding_until_the_feature_version_rises() {
 }
 
 #[test]
-fn a_shard_that_was_never_watched_is_not_affected_by_terms() {
+fn new_raft_term_does_not_change_a_shard_that_was_never_watched() {
     let mut machine = Machine::new();
     machine.start_term();
     machine.start_after_recovery();

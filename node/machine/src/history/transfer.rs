@@ -48,7 +48,7 @@ impl Handover {
 
     /// Reads what [`Self::encode`] returned; `None` if it is not valid.
     pub fn decode(encoded: &Bytes) -> Option<Self> {
-        // A copy, so that the recordings do not keep a whole log entry in memory.
+        // Copy the bytes, so that the recordings do not keep a whole log entry in memory.
         let encoded = Bytes::copy_from_slice(encoded);
         let mut reader = Reader::new(&encoded);
         let ceiling = reader.u64("ceiling").ok().filter(|ceiling| *ceiling <= VERSION_MAX)?;
@@ -81,7 +81,7 @@ impl History {
     /// its last take-over.
     fn open_period(&self, hash_range: HashRange) -> Period {
         let recordings = self.recordings.clone();
-        // Cap the floor at `latest`. It can be higher only because imported records were dropped.
+        // Cap the floor at `latest`. The floor can exceed `latest` only because imported records were dropped.
         Period {
             hash_range,
             recordings,
@@ -95,7 +95,8 @@ impl History {
 impl Machine {
     /// Stores a record of the range that this shard is about to take over. Importing it again changes no result.
     pub fn import_history(&mut self, record: &HistoryRecord, changes: &mut Changes) {
-        // The storage engine ignores keys below the floor, and the periods account for them.
+        // A record at or below the floor is skipped: the storage engine would ignore it, and the periods already count
+        // it as dropped.
         if record.version() > self.history.floor {
             let (inserts, bytes) = record.inserts();
             changes.extend(inserts);

@@ -45,19 +45,19 @@ impl IndexId {
         Self(self.0.saturating_add(1))
     }
 
-    /// The keys of the index space that belong to this index.
+    /// The range of the index key space that holds this index's entries.
     pub fn entries(self) -> KeyRange {
         let bound = |id| Bytes::copy_from_slice(&entry_prefix(id));
         KeyRange { start: bound(self), end: bound(self.next()) }
     }
 }
 
-/// Which keys an index covers, and which field of their values it lists.
+/// Defines which keys an index covers, and which field of their values it indexes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Definition {
     /// Its id.
     pub id: IndexId,
-    /// It covers the keys with this prefix.
+    /// The index covers the keys with this prefix.
     pub prefix: Bytes,
     /// The indexed field.
     pub field: Path,
@@ -70,7 +70,7 @@ impl Definition {
         key.starts_with(&self.prefix)
     }
 
-    /// The data keys that it covers.
+    /// The range of data keys that the index covers.
     pub fn keys(&self) -> KeyRange {
         KeyRange { start: self.prefix.clone(), end: prefix_end(&self.prefix) }
     }

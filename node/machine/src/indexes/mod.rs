@@ -43,9 +43,10 @@ pub(super) const INDEXES_BYTES_MAX: usize = 3 * 8
 /// What a shard knows about its indexes, apart from the entries.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Indexes {
-    /// Sorted by id; at most [`INDEXES_MAX`].
+    /// The indexes that have not been dropped, sorted by id; at most [`INDEXES_MAX`].
     live: Vec<ShardIndex>,
-    /// The dropped indexes that may still have entries. With `live`, at most [`TRACKED_MAX`].
+    /// The dropped indexes that may still have entries. This list and `live` together have at most [`TRACKED_MAX`]
+    /// indexes.
     dropped: Vec<IndexId>,
     /// The highest id that was ever added.
     last_id: IndexId,
@@ -61,7 +62,7 @@ pub struct ShardIndex {
     pub definition: Definition,
     /// The number of keys that its build has examined.
     pub keys_built: u64,
-    /// How far it is built.
+    /// The progress of the index's build.
     pub phase: Phase,
 }
 
@@ -72,17 +73,17 @@ impl ShardIndex {
     }
 }
 
-/// How far an index is built.
+/// The progress of an index build.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Phase {
-    /// Writes maintain it, but queries cannot use it yet.
+    /// Writes maintain the index, but queries cannot use it yet.
     Building {
         /// The keys from this one on have yet to be examined.
         next: Bytes,
     },
-    /// It is complete.
+    /// The build is complete.
     Ready {
-        /// The log index of the entry that completed it; not 0.
+        /// The log index of the command that completed the build; not 0.
         since: u64,
     },
 }
@@ -120,7 +121,8 @@ impl Indexes {
         self.last_write
     }
 
-    /// The writes up to this log index have left no stale entries. Only performance depends on it.
+    /// The log index up to which the stale entries of all writes have been removed. Only performance depends on this
+    /// value.
     pub fn cleaned_through(&self) -> u64 {
         self.cleaned_through
     }
@@ -222,8 +224,8 @@ impl Indexes {
         changes.extend(batch.entries.iter().cloned().map(insert));
     }
 
-    /// Drops an index. Entries with an id below the oldest live index are trimmed at once. The leader removes any other
-    /// entries in batches.
+    /// Drops an index. If its id is below that of the oldest live index, its entries are trimmed at once. Otherwise the
+    /// leader removes them in batches.
     fn drop_index(&mut self, id: IndexId, changes: &mut Changes) {
         let Some(position) = self.live.iter().position(|index| index.definition.id == id) else { return };
         self.live.remove(position);
@@ -300,7 +302,7 @@ impl Machine {
     }
 }
 
-/// The key whose value a change replaces, with the new value; `None` for the value if the key is deleted.
+/// The key that a change writes, with its new value. The value is `None` if the change deletes the key.
 #[inline]
 pub fn written(change: &Change) -> Option<(&Bytes, Option<&Bytes>)> {
     match change {

@@ -108,7 +108,7 @@ fn entry(id: u64, key: &str, field: u32) -> Bytes {
 }
 
 #[test]
-fn the_entry_format_is_pinned() {
+fn index_entry_keeps_its_released_encoding() {
     let entry = definition(0x0102).entry_of(b"a/1", br#"{"f":"x"}"#).unwrap();
     assert_eq!(entry[..], *b"\0\0\0\0\0\0\x01\x02\x07y\0a/1");
     assert_eq!(split(&entry), Some((IndexId(0x0102), &b"\x07y\0"[..], &b"a/1"[..])));
@@ -116,7 +116,7 @@ fn the_entry_format_is_pinned() {
 }
 
 #[test]
-fn only_applied_puts_of_covered_keys_with_a_term_get_entries() {
+fn put_gets_an_entry_only_if_it_is_applied_to_a_covered_key_and_has_a_term() {
     let mut shard = Shard::with_indexes(&[1, 2]);
     let raw =
         |key: &'static str, value: &'static str| Operation::put(key.into(), value.into(), Condition::None);
@@ -135,7 +135,7 @@ fn write_outside_all_indexes_gives_the_cleaner_no_work() {
     assert_eq!(shard.machine.indexes().last_write(), 0);
 }
 
-/// The builder cannot see a prepared write, and has finished before the commit.
+/// The index build cannot see a prepared write, and finishes before that write commits.
 #[test]
 fn a_write_prepared_before_the_index_existed_is_indexed_at_its_commit() {
     let mut shard = Shard::default();
@@ -151,7 +151,7 @@ fn a_write_prepared_before_the_index_existed_is_indexed_at_its_commit() {
 }
 
 #[test]
-fn a_put_that_overtakes_the_builder_keeps_its_entry() {
+fn put_applied_before_a_stale_build_batch_keeps_its_index_entry() {
     let mut shard = Shard::default();
     shard.write(vec![put("a/1", 5), put("a/2", 5)]);
     shard.index_step(IndexStep::Add(definition(1)));
@@ -173,7 +173,7 @@ fn build_batch_applies_only_at_its_start_position() {
 }
 
 #[test]
-fn an_index_is_not_ready_in_a_view_from_before_its_last_batch() {
+fn index_is_not_ready_in_a_view_taken_before_its_build_completed() {
     let mut shard = Shard::with_indexes(&[1]);
     shard.build(1, "a/", "", Vec::new());
     let (indexes, now) = (shard.machine.indexes(), shard.log_index());
@@ -181,7 +181,7 @@ fn an_index_is_not_ready_in_a_view_from_before_its_last_batch() {
 }
 
 #[test]
-fn a_removal_keeps_an_entry_that_was_put_again_since_the_check() {
+fn stale_entry_is_not_removed_if_a_put_has_inserted_it_again() {
     let mut shard = Shard::with_indexes(&[1]);
     shard.write(vec![put("a/1", 5), put("a/2", 5)]);
     shard.write(vec![put("a/1", 6), put("a/2", 6)]);
@@ -207,7 +207,7 @@ fn a_dropped_index_is_never_added_or_built_again() {
 }
 
 #[test]
-fn a_drop_trims_only_below_the_oldest_live_index() {
+fn dropping_an_index_trims_only_entries_below_the_oldest_live_index() {
     let mut shard = Shard::with_indexes(&[1, 2, 3]);
     shard.write(vec![put("a/1", 5)]);
     shard.index_step(IndexStep::Drop(IndexId(2)));
@@ -234,7 +234,7 @@ fn a_shard_without_indexes_keeps_its_old_format() {
 }
 
 #[test]
-fn the_largest_state_fits_its_bound() {
+fn largest_index_state_fits_within_the_encoded_size_limit() {
     let field = Path::new(vec!["n".repeat(64); 16]).unwrap();
     let largest = |id| ShardIndex {
         definition: Definition {

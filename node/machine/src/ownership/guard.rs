@@ -21,8 +21,9 @@ impl Machine {
         &self.ownership
     }
 
-    /// The outcome that a request had when it was applied, if the shard owns its [anchor](WriteCommand::anchor) and
-    /// still remembers it. `digest` is that of the current request; 0 = unknown.
+    /// The outcome that a request had when it was applied, if the shard owns the request's
+    /// [anchor](WriteCommand::anchor) and still remembers the outcome. `digest` is the digest of the current request; 0
+    /// = unknown.
     pub fn remembered(&self, anchor: u64, request: RequestId, digest: u32) -> Option<Outcome> {
         self.sessions.remembered(self.slice_of_owned(anchor)?, request, digest)
     }
@@ -67,7 +68,7 @@ impl Machine {
                 return Some(command.anchor().and_then(remembered).unwrap_or(Outcome::NotOwner));
             }
             Some(Step::Prepare(transaction)) => self.transactions.is_prepared(transaction) || owns_all(),
-            // Without a scope, the sender could not tell which part of the ring it has locked.
+            // These steps require a scope. Without one, the sender could not tell which part of the ring it has locked.
             Some(Step::Freeze(transaction) | Step::PrepareRanges { transaction, .. }) => {
                 self.transactions.is_prepared(transaction) || (command.scope().is_some() && owns_all())
             }

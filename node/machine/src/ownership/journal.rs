@@ -25,16 +25,16 @@ const POSITION_BYTES: usize = 8 + 4;
 pub struct JournalPosition {
     /// The index of the source's log entry.
     pub index: u64,
-    /// The item's rank among those of the entry.
+    /// The item's position among the journal items of that log entry.
     pub ordinal: u32,
 }
 
-/// What an item of the journal names.
+/// The changed object to which a journal item refers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Journaled {
     /// A key of the range that was put, deleted, touched or renewed.
     Key(Bytes),
-    /// The first key of a history record about a key of the range.
+    /// The key of the first item of a history record that describes a key in the range.
     HistoryRecord(Bytes),
     /// An idempotency record that was stored in the range.
     IdempotencyRecord(RecordKey),

@@ -68,9 +68,9 @@ pub enum Stage {
     Offered(Outgoing),
     /// The source no longer owns the range, and keeps its keys and its journal unchanged.
     Sealed(Outgoing),
-    /// The target stores a part of the range.
+    /// The target is importing the range, and stores a part of it.
     Importing(Incoming),
-    /// The source has kept the range.
+    /// The transfer was cancelled, and the source has kept the range.
     Cancelled,
     /// The source has released the range to the target.
     Released,
@@ -103,7 +103,7 @@ pub struct Leftovers {
 }
 
 impl Stage {
-    /// The range of the transfer, while that is in progress.
+    /// The hash range that is being transferred; `None` if no transfer is in progress.
     pub fn moving_range(&self) -> Option<HashRange> {
         match self {
             Self::Offered(outgoing) | Self::Sealed(outgoing) => Some(outgoing.range),
@@ -126,7 +126,7 @@ impl Ownership {
         Self(Some(Box::new(State { slice_count, owned, last_transfer, stage: Stage::None, leftovers: None })))
     }
 
-    /// Whether the shard is plain.
+    /// Whether the shard is plain, as [`Ownership`] defines it.
     #[inline]
     pub fn is_plain(&self) -> bool {
         self.0.is_none()

@@ -30,8 +30,8 @@ use crate::{Applied, Changes, Machine, Outcome};
 type StepResult = Result<(), Outcome>;
 
 impl Machine {
-    /// Builds the step that makes the target own the range after this many imports; `None` unless this shard has sealed
-    /// the range.
+    /// Builds the take-over step for the target, which must have applied `imports` imports; `None` unless this shard
+    /// has sealed the range.
     pub fn take_over(&self, imports: u64) -> Option<TransferAction> {
         let Stage::Sealed(Outgoing { range, .. }) = self.ownership.stage() else { return None };
         let (version, log_time_ms, history) =
@@ -144,7 +144,8 @@ impl Machine {
             return Err(Outcome::Over);
         }
         if let Some(chunk) = &import.sessions {
-            // The source may have forgotten sessions that were expired at its log time.
+            // Advance the log time to the source's, because the source may have forgotten sessions that had expired by
+            // then.
             self.log_time_ms = self.log_time_ms.max(chunk.log_time_ms());
             let owned = self.state().owned_slices();
             self.sessions.import(chunk, owned, self.log_time_ms).map_err(|_| Outcome::NoRoom)?;
@@ -218,7 +219,8 @@ impl Machine {
             self.forget_lease_ages();
             return Ok(());
         }
-        // A later commit would otherwise write a foreign key, which the purge could miss.
+        // Wait for locks on keys outside the new range. A later commit would otherwise write a foreign key, which the
+        // purge could miss.
         self.check_unlocked(|key| !owned.is_some_and(|owned| owned.contains_key(key)))?;
         let state = self.state();
         (state.last_transfer, state.owned) = (id, owned);
@@ -266,7 +268,7 @@ impl Machine {
 }
 
 impl State {
-    /// Applies the first step that the shard sees of a transfer.
+    /// Applies a step of a transfer that the shard has not seen before.
     fn begin(&mut self, id: TransferId, action: &TransferAction) -> StepResult {
         let stage = match action {
             TransferAction::Accept(range) => {

@@ -32,18 +32,18 @@ const TYPICAL_RECORD_BYTES: u64 = 60;
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Ledger {
     records: u64,
-    /// The usage of each token. A usage is never zero, and never exceeds what the token really stores.
+    /// The usage of each token. No usage is zero, and none exceeds what the token really stores.
     tokens: BTreeMap<TokenTag, Usage>,
     /// The last key of the last sweep. It is the lowest possible key while `tokens` is empty.
     swept_to: RecordKey,
 }
 
-/// The records of one token.
+/// The number and size of one token's idempotency records.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Usage {
-    /// Their number.
+    /// The number of records.
     pub records: u64,
-    /// Their approximate size on disk.
+    /// The approximate size of the records on disk.
     pub bytes: u64,
 }
 
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn section_keeps_its_released_form_until_a_record_has_a_token() {
+    fn ledger_keeps_its_released_encoding_until_a_record_has_a_token_tag() {
         let mut ledger = Ledger::default();
         ledger.add(&record(0));
         ledger.set_swept_to(RecordKey::first_at(9));

@@ -34,7 +34,7 @@ impl Machine {
         &self.ledger
     }
 
-    /// Whether a record may be deleted at a log time: it has expired, or its hash range has left for another shard.
+    /// Whether a record may be deleted at this log time: it has expired, or its hash range has moved to another shard.
     pub fn is_obsolete(&self, record: &Record, now_ms: u64) -> bool {
         let position = record.key().position();
         let is_moving = self.ownership.stage().moving_range().is_some_and(|range| range.contains(position));
@@ -82,7 +82,8 @@ impl Machine {
             ReceiptStep::Claim { .. } => Outcome::Applied(Vec::new()).alone(),
             ReceiptStep::Sweep(keys) => {
                 let mut applied = Outcome::Finished.alone();
-                // The key may have been used again since the leader read its record.
+                // Check each record again, because its idempotency key may have been reused since the leader read the
+                // record.
                 for record in keys.iter().filter_map(|key| stored.record(*key)) {
                     if self.is_obsolete(&record, self.log_time_ms) {
                         self.ledger.remove(&record);
@@ -119,8 +120,8 @@ impl Machine {
     }
 }
 
-/// Whether every retry must get this outcome. A failed request for a lease that is already held is not final, because
-/// it waits and tries again.
+/// Whether every retry must get this outcome. A failure to acquire a lease that is already held is not final, because
+/// the request waits and tries again.
 fn is_final(command: &WriteCommand, outcome: &Outcome) -> bool {
     let is_grant = || {
         matches!(

@@ -49,7 +49,7 @@ const _: () = {
     );
 };
 
-/// Addresses a record. Keys are in the order of the ring, and the default is the lowest.
+/// The storage key of an idempotency record. Keys sort by ring position, and the default is the lowest key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct RecordKey([u8; RECORD_KEY_BYTES]);
 
@@ -88,7 +88,7 @@ impl RecordKey {
         item.first_chunk().copied().map(Self)
     }
 
-    /// The position whose owner stores the record.
+    /// The record's ring position. The shard that owns this position stores the record.
     pub fn position(self) -> u64 {
         u64::from_be_bytes(*self.0.first_chunk().expect("a key starts with its position"))
     }
@@ -141,7 +141,7 @@ impl Record {
         Some(Self { key, value }).filter(|record| record.outcome().is_some())
     }
 
-    /// The record whose first item has this value; `None` if more chunks may follow.
+    /// Builds a record from the value of its first item; `None` if more chunks may follow.
     pub fn of_first_chunk(key: RecordKey, value: Bytes) -> Option<Self> {
         (value.len() < INLINE_VALUE_BYTES_MAX).then_some(Self { key, value })
     }
@@ -215,8 +215,8 @@ impl Record {
 }
 
 impl RecordPage {
-    /// Assembles a page from `items`, the result of a scan that began at the start of a record and used the limits of a
-    /// page.
+    /// Assembles a page from `items`. They must be the result of a scan that began at the start of a record and used a
+    /// page's item and byte limits.
     pub fn of(items: &[(Bytes, Bytes)]) -> Self {
         let same_record =
             |a: &(Bytes, Bytes), b: &(Bytes, Bytes)| RecordKey::of_item(&a.0) == RecordKey::of_item(&b.0);

@@ -1,4 +1,5 @@
-//! Receipts on a state machine with a model of its storage. `transfer/tests` covers records that move.
+//! Tests of receipts on a state machine with a model of its storage. `transfer/tests` covers records that move between
+//! shards.
 
 use std::collections::BTreeMap;
 
@@ -143,7 +144,7 @@ fn retry_gets_the_recorded_rejection() {
 }
 
 #[test]
-fn a_lock_conflict_and_a_busy_lease_are_not_recorded() {
+fn write_blocked_by_a_lock_or_a_held_lease_leaves_no_idempotency_record() {
     let mut shard = Shard::default();
     shard.write(receipt(9, 1), add("lease", 1));
     shard.apply(shard.command(add("a", 1), Step::Prepare(transaction(1))));
@@ -155,7 +156,7 @@ fn a_lock_conflict_and_a_busy_lease_are_not_recorded() {
 }
 
 #[test]
-fn a_second_attempt_of_a_transaction_neither_commits_nor_fails() {
+fn second_attempt_of_a_transaction_returns_the_first_outcome_without_committing() {
     let mut shard = Shard::default();
     let decide =
         |number| Step::Decide { transaction: transaction(number), others: vec![ShardNumber(2)], above: 0 };
@@ -174,7 +175,7 @@ fn a_second_attempt_of_a_transaction_neither_commits_nor_fails() {
 }
 
 #[test]
-fn a_full_shard_rejects_only_new_claims() {
+fn shard_at_its_record_limit_rejects_only_new_claims() {
     let mut shard = Shard::default();
     let mut claim =
         |receipt| shard.step(receipt, Vec::new(), Step::Receipt(ReceiptStep::Claim { records_max: 1 }));
@@ -218,7 +219,7 @@ fn receipts_and_records_without_a_tag_have_their_released_encoding() {
 }
 
 #[test]
-fn a_sweep_spares_a_record_that_was_stored_again() {
+fn sweep_does_not_delete_a_record_whose_idempotency_key_was_reused() {
     let mut shard = Shard::default();
     shard.write(receipt(1, 1), add("a", 1));
     shard.elapsed_ms = RETAIN_MS;
@@ -231,7 +232,7 @@ fn a_sweep_spares_a_record_that_was_stored_again() {
 }
 
 #[test]
-fn a_moving_record_is_swept_only_after_the_release() {
+fn record_in_a_transferred_range_is_swept_only_after_the_source_releases_it() {
     let mut shard = Shard::default();
     shard.write(receipt(1, 1), add("a", 1));
     shard.transfer(TransferAction::Offer(Outgoing {

@@ -17,7 +17,7 @@ const RESULT_APPLIED: u8 = 1;
 const RESULT_CONDITION_FAILED: u8 = 2;
 const RESULT_ADD_FAILED: u8 = 5;
 const RESULT_PATCH_FAILED: u8 = 6;
-/// Added to the kind of an outcome that has a digest.
+/// The number that is added to an outcome's encoded kind if the outcome has a digest.
 const HAS_DIGEST: u8 = 2;
 const FLAG_EXISTED: u8 = 1;
 const FLAG_CHANGED: u8 = 2;
@@ -46,8 +46,8 @@ enum FinalOutcome {
     PatchFailed { operation: u16, error: PatchError },
 }
 
-/// The results of a write's operations as they are encoded: a flag byte for each, and after it the sum if it is an add.
-/// Nearly every write is one put, which needs no allocation.
+/// The encoded results of a write's operations: a flag byte for each operation, followed by the sum for an add. Nearly
+/// every write is one put, whose result needs no allocation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Results {
     One([u8; 1]),
@@ -84,7 +84,7 @@ impl Results {
         }
     }
 
-    /// The operations' outcomes, if the write had this version.
+    /// Decodes the operations' outcomes, given the version of the write.
     fn outcomes(&self, version: u64) -> impl Iterator<Item = OperationOutcome> {
         let mut reader = ByteReader::new(self.as_slice());
         std::iter::from_fn(move || {
@@ -106,7 +106,7 @@ fn take_result(reader: &mut ByteReader<'_>, version: u64) -> Result<OperationOut
     })
 }
 
-/// Appends a final outcome, for an idempotency record. `version` is that of its changes.
+/// Appends a final outcome, for an idempotency record. `version` is the version of the command's changes.
 pub(crate) fn encode_outcome(version: u64, outcome: &Outcome, out: &mut BytesMut) {
     Remembered::new(0, version, outcome).encode(out);
 }
@@ -123,7 +123,7 @@ fn digest_bytes(digest: u32) -> usize {
 }
 
 impl Remembered {
-    /// The outcome of an admitted command. `version` is that of its changes.
+    /// Builds the remembered outcome of an admitted command. `version` is the version of the command's changes.
     pub(super) fn new(digest: u32, version: u64, outcome: &Outcome) -> Self {
         let result = match outcome {
             Outcome::Applied(operations) => {
@@ -155,7 +155,7 @@ impl Remembered {
         Self { digest, result }
     }
 
-    /// The most bytes that the outcome of a command with this digest and these operations takes.
+    /// The maximum encoded size, in bytes, of the outcome of a command with this digest and these operations.
     pub(super) fn bytes_max(digest: u32, operations: &[Operation]) -> usize {
         let adds = operations.iter().filter(|operation| operation.action.is_add()).count();
         RESULT_BYTES + digest_bytes(digest) + operations.len() + adds * SUM_BYTES

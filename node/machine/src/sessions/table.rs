@@ -18,7 +18,7 @@ use crate::{MachineError, Outcome, TRUNCATED};
 /// The bytes of an encoded session, with its id and without its outcomes.
 pub(super) const SESSION_BYTES: usize = 8 + 8 + 8 + 4;
 
-/// Set in the encoded number of outcomes of a closed session.
+/// The bit that marks a closed session in its encoded number of outcomes.
 const CLOSED: u32 = 1 << 31;
 
 #[derive(Clone, Default, Debug)]
@@ -63,7 +63,7 @@ impl Table {
         self.by_id.len() * SESSION_BYTES + self.result_bytes
     }
 
-    /// The sessions from this id on.
+    /// The sessions whose id is at least `id`.
     pub(super) fn sessions_from(&self, id: u64) -> impl Iterator<Item = (u64, &Session)> {
         self.by_id.range(id..).map(|(id, session)| (*id, session))
     }
@@ -75,7 +75,7 @@ impl Table {
             && self.by_id.values().all(|session| !session.is_closed)
     }
 
-    /// See [`super::Sessions::admit`]. The table may grow to `bytes_max`.
+    /// Decides whether to apply a command, like [`super::Sessions::admit`]. The table may grow to `bytes_max`.
     pub(super) fn admit(
         &mut self,
         incoming: SessionRequest,
@@ -188,7 +188,7 @@ impl Table {
         Admission::Apply
     }
 
-    /// Forgets a few expired sessions, and always the session `requested` if it has expired.
+    /// Forgets a few expired sessions. The session `requested` is always among them if it has expired.
     pub(super) fn expire(&mut self, requested: u64, now_ms: u64) {
         for _ in 0..EXPIRED_PER_COMMAND {
             let Some(id) = self.longest_unused(SESSION_TTL_MS, now_ms) else { break };
@@ -205,7 +205,8 @@ impl Table {
     }
 
     /// The least recently used session, if it has been idle for more than `limit_ms`. The result is the same on every
-    /// replica even if their `by_use` differ, because no session is listed later than its last use.
+    /// replica even if their `by_use` sets differ, because a session's time in `by_use` is never later than its last
+    /// use.
     fn longest_unused(&mut self, limit_ms: u64, now_ms: u64) -> Option<u64> {
         loop {
             let (listed_ms, id) = *self.by_use.first()?;
@@ -325,7 +326,8 @@ impl Session {
             match self.results.entry(sequence) {
                 Entry::Vacant(entry) => _ = entry.insert(remembered),
                 Entry::Occupied(entry) if *entry.get() == remembered => {}
-                // The client used one id for two writes. Neither may get the other's outcome, or be applied again.
+                // The client used one id for two different writes. Neither write may get the other's outcome, or be
+                // applied again.
                 Entry::Occupied(entry) => {
                     entry.remove();
                     self.is_closed = true;

@@ -9,12 +9,12 @@ fn request(session: u64, sequence: u64) -> RequestId {
     RequestId { session, sequence, lowest_unacknowledged: 1, register_until_ms: NOW + REGISTER_WINDOW_MAX_MS }
 }
 
-/// The outcome of `operations` adds.
+/// The outcome of a successful write that consists of `operations` add operations.
 fn applied(version: u64, operations: usize) -> Outcome {
     Outcome::Applied(vec![OperationOutcome { version, existed: false, sum: Some(1) }; operations])
 }
 
-/// Admits a write that has this outcome if it is new, and returns the answer to its client.
+/// Submits a write, whose outcome is `new` unless it is a retry. Returns the response to the client.
 fn write_with(sessions: &mut Sessions, slice: u32, request: RequestId, now_ms: u64, new: Outcome) -> Outcome {
     let Outcome::Applied(results) = &new else { panic!("the tests write successfully") };
     let incoming = SessionRequest {
@@ -63,7 +63,7 @@ fn transfer(
 }
 
 #[test]
-fn one_request_id_has_an_outcome_in_each_slice() {
+fn same_request_id_has_a_separate_outcome_in_each_slice() {
     let (mut source, mut target) = (Sessions::default(), Sessions::default());
     write(&mut source, UNSLICED.0, request(7, 1), NOW, 10);
     source.assign_to(SliceNumber(1));
@@ -106,7 +106,7 @@ fn write_forgotten_by_one_shard_is_not_reapplied_after_a_merge() {
 }
 
 #[test]
-fn two_writes_with_one_id_in_one_slice_get_no_outcome_after_a_merge() {
+fn merge_discards_both_outcomes_of_two_writes_with_the_same_id_and_slice() {
     let (mut source, mut target) = (Sessions::default(), Sessions::default());
     write(&mut source, 1, request(7, 1), NOW, 10);
     write(&mut target, 1, request(7, 1), NOW, 20);
@@ -123,7 +123,7 @@ fn one_large_session() -> Sessions {
 }
 
 #[test]
-fn a_large_session_spans_chunks() {
+fn large_session_is_exported_in_several_chunks() {
     let (mut source, mut target) = (one_large_session(), Sessions::default());
     assert_eq!(transfer(&source, &mut target, None, NOW), 3);
     source.record_transfer(NOW);
@@ -144,7 +144,7 @@ fn a_session_that_is_forgotten_between_its_chunks_is_closed() {
 }
 
 #[test]
-fn limits_apply_per_slice_and_an_import_may_exceed_them() {
+fn session_limit_of_a_slice_applies_to_writes_but_not_to_imports() {
     let (mut source, mut target, count) = (Sessions::default(), Sessions::default(), SESSIONS_MAX as u64);
     for session in 1..=count {
         write(&mut source, 1, request(session, 1), NOW, 10);
@@ -174,7 +174,7 @@ fn a_shard_at_its_byte_limit_rejects_writes_until_a_session_is_idle() {
 }
 
 #[test]
-fn an_idle_slice_loses_its_table() {
+fn writes_to_one_slice_remove_the_expired_session_table_of_another() {
     let mut sessions = Sessions::default();
     write(&mut sessions, 1, request(7, 1), NOW, 10);
     let later = NOW + SESSION_TTL_MS + 1;

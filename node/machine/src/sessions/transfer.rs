@@ -24,7 +24,7 @@ use crate::{MachineError, TRUNCATED};
 /// The maximum size of an encoded chunk, in bytes.
 pub const SESSION_CHUNK_BYTES_MAX: usize = 384 << 10;
 
-/// A chunk takes no further session or outcome once it has this many bytes.
+/// No further session or outcome is added to a chunk that has reached this many bytes.
 const FULL_BYTES: usize = 256 << 10;
 
 const CURSOR_BYTES: usize = 4 + 8 + 8;
@@ -33,7 +33,7 @@ const ENTRY_BYTES: usize = 4 + SESSION_BYTES;
 
 const _: () = assert!(FULL_BYTES + ENTRY_BYTES + LARGEST_BYTES <= SESSION_CHUNK_BYTES_MAX);
 
-/// Where an export continues. It is valid on every replica of the source.
+/// The position at which an export continues. It is valid on every replica of the source.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct SessionCursor {
     slice: SliceNumber,
@@ -42,7 +42,7 @@ pub struct SessionCursor {
     sequence: u64,
 }
 
-/// All sessions of the source between two cursors. Its bytes are always valid.
+/// An encoded chunk with all sessions of the source between two cursors. The encoding is always valid.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SessionChunk(Bytes);
 
@@ -189,7 +189,8 @@ impl Sessions {
             let shares_slice = owned.as_ref().is_some_and(|owned| owned.contains(&slice));
             let is_continued = (slice, id) == contents.start.key() && contents.start.sequence != 0;
             if (shares_slice || is_continued) && !self.knows(slice, id) {
-                // This shard may have forgotten the session, with its own outcomes or those from the previous chunk.
+                // Close the session, because this shard may have forgotten it together with its local outcomes or those
+                // from the previous chunk.
                 session.close();
             }
             self.update(slice, |table| table.unite(id, session));

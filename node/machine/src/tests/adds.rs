@@ -74,7 +74,7 @@ fn a_retried_add_returns_its_first_error_although_it_would_now_succeed() {
 }
 
 #[test]
-fn a_failed_add_applies_nothing_of_its_command() {
+fn failed_add_prevents_all_operations_of_its_command() {
     let cases = [
         ("-5", AddError::OutOfBounds),
         ("9223372036854775807", AddError::Overflow),
@@ -111,7 +111,7 @@ fn the_state_hash_covers_the_sum() {
 }
 
 #[test]
-fn sums_count_towards_the_session_limit() {
+fn sums_of_adds_count_towards_the_size_limit_of_session_results() {
     let adds = (0..10_000).map(|key| Operation::add(key.to_string().into(), Addition::new(1, None, None)));
     let (mut shard, adds) = (Shard::default(), adds.collect::<Vec<_>>());
     let mut write =
@@ -158,7 +158,7 @@ fn a_coordinator_whose_add_fails_does_not_commit() {
 }
 
 #[test]
-fn a_recorded_refusal_stops_a_delayed_copy_of_the_transaction() {
+fn recorded_add_failure_prevents_a_delayed_copy_of_the_transaction_from_committing() {
     let (mut shard, error) = (Shard::default(), AddError::NotAnInteger);
     let failed = Outcome::AddFailed { operation: FailedOperation::Index(3), error };
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Resolved patches, as a follower applies them and as a checkpoint stores their outcomes.
+//! Tests of how a follower applies resolved patches, and of how a checkpoint stores their outcomes.
 
 use super::*;
 use crate::command::CommandError;
@@ -19,7 +19,7 @@ fn rejection(read_version: u64, reason: Rejection) -> WriteCommand {
 }
 
 #[test]
-fn a_lost_race_is_not_remembered() {
+fn session_does_not_record_a_patch_whose_key_changed_concurrently() {
     let mut shard = Shard::default();
     shard.replicate(put(NOW, RequestId::default(), "k"));
     assert_eq!(shard.replicate(result(0)), Outcome::LostRace);
@@ -29,7 +29,7 @@ fn a_lost_race_is_not_remembered() {
 }
 
 #[test]
-fn a_rejection_is_remembered_with_and_without_a_digest() {
+fn session_records_a_rejected_patch_with_or_without_a_request_digest() {
     let failed = |error| (Rejection::Value(error), Outcome::PatchFailed { operation: 3, error });
     let condition = (
         Rejection::Condition,
@@ -46,6 +46,6 @@ fn a_rejection_is_remembered_with_and_without_a_digest() {
 }
 
 #[test]
-fn positions_must_ascend() {
+fn patch_positions_must_be_in_ascending_order() {
     assert_eq!(step(Vec::new(), PatchStep::Apply(vec![1, 1])), Err(CommandError::InvalidPatchStep));
 }

@@ -104,7 +104,8 @@ impl LockTable {
         writer.into_iter().chain(readers.into_iter().flatten()).chain(spans.into_iter().flatten())
     }
 
-    /// The holder of the key's exclusive lock. It may have committed already, so the stored value may be outdated.
+    /// The transaction that holds the key's exclusive lock. It may have committed already, so the stored value may be
+    /// outdated.
     pub fn writer(&self, key: &[u8]) -> Option<TransactionId> {
         match self.keys.get(key)? {
             KeyLock::Exclusive(holder) => Some(*holder),
@@ -112,7 +113,8 @@ impl LockTable {
         }
     }
 
-    /// Like [`Self::writer`], for any key from `start` up to `end` (exclusive; empty = to the last key).
+    /// The holder of an exclusive lock on some key from `start` up to `end` (exclusive; empty = to the last key). See
+    /// [`Self::writer`].
     pub fn writer_within(&self, start: &[u8], end: &[u8]) -> Option<TransactionId> {
         self.writers_within(start, end).next()
     }

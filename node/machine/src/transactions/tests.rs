@@ -243,7 +243,7 @@ fn decision_with_too_many_shards_is_rejected() {
 }
 
 #[test]
-fn prepared_bytes_are_bounded() {
+fn total_size_of_prepared_transactions_is_limited() {
     let mut other = Shard::default();
     let large = |number: u64| {
         let key = Bytes::from(number.to_string());
@@ -333,7 +333,7 @@ fn decision_releases_the_range_locks_of_the_coordinator() {
 }
 
 #[test]
-fn decision_without_local_writes_is_deduplicated() {
+fn transaction_without_writes_on_the_coordinator_is_deduplicated() {
     let mut coordinator = Shard::default();
     let request = RequestId { session: 5, sequence: 1, lowest_unacknowledged: 1, register_until_ms: NOW };
     let mut tried = |number| {
@@ -361,7 +361,7 @@ fn range_locks_are_bounded() {
 }
 
 #[test]
-fn aborted_transactions_are_bounded() {
+fn number_of_remembered_aborts_is_limited() {
     let mut transactions = Transactions::default();
     for number in 0..ENDED_MAX as u64 + 10 {
         let transaction = TransactionId {
@@ -382,7 +382,7 @@ fn aborted_transactions_are_bounded() {
 }
 
 #[test]
-fn distant_deadlines_use_at_most_half_the_capacity() {
+fn transactions_with_distant_deadlines_may_fill_only_half_of_the_ended_list() {
     let far = |number| TransactionId { deadline_ms: NOW + 3_600_000, ..transaction(number) };
     let mut transactions = Transactions::default();
     let mut number = 0;
@@ -395,7 +395,7 @@ fn distant_deadlines_use_at_most_half_the_capacity() {
     assert!(transactions.admits(&far(number), NOW + 3_600_000), "the log has caught up");
 }
 
-/// The leader waits for locks before it proposes, but a new leader does not know all of them yet.
+/// The leader waits for locks before it proposes a decision, but a new leader does not know all locks yet.
 #[test]
 fn decision_is_rejected_while_another_transaction_holds_its_key() {
     let mut shard = Shard::default();
@@ -405,7 +405,7 @@ fn decision_is_rejected_while_another_transaction_holds_its_key() {
 }
 
 #[test]
-fn read_only_mark_survives_a_restart() {
+fn read_only_flag_of_a_transaction_survives_a_restart() {
     let mut shard = Shard::default();
     let reader = TransactionId { read_only: true, ..transaction(7) };
     assert!(is_prepared(&shard.step(vec![Operation::check("a".into(), 0)], Step::Prepare(reader))));

@@ -120,7 +120,7 @@ fn a_rolled_back_shard_does_not_reuse_a_version() {
 }
 
 #[test]
-fn versions_exceed_an_advanced_clock_that_is_ahead_of_time() {
+fn versions_keep_growing_after_the_clock_is_advanced_beyond_log_time() {
     let (mut shard, floor) = (Shard::default(), (NOW + HOUR_MS) * 1000);
     assert_eq!(shard.step(NOW, vec![], Step::AdvanceClock(floor)), Outcome::Finished);
     assert!(shard.put(NOW, Feature::ClockVersions.version()) > floor);
@@ -164,7 +164,7 @@ fn a_transaction_commits_at_one_version_above_every_prepare() {
 
 /// A leader that has just restarted may not know the feature version yet, and then ignores the prepares' versions.
 #[test]
-fn a_decision_without_prepare_versions_leaves_the_version_to_each_participant() {
+fn participants_assign_their_own_versions_if_the_decision_has_no_prepare_version() {
     let [mut coordinator, mut fast] = [(); 2].map(|()| Shard::default());
     let prepared = fast.prepare(NOW + HOUR_MS, put());
     coordinator.step(
@@ -193,7 +193,7 @@ fn a_step_with_a_version_out_of_range_is_rejected() {
 
 proptest! {
     #[test]
-    fn versions_grow_and_fit_json_whatever_log_time_does(
+    fn versions_grow_and_fit_in_a_json_number_for_any_log_times(
         writes in prop::collection::vec((prop_oneof![0..5u64, NOW..NOW + 5, any::<u64>()], any::<bool>()), 1..40),
     ) {
         let (mut shard, mut previous) = (Shard::default(), 0);

@@ -40,8 +40,8 @@ pub struct FormingOptions {
     pub initial_peers: Vec<String>,
     /// The number of slices.
     pub shard_count: u32,
-    /// This node's core count, if the node can form a cluster that shards automatically and is configured to. The
-    /// cluster does so only if all nodes set this.
+    /// This node's core count; set only if the node supports automatic sharding and is configured to use it. The
+    /// cluster shards automatically only if all nodes set this.
     pub auto_shard_cores: Option<NonZeroU32>,
     /// The configured replication factor. It is capped at the number of nodes.
     pub replication_factor: u32,
@@ -75,7 +75,8 @@ pub enum RequestBody {
     Form(v1::Form),
 }
 
-/// The result of handling a `Form`: persist first, call [`Forming::persisted`], then reply.
+/// The result of handling a `Form`. The caller must persist the state, call [`Forming::persisted`], and then send the
+/// reply.
 #[derive(Clone, PartialEq, Debug)]
 pub struct FormAnswer {
     /// The state to store durably before the reply is sent. If that fails, the node must stop without replying.
@@ -98,7 +99,8 @@ pub struct FormingStatus {
 #[error("{0}")]
 pub struct FormingError(pub String);
 
-/// One node's state in the forming protocol. It lives as long as the process, because peers may still send requests.
+/// One node's state in the forming protocol. It lives as long as the process, because peers may still send requests
+/// after the cluster has formed.
 #[derive(Clone, Debug)]
 pub struct Forming {
     options: FormingOptions,
@@ -217,8 +219,8 @@ impl Forming {
         self.stored.as_ref().filter(|state| state.formed).map(|state| &state.record)
     }
 
-    /// The peers that report an already formed cluster without this data directory. If there are any, this node must
-    /// join instead of forming. Empty if this node has accepted a record or is persisting one.
+    /// The peers that report a formed cluster of which this data directory is not a member. If there are any, this node
+    /// must join instead of forming. Empty if this node has accepted a record or is persisting one.
     pub fn formed_without_this_node(&self) -> Vec<String> {
         if self.stored.is_some() || self.pending.is_some() {
             return Vec::new();
@@ -360,7 +362,7 @@ impl Forming {
             auto_shards: self.auto_shards(),
             replication_factor,
         };
-        // A single node needs no other acceptance.
+        // In a cluster of one node, the record is final at once, because no other node must accept it.
         Some(ClusterState { record, formed: self.peers.len() == 1 })
     }
 
@@ -551,8 +553,8 @@ impl Forming {
         })
     }
 
-    /// Detects that this node has lost its data directory. It stores no record, yet a peer's record lists its address,
-    /// either with another UUID or in a formed cluster.
+    /// Detects that this node has lost its data directory. In that case the node stores no record, but a peer's record
+    /// lists its address, either with another UUID or in a formed cluster.
     fn lost_own_directory(&self) -> Option<String> {
         if self.stored.is_some() || self.pending.is_some() {
             return None;

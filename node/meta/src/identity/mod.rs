@@ -47,8 +47,8 @@ const FORMAT_VERSION: u32 = 1;
 /// The newest format that this version reads.
 const FORMAT_MAX: u32 = FormatMark::HashRanges as u32;
 
-/// A format version of the identity file that older releases refuse. Each variant names the feature whose data they
-/// could not read.
+/// A format version of the identity file that older releases refuse to open. Each variant names the feature whose data
+/// those releases could not read.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum FormatMark {
     /// Versions from a hybrid clock.
@@ -302,7 +302,7 @@ impl TryFrom<&v1::ClusterRecord> for ClusterRecord {
 pub struct ClusterState {
     /// The only record that this data directory will ever accept.
     pub record: ClusterRecord,
-    /// Every member has accepted the record: it is final.
+    /// True once every member has accepted the record, which makes it final.
     pub formed: bool,
 }
 
@@ -503,7 +503,7 @@ async fn refuse_unless_fresh<R: Disk>(
     directory: &Path,
     logs: &[&Path],
 ) -> Result<(), IdentityError> {
-    // This includes rotated logs, such as `krita.log.1`.
+    // Rotated logs, such as `krita.log.1`, count as log files too.
     let is_log = |name: &str| {
         logs.iter().any(|log| {
             let is_here = log.parent().is_some_and(|folder| is_same(folder, directory));
@@ -515,7 +515,7 @@ async fn refuse_unless_fresh<R: Disk>(
     let names = names.map_err(|source| IdentityError::Io { path: directory.to_owned(), source })?;
     for name in names {
         let name = name.file_name().unwrap_or(name.as_os_str()).to_string_lossy().into_owned();
-        // These are left by an interrupted first start, the lock, or a new file system.
+        // These entries come from an interrupted first start, the directory's lock, or a new file system.
         let harmless = name.starts_with(IDENTITY_FILE)
             || name.trim_start_matches('.').to_ascii_lowercase().starts_with("lock")
             || name == "lost+found"

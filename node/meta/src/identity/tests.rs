@@ -149,7 +149,7 @@ fn identity_is_created_once() {
 }
 
 #[test]
-fn a_directory_with_data_but_without_identity_is_left_alone() {
+fn directory_with_data_but_no_identity_file_is_not_modified() {
     for (name, fresh) in [
         ("lock", true),
         (".lock", true),
@@ -245,7 +245,7 @@ fn unusable_files_are_classified_and_left_unchanged() {
 }
 
 #[test]
-fn records_from_messages_are_checked() {
+fn invalid_cluster_record_in_a_message_is_rejected() {
     let good = v1::ClusterRecord::from(&state().record);
     assert_eq!(ClusterRecord::try_from(&good), Ok(state().record));
     let bad = |alter: fn(&mut v1::ClusterRecord)| {
@@ -286,14 +286,14 @@ proptest! {
     }
 
     #[test]
-    fn garbage_bodies_never_panic(body in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn decoding_an_arbitrary_file_body_never_panics(body in prop::collection::vec(any::<u8>(), 0..200)) {
         let _ = decode_identity(&body);
         let _ = decode_cluster(&body);
     }
 }
 
 #[test]
-fn joined_state_round_trips_and_rejects_founder_numbers() {
+fn state_of_a_joined_node_round_trips_unless_it_has_the_number_of_a_founder() {
     let disk = SmallFiles::default();
     let record = state().record;
     let founders = u32::try_from(record.members.len()).expect("few");

@@ -15,7 +15,7 @@ pub const NO_SPACE: &str = "a replica of the target shard does not have enough f
 /// The phase that is shown for a transfer whose target lacks voters.
 pub const WAITING_FOR_REPLICAS: &str = "waiting for replicas";
 
-/// Whether the target has at least as many voters as the source, or as [`factor::target`] if that is lower.
+/// Whether the target has enough voters: as many as the source, or [`factor::target`] voters if that is fewer.
 pub fn has_voters(state: &MetaState, transfer: &Transfer) -> bool {
     voters(state, transfer.target) >= needed_voters(state, transfer)
 }
@@ -42,8 +42,8 @@ pub fn needed_bytes(state: &MetaState, transfer: &Transfer, source_bytes: u64) -
     bytes.saturating_add(bytes / 2)
 }
 
-/// The free space on the fullest disk of a split's new shard, if the emptiest nodes get its replicas. `None` if too few
-/// nodes are up and measured.
+/// The least free disk space among the nodes that would hold a split's new shard, assuming that the nodes with the most
+/// free space get its replicas. `None` if too few nodes are up and measured.
 pub fn free_bytes_for_split(
     state: &MetaState,
     transfer: &Transfer,
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn the_source_reports_a_split_that_waits_for_voters() {
+    fn split_that_waits_for_voters_is_reported_for_its_source_shard() {
         let waiting = |replicas, shard| job_without_voters(&splitting(replicas).0, ShardNumber(shard));
         assert_eq!([waiting(3, 1), waiting(3, 2), waiting(1, 1)], [Some(JobNumber(1)), None, None]);
     }
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_split_needs_space_on_as_many_nodes_as_it_has_replicas() {
+    fn split_needs_disk_space_on_one_node_per_replica_of_the_new_shard() {
         let free = |replicas, nodes: &[(u32, u64)]| {
             let (state, transfer) = splitting(replicas);
             let free_bytes = nodes.iter().map(|(node, bytes)| (NodeNumber(*node), *bytes)).collect();

@@ -17,7 +17,7 @@ const SHARDS_TRIED_MAX: usize = 4096;
 /// The maximum number of partner nodes that are tried for one unbalanced node.
 const PARTNERS_MAX: usize = 64;
 
-/// The maximum number of partners that are tried for a move via a third node.
+/// The maximum number of partner nodes that are tried for an indirect move, which goes via a third node.
 const DETOURS_MAX: usize = 4;
 
 /// Plans balancing moves. Each move is between nodes whose surpluses differ by more than the shard's size, so the sum
@@ -36,7 +36,8 @@ pub(super) fn balance(table: &mut Table<'_>) {
     }
 }
 
-/// The node that is the furthest out of its bounds, and whether it is above them.
+/// The node that is furthest outside the tolerance around its share, and whether it holds too much rather than too
+/// little.
 fn most_unbalanced(table: &Table<'_>, is_stuck: &[bool]) -> Option<(u32, bool)> {
     let mut most_unbalanced = None;
     let mut excess_max = 0;
@@ -64,16 +65,16 @@ fn can_take(table: &Table<'_>, at: u32) -> bool {
     table.nodes[at as usize].receives && !table.is_saturated(at)
 }
 
-/// Whether a move improves the balance: it must go from a node above its share to a node below its share. If both nodes
-/// were on the same side, because the nodes on the other side are only temporarily busy, the replica would have to move
-/// again later.
+/// Whether a move improves the balance: it must go from a node above its share to a node below its share. Suppose that
+/// both nodes were above their shares, or both below, because better partners are temporarily busy. The replica would
+/// then have to move again later.
 fn helps(table: &Table<'_>, from: u32, to: u32) -> bool {
     let is_across = table.nodes[from as usize].surplus() > 0 && table.nodes[to as usize].surplus() < 0;
     is_across && (table.is_weighted || size_max(table, from, to) >= SCALE as i64)
 }
 
-/// The largest shard size whose move reduces the difference between two nodes' surpluses. If shards differ in size, the
-/// limit is lower, because a tiny gain is not worth the copying.
+/// The size of the largest shard whose move would reduce the difference between two nodes' surpluses. If shards differ
+/// in size, the limit is lower, because a tiny gain is not worth the copying.
 fn size_max(table: &Table<'_>, from: u32, to: u32) -> i64 {
     let difference = table.nodes[from as usize].surplus() - table.nodes[to as usize].surplus();
     if table.is_weighted { difference * 8 / 9 } else { difference - 1 }
@@ -96,7 +97,7 @@ fn fill(table: &mut Table<'_>, to: u32) -> bool {
         || partners.iter().take(DETOURS_MAX).any(|from| move_via_third_node(table, *from, to))
 }
 
-/// The nodes with which a move could rebalance node `of`, best first.
+/// The nodes that could rebalance the node `of` by taking a replica from it or giving one to it, best first.
 fn partners(table: &mut Table<'_>, of: u32, key: impl Fn(&Table<'_>, u32) -> Option<i64>) -> Vec<u32> {
     let all = (0..table.nodes.len() as u32).filter(|at| *at != of);
     let mut keyed: Vec<(i64, u32)> = all.filter_map(|at| key(table, at).map(|key| (key, at))).collect();

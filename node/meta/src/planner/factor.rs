@@ -22,7 +22,8 @@ pub struct Outages {
 }
 
 impl Outages {
-    /// Updates the outages from the members' states. A short outage counts only for a node that is still recovering.
+    /// Updates the outages from the members' states. An outage too short to count as a loss is recorded only if the
+    /// node is still recovering.
     pub fn update(&mut self, state: &MetaState, now_ms: u64) {
         self.down_at_ms.retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < RECOVERY_MS);
         let replace_after_ms = state.settings().get(Setting::ReplaceAfterMs);
@@ -88,9 +89,9 @@ pub(super) fn is_floating(settings: &Settings) -> bool {
     settings.replicas_min() < settings.get(Setting::ReplicationFactor)
 }
 
-/// The largest odd factor within the bounds that these nodes allow, or else the lower bound. A higher factor must not
-/// put a majority of the replicas into one zone, unless the lower bound already does. `zone_nodes` is the number of
-/// nodes in each zone.
+/// The largest odd replication factor within the configured bounds that these nodes can hold, or else the lower bound.
+/// A higher factor must not put a majority of the replicas into one zone, unless the lower bound already does.
+/// `zone_nodes` is the number of nodes in each zone.
 pub(super) fn allowed(settings: &Settings, zone_nodes: &[u64]) -> usize {
     let (floor, nodes) = (settings.replicas_min(), zone_nodes.iter().sum::<u64>());
     let survives_a_zone = |replicas: u64| 2 * zone_replicas_max(zone_nodes, replicas) < replicas;
@@ -100,8 +101,8 @@ pub(super) fn allowed(settings: &Settings, zone_nodes: &[u64]) -> usize {
     (floor + 1..=settings.get(Setting::ReplicationFactor)).rev().find(is_allowed).unwrap_or(floor) as usize
 }
 
-/// The maximum number of voters of shard 0. If the factor floats, this rises with the factor's upper bound. Otherwise,
-/// failures that the data shards survive could cost shard 0 its quorum, and stop all repairs.
+/// The maximum number of voters of shard 0. If the replication factor floats, this number rises with the factor's upper
+/// bound. If it did not, failures that the data shards survive could cost shard 0 its quorum, and stop all repairs.
 pub(super) fn meta_voters(settings: &Settings) -> usize {
     let largest_odd = (settings.get(Setting::ReplicationFactor) - 1) | 1;
     let voters = settings.get(Setting::MetaVoters);

@@ -9,7 +9,7 @@ use crate::planner::quota::SCALE;
 use crate::planner::statistics::{NO_SKEW, Statistics};
 use crate::{MetaState, ShardNumber, Transfer, TransferPhase};
 
-/// The weight of one shard. The default is that of a shard that will own nothing.
+/// The weight of one shard in balancing. The default describes a shard that will own nothing.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Footprint {
     pub(super) range: Option<HashRange>,

@@ -13,7 +13,8 @@ use crate::planner::table::{Table, band};
 /// The maximum number of pairs of shards that one plan compares.
 const PAIRS_TRIED_MAX: usize = 1 << 16;
 
-/// A node hands over leaderships if their load exceeds its share by more than this percentage.
+/// A node hands over leaderships if the load of the shards that it leads exceeds its share by more than this
+/// percentage.
 const TOLERANCE_PERCENT: i64 = 10;
 
 /// Plans at most one handover or exchange of leaderships for each overloaded node.
@@ -30,7 +31,8 @@ pub(super) fn balance(table: &mut Table<'_>) {
     overloaded.sort_by_key(|at| Reverse(excess[*at as usize]));
     let (mut cores, mut tries_left) = (core_counts(table), PAIRS_TRIED_MAX);
     for from in overloaded {
-        // An exchange takes two steps, and the first alone could make the balance worse.
+        // An exchange takes two steps, and the first step alone could make the balance worse, so the plan must have
+        // capacity for both.
         if table.leader_steps_left() < 2 {
             return;
         }
@@ -79,8 +81,8 @@ fn gain(table: &Table<'_>, excess: &[i64], cores: &CoreCounts, from: u32, handov
     let keeps_counts = returned.is_some()
         || (giver.leader_surplus() - SCALE as i64 >= -band(giver.leader_share)
             && taker.leader_surplus() + SCALE as i64 <= band(taker.leader_share));
-    // The change in the sum of the squared leadership counts of a node's cores if the node gains and loses these
-    // leaderships.
+    // Computes how the sum of the squared leadership counts of a node's cores changes if the node gains one leadership
+    // and loses another.
     let crowding = |at: u32, gained: Option<usize>, lost: Option<usize>| {
         let [gained, lost] = [gained, lost].map(|row| table.core_of(row?, at));
         let count = |core: u16| cores.get(&(at, core)).copied().unwrap_or(0);

@@ -16,7 +16,7 @@ const CORE_SWAPS_TRIED_MAX: usize = 4096;
 /// The maximum number of (shard, node) pairs that one plan examines to balance leaderships.
 const OPERATIONS_MAX: u64 = 20_000_000;
 
-/// The number of leaderships of each core that has a replica, by the node's position and the core.
+/// The number of leaderships on each core that has a replica, keyed by the node's index and the core.
 pub(super) type CoreCounts = BTreeMap<(u32, u16), i64>;
 
 /// Moves leaderships off the nodes that are leaving or draining.
@@ -111,7 +111,7 @@ fn most_unbalanced(table: &Table<'_>, is_stuck: &[bool]) -> Option<(u32, bool)> 
 /// Finds the shortest chain of (shard, new leader). If `is_above`, the chain passes a leadership from `start` to a node
 /// with fewer leaderships. Otherwise it passes one to `start` from a node with more.
 fn chain(table: &mut Table<'_>, start: u32, is_above: bool) -> Option<Vec<(usize, u32)>> {
-    // reached[node] = (shard that moves, the node before it on the way from `start`)
+    // `reached[node]` is the shard whose leadership moves, and the previous node on the path from `start`.
     let mut reached: BTreeMap<u32, (usize, u32)> = BTreeMap::new();
     let mut queue = VecDeque::from([start]);
     while let Some(at) = queue.pop_front() {
@@ -137,7 +137,7 @@ fn chain(table: &mut Table<'_>, start: u32, is_above: bool) -> Option<Vec<(usize
 }
 
 /// The nodes that can take a leadership from `at` (if `is_above`) or give one to `at` (otherwise), each with the shard
-/// in question.
+/// whose leadership would move.
 fn neighbours(table: &mut Table<'_>, at: u32, is_above: bool) -> Vec<(usize, u32)> {
     let mut found = Vec::new();
     let rows = &table.held[at as usize];

@@ -54,11 +54,11 @@ use crate::{
 /// A node's current health, as the meta leader sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct NodeView {
-    /// It is reachable.
+    /// True if the node is reachable.
     pub alive: bool,
-    /// Its disk has no space for more replicas.
+    /// True if the node's disk has no space for more replicas.
     pub full: bool,
-    /// Its replica of the meta group has caught up.
+    /// True if the node's replica of the meta group has caught up.
     pub follows_meta: bool,
 }
 
@@ -69,7 +69,7 @@ pub struct Observed {
     pub statistics: Statistics,
     /// Each node's free disk space beyond its reserve, where that is known.
     pub free_bytes: BTreeMap<NodeNumber, u64>,
-    /// See [`factor::Outages::recovering`].
+    /// The nodes that were lost recently; see [`factor::Outages::recovering`].
     pub recovering: BTreeSet<NodeNumber>,
 }
 
@@ -79,7 +79,7 @@ pub struct Input<'a> {
     pub state: &'a MetaState,
     /// The health of each node. A missing node counts as not alive.
     pub nodes: &'a BTreeMap<NodeNumber, NodeView>,
-    /// Measurements.
+    /// The measurements of the shards and the nodes.
     pub observed: &'a Observed,
     /// Log time, in milliseconds since 1970.
     pub now_ms: u64,
@@ -91,7 +91,7 @@ pub struct Input<'a> {
     pub core_of: Option<&'a dyn Fn(ShardNumber, NodeNumber) -> Option<u16>>,
 }
 
-/// One bounded change.
+/// One step of a plan, which becomes one command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Step {
     /// Starts a job that changes a shard's replicas; see [`crate::driver`].
@@ -182,7 +182,7 @@ pub enum Finding {
 }
 
 impl Finding {
-    /// The shard that waits for `client_level_min`, if this is such a finding.
+    /// The shard of a [`Finding::WaitsForClientLevel`]; `None` for any other finding.
     pub fn waiting_shard(&self) -> Option<ShardNumber> {
         match *self {
             Self::WaitsForClientLevel { shard } => Some(shard),

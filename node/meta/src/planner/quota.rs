@@ -85,23 +85,23 @@ mod tests {
     }
 
     #[test]
-    fn shares_follow_weights() {
+    fn replica_shares_are_proportional_to_node_weights() {
         assert_eq!(replicas(&[(0, 1), (0, 1), (0, 2), (0, 4)], 80, 1), [10, 10, 20, 40]);
     }
 
     #[test]
-    fn no_node_holds_a_shard_twice() {
+    fn share_of_a_node_is_capped_at_one_replica_per_shard() {
         assert_eq!(replicas(&[(0, 1), (0, 1), (0, 8)], 100, 2), [50, 50, 100]);
         assert_eq!(replicas(&[(0, 1), (0, 5), (0, 8)], 100, 3), [100, 100, 100]);
     }
 
     #[test]
-    fn three_zones_hold_one_replica_each() {
+    fn each_of_three_zones_gets_one_replica_of_every_shard() {
         assert_eq!(replicas(&[(0, 1), (1, 1), (1, 1), (2, 3), (2, 1)], 100, 3), [100, 50, 50, 75, 25]);
     }
 
     #[test]
-    fn two_zones_share_three_replicas() {
+    fn each_of_two_zones_gets_at_most_two_of_three_replicas() {
         assert_eq!(replicas(&[(0, 1), (1, 1), (1, 1), (1, 1)], 90, 3), [90, 60, 60, 60]);
         assert_eq!(zone_replicas_max(&[1, 3], 3), 2);
         assert_eq!(zone_replicas_max(&[5], 3), 3);

@@ -72,7 +72,7 @@ fn need(table: &Table<'_>, row: usize) -> Option<Need> {
     if holders.iter().any(|holder| !node(holder).holds) {
         return Some(Need::ReplaceLeaving);
     }
-    // An emptied shard only waits for its removal.
+    // A shard that has lost its whole range needs no repair, because it only waits for its removal.
     let is_emptied = table.rows[row].footprint.range.is_none() && table.shard(row).arc_start.is_none();
     if is_emptied {
         return None;
@@ -89,8 +89,8 @@ fn need(table: &Table<'_>, row: usize) -> Option<Need> {
     leftover(table.state, table.shard_number(row)).map(|_| Need::RemoveLeftover)
 }
 
-/// If the shard is the target of a transfer, the number of voters of the source. The transfer waits until the target
-/// has as many. Under a floating factor, that can be more voters than a shard would be given now.
+/// If the shard is the target of a transfer, returns the number of voters of the source. The transfer waits until the
+/// target has as many voters. Under a floating factor, that can be more voters than a shard would be given now.
 fn source_replicas(table: &Table<'_>, row: usize) -> usize {
     if table.floor.is_none() || !table.rows[row].is_transferring {
         return 0;
@@ -132,7 +132,8 @@ fn plan_repair(table: &mut Table<'_>, need: Need, row: usize) -> bool {
             None => return false,
         },
         Need::Remove => {
-            // Remove a replica only above the configured factor, not because some nodes are temporarily unavailable.
+            // Remove a replica only if the shard has more than the configured factor, never because some nodes are
+            // temporarily unavailable.
             let surplus = table.rows[row].holders.len() > factor(table);
             if let Some(from) = least_needed(table, row).filter(|_| surplus) {
                 table.change(row, Some(from), None, Reason::ReplicationFactor);
@@ -212,7 +213,7 @@ fn best(table: &mut Table<'_>, row: usize, may: impl Fn(&Table<'_>, u32) -> bool
         }
         let above = if tier == 2 { after } else { 0 };
         let key = (tier, above, score(shard_seed, node.seed, node.weight), to);
-        // `may` is evaluated last, because it is the most expensive.
+        // `may` is evaluated last, because it is the most expensive check.
         if best.is_none_or(|(best_key, _)| key < best_key) && may(table, to) {
             best = Some((key, to));
         }

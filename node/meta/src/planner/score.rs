@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn wins_are_proportional_to_weights() {
+    fn node_gets_the_best_score_in_proportion_to_its_weight() {
         let weights = [1u32, 1, 2, 4];
         let mut wins = [0u32; 4];
         for shard in 0..80_000u32 {

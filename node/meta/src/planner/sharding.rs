@@ -29,7 +29,7 @@ const NODES_PER_TRANSFER: usize = 4;
 const TRANSFERS_MIN: usize = 2;
 const TRANSFERS_MAX: usize = 8;
 
-/// A shard is not split for its size if the average shard is this many times as wide.
+/// A shard is not split because of its size if the average shard's hash range is this many times as wide as its own.
 const NARROWEST_DIVISOR: u128 = 16;
 
 /// The most shards that one plan reports as waiting for `client_level_min`.
@@ -45,7 +45,7 @@ pub fn shards_wanted(state: &MetaState) -> usize {
     members().map(|member| member.node.cores.max(per_node_min) as usize).sum::<usize>().max(1)
 }
 
-/// Plans splits and merges. Returns whether balancing should wait for them, which avoids needless moves because new
+/// Plans splits and merges. Returns whether balancing should wait for them. Waiting avoids needless moves, because new
 /// shards go to the emptiest nodes.
 pub(super) fn split_and_merge(table: &mut Table<'_>) -> bool {
     if !may_transfer(table) {
@@ -62,7 +62,7 @@ pub(super) fn split_and_merge(table: &mut Table<'_>) -> bool {
     policy.table.steps.len() > steps_before || (policy.count < wanted && running > 0)
 }
 
-/// Whether automatic transfers may start. Repairs come first, and a decision needs all statistics.
+/// Whether automatic transfers may start. They wait for pending repairs, and for the statistics of all shards.
 pub(super) fn may_transfer(table: &Table<'_>) -> bool {
     table.state.settings().get(Setting::AutoShard) == 1
         && table.state.feature().0 >= Feature::Sharding.version()
@@ -102,7 +102,7 @@ pub(super) fn report_waiting(table: &mut Table<'_>, row: usize) {
 
 struct Policy<'t, 'a> {
     table: &'t mut Table<'a>,
-    /// The number of shards after the running and the planned transfers, and [`shards_wanted`].
+    /// The number of shards after the running and the planned transfers. `wanted` is the result of [`shards_wanted`].
     count: usize,
     wanted: usize,
     /// How many more transfers may start.
@@ -164,7 +164,8 @@ impl<'a> Policy<'_, 'a> {
         let mut pairs: Vec<_> = owners.windows(2).filter(|pair| self.is_small(pair)).collect();
         pairs.sort_by_key(|pair| width(pair));
         let (narrowest, mut emptied) = (pairs.first().map_or(0, |pair| width(pair)), Vec::new());
-        // As in `split_widest`, do not merge a much wider pair while the narrowest pair has to wait.
+        // Do not merge a much wider pair while the narrowest pair cannot merge yet. As in `split_widest`, that would
+        // leave the widths uneven.
         for pair in pairs.into_iter().filter(|pair| 2 * width(pair) <= 3 * narrowest) {
             let ready = |row: usize| {
                 let known = self.table.statistics(row).filter(|_| self.table.may_move(row));
@@ -225,7 +226,7 @@ impl<'a> Policy<'_, 'a> {
         self.split(row, range, position, cause);
     }
 
-    /// Returns whether the split was planned.
+    /// Tries to plan a split at `position`, and returns whether it was planned.
     fn split(&mut self, row: usize, range: HashRange, position: u64, cause: TransferCause) -> bool {
         let (Some(known), Some((_, upper))) = (self.table.statistics(row), range.split_at(position)) else {
             return false;
@@ -251,8 +252,8 @@ impl<'a> Policy<'_, 'a> {
     }
 }
 
-/// The position that best halves a shard's load, if a split is worthwhile: the load must be substantial without the
-/// hottest key, which no split can divide.
+/// The position that best halves a shard's load; `None` if a split is not worthwhile. The load must be substantial even
+/// without the hottest key, whose load no split can divide.
 fn dividing_position(known: &ShardStatistics, load_max: u64) -> Option<u64> {
     let samples = known.positions.len();
     let hottest = known.positions.chunk_by(|one, other| one == other).map(<[u64]>::len).max()?;
@@ -264,7 +265,7 @@ fn dividing_position(known: &ShardStatistics, load_max: u64) -> Option<u64> {
     divides(known, position).then_some(position)
 }
 
-/// Whether each side of a cut has at least a quarter of the load.
+/// Whether each side of the ring position `cut` has at least a quarter of the shard's load.
 fn divides(known: &ShardStatistics, cut: u64) -> bool {
     let below = known.positions.partition_point(|position| *position < cut);
     4 * below.min(known.positions.len() - below) >= known.positions.len()

@@ -15,12 +15,12 @@ use crate::{Setting, TransferCause, TransferPlan};
 /// Boundaries shift while a node differs from its share by more than this percentage.
 const TOLERANCE_PERCENT: i64 = 8;
 
-/// A shift must move more than a node's share divided by this number.
+/// A shift must move more data than a node's share divided by this number.
 const SMALLEST_DIVISOR: i64 = 200;
 
 #[derive(Clone, Copy)]
 struct Shift {
-    /// By how much the sum of the squared surpluses falls.
+    /// The amount by which the shift lowers the sum of the squared surpluses.
     gain: i64,
     source: usize,
     target: usize,
@@ -54,13 +54,14 @@ pub(super) fn shift(table: &mut Table<'_>) {
     }
 }
 
-/// The useful shifts from one shard to its neighbour: the ideal one, and those to the slice boundaries next to it.
+/// The candidate shifts from one shard to its neighbour: one to the ideal position, and one to each slice boundary next
+/// to that position.
 fn candidates(
     table: &Table<'_>,
     (source, range): (usize, HashRange),
     (target, target_range): (usize, HashRange),
 ) -> Vec<Shift> {
-    // The data of a skewed shard is not spread evenly, so the effect would be unknown.
+    // Skip skewed shards: their data is not spread evenly, so the effect of a shift would be unknown.
     let even = |row: usize| table.statistics(row).filter(|known| known.byte_skew == NO_SKEW);
     let (Some(giver), Some(taker)) = (even(source), even(target)) else { return Vec::new() };
     let only_in = |one: usize, other: usize| {

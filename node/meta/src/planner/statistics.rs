@@ -17,14 +17,15 @@ pub const SAMPLES_MAX: usize = 64;
 /// The skew of a shard whose size or load is proportional to its width.
 pub(super) const NO_SKEW: u64 = 1_000;
 
-/// A shard's report is discarded after this long, plus [`EXPIRY_MS_PER_SHARD`], since many shards take longer to poll.
+/// A shard's report is discarded after this long plus [`EXPIRY_MS_PER_SHARD`] for each shard, because polling many
+/// shards takes longer.
 const EXPIRY_MS: u64 = 30_000;
 const EXPIRY_MS_PER_SHARD: u64 = 50;
 
 /// The time constant with which the peak load decays: it takes about ten minutes to fall to a quarter.
 const PEAK_DECAY_MS: u64 = 420_000;
 
-/// Differences in size that are small compared to this cause no skew.
+/// A difference in size causes no skew if it is small compared to this number of bytes.
 const SIGNIFICANT_BYTES: u64 = 64 << 20;
 
 /// The latest statistics of the shards that own a range.
@@ -61,7 +62,8 @@ impl Statistics {
         !is_plain || state.settings().get(Setting::AutoShard) == 1
     }
 
-    /// The shards that have a meaningful size: a shard in a transfer also stores keys that it does not own.
+    /// The shards whose measured size is meaningful. A shard in a transfer is excluded, because it also stores keys
+    /// that it does not own.
     pub fn measurable(state: &MetaState) -> impl Iterator<Item = ShardNumber> + '_ {
         let shards = state.map().shards();
         shards.filter(|(_, it)| it.arc_start.is_some() && it.transfer.is_none()).map(|(number, _)| number)
@@ -97,7 +99,7 @@ impl Statistics {
         self.shards.get(&number).filter(|known| known.range == range)
     }
 
-    /// The median of a measurement, scaled to the width of the ring.
+    /// The median of a measurement over the shards, after scaling each shard's value to the width of the whole ring.
     fn median(&self, measured: impl Fn(&ShardStatistics) -> u64) -> u128 {
         let scaled = |shard: &ShardStatistics| (u128::from(measured(shard)) << 64) / shard.range.width();
         let mut values: Vec<u128> = self.shards.values().map(scaled).collect();
@@ -173,7 +175,7 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    /// Four equal shards report these sizes and loads.
+    /// Reports these sizes and loads for four shards of equal width.
     fn report(statistics: &mut Statistics, figures: [(u64, u64); 4], now_ms: u64) {
         let report =
             |(bytes, load)| v1::ShardStatistics { bytes, load, sampled_positions: vec![u64::MAX, 7] };
@@ -218,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_apply_to_one_range_and_expire() {
+    fn shard_report_is_discarded_when_it_expires_or_the_range_changes() {
         let mut statistics = Statistics::default();
         report(&mut statistics, [(u64::MAX, u64::MAX); 4], 0);
         assert_eq!(first(&statistics).unwrap().positions, [7]);

@@ -14,7 +14,7 @@ use crate::{
     ShardNumber, StartChange, StartTransfer, TransferCause, TransferPlan, TransferReason, node_of,
 };
 
-/// The maximum number of preferred-leader changes in one plan. They are cheap, but not free.
+/// The maximum number of preferred-leader changes in one plan. A leadership transfer is cheap, but not free.
 const LEADER_STEPS_MAX: usize = 256;
 
 /// A copy needs this many times its size in free disk space: it passes through the log, and is then compacted.
@@ -27,15 +27,15 @@ pub(super) struct Node {
     pub(super) weight: u32,
     pub(super) cores: u64,
     pub(super) seed: u64,
-    /// It is reachable and not reported down.
+    /// True if the node is reachable and not reported down.
     pub(super) live: bool,
-    /// Its replicas may stay on it.
+    /// True if the node's replicas may stay on it.
     pub(super) holds: bool,
-    /// It may receive new replicas.
+    /// True if the node may receive new replicas.
     pub(super) receives: bool,
-    /// Its replicas are lost, or are treated as lost.
+    /// True if the node's replicas are lost, or are treated as lost.
     pub(super) lost: bool,
-    /// It was lost recently, and the replication factor floats.
+    /// True if the node was lost recently and the replication factor floats.
     pub(super) is_recovering: bool,
     pub(super) free_bytes: u64,
     /// The node's share of the data, and the data that it holds, both as sums of [`Footprint::size`].
@@ -46,7 +46,7 @@ pub(super) struct Node {
     /// Its share of leaderships, times SCALE.
     pub(super) leader_share: i64,
     pub(super) leaders: u64,
-    /// The number of running jobs in which it is the source or the target.
+    /// The number of running jobs that move a replica to or from the node.
     pub(super) moves: u64,
 }
 
@@ -74,18 +74,18 @@ pub(super) fn band(share: i64) -> i64 {
 pub(super) struct ShardRow {
     number: ShardNumber,
     pub(super) footprint: Footprint,
-    /// The size of a new replica, as far as it is known.
+    /// The size of a new replica of the shard in bytes, as far as it is known.
     bytes: u64,
-    /// It is the source or the target of a running or planned transfer.
+    /// True if the shard is the source or the target of a running or planned transfer.
     pub(super) is_transferring: bool,
     pub(super) seed: u64,
     /// The indexes of the nodes that will hold a voter.
     pub(super) holders: Vec<u32>,
     /// The index of the preferred leader's node.
     pub(super) leader: u32,
-    /// It has a running job, a joint configuration, or a step in this plan.
+    /// True if the shard has a running job, a joint configuration, or a step in this plan.
     pub(super) is_busy: bool,
-    /// A majority of its current voters is live.
+    /// True if a majority of the shard's current voters is live.
     pub(super) has_quorum: bool,
 }
 
@@ -103,7 +103,8 @@ pub(super) struct Table<'a> {
     pub(super) nodes: Vec<Node>,
     /// The data shards, by ascending number.
     pub(super) rows: Vec<ShardRow>,
-    /// For each node, the rows of the shards that it held when planning began. A shard that has moved since is busy.
+    /// For each node, the rows of the shards that it held when planning began. A shard that has moved since then is
+    /// marked as busy.
     pub(super) held: Vec<Vec<u32>>,
     /// The wanted number of replicas per shard. A shard with fewer gains one.
     pub(super) wanted: usize,
@@ -111,11 +112,11 @@ pub(super) struct Table<'a> {
     pub(super) floor: Option<usize>,
     /// The number of nodes that may hold data, by zone.
     zone_nodes: Vec<u64>,
-    /// Shards are weighed by their statistics, rather than counted.
+    /// True if balancing weighs shards by their statistics, and false if all shards count as equal.
     pub(super) is_weighted: bool,
-    /// True if every shard that the plan needs statistics for, and that can be measured, has them.
+    /// True unless the plan needs statistics and some measurable shard has none.
     pub(super) has_statistics: bool,
-    /// A shard that owns a range lacks a replica, or has one on a node that is down or leaving.
+    /// True if some shard that owns a range lacks a replica, or has one on a node that is down or leaving.
     pub(super) has_pending_repairs: bool,
     /// The number of bytes that the running and planned transfers copy.
     transfer_bytes: u64,
@@ -230,7 +231,8 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// The measured size of a shard, or what a split will copy into it.
+    /// The measured size of a shard or, for the new shard of a split, the number of bytes that the split will copy into
+    /// it.
     fn replica_bytes(&self, number: ShardNumber, shard: &Shard) -> u64 {
         let bytes = match self.state.map().range_of(number) {
             Some(range) => self.input.observed.statistics.get(number, range).map(|known| known.bytes),
@@ -344,14 +346,14 @@ impl<'a> Table<'a> {
         node.receives
             && !self.rows[row].holders.contains(&to)
             && shard.replica_on(node.number).is_none()
-            // A recovering node gets only needed replicas. Otherwise a node that keeps failing would be refilled
-            // repeatedly.
+            // A recovering node gets a replica only if the shard strictly needs one. Otherwise a node that keeps
+            // failing would be refilled repeatedly.
             && (!node.is_recovering || is_needed())
             // A needed repair is attempted even if the node seems to lack the disk space.
             && (node.has_space_for(self.rows[row].bytes) || (shard.arc_start.is_some() && is_needed()))
     }
 
-    /// How many replicas of a shard a zone will have, without the one on `except`.
+    /// How many replicas of a shard a zone will have, not counting the replica on the node `except`.
     pub(super) fn in_zone(&self, row: usize, zone: usize, except: Option<u32>) -> usize {
         let holders = self.rows[row].holders.iter().filter(|holder| Some(**holder) != except);
         holders.filter(|holder| self.nodes[**holder as usize].zone == zone).count()
@@ -433,8 +435,8 @@ impl<'a> Table<'a> {
         self.steps.push(Step::Change(start));
     }
 
-    /// Plans to transfer about `bytes` from a shard, if the target's replicas have the disk space. The model does not
-    /// show the result, so no balancing may follow in this plan.
+    /// Plans to transfer about `bytes` bytes from a shard, if the target's replicas have the disk space. The model does
+    /// not reflect the transfer, so this plan must not contain balancing steps after it.
     pub(super) fn transfer(
         &mut self,
         row: usize,
@@ -547,7 +549,7 @@ fn receives(member: &crate::Member, view: NodeView) -> bool {
     member.state == MemberState::Active && !member.is_down() && view.alive && !view.full
 }
 
-/// A learner of a data shard. A data shard should have one only while a job runs.
+/// A learner of a data shard, if it has one. A data shard should have a learner only while a job runs.
 pub(super) fn leftover(state: &MetaState, shard: ShardNumber) -> Option<ReplicaId> {
     assert!(shard != META_SHARD, "the meta group keeps learners");
     let shard = state.map().shard(shard)?;

@@ -230,7 +230,7 @@ fn job_fails_with_a_reason_if_its_target_node_dies() {
     assert!(matches!(job.kind, JobKind::Change(Change { shard: SHARD, .. })));
 }
 
-/// A replica on a retired node cannot be added, not even in order to remove it.
+/// A replica on a retired node cannot be added, so the rollback cannot add it and remove it again as usual.
 #[test]
 fn job_fails_if_its_target_is_retired_before_the_first_step() {
     let mut scenario = Scenario::begin(3);
@@ -263,7 +263,7 @@ fn stale_shard_report_is_ignored() {
 }
 
 #[test]
-fn a_change_that_would_cost_the_quorum_is_refused() {
+fn replica_change_is_refused_if_the_shard_would_lose_its_quorum() {
     let mut state = formed(3, 1, 3);
     for node in [2, 3] {
         let down = Command::ReportDown { number: NodeNumber(node), expected: Version(0), down_since_ms: 5 };

@@ -24,7 +24,7 @@ fn join_is_idempotent() {
 }
 
 #[test]
-fn the_wrong_cluster_is_refused() {
+fn join_with_the_wrong_cluster_name_or_id_is_refused() {
     let mut state = formed(1, 1, 1);
     let ask = |cluster_name: &str, cluster_id| {
         Command::Join(Join { cluster_name: cluster_name.to_owned(), cluster_id, node: description(2) })
@@ -65,7 +65,7 @@ fn duplicate_name_is_refused_unless_it_replaces_a_wiped_member() {
 }
 
 #[test]
-fn addresses_names_and_versions_are_checked() {
+fn join_with_an_invalid_address_name_or_feature_version_is_refused() {
     let mut state = formed(2, 4, 2);
     let mut node = description(3);
     node.address = description(1).address;
@@ -88,7 +88,7 @@ fn addresses_names_and_versions_are_checked() {
 }
 
 #[test]
-fn stale_version_changes_nothing() {
+fn command_with_a_stale_expected_version_changes_nothing() {
     let mut state = formed(3, 8, 3);
     assert_eq!(set_state(&mut state, 2, MemberState::Draining).map(|_| ()), Ok(()));
     let before = state.encode();
@@ -176,7 +176,7 @@ fn commands_of_a_newer_feature_wait_until_every_member_knows_them() {
 }
 
 #[test]
-fn tokens_refer_to_roles() {
+fn role_must_exist_as_long_as_a_token_refers_to_it() {
     let mut state = formed(1, 1, 1);
     let node = description(1);
     let update = Command::UpdateMember { number: NodeNumber(1), expected: Version(0), node };
@@ -230,7 +230,7 @@ fn the_meta_group_of_a_new_cluster_has_three_voters_at_most() {
     }
 }
 
-/// A replica would stop at an entry that it cannot decode, and again after every restart.
+/// A replica would stop at an entry that it cannot decode, and would stop there again after every restart.
 #[test]
 fn undecodable_command_is_not_proposed() {
     let mut state = formed(3, 8, 3);

@@ -277,7 +277,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn corrupt_snapshot_is_rejected_or_valid(at in any::<prop::sample::Index>(), to in any::<u8>()) {
+    fn corrupt_snapshot_never_decodes_to_an_invalid_state(
+        at in any::<prop::sample::Index>(), to in any::<u8>(),
+    ) {
         let mut bytes = formed(3, 4, 3).encode().to_vec();
         let position = at.index(bytes.len());
         bytes[position] = to;

@@ -20,7 +20,7 @@ fn automatic(shards: u32) -> MetaState {
     MetaState::formed(&record, &place(&candidates, shards, 3))
 }
 
-/// The ring position at which the first `slices` slices have ended and the next one starts.
+/// The ring position directly after the first `slices` slices.
 fn after(slices: u64) -> u64 {
     slices << 58
 }
@@ -54,7 +54,7 @@ fn complete(state: &mut MetaState) {
 }
 
 #[test]
-fn automatic_cluster_starts_with_whole_slices() {
+fn initial_shards_of_an_auto_sharded_cluster_own_whole_slices() {
     assert_eq!(layout(&automatic(3)), [(1, 0), (2, 21), (3, 42)]);
     for shards in 1..=64 {
         let state = automatic(shards);
@@ -68,7 +68,7 @@ fn automatic_cluster_starts_with_whole_slices() {
 }
 
 #[test]
-fn snapshot_of_a_plain_cluster_has_no_new_fields() {
+fn snapshot_omits_transfer_fields_if_no_transfer_has_run() {
     let state = formed(3, 7, 3);
     assert!(state.map().ring().is_plain());
     let snapshot = v1::MetaSnapshot::decode(state.encode()).unwrap();
@@ -77,12 +77,12 @@ fn snapshot_of_a_plain_cluster_has_no_new_fields() {
 }
 
 #[test]
-fn transfers_wait_for_the_feature_version() {
+fn transfer_is_refused_until_the_cluster_enables_resharding() {
     assert!(matches!(merge(&mut formed(3, 4, 3), 1, 2), Err(Refusal::Feature { .. })));
 }
 
 #[test]
-fn split_changes_the_ring_only_at_the_switch() {
+fn split_changes_the_ring_only_when_the_switch_command_is_applied() {
     let mut state = automatic(2);
     assert_eq!(
         split_at(&mut state, 1, after(8), 2),
@@ -99,7 +99,7 @@ fn split_changes_the_ring_only_at_the_switch() {
 }
 
 #[test]
-fn removed_number_is_never_reused() {
+fn number_of_a_removed_shard_is_never_reused() {
     let mut state = automatic(3);
     merge(&mut state, 3, 2).unwrap();
     complete(&mut state);
@@ -112,7 +112,7 @@ fn removed_number_is_never_reused() {
 }
 
 #[test]
-fn split_skips_the_numbers_of_crowded_cores() {
+fn split_skips_shard_numbers_that_map_to_the_fullest_cores() {
     let mut state = automatic(4);
     for number in 1..=3 {
         let expected = state.member(NodeNumber(number)).unwrap().version;
@@ -131,7 +131,7 @@ fn split_skips_the_numbers_of_crowded_cores() {
 }
 
 #[test]
-fn shift_moves_the_end_that_adjoins_the_target() {
+fn boundary_shift_moves_the_end_of_the_range_that_adjoins_the_target() {
     let mut state = automatic(3);
     assert!(shift(&mut state, 1, after(5), 3).is_err());
     for (position, target) in [(30, 1), (35, 3)] {
@@ -142,7 +142,7 @@ fn shift_moves_the_end_that_adjoins_the_target() {
 }
 
 #[test]
-fn shard_takes_part_in_one_transfer() {
+fn shard_takes_part_in_only_one_transfer_at_a_time() {
     let mut state = automatic(3);
     merge(&mut state, 1, 2).unwrap();
     let busy = Err(Refusal::Transferring { shard: ShardNumber(2), job: JobNumber(1) });
@@ -178,7 +178,7 @@ fn removing_an_abandoned_target_cancels_its_replica_change() {
 }
 
 #[test]
-fn switch_overrides_a_cancellation() {
+fn ring_switch_overrides_the_cancellation_of_a_transfer() {
     let (mut state, job) = (automatic(2), JobNumber(1));
     merge(&mut state, 1, 2).unwrap();
     cancel(&mut state, job).unwrap();
@@ -204,7 +204,7 @@ fn slice_is_divided_only_at_client_level_2() {
 }
 
 #[test]
-fn default_position_is_the_slice_boundary_nearest_to_the_middle() {
+fn default_split_position_is_the_slice_boundary_nearest_to_the_middle() {
     let position = |first, end: u64| split_position(HashRange::new(first, end.wrapping_sub(1)).unwrap(), 64);
     assert_eq!(position(0, 0), after(32));
     assert_eq!(position(after(3), after(5)), after(4));
@@ -213,7 +213,7 @@ fn default_position_is_the_slice_boundary_nearest_to_the_middle() {
 }
 
 #[test]
-fn default_neighbour_is_the_narrower_one() {
+fn merge_targets_the_narrower_neighbour_by_default() {
     let plan = |state: &MetaState, shard| {
         Resharding::Merge { shard: ShardNumber(shard), neighbour: None }.plan(state)
     };

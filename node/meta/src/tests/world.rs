@@ -34,7 +34,7 @@ impl Group {
         self.replicas.iter().copied().filter(|replica| replica.role.votes_next()).collect()
     }
 
-    /// Whether a majority of each half is live.
+    /// Whether a majority of the voters is live, in each half of a joint configuration.
     fn has_quorum(&self, live: impl Fn(NodeNumber) -> bool) -> bool {
         let half = |counts: fn(Role) -> bool| {
             let of_half = || self.replicas.iter().filter(|replica| counts(replica.role));
@@ -356,7 +356,8 @@ impl World {
         }
     }
 
-    /// A data shard drops a voter on a healthy, active node only if it has more than the highest factor.
+    /// Checks that a data shard drops a voter on a healthy, active node only if it has more voters than the highest
+    /// replication factor.
     fn check_removal(&self, step: &Step) {
         let Step::Change(start) = step else { return };
         let shard = self.state.map().shard(start.shard).expect("a shard");

@@ -45,7 +45,7 @@ struct Engine {
 #[derive(Clone, Debug)]
 struct Shard {
     number: u32,
-    /// The log time of its next commands.
+    /// The log time of the shard's next commands.
     now_ms: u64,
     machine: Machine,
     engine: Engine,
@@ -101,7 +101,7 @@ fn slice(number: u32) -> HashRange {
     HashRange::of_slice(number, SLICES)
 }
 
-/// Distinct keys of a range.
+/// Returns `COUNT` distinct keys that hash into the range.
 fn keys_in<const COUNT: usize>(range: HashRange) -> [Bytes; COUNT] {
     let mut keys =
         (0..).map(|number| Bytes::from(format!("k{number}"))).filter(|key| range.contains_key(key));
@@ -126,7 +126,7 @@ fn step(operations: Vec<Operation>, step: Step) -> WriteCommand {
         .at_feature(Feature::ClockVersions.version())
 }
 
-/// The two shards of a plain ring.
+/// Two plain shards, each of which owns one of the ring's two slices.
 fn plain_shards() -> [Shard; 2] {
     [1, 2].map(|number| Shard { number, now_ms: NOW_MS, machine: Machine::new(), engine: Engine::default() })
 }
@@ -179,7 +179,7 @@ impl Shard {
         self.apply(&self.command(id, batch.finish(self.imports(), "cursor".into())))
     }
 
-    /// The current state of these keys.
+    /// Builds an import with the current state of these keys.
     fn export(&self, keys: impl IntoIterator<Item = Bytes>) -> ImportBatch {
         let mut batch = ImportBatch::default();
         for key in keys.into_iter().collect::<BTreeSet<_>>() {
@@ -225,7 +225,7 @@ impl Shard {
         batch
     }
 
-    /// The step that examines the next `count` keys; `None` if there are no leftovers.
+    /// The purge step that examines the next `count` keys; `None` if there are no leftovers.
     fn next_purge(&self, count: usize) -> Option<TransferAction> {
         let ownership = self.machine.ownership();
         let leftovers = ownership.leftovers()?;

@@ -21,9 +21,9 @@ enum Event {
     Advance(u32),
     Cancel,
     Purge(usize),
-    /// Applies an earlier write on its key's owner.
+    /// Applies an earlier write again, on the shard that now owns its key.
     Retry(Index),
-    /// Applies an earlier transfer step.
+    /// Applies an earlier transfer step again.
     Replay(Index),
 }
 
@@ -134,7 +134,7 @@ impl World {
         let id = RequestId { session: self.session, ..request(self.writes.len() as u64 + 1) };
         let command = write(id, vec![operation]);
         let Some(outcome) = self.submit(&command) else { return };
-        // Uniting two parts of a slice can close a session. Its client opens another.
+        // Merging two parts of a slice can close a session. Its client then opens another session.
         if outcome == Outcome::SessionUnknown {
             self.session += 1;
             return;
@@ -235,7 +235,9 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, rng_seed: RngSeed::Fixed(49), ..ProptestConfig::default() })]
 
     #[test]
-    fn each_write_applies_once_on_one_owner_and_survives_transfers(events in vec(any_event(), 200..400)) {
+    fn each_write_is_applied_exactly_once_while_ranges_move_between_shards(
+        events in vec(any_event(), 200..400),
+    ) {
         let mut world = World::new();
         for event in events {
             world.handle(event);
@@ -244,7 +246,9 @@ proptest! {
     }
 
     #[test]
-    fn altered_step_never_panics(events in vec(any_event(), 60), byte in any::<Index>(), bits in 1..=255_u8) {
+    fn corrupt_transfer_step_never_causes_a_panic(
+        events in vec(any_event(), 60), byte in any::<Index>(), bits in 1..=255_u8,
+    ) {
         let mut world = World::new();
         events.into_iter().for_each(|event| world.handle(event));
         let mut replicas = plain_shards();

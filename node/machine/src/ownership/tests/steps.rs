@@ -96,7 +96,7 @@ fn anchor_shard_keeps_a_batch_outcome_after_other_keys_move() {
 }
 
 #[test]
-fn one_request_id_in_two_slices_keeps_both_outcomes_after_a_merge() {
+fn merge_keeps_both_outcomes_of_a_request_id_used_in_two_slices() {
     let [mut source, mut target] = plain_shards();
     let ([first], [second]) = (keys_in(slice(1)), keys_in(slice(2)));
     let failing = Operation { condition: Condition::IfVersion(5), ..put(&second) };
@@ -142,7 +142,7 @@ fn abandoned_import_is_purged_before_the_next_transfer() {
 }
 
 #[test]
-fn purge_of_an_owned_key_or_an_earlier_round_is_rejected() {
+fn purge_is_rejected_if_it_names_an_owned_key_or_an_outdated_round() {
     let [mut source, mut target] = plain_shards();
     let (low, high) = halves(slice(1));
     let [key] = keys_in(low);
@@ -171,7 +171,7 @@ fn seal_and_cancel_exclude_each_other() {
 }
 
 #[test]
-fn first_step_is_rejected_after_the_end_of_its_transfer() {
+fn late_offer_or_accept_is_rejected_after_its_transfer_has_ended() {
     let [mut source, mut target] = plain_shards();
     source.must(2, TransferAction::Cancel);
     target.must(2, TransferAction::Abandon);
@@ -213,7 +213,7 @@ fn seal_waits_for_locks_in_the_range_only() {
 }
 
 #[test]
-fn take_over_waits_for_all_imports_and_for_a_freeze() {
+fn take_over_is_rejected_while_imports_are_missing_or_the_target_is_frozen() {
     let [mut source, mut target] = plain_shards();
     begin(1, slice(1), &mut source, &mut target);
     source.must(1, TransferAction::Seal);
@@ -238,7 +238,7 @@ fn version_of_a_deleted_key_is_not_reused_by_a_target_whose_clock_is_behind() {
 }
 
 #[test]
-fn duplicate_and_foreign_imports_change_nothing() {
+fn import_is_rejected_if_it_is_a_duplicate_or_has_a_key_outside_the_range() {
     let [mut source, mut target] = plain_shards();
     let ([key], [own]) = (keys_in(slice(1)), keys_in(slice(2)));
     target.write(put(&own));
@@ -255,7 +255,7 @@ fn duplicate_and_foreign_imports_change_nothing() {
 }
 
 #[test]
-fn journal_names_each_change_in_the_range_until_the_transfer_ends() {
+fn journal_lists_each_change_in_the_offered_range_until_the_transfer_ends() {
     let [mut source, _] = plain_shards();
     let (low, high) = halves(slice(1));
     let ([outside], [key]) = (keys_in(low), keys_in(high));
@@ -274,7 +274,7 @@ fn journal_names_each_change_in_the_range_until_the_transfer_ends() {
 }
 
 #[test]
-fn imports_and_purges_are_not_recorded() {
+fn imports_and_purges_are_not_recorded_in_the_history() {
     let [mut source, mut target] = plain_shards();
     let [key] = keys_in(slice(1));
     source.write(put(&key));
@@ -287,7 +287,7 @@ fn imports_and_purges_are_not_recorded() {
 }
 
 #[test]
-fn overdue_imported_key_expires_only_after_the_take_over() {
+fn imported_key_past_its_deadline_is_swept_only_after_the_take_over() {
     let [mut source, mut target] = plain_shards();
     let [key] = keys_in(slice(1));
     source.write(put_with(&key, Expiry::After { ttl_ms: 100 }));
@@ -304,7 +304,7 @@ fn overdue_imported_key_expires_only_after_the_take_over() {
 }
 
 #[test]
-fn sweep_drops_the_item_of_a_leftover_and_leaves_the_key_to_the_purge() {
+fn sweep_removes_the_queue_item_of_an_unowned_key_but_not_the_key() {
     let [mut source, mut target] = plain_shards();
     let [key] = keys_in(slice(1));
     source.write(put_with(&key, Expiry::After { ttl_ms: 100 }));
@@ -332,7 +332,7 @@ fn reset_ends_a_transfer_and_purges_what_the_shard_does_not_own() {
 }
 
 #[test]
-fn imported_values_are_found_like_those_of_puts_and_a_purge_stores_none() {
+fn import_command_stores_values_but_purge_command_does_not() {
     let [mut source, mut target] = plain_shards();
     let keys: [Bytes; 2] = keys_in(slice(1));
     keys.iter().for_each(|key| drop(source.write(put(key))));

@@ -278,7 +278,7 @@ proptest! {
     /// Whichever nodes are wiped, there are never two clusters as long as one data directory survives. A wiped node
     /// never takes part in a cluster that was formed before the wipe.
     #[test]
-    fn wiped_nodes_never_make_a_second_cluster(
+    fn wiped_nodes_never_form_a_second_cluster(
         count in 2..5usize,
         events in prop::collection::vec(any_event(true), 0..600),
     ) {
@@ -294,7 +294,7 @@ proptest! {
 }
 
 #[test]
-fn a_single_node_forms_at_once() {
+fn single_node_forms_a_cluster_immediately() {
     for peers in [Vec::new(), vec![address(0)]] {
         let mut alone =
             Forming::new(FormingOptions { initial_peers: peers, ..options(0, 1) }, identity(0, 0), None)
@@ -461,7 +461,7 @@ fn auto_shards_with(cores: [u32; 3]) -> Option<u32> {
 }
 
 #[test]
-fn automatic_cluster_has_one_shard_per_core_and_at_most_one_per_slice() {
+fn auto_sharded_cluster_starts_with_one_shard_per_core_up_to_the_slice_count() {
     assert_eq!(auto_shards_with([1, 2, 8]), Some(11));
     assert_eq!(auto_shards_with([32, 32, u32::MAX]), Some(64));
 }

@@ -1,4 +1,4 @@
-//! The floating replication factor.
+//! Tests of the floating replication factor.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ struct Floating {
 }
 
 impl Floating {
-    /// A settled cluster whose factor floats between 3 and `ceiling`.
+    /// A cluster on which the planner has converged, and whose replication factor floats between 3 and `ceiling`.
     fn new(nodes: u32, ceiling: u64) -> Self {
         let mut cluster = Cluster::new(nodes, SHARDS, 3);
         raise_feature(&mut cluster.state);
@@ -49,7 +49,7 @@ impl Floating {
         steps
     }
 
-    /// The numbers of voters that data shards have.
+    /// The distinct voter counts of the data shards.
     fn factors(&self) -> Vec<usize> {
         let counts = self.cluster.state.map().shards().skip(1).map(|(_, shard)| shard.voters().count());
         counts.collect::<BTreeSet<_>>().into_iter().collect()
@@ -69,7 +69,7 @@ impl Floating {
 }
 
 #[test]
-fn the_factor_and_the_meta_voters_follow_a_growing_cluster() {
+fn replication_factor_and_meta_voter_count_rise_as_the_cluster_grows() {
     let mut floating = Floating::new(3, 5);
     for (node, factor) in [(4, 3), (5, 5), (6, 5)] {
         floating.cluster.join(node, "", 1);
@@ -80,7 +80,7 @@ fn the_factor_and_the_meta_voters_follow_a_growing_cluster() {
 }
 
 #[test]
-fn two_lost_replicas_of_five_are_dropped_and_one_is_kept() {
+fn factor_shrinks_from_five_to_three_only_after_two_nodes_are_lost() {
     let mut floating = Floating::new(5, 5);
     floating.kill(&[1]);
     floating.pass_minutes(20);
@@ -105,7 +105,7 @@ fn a_lost_replica_is_replaced_rather_than_dropped() {
 }
 
 #[test]
-fn a_fixed_factor_drops_nothing() {
+fn lost_replicas_are_not_dropped_if_the_replication_factor_is_fixed() {
     let mut floating = Floating::new(5, 5);
     floating.cluster.set(Setting::ReplicationFactorMin, 0);
     floating.kill(&[1, 2]);
@@ -126,7 +126,7 @@ fn the_factor_grows_again_after_ten_healthy_minutes() {
 }
 
 #[test]
-fn more_replicas_never_put_a_majority_into_one_zone() {
+fn raising_the_factor_never_puts_a_majority_of_replicas_into_one_zone() {
     for (zones, factor) in [(["a", "b", "c", "c", "c"], 3), (["a", "b", "b", "c", "c"], 5)] {
         let mut floating = Floating::new(5, 3);
         (1..).zip(zones).for_each(|(node, zone)| floating.cluster.describe(node, zone, 1));
@@ -166,7 +166,7 @@ fn no_live_replica_is_dropped_when_nodes_restart_late() {
 }
 
 #[test]
-fn a_third_failure_stops_the_shrinking() {
+fn factor_stops_shrinking_while_a_third_failure_breaks_the_quorum() {
     let mut floating = Floating::new(5, 5);
     floating.kill(&[1, 2]);
     floating.cluster.now_ms += 6 * MINUTE_MS;
@@ -203,7 +203,7 @@ fn flapping_nodes_cause_bounded_copying() {
 }
 
 #[test]
-fn the_target_stays_at_five_while_shards_have_three_replicas() {
+fn target_factor_stays_at_five_after_node_failures_shrink_shards_to_three() {
     let mut floating = Floating::new(5, 5);
     floating.kill(&[1, 2]);
     floating.pass_minutes(6);
@@ -211,7 +211,7 @@ fn the_target_stays_at_five_while_shards_have_three_replicas() {
 }
 
 #[test]
-fn each_change_of_the_factor_is_described() {
+fn each_step_that_changes_the_replication_factor_has_a_description() {
     let mut floating = Floating::new(5, 5);
     floating.kill(&[1, 2]);
     floating.cluster.now_ms += 6 * MINUTE_MS;
@@ -235,7 +235,7 @@ fn each_change_of_the_factor_is_described() {
 }
 
 #[test]
-fn a_new_shard_gets_as_many_replicas_as_the_one_that_splits() {
+fn new_shard_of_a_split_gets_as_many_replicas_as_its_source() {
     let mut floating = Floating::new(5, 5);
     set_state(&mut floating.cluster.state, 5, MemberState::Draining).unwrap();
     floating.cluster.set(Setting::ClientLevelMin, 2);

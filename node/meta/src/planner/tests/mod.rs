@@ -18,7 +18,7 @@ use crate::{
 const MINUTE_MS: u64 = 60_000;
 
 #[test]
-fn a_new_node_takes_its_share_and_nothing_else_moves() {
+fn adding_a_node_moves_only_the_replicas_that_it_receives() {
     for (nodes, shards) in [(3, 64), (3, 300), (5, 256), (9, 500), (19, 400)] {
         let mut cluster = Cluster::new(nodes, shards, 3);
         cluster.settle();
@@ -48,7 +48,7 @@ fn share_is_proportional_to_weight() {
 }
 
 #[test]
-fn a_cluster_of_one_grows_to_three_and_replicates() {
+fn shards_gain_replicas_when_a_cluster_grows_from_one_node_to_three() {
     let mut cluster = Cluster::new(1, 32, 3);
     assert!(cluster.settle().findings.contains(&Finding::TooFewNodes { nodes: 1, wanted: 3 }));
     cluster.join(2, "", 1);
@@ -66,7 +66,7 @@ fn a_cluster_of_one_grows_to_three_and_replicates() {
 }
 
 #[test]
-fn late_node_after_a_full_outage_is_not_replaced_at_once() {
+fn node_that_restarts_late_after_a_full_outage_is_not_replaced_immediately() {
     let mut cluster = Cluster::new(5, 64, 3);
     cluster.settle();
     cluster.kill(2);
@@ -195,7 +195,7 @@ fn decommissioned_meta_voter_is_removed() {
 }
 
 #[test]
-fn wiped_node_replaces_its_old_identity() {
+fn wiped_node_rejoins_as_a_replacement_for_its_old_member() {
     let mut cluster = Cluster::new(3, 40, 3);
     cluster.settle();
     let mut wiped = description(2);
@@ -227,7 +227,8 @@ fn replicas_are_spread_over_zones() {
     }
     cluster.settle();
     cluster.check_even(3);
-    // With only two zones, the replicas are spread as evenly as possible. They spread again once there is a third.
+    // With only two zones, the replicas are spread as evenly as possible. They spread over three zones again once there
+    // is a third.
     for number in [3, 6, 9] {
         cluster.describe(number, "b", 1);
     }
@@ -343,9 +344,9 @@ fn leaderships_spread_over_cores() {
     assert!(led.iter().all(|led| led.abs_diff(32) <= 2), "{led:?}");
 }
 
-/// With more cores than a node holds shards, most of its cores own none of them.
+/// If a node has more cores than shards, most of its cores own no shard.
 #[test]
-fn cores_without_a_shard_are_counted_as_leading_none() {
+fn core_balancing_counts_zero_leaderships_for_a_core_without_shards() {
     let mut improved = 0;
     for (shards, cores) in (2..12).flat_map(|shards| [(shards, 3), (shards, 8), (shards, 40)]) {
         let mut cluster = Cluster::new(5, shards, 3);
@@ -400,7 +401,7 @@ fn planning_work_is_proportional_to_the_repairs() {
     cluster.join(nodes + 1, "", 1);
     let settled = cluster.plan();
     assert!(!settled.steps.is_empty());
-    // The node's share is 148 replicas. Repairing each examines all nodes and a few shards.
+    // The node's share is 148 replicas. The repair of each replica examines all nodes and a few shards.
     cluster.settle();
     cluster.kill(1);
     cluster.now_ms += 6 * MINUTE_MS;
@@ -478,7 +479,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn shares_are_within_a_tenth(
+    fn replica_count_of_each_node_converges_to_within_ten_percent_of_its_share(
         weights in prop::collection::vec(1..5u32, 4..14), zones in 1..6usize, factor in 1..5u32, shards in 200..400u32,
     ) {
         let mut cluster = Cluster::new(weights.len() as u32, shards, factor);

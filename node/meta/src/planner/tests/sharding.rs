@@ -30,7 +30,7 @@ struct Model {
     /// The size of the data that is spread evenly over the ring.
     bytes: u64,
     load: u64,
-    /// Single keys, by position: their bytes and their load.
+    /// The size in bytes and the load of individual keys, keyed by ring position.
     keys: BTreeMap<u64, (u64, u64)>,
     /// The causes of the transfers since the last `settle` began.
     causes: Vec<TransferCause>,
@@ -61,7 +61,7 @@ impl Model {
             .unwrap();
     }
 
-    /// Adds or decommissions nodes, and settles.
+    /// Adds or decommissions nodes until there are `nodes`, and runs the planner until it converges.
     fn resize(&mut self, nodes: usize) {
         let members: Vec<u32> = self.cluster.state.members().map(|member| member.number.0).collect();
         for node in members.iter().skip(nodes) {
@@ -182,7 +182,8 @@ impl Model {
         sums
     }
 
-    /// Every node is within 10 % of its share of the data, and within one of its share of the leaderships.
+    /// Checks that every node is within 10% of its share of the data, and within one leadership of its share of the
+    /// leaderships.
     fn check_balance(&self) {
         let nodes = self.cluster.state.members().count() as u64;
         let sums = self.by_node();
@@ -206,7 +207,7 @@ impl Model {
 }
 
 #[test]
-fn the_shard_count_follows_the_cores_from_one_node_to_five_and_back() {
+fn shard_count_tracks_the_core_count_as_the_cluster_grows_and_shrinks() {
     let mut model = Model::new(1, 2);
     (model.bytes, model.load) = (GIB / 4, 1_000);
     assert_eq!(model.shards(), 2);
@@ -233,7 +234,7 @@ fn merges_leave_a_shard_on_each_core() {
 }
 
 #[test]
-fn a_cluster_grows_to_fifty_nodes_and_shrinks_within_a_tenth() {
+fn data_stays_balanced_as_a_cluster_grows_to_fifty_nodes_and_shrinks_again() {
     let mut model = Model::new(3, 1);
     model.cluster.set(Setting::ClientLevelMin, 2);
     model.bytes = GIB / 2;
@@ -258,7 +259,7 @@ fn adding_nodes_one_by_one_keeps_the_balance() {
 }
 
 #[test]
-fn large_shards_split_and_merge_only_far_below_the_limit() {
+fn shards_split_above_the_size_limit_and_merge_only_far_below_it() {
     let mut model = Model::new(3, 1);
     model.bytes = 40 * GIB;
     model.settle();
@@ -274,7 +275,7 @@ fn large_shards_split_and_merge_only_far_below_the_limit() {
 }
 
 #[test]
-fn a_split_inside_a_slice_waits_for_the_client_level() {
+fn split_inside_a_slice_waits_until_the_minimum_client_level_is_2() {
     let mut model = Model::new(3, 1);
     model.bytes = 400 * GIB;
     model.settle();
@@ -305,7 +306,7 @@ fn with_hot_keys(keys: u64, load: u64) -> Model {
 }
 
 #[test]
-fn shard_splits_after_a_minute_of_divisible_load() {
+fn shard_splits_after_a_minute_of_high_load_on_many_keys() {
     let mut model = with_hot_keys(30, 1_000);
     model.causes.clear();
     (0..6).for_each(|_| drop(model.tick()));
@@ -363,14 +364,14 @@ fn with_one_idle_core(divisor: u64) -> Model {
 }
 
 #[test]
-fn a_shard_that_cannot_split_leaves_the_idle_core_to_another() {
+fn idle_core_is_used_for_another_split_if_the_busiest_shard_cannot_split() {
     let model = with_one_idle_core(1_000);
     assert_eq!(model.findings.iter().filter_map(Finding::waiting_shard).count(), 1);
     assert_eq!(model.count(TransferCause::Load), 1);
 }
 
 #[test]
-fn a_running_split_uses_the_idle_core() {
+fn second_split_does_not_start_while_a_running_split_needs_the_only_idle_core() {
     let mut model = with_one_idle_core(1);
     model.cluster.settle();
     model.measure();
