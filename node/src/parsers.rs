@@ -15,7 +15,7 @@ use krita_node_meta::replicated::MetaMachine;
 use crate::peers::log_memory::LogMemory;
 use crate::storage::ownership::Ownership;
 
-/// Decodes the Raft messages in the body of a burst. Returns none if the body is malformed.
+/// Decodes the Raft messages in the body of a burst. Returns an empty list if the body is malformed.
 ///
 /// # Panics
 /// If the messages change when they are encoded and decoded again.

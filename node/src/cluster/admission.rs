@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_must_match_the_handshake_and_the_clock() {
+    fn join_is_rejected_for_a_wrong_identity_or_a_skewed_clock() {
         assert!(validate(&join(9, NOW_MS + 29_000), &sender(9), NOW_MS).is_ok());
         let late = validate(&join(9, NOW_MS - 31_000), &sender(9), NOW_MS).expect_err("its clock is off");
         assert!(late.contains("31000 ms"), "{late}");

@@ -97,7 +97,7 @@ impl<R: Runtime> Compactor<R> {
                     return;
                 }
                 match compact_shard(&checkpoints, &store, shard).await {
-                    // A replica that has moved to another node takes no space here.
+                    // An unknown shard is not an error: its replica has moved to another node, and takes no space here.
                     Ok(()) | Err(LogError::UnknownShard(_)) => has_compacted = true,
                     Err(error) => fail(format!("cannot compact shard {}: {error}", shard.0)),
                 }

@@ -41,7 +41,7 @@ mod tests {
 
     /// After a restart, a node may see an old feature version again while it replays the log of shard 0.
     #[test]
-    fn mark_rises_with_the_feature_version_and_never_falls() {
+    fn directory_mark_rises_with_the_feature_version_and_never_falls() {
         let simulation = Simulation::new(1, SimulationOptions::default());
         simulation.block_on(simulation.add_host("node1"), async |runtime| {
             let directory = Path::new("/data");

@@ -30,7 +30,7 @@ const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// After this time, a single-node cluster is assumed to be intended.
 const PROBATION: Duration = Duration::from_secs(600);
 
-/// Holds the wall-clock time of the formation, so that the probation continues after a restart.
+/// The file that holds the wall-clock time of the formation, so that the probation continues after a restart.
 const FOUNDED_FILE: &str = "founded-ms";
 const FOUNDED_BYTES_MAX: usize = 64;
 
@@ -85,7 +85,7 @@ impl<R: Runtime> DuplicateDetector<R> {
         });
     }
 
-    /// Called when an empty node starts to form a cluster.
+    /// Starts the probation period. Called when an empty node starts to form a cluster.
     pub(super) fn start_probation(&self) {
         self.probation_until.set(Some(self.runtime.now() + PROBATION));
     }

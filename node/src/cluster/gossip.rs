@@ -71,7 +71,7 @@ struct Active<R: Runtime> {
     /// This node's identity, for handshakes.
     identity: v1::NodeIdentity,
     started_at: Instant,
-    /// By node: its state and boot ID, and when either last changed.
+    /// Each node's state and boot ID, and when either last changed.
     changes: BTreeMap<GossipUuid, (State, u64, Instant)>,
     /// The view must be published immediately.
     is_view_outdated: bool,
@@ -166,8 +166,8 @@ impl<R: Runtime> GossipService<R> {
         self.flush();
     }
 
-    /// Updates the seeds after a membership change. A restarted node may know none of the remaining members, and they
-    /// do not search for a node that has left.
+    /// Updates the seeds after a membership change. Otherwise a restarted node might know none of the remaining
+    /// members, which do not search for a node that has announced its shutdown.
     pub(crate) fn follow_members(&self, cluster: &Cluster) {
         self.with_active(|active| {
             let seeds = seeds(self.node.config(), cluster);
@@ -332,7 +332,8 @@ impl<R: Runtime> Active<R> {
         let mut nodes = BTreeMap::new();
         let mut changes = BTreeMap::new();
         for member in self.gossip.members() {
-            // A new incarnation alone is a refutation, not a restart, so the boot ID is compared instead.
+            // Compare the boot ID, not the incarnation: a node also raises its incarnation to refute a suspicion,
+            // without restarting.
             let (state, boot_id) = (member.state, member.profile.boot_id);
             let changed_at = match self.changes.get(&member.uuid) {
                 Some(known) if (known.0, known.1) == (state, boot_id) => known.2,

@@ -90,7 +90,8 @@ impl<R: Runtime, H: ShardRequests> ShardGroups<R, H> {
 fn unchanged_groups(state: &MetaState, node: NodeNumber) -> impl Iterator<Item = ReplicaId> + '_ {
     state.transfers().filter_map(move |(_, transfer)| {
         let target = state.map().shard(transfer.target)?;
-        // A shard that has a hash range is not new: it has already served, and may be the target of a later transfer.
+        // A shard that has a hash range is not new: it has already served, although it may now be the target of another
+        // transfer.
         let is_new = target.configuration_index == 0 && target.arc_start.is_none();
         (is_new && target.first_node == Some(node)).then(|| replica_id(transfer.target, node, 0))
     })

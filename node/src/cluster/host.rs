@@ -77,7 +77,7 @@ pub(crate) trait CoreRequests {
     async fn query_core<M: prost::Message + Default>(&self, core: CoreId, request: NodeRequest) -> Option<M>;
 }
 
-/// Takes over when the bootstrap is complete.
+/// Starts the node's service once the bootstrap is complete.
 pub(crate) trait Startup {
     /// Opens the logs of core 0 and starts its tasks.
     fn start_serving(&self, serve: Arc<Serve>);
@@ -94,6 +94,6 @@ pub(crate) trait MembershipFollower {
 
 /// Writes checkpoints outside their schedule.
 pub(crate) trait Checkpoints<R: Runtime> {
-    /// Checkpoints a shard unless nothing has changed, after any checkpoint that is in progress.
+    /// Waits for any checkpoint in progress, and then checkpoints the shard if it has changed.
     async fn checkpoint_now(&self, store: &Store<R>, shard: ShardId) -> Result<(), LogError>;
 }

@@ -75,7 +75,7 @@ impl<R: Runtime> JoinClient<R> {
         let request = v1::Join {
             join: Some(v1::MetaJoin {
                 cluster_name: self.cluster_name.clone(),
-                // A member of one cluster never joins another.
+                // Send the cluster ID, so that a member of one cluster never joins another.
                 cluster_id: self.cluster_id().unwrap_or_default(),
                 node: Some(node_to_wire(&self.description)),
             }),

@@ -17,7 +17,7 @@ const CHECKSUM_BYTES: usize = 4;
 /// The numbers and addresses of the other members.
 type Members = Vec<(u32, String)>;
 
-/// Writes the file whenever the members have changed and are not just the founders.
+/// Rewrites the file whenever the members change, unless the members are exactly the founders.
 #[derive(Default)]
 pub(super) struct MemberCache {
     /// The members at the previous update.

@@ -86,7 +86,7 @@ impl<R: Runtime> MetaService<R> {
         Ok(reply)
     }
 
-    /// Executes a change, which is committed and applied on return.
+    /// Executes a change, and returns once it is committed and applied.
     pub(crate) async fn change(
         &self,
         host: &(impl MetaGroup + ShardRequests),
@@ -129,7 +129,8 @@ impl<R: Runtime> MetaService<R> {
             let (_, state) = group
                 .leader_state()
                 .ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
-            // If the cluster name is wrong, the command's own refusal is the useful error.
+            // Skip these checks if the cluster name is wrong, because the command's own rejection is then the more
+            // useful error.
             if let MetaChange::Join(join) = change
                 && join.cluster_name == state.cluster_name()
             {
@@ -137,7 +138,8 @@ impl<R: Runtime> MetaService<R> {
                 check_no_quorum_loss(&state, &join.node)?;
             }
             let Some(command) = change.command(&state, self.clock.now_ms())? else {
-                // A new or deposed leader may have a stale state, in which a revoke finds nothing to remove.
+                // Confirm the state first. A new or deposed leader may have a stale one, in which a revocation would
+                // find nothing to remove.
                 if !is_confirmed {
                     group.read_barrier(self.runtime.now() + BARRIER_TIMEOUT).await?;
                     is_confirmed = true;
@@ -298,7 +300,7 @@ fn check_no_live_duplicate(state: &MetaState, node: &NodeDescription, view: &Vie
 }
 
 /// Rejects a wiped node if retiring its old identity, which is permanent, would cost a shard its quorum. The old disk
-/// may only be unmounted, so it must stay usable until an operator confirms the loss.
+/// might just be unmounted, so it must stay usable until an operator confirms the loss.
 fn check_no_quorum_loss(state: &MetaState, node: &NodeDescription) -> Result<(), Failure> {
     let is_itself = |number: NodeNumber| {
         state.member(number).is_none_or(|member| member.node.node_uuid == node.node_uuid)

@@ -41,7 +41,8 @@ impl<R: Runtime> Promises<R> {
         }
     }
 
-    /// Returns the longest timeout of this run and earlier ones, once it is durable. Must precede the first promise.
+    /// Persists and returns the longest election timeout of this process and earlier ones. Must complete before the
+    /// node makes its first promise.
     pub(super) async fn recover(&self) -> Result<Duration, NodeFailure> {
         let configured = self.running.config().election_timeout;
         self.longest.set(configured.max(self.longest.get()));
@@ -66,13 +67,14 @@ impl<R: Runtime> Promises<R> {
         Ok(())
     }
 
-    /// Waits until the promises of earlier runs have expired, then lowers the stored timeout to that of this run.
+    /// Waits until the promises of earlier processes have expired, then lowers the stored timeout to that of this
+    /// process.
     pub(crate) async fn expire_earlier(self: Rc<Self>) {
         self.runtime.sleep(self.running.promised()).await;
         let mut persisted = self.persisted.lock().await;
         let longest = self.longest.get();
         if persisted.is_some_and(|stored| longest < stored) {
-            // A write that fails may still have taken effect.
+            // Lower the bound first, because a write that fails may still have taken effect.
             *persisted = Some(longest);
             if self.write(longest).await.is_err() {
                 tracing::warn!(

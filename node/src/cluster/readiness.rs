@@ -52,7 +52,7 @@ fn decide(cores: &[CoreReport]) -> Readiness {
     } else if electing > 0 {
         Readiness::Electing { shards: electing }
     } else if 2 * available <= total {
-        // Keys are placed by hash, so most shards means most keys.
+        // Keys are placed by hash, so the share of available shards is also the share of available keys.
         Readiness::Unavailable { available, total }
     } else if cores.iter().any(|core| core.is_initializing) {
         Readiness::Initializing
@@ -61,8 +61,8 @@ fn decide(cores: &[CoreReport]) -> Readiness {
     }
 }
 
-/// Whether a new cluster has yet to raise its feature version. `supported` has the highest version of each member, as
-/// far as it is known.
+/// Whether a new cluster has yet to raise its feature version. `supported` yields the highest version that each member
+/// supports, as far as it is known.
 ///
 /// A cluster starts at the lowest version and raises it in one step, once all members have registered. A later raise is
 /// part of an upgrade, during which nodes must stay ready. Nodes must also stay ready if a member supports only the
@@ -159,7 +159,8 @@ impl<R: Runtime> ReadinessCheck<R> {
         // Use gossip, because the cluster's state cannot distinguish an unregistered member from one that supports only
         // the lowest version.
         let view = self.meta.gossip_view();
-        // A member that is down cannot register, and the others serve everything but transactions without it.
+        // Do not wait for a member that is down. It cannot register, and without it the others can still serve all
+        // requests except transactions.
         let is_down = |node| view.standing(node).is_some_and(|standing| standing.down_since().is_some());
         if self.meta.feature() > FEATURE_MIN
             || serving.cluster.others().any(|member| is_down(member.node_uuid))
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn ready_while_most_shards_of_all_cores_are_available() {
+    fn node_is_ready_while_most_of_its_shards_are_available() {
         assert_eq!(decide(&[core(32, 32), core(32, 32)]), Readiness::Ready);
         assert_eq!(decide(&[core(30, 32), core(3, 32)]), Readiness::Ready);
         assert_eq!(decide(&[core(1, 1), core(0, 0)]), Readiness::Ready);
@@ -203,23 +204,23 @@ mod tests {
     }
 
     #[test]
-    fn not_ready_until_every_core_runs() {
+    fn node_is_not_ready_until_every_core_runs() {
         assert_eq!(decide(&[core(32, 32), CoreReport::default()]), Readiness::NotRunning);
     }
 
     #[test]
-    fn not_ready_during_replay() {
+    fn node_is_not_ready_during_log_replay() {
         let replaying = CoreReport { replaying: 1, ..core(32, 32) };
         assert_eq!(decide(&[core(32, 32), replaying]), Readiness::Replaying { shards: 1 });
     }
 
     #[test]
-    fn not_ready_during_the_first_elections() {
+    fn node_is_not_ready_during_the_first_elections() {
         assert_eq!(decide(&[CoreReport { electing: 1, ..core(31, 32) }]), Readiness::Electing { shards: 1 });
     }
 
     #[test]
-    fn not_ready_until_a_new_cluster_accepts_transactions() {
+    fn node_is_not_ready_until_a_new_cluster_accepts_transactions() {
         let initializing = CoreReport { is_initializing: true, ..core(32, 32) };
         assert_eq!(decide(&[core(32, 32), initializing]), Readiness::Initializing);
     }

@@ -20,11 +20,11 @@ use crate::cluster::host::CoreRequests;
 use crate::cluster::status::StatusReporter;
 use crate::context::{Handles, LogClock, ReplicaSet};
 
-/// One hour. An interval takes at most 1.4 KB.
+/// The number of intervals in one hour. An interval takes at most 1.4 KB.
 const INTERVALS_MAX: usize = (3_600_000 / INTERVAL_MS) as usize;
 
-/// The tolerance for an interval's end. The log clock may be adjusted during a sleep, so an interval that would end
-/// this soon has just been recorded.
+/// The tolerance for an interval's end. The log clock may be adjusted during a sleep, so the task can wake early. An
+/// interval that ends within this time counts as already recorded.
 const EARLY_MS_MAX: u64 = 500;
 
 pub(crate) struct RecentMetrics<R: Runtime> {
@@ -65,7 +65,7 @@ impl<R: Runtime> RecentMetrics<R> {
             let now_ms = self.clock.now_ms();
             let end_ms = (now_ms + EARLY_MS_MAX).next_multiple_of(INTERVAL_MS);
             self.runtime.sleep(Duration::from_millis(end_ms - now_ms)).await;
-            // Later than planned if the process was paused, or the clock has jumped.
+            // The interval ends later than planned if the process was paused, or the clock has jumped.
             let at_ms = end_ms.max(self.clock.now_ms() / INTERVAL_MS * INTERVAL_MS);
             self.store(self.collect(&cores, at_ms).await);
         }
@@ -75,7 +75,8 @@ impl<R: Runtime> RecentMetrics<R> {
     pub(crate) fn end_interval(&self) -> MetricsInterval {
         let now = self.runtime.now();
         let period_ms = self.ended_at.get().map_or(INTERVAL_MS, |at| now.since(at).as_millis() as u64);
-        // After a stall, this core finds several requests in its queue. Rates over so short a time would be noise.
+        // After a stall, this core finds several requests in its queue. Report nothing for the extra ones, because
+        // rates over such a short time would be noise.
         if period_ms < EARLY_MS_MAX {
             return MetricsInterval::default();
         }

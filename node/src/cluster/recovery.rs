@@ -59,7 +59,8 @@ impl<R: Runtime> ShardRecovery<R> {
     ) -> Result<v1::ShardView, Failure> {
         let closed = || Failure::unavailable("the shard is no longer open on this node");
         let state = self.replicas.cluster().ok_or_else(closed)?.state.clone();
-        // Gossip is slow to declare a node dead when no other node can confirm it, so the connections decide.
+        // Check the connections instead of gossip, which is slow to declare a node dead when no other node can confirm
+        // it.
         let now = self.runtime.now();
         if let Some(up) = recovery.lost_nodes.iter().find(|node| is_in_contact(&self.peers, **node, now)) {
             return Err(Failure::invalid(format!("cannot declare node {up} lost: it is still up")));

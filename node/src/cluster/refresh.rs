@@ -88,7 +88,7 @@ impl<R: Runtime, H: MembershipFollower> MembershipRefresher<R, H> {
         self.lifecycle.is_ending() || self.lifecycle.is_stopping() || self.host.is_node_removed()
     }
 
-    /// Whether shard 0 has a leader, and the local metadata lists this node. True until the core serves.
+    /// Whether shard 0 has a leader, and the local metadata lists this node. Always true before the core serves.
     fn is_up_to_date(&self) -> bool {
         let guard = self.replicas.serving();
         let Some(serving) = guard.as_ref() else { return true };
@@ -98,7 +98,7 @@ impl<R: Runtime, H: MembershipFollower> MembershipRefresher<R, H> {
             && replica.is_some_and(|replica| replica.is_leader() || replica.group().leader_node().is_some())
     }
 
-    /// Adopts the cached metadata, then that of one node after the other until `is_done`.
+    /// Adopts the cached metadata, and then fetches the metadata from each node in turn until `is_done` returns true.
     async fn refresh(&self, is_done: impl Fn() -> bool) {
         if let Some(state) = member_cache::load(&self.runtime, &self.node.config().data_directory).await {
             self.adopt(&state);

@@ -89,7 +89,8 @@ impl<R: Runtime> Scraper<R> {
         self.last_samples.borrow_mut().merge(samples);
     }
 
-    /// Sums the cores' responses, with the last sample for each that is missing, and shares them with the other cores.
+    /// Sums the cores' samples, and shares them with the other cores. For a core that did not respond, it uses that
+    /// core's last sample.
     fn sum_cores(&self, responses: Vec<Option<CoreSample>>) -> CoreSample {
         let (mut total, mut last_samples) = (CoreSample::default(), self.last_samples.borrow_mut());
         for (core, response) in responses.into_iter().enumerate() {
@@ -396,7 +397,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_proc_files() {
+    fn cpu_time_and_memory_are_parsed_from_proc_files() {
         let stat = b"7 (a) b) S 1 2 3 4 5 6 7 8 9 10 500 25 0 0 20";
         assert_eq!(cpu_seconds(stat), Some(5.25));
         assert_eq!(cpu_seconds(b"7 (short) S"), None);

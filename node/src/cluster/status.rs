@@ -240,7 +240,7 @@ impl<R: Runtime> StatusReporter<R> {
         reply
     }
 
-    /// How long this core's replica of shard 0 has been without a leader. `None`: it has had none yet.
+    /// How long this core's replica of shard 0 has been without a leader; `None` if it has never had one.
     fn metadata_age(&self) -> Option<Duration> {
         let now = self.runtime.now();
         self.replicas.inspect(META_SHARD, |replica| match replica.group().is_led(now) {

@@ -61,7 +61,7 @@ impl<R: Runtime, H: CoreRequests> StatusLogger<R, H> {
                     tracing::info!("{node} serves on {address}{hint}");
                 }
             } else if repeats == 0 {
-                // Every start passes through such states, so warn only if the state persists.
+                // Every start passes through states with problems, so warn only if the state persists.
                 tracing::info!(problems = ?status.problems, "{}", status.state);
             } else if repeats % WARN_EVERY_SAMPLES == 0 {
                 tracing::warn!(problems = ?status.problems, "{}", status.state);

@@ -32,8 +32,8 @@ pub(super) async fn advance(host: &(impl MetaGroup + ShardRequests), floor: u64)
     }
 }
 
-/// Checks the feature version. Fails with a retryable error if it is about to rise, and with a permanent error if a
-/// node prevents that.
+/// Checks that the feature version allows advancing the clocks. Fails with a retryable error if the version is about to
+/// rise, and with a permanent error if a node prevents the rise.
 fn check_feature(state: &MetaState) -> Result<(), Failure> {
     let needed = Feature::ClockVersions.version();
     if state.feature().0 >= needed {
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_cluster_is_retried_until_its_feature_version_has_risen() {
+    fn error_is_retryable_until_a_new_cluster_raises_its_feature_version() {
         let mut state = formed(1, 1, 1);
         assert_eq!(code(&state), Err(ErrorCode::NotReady));
         raise_feature(&mut state);
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_holds_the_feature_version_back_is_a_permanent_error() {
+    fn error_is_permanent_if_a_node_prevents_raising_the_feature_version() {
         let mut state = formed(1, 1, 1);
         let node = NodeDescription { feature_max: Feature::ClockVersions.version() - 1, ..description(1) };
         apply(&mut state, &Command::UpdateMember { number: NodeNumber(1), expected: Version(0), node })

@@ -14,7 +14,8 @@ const PROBLEMS_MAX: usize = 8;
 pub(crate) struct ManualCompaction {
     state: State,
     waiting: BTreeSet<ShardId>,
-    /// `shards_done + waiting.len() <= shards_total`; the difference is the shard in progress.
+    /// The number of shards to compact. `shards_done + waiting.len() <= shards_total`; the difference is the shard in
+    /// progress.
     shards_total: u32,
     shards_done: u32,
     before: DiskUsage,

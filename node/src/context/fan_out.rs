@@ -32,7 +32,7 @@ pub(crate) trait Topology {
     fn core_of(&self, node: u32, shard: ShardNumber) -> u16;
 }
 
-/// By shard: the node to which the next request goes.
+/// For each shard, the node to which the next request goes.
 #[derive(Default)]
 pub(crate) struct LeaderCache(RefCell<BTreeMap<ShardNumber, u32>>);
 
@@ -43,7 +43,7 @@ pub(crate) struct Destination {
     pub(crate) shard: ShardNumber,
 }
 
-/// The shards of one request, which one core of the node owns.
+/// The shards of one request. One core of the destination node owns all of them.
 pub(crate) struct Batch<P> {
     pub(crate) node: u32,
     /// The request's part for each shard; 1 to [`BATCH_SHARDS_MAX`] of them.
@@ -86,7 +86,7 @@ impl LeaderCache {
         Destination { node: *self.0.borrow_mut().entry(shard).or_insert_with(preferred), shard }
     }
 
-    /// Picks the leader that the failure names, or else the next voter.
+    /// Updates the shard's cached leader to the node that the failure names, or else to the next voter.
     pub(crate) fn on_failure(&self, topology: &impl Topology, failed: Destination, failure: &Failure) {
         let Destination { node, shard } = failed;
         // Another request may have found the leader meanwhile.
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_rotate_through_the_voters() {
+    fn leader_cache_tries_the_next_voter_after_each_failure() {
         let cache = LeaderCache::default();
         let tried = [(); 4].map(|()| {
             let leader = cache.leader(&ThreeNodes, ShardNumber(7));
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_of_another_node_does_not_change_the_leader() {
+    fn leader_cache_ignores_a_failure_from_a_node_other_than_the_cached_one() {
         let cache = LeaderCache::default();
         cache.on_failure(&ThreeNodes, to(2, 7), &Failure::deadline());
         assert_eq!(cache.leader(&ThreeNodes, ShardNumber(7)).node, 1);

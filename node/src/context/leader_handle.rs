@@ -1,4 +1,4 @@
-//! How the services of one core propose to the shards that it leads.
+//! Lets the services of one core propose entries to the shards that it leads.
 //!
 //! [`LeaderHandle`] stamps a proposal with the core's time and feature version, and passes it to the replica. A task
 //! whose steps must all happen in one Raft term uses a [`LeaderTerm`], which fails once that term has ended.
@@ -78,7 +78,7 @@ impl<R: Runtime> LeaderHandle<R> {
         })
     }
 
-    /// Access to this replica for the rest of its current term.
+    /// Returns a handle to this replica that is valid for the rest of its current term.
     pub(crate) fn term_of(&self, replica: &Replica<R>) -> LeaderTerm<R> {
         LeaderTerm { handle: self.clone(), shard: replica.shard(), term: replica.raft().term() }
     }
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn later_term_ends_the_role_but_not_the_pending_proposals() {
+    fn higher_term_deposes_the_leader_but_leaves_its_proposals_pending() {
         run(async |context| {
             let leader = lead(&context).await;
             let (now, sweep) = (context.runtime.now(), || Step::Expire(Sweep::default()));

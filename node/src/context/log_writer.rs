@@ -55,7 +55,7 @@ pub(crate) struct OpenedLog<R: Runtime> {
 pub(crate) struct PendingReady {
     pub(crate) shard: ShardNumber,
     pub(crate) number: ReadyNumber,
-    /// Sent once the ready is durable.
+    /// The messages to send once the ready is durable.
     pub(crate) messages_after: Vec<Message<Payload>>,
 }
 

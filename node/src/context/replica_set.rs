@@ -44,7 +44,7 @@ pub(crate) struct Serving<R: Runtime> {
     pub(crate) retained: ByShard<Replica<R>>,
     /// Which replicas of this core's shards exist here, and which were removed permanently.
     pub(crate) notes: ReplicaRegistry,
-    /// By shard: the nodes of the other replicas when the local one was removed.
+    /// For each shard whose local replica was removed, the nodes that had the other replicas at that time.
     pub(crate) departed: BTreeMap<ShardNumber, Vec<u32>>,
 }
 
@@ -66,7 +66,7 @@ impl<R: Runtime> Serving<R> {
 }
 
 impl<R: Runtime> ReplicaSet<R> {
-    /// A set that does not serve yet.
+    /// Creates an empty set. The core does not serve yet.
     pub(crate) fn new() -> Self {
         Self {
             serving: RefCell::new(None),
@@ -188,7 +188,7 @@ impl<R: Runtime> ReplicaSet<R> {
         self.dirty.take()
     }
 
-    /// Reuses the allocation of a drained list from [`Self::take_dirty`], unless the next round has begun.
+    /// Keeps the allocation of a drained list from [`Self::take_dirty`] for reuse, unless the next round has begun.
     pub(crate) fn recycle_dirty(&self, drained: Vec<ShardNumber>) {
         let mut next = self.dirty.borrow_mut();
         if next.is_empty() {
@@ -214,7 +214,7 @@ impl<R: Runtime> ReplicaSet<R> {
         Failure::not_ready(format!("this node is not ready: {}", self.status().state))
     }
 
-    /// [`ShardRequest::decode`] with this core's ring. Fails if the core does not serve.
+    /// Calls [`ShardRequest::decode`] with this core's ring. Fails if the core does not serve.
     #[inline]
     pub(crate) fn decode(
         &self,

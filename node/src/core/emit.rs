@@ -1,5 +1,5 @@
-//! The end of a core's round. The output of all dirty replicas leaves together, as one write per log and one burst of
-//! messages per peer, and their committed entries are applied.
+//! Ends each round of a core. It emits the output of all dirty replicas together, as one write per log and one burst of
+//! messages per peer, and applies their committed entries.
 
 use std::rc::Rc;
 
@@ -18,7 +18,7 @@ use crate::replication::group_commit::Durability;
 const APPLY_SLICES_MAX: usize = 8;
 
 impl<R: Runtime> Core<R> {
-    /// Emits at the end of every round until the core ends.
+    /// Emits the replicas' output at the end of every round, until the core shuts down.
     pub(crate) async fn emit_rounds(self: Rc<Self>) {
         loop {
             self.replicas.round_requested().await;
@@ -36,7 +36,7 @@ impl<R: Runtime> Core<R> {
         let Some(serving) = guard.as_mut() else { return };
         let is_meta = dirty.contains(&META_SHARD);
         let now = self.runtime.now();
-        // Two passes, so that the code of each stays in the CPU's instruction cache.
+        // Use two loops, so that the code of each stays in the CPU's instruction cache.
         for shard in &dirty {
             if let Some(replica) = serving.replicas.get_mut(*shard) {
                 replica.clear_dirty();

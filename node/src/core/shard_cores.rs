@@ -19,7 +19,8 @@ use crate::context::{Handles, ReplicaSet};
 use crate::core::Core;
 use crate::peers::Peers;
 
-/// How often a request checks that its node is not silent. A long poll would otherwise outlast an election.
+/// How often a request checks whether its destination node has gone silent. A long poll would otherwise keep waiting on
+/// that node after an election.
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const SILENCE_RECENT: Duration = Duration::from_secs(30);
 

@@ -241,7 +241,7 @@ impl<R: Runtime> Shard for DataShard<'_, R> {
 
     fn cached_version(&self, key: &[u8]) -> Option<u64> {
         match self.replica.store().state_now(self.replica.engine_shard(), key) {
-            // The key may have expired.
+            // Report no version for a key with a TTL, because the key may have expired.
             StateNow::Known(Some(state)) if Queue::of(state.deadline) == Some(Queue::Ttls) => None,
             StateNow::Known(state) => Some(state.map_or(0, |state| state.version.0)),
             StateNow::Unknown => None,

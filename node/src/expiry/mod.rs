@@ -27,7 +27,8 @@ pub(crate) fn return_postponed_reads<R: Runtime>(
         while !lifecycle.is_ending() {
             for (shard, read, postponed) in reads.take().await {
                 metrics.expiry.count_postponed_read();
-                // A corrupt state may have been replaced by an older one since the read was confirmed.
+                // Check the replica again: since the read was confirmed, a snapshot may have replaced a corrupt state
+                // with an older one.
                 if replicas.inspect(shard, |replica| replica.is_leader() && replica.lifecycle().may_serve())
                     == Some(true)
                 {

@@ -10,7 +10,7 @@ use krita_runtime::{Instant, Rate};
 const TTLS_PER_SECOND: u64 = 2_000;
 const LEASES_PER_SECOND: u64 = 5_000;
 
-/// The rate doubles for each interval of this length by which the sweeper lags, up to a limited number of doublings.
+/// The rate doubles each time the sweeper's lag grows by this much, up to a limited number of doublings.
 const DOUBLING_INTERVAL_MS: u64 = 60_000;
 const DOUBLINGS_MAX: u64 = 6;
 
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn rate_follows_the_inserts_of_the_last_second() {
+    fn sweep_rate_adapts_to_the_insert_rate_of_the_last_second() {
         let (mut pace, start) = (Pace::default(), Instant::default());
         pace.record_inserts(start + PERIOD, 9_000);
         assert_eq!(pace.pause_after(Queue::Ttls, 100, 0), Duration::from_millis(5));

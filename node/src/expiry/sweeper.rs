@@ -34,11 +34,11 @@ const ITEM_BYTES_MAX: usize = 64 << 10;
 
 const _: () = assert!(ITEMS_MAX <= SWEEP_KEYS_MAX);
 
-/// How long to pause after a failure, or after a sweep that removed all of a shard's due items, so that the next sweep
-/// has more to do.
+/// How long to pause after a failure, or after a sweep that removed all of a shard's due items. The pause lets items
+/// accumulate for the next sweep.
 const REST: Duration = Duration::from_millis(50);
 
-/// How long a shard rests after a read error. The store has reported any corruption.
+/// How long a shard's sweeps pause after a read error. The store has already reported any corruption.
 const REST_AFTER_ERROR: Duration = Duration::from_secs(1);
 
 pub(crate) struct Sweeper<R: Runtime> {
@@ -65,11 +65,11 @@ enum Unavailable {
 struct Front {
     /// The log time of its first item.
     first_ms: Option<u64>,
-    /// The number of items that are due in applied log time.
+    /// The number of items that are due at the applied log time.
     items: usize,
     /// The exclusive upper bound of the due items; empty if none is due.
     below: Bytes,
-    /// The keys of the due items that are themselves still due, in order.
+    /// The keys of the due items whose current deadline is also due, in order.
     keys: Vec<(Bytes, Deadline)>,
     /// Whether more items may be due.
     is_truncated: bool,
@@ -222,7 +222,7 @@ async fn read_front<R: Runtime>(
     let mut keys: Vec<&[u8]> = parsed[..due].iter().map(|(_, key)| &key[..]).collect();
     keys.sort_unstable();
     keys.dedup();
-    // An older state could hide a deadline whose item is about to be removed.
+    // Fail if the store now has an older state, which could lack a deadline whose queue item is about to be removed.
     as_of.check(source).ok()?;
     let slots = store.get_many(shard, &keys).await.ok()?;
     let deadlines = keys.iter().zip(slots).filter_map(|(key, slot)| Some((key, slot?.deadline)));

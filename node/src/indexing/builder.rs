@@ -21,9 +21,9 @@ const _: () = assert!(PAGE_ITEMS_MAX <= STEP_ENTRIES_MAX);
 
 /// Reads and commits the next batch.
 pub(super) async fn build<R: Runtime>(worker: &Worker<R>, id: IndexId) -> Result<(), Failure> {
-    // First clean any window that began before the index was added. Such a window knows neither the entries that a
-    // batch inserts for keys written earlier in it, nor those keys' values. If the window also recorded the next write
-    // to such a key, the batch's entry would stay stale.
+    // First clean any window that began before the index was added. For a key written earlier in such a window, the
+    // window has neither the value nor the entry that a batch inserts. If the window also recorded the next write to
+    // that key, the batch's stale entry would never be removed.
     worker.with_cleaning(|_, cleaning| cleaning.end_window_older_than(id))?;
     cleaner::clean(worker).await?;
     let Some((view, index)) = worker.view()?.only(id) else { return Ok(()) };

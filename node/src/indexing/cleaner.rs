@@ -57,7 +57,7 @@ pub(super) async fn clean<R: Runtime>(worker: &Worker<R>) -> Result<(), Failure>
     cleaned
 }
 
-/// Checks the next entries of the live indexes.
+/// Checks one page of entries of the live indexes, and removes the stale ones.
 pub(super) async fn sweep<R: Runtime>(worker: &Worker<R>) -> Result<(), Failure> {
     let Indexer { runtime, sweep_limiter, metrics, .. } = &*worker.indexer;
     let from = worker.with_cleaning(|_, cleaning| {
@@ -91,7 +91,7 @@ pub(super) async fn sweep<R: Runtime>(worker: &Worker<R>) -> Result<(), Failure>
     Ok(())
 }
 
-/// Removes the next entries of a dropped index, and forgets the index after the last.
+/// Removes one batch of a dropped index's entries, and forgets the index after the last batch.
 pub(super) async fn purge<R: Runtime>(worker: &Worker<R>, id: IndexId) -> Result<(), Failure> {
     let (from, all) = (worker.with_cleaning(|_, cleaning| cleaning.purge_from.clone())?, id.entries());
     let range = if all.contains(&from) { KeyRange { start: from, ..all } } else { all };

@@ -58,7 +58,7 @@ impl<R: Runtime> Indexer<R> {
         .await
     }
 
-    /// Checks that the next keys have their entries. Stale entries are no error.
+    /// Checks that one batch of keys has all its index entries. Stale entries are not errors.
     pub(super) async fn verify(
         &self,
         shard: ShardNumber,
@@ -90,7 +90,7 @@ impl<R: Runtime> Indexer<R> {
         }
     }
 
-    /// Reads the replica once it has applied everything that was acknowledged before.
+    /// Reads the replica once it has applied everything that was acknowledged before this call.
     async fn read_confirmed<T>(
         &self,
         shard: ShardNumber,

@@ -1,4 +1,4 @@
-//! Decides what a shard's leader must do about its indexes. Pure: state in, jobs out.
+//! Decides what a shard's leader must do about its indexes. Pure functions derive the jobs from the state.
 
 use std::time::Duration;
 
@@ -18,11 +18,11 @@ pub(super) enum Job {
     Propose(IndexStep),
     /// Removes the stale entries that recent writes have left.
     Clean,
-    /// Indexes the next keys.
+    /// Indexes one batch of existing keys.
     Build(IndexId),
-    /// Removes the next entries of a dropped index.
+    /// Removes one batch of a dropped index's entries.
     Purge(IndexId),
-    /// Checks the next entries of all indexes, and removes the stale ones.
+    /// Checks one page of entries of all indexes, and removes the stale ones.
     Sweep,
 }
 

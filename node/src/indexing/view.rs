@@ -51,7 +51,7 @@ pub(super) struct IndexedView<R: Runtime> {
 }
 
 impl<R: Runtime> IndexedView<R> {
-    /// Pins the shard as it is now. Fails unless the replica leads it.
+    /// Pins a view of the shard's current state. Fails unless the replica is the leader.
     pub(super) fn pin(replica: &Replica<R>, reading: &Rc<Budget>) -> Result<Self, Failure> {
         let not_ready =
             || Failure::unavailable(format!("the leader of shard {} is not ready yet", replica.shard()));
@@ -163,7 +163,7 @@ impl<R: Runtime> IndexedView<R> {
     }
 }
 
-/// How many of the items with these sizes make one page.
+/// Returns how many of the items with these sizes fit into one page.
 fn count_within_page(sizes: impl Iterator<Item = u64>) -> usize {
     let mut bytes = 0;
     let fits = |size: &u64| {

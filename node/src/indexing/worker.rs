@@ -22,7 +22,7 @@ use crate::replica::indexing::Cleaning;
 
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a shard rests after a failed round. The store has reported any corruption.
+/// How long the task pauses after a failed round. The store has already reported any corruption.
 const REST_AFTER_FAILURE: Duration = Duration::from_secs(1);
 
 /// The indexing task of one shard. Every method fails once the term has ended.
@@ -63,7 +63,7 @@ impl<R: Runtime> Worker<R> {
         working.borrow_mut().remove(&self.leader.shard());
     }
 
-    /// Pins the shard as it is now.
+    /// Pins a view of the shard's current state.
     pub(super) fn view(&self) -> Result<IndexedView<R>, Failure> {
         self.leader.inspect(|replica| IndexedView::pin(replica, &self.indexer.reading))?
     }

@@ -20,7 +20,8 @@ use krita_runtime::{Runtime, TaskClass};
 use crate::core::Core;
 use crate::requests::ask::CoreBackend;
 
-/// The file descriptors that one core needs regardless of its data: for its rings, manifests, and files being written.
+/// The file descriptors that one core needs regardless of its data: for its io_uring rings, its manifests, and the
+/// files being written.
 const DESCRIPTORS_PER_CORE: u64 = 16;
 
 /// Connections between a core and one core of another node: a regular and an express link in each direction.

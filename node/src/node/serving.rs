@@ -60,7 +60,7 @@ impl<R: Runtime> Core<R> {
         // election timeout since the first replicas were restored.
         self.apply_memory_budgets();
         self.replication.timing.reapply();
-        // Apply the metadata that core 0 has already sent or, on core 0, publish what was restored from disk.
+        // Apply the metadata that core 0 has already sent. On core 0, publish the metadata that was restored from disk.
         self.replication.metadata.reload(&**self);
         self.replication.metadata.publish(&**self);
         self.repair.lost_writes.check_early_reports();

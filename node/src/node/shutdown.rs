@@ -14,8 +14,8 @@ use krita_runtime::{Instant, Runtime};
 use crate::core::Core;
 use crate::replica::raft_time;
 
-/// How long a stopping node waits for its last checkpoints. Together with the steps after them, this must stay below
-/// the 9 s after which `kritad` exits regardless.
+/// How long a stopping node waits for its last checkpoints. This time plus that of the later shutdown steps must stay
+/// below 9 s, after which `kritad` exits regardless.
 const CHECKPOINTS_MAX: Duration = Duration::from_millis(2_500);
 
 /// How often the replicas are ticked during a shutdown.
@@ -59,8 +59,9 @@ impl<R: Runtime> Core<R> {
         self.lifecycle.finish();
     }
 
-    /// Checkpoints what the next start would have to replay, within a time limit. This comes before the leaderships are
-    /// transferred: the node serves meanwhile, so its peers still receive the entries that the checkpoints cover.
+    /// Checkpoints the entries that the next start would otherwise replay, within a time limit. This comes before the
+    /// leaderships are transferred: the node serves meanwhile, so its peers still receive the entries that the
+    /// checkpoints cover.
     async fn checkpoint_before_shutdown(self: &Rc<Self>) {
         let deadline = self.runtime.now() + CHECKPOINTS_MAX;
         let tick = async {

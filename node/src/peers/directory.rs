@@ -47,12 +47,12 @@ mod tests {
     }
 
     #[test]
-    fn cores_of_later_shards_follow_from_the_number_of_logs() {
+    fn core_of_a_newly_created_shard_is_derived_from_the_number_of_logs() {
         assert_eq!(cores_of_shards(2, 3), [1, 0, 0, 0, 1, 0].map(Some));
     }
 
     #[test]
-    fn cores_are_unknown_without_logs_or_cores() {
+    fn owning_core_is_unknown_if_the_peer_reports_no_logs_or_no_cores() {
         assert_eq!(cores_of_shards(2, 0), [Some(1), Some(0), None, None, None, None]);
         assert_eq!(cores_of_shards(0, 3), [None; 6]);
     }

@@ -26,8 +26,8 @@ impl FreeSpace {
     }
 
     /// Classifies a new measurement by how many segments the log can still write: its spare segments, and those that
-    /// fit outside the reserve. A full disk counts as full until two segments fit; otherwise writes would alternate
-    /// between accepted and rejected.
+    /// fit outside the reserve. A disk that was full stays classified as full until two segments fit; otherwise writes
+    /// would alternate between accepted and rejected.
     pub(crate) fn measured(
         self,
         free_bytes: u64,

@@ -18,10 +18,10 @@ pub(crate) struct LogMemory {
 /// The reported log positions of one peer.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 struct PeerLogs {
-    /// The peer's boot in which it reported `logs`.
+    /// The boot ID under which the peer reported `logs`.
     boot_id: u64,
     logs: BTreeMap<u32, LogMark>,
-    /// The latest boot of the peer that was serving when this node sent it `logs`.
+    /// The peer's latest boot ID to which this node sent `logs` while the peer was serving.
     notified_boot: Option<u64>,
 }
 
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn new_boot_replaces_positions_only_after_the_peer_is_notified() {
+    fn restarted_peer_replaces_its_log_positions_only_after_receiving_the_old_ones() {
         let mut memory = LogMemory::default();
         memory.record(2, 7, &[mark(0, 1, 5)]);
         assert_eq!(memory.report_for(2), None, "no handshake has happened yet");
@@ -110,7 +110,7 @@ mod tests {
         memory.record(2, 7, &[mark(0, 1, 4), mark(1, 9, 8)]);
         let report = memory.report_for(2).expect("the peer is known");
         assert_eq!((report.boot_id, report.logs), (7, vec![mark(0, 1, 5), mark(1, 9, 8)]));
-        // After a restart, the peer's new positions replace the old ones only once it has been sent those.
+        // After the peer restarts, its new positions replace the old ones only once it has been sent the old ones.
         memory.record(2, 8, &[mark(0, 1, 2)]);
         assert_eq!(memory.report_for(2).expect("the peer is known").logs[0], mark(0, 1, 5));
         memory.mark_notified(2, 8);

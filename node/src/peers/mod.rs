@@ -201,7 +201,7 @@ impl<R: Runtime> Peers<R> {
         let State { contacts, departed, .. } = &mut *state;
         contacts.retain(|peer, contact| {
             let is_member = cluster.has_member(peer.node_number);
-            // Nothing else would wake the quiescent groups whose leader was on that core.
+            // Report the core as departed. Nothing else would wake the quiescent groups whose leader was on it.
             departed.extend((!is_member && !contact.is_silent).then_some(*peer));
             is_member
         });
@@ -294,7 +294,7 @@ impl<R: Runtime> Peers<R> {
                 messages.shrink_to(BURST_MESSAGES_RETAINED);
             }
         }
-        // Nothing was queued meanwhile.
+        // Nothing was queued meanwhile, so restoring the map loses no message.
         self.state.borrow_mut().outgoing = outgoing;
     }
 

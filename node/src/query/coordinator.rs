@@ -33,7 +33,7 @@ use crate::query::merge::{EXAMINED_MAX, Merge, Round};
 use crate::query::plan::{self, Part};
 use crate::replica::reads::snapshot_ended;
 
-/// Once a page has advanced, it starts no further round after this time or after a third of its timeout.
+/// Once a page has made progress, it starts no further round after this time or after a third of its timeout.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// What the coordinator needs from its core.
@@ -86,7 +86,7 @@ struct Page<'a, R: Runtime, H> {
     failures: BTreeMap<ShardNumber, Failed>,
     /// The shards that any replica may serve although the query asked for a confirmed read.
     fallen_back: BTreeSet<ShardNumber>,
-    /// By shard: whether one of its parts came from the index.
+    /// For each shard, whether one of its parts was read from the index.
     used_index: BTreeMap<ShardNumber, bool>,
 }
 
@@ -97,7 +97,7 @@ enum Failed {
 }
 
 struct Times {
-    /// See [`PAGE_TIME_MAX`].
+    /// The time after which a page that has made progress starts no further round; see [`PAGE_TIME_MAX`].
     close_at: Instant,
     /// A shard that fails after this time is read without a quorum.
     fall_back_at: Option<Instant>,
@@ -145,7 +145,7 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
         let current;
         let index = match request.choose_index(state.indexes().all()) {
             Ok(index) => index,
-            // The error is final, so it must not result from a copy of the metadata that lags behind.
+            // The client does not retry this error, so confirm it with current metadata instead of a copy that may lag.
             Err(_) => {
                 current = self.host.current_indexes(timeout / 2).await?;
                 request.choose_index(&current)?
@@ -253,7 +253,7 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         Merge::new(query.direction, query.output, *items_max, start.clone(), self.parts.len() as u32)
     }
 
-    /// Follows the core's ring. Returns whether the parts have changed.
+    /// Replans the page with the core's current ring. Returns whether the parts have changed.
     fn replan(&mut self) -> bool {
         let parts = self.request.snapshot.is_none().then(|| plan::of_ring(&self.coordinator.host.ring()));
         let Some(parts) = parts.filter(|parts| *parts != self.parts) else { return false };
@@ -267,8 +267,8 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         &self.parts[number as usize - 1]
     }
 
-    /// True if every shard chose a scan over the index although the round allowed the most work. The shards then need
-    /// not try the index again.
+    /// True if every shard preferred a scan to the index, even though the round had the highest work limit. The shards
+    /// then need not try the index again.
     fn is_index_useless(&self, round: &Round) -> bool {
         let is_optional = self.request.query.order_by.is_none();
         is_optional
@@ -344,7 +344,7 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         if part.view.is_some() && matches!(failure.code, ErrorCode::SnapshotEnded | ErrorCode::RangeMoved) {
             return part.try_other_shard().then(Failure::deadline).ok_or_else(snapshot_ended);
         }
-        // After RANGE_MOVED, the replica may be the one that lags.
+        // Try another replica after RANGE_MOVED too, because the replica's state may be outdated rather than the ring.
         if matches!(failure.code, ErrorCode::NotLeader | ErrorCode::Unavailable | ErrorCode::RangeMoved) {
             leaders.on_failure(host, from, &failure);
         } else if !matches!(failure.code, ErrorCode::Overloaded | ErrorCode::DeadlineExceeded) {

@@ -34,7 +34,7 @@ const SHARD_BYTES_MIN: usize = 4 << 10;
 /// fits into a frame only on its own.
 const SHARD_BYTES_MAX: usize = PAGE_BYTES_MAX - 1;
 
-/// How many counts of a shard may wait for the frontier.
+/// The most counts per shard that are buffered until the frontier reaches them.
 const COUNTS_MAX: usize = 2;
 
 /// The state of one page.
@@ -42,8 +42,8 @@ pub(super) struct Merge {
     direction: Direction,
     output: QueryOutput,
     items_max: usize,
-    /// For each shard, starting at shard 1: the position up to which every match is in the page or in the buffer. No
-    /// entry is before `position`, except while a shard counts again.
+    /// For each shard, starting at shard 1, the position up to which every match is in the page or in the buffer. No
+    /// entry is before `position`, except while a shard repeats a count.
     examined_to: Vec<Position>,
     /// The buffered items and counts, keyed by position (for a count, its end) and by shard.
     buffer: BTreeMap<(Position, u32), Buffered>,
@@ -210,7 +210,7 @@ impl Merge {
         }
     }
 
-    /// Ends the page where it is, unless it has not advanced yet. A count may need further rounds.
+    /// Ends the page at its current position, unless it has made no progress yet. A count may need further rounds.
     pub(super) fn close(&mut self) {
         if self.position == self.start || matches!(self.phase, Phase::Closing) {
             return;
@@ -246,7 +246,7 @@ impl Merge {
             || (!self.is_full() && self.page_bytes + item_bytes(item) <= PAGE_BYTES_MAX)
     }
 
-    /// Moves a shard back, and drops its buffered matches.
+    /// Moves a shard's position back, and drops its buffered matches.
     fn rewind(&mut self, shard: u32, position: Position) {
         self.buffer.retain(|(_, of), _| *of != shard);
         self.examined_to[shard as usize - 1] = position;
@@ -274,7 +274,7 @@ impl Merge {
     }
 }
 
-/// What an item counts against the size of a page.
+/// The bytes that an item adds to the size of a page.
 pub(super) fn item_bytes(item: &v1::ScanItem) -> usize {
     item.key.len() + item.value.len()
 }

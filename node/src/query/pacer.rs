@@ -19,8 +19,8 @@ const SLICE_UNITS: usize = 256;
 const UNIT_BYTES: usize = 256;
 const SEEK_UNITS: usize = 4;
 
-/// The pause between slices while the core serves other requests, and how long the pauses continue after the last such
-/// request.
+/// The pause between slices while the core serves other requests, and how long after the last such request the pauses
+/// continue.
 const REST: Duration = Duration::from_micros(500);
 const CONTENDED_FOR: Duration = Duration::from_millis(100);
 
@@ -102,7 +102,7 @@ mod tests {
     use crate::context::testing::run;
 
     #[test]
-    fn only_the_first_slice_starts_at_once() {
+    fn only_the_first_work_slice_of_a_query_starts_without_waiting() {
         run(async |context| {
             let pacer = Pacer::new(context.runtime.clone(), context.metrics.clone());
             let slice = pacer.slice();
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn queries_rest_one_after_another_while_the_core_serves_other_requests() {
+    fn queries_pause_in_turn_while_the_core_serves_other_requests() {
         run(async |context| {
             let (runtime, metrics) = (&context.runtime, &context.metrics);
             let pacer = Pacer::new(runtime.clone(), metrics.clone());

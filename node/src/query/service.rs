@@ -156,7 +156,7 @@ impl<R: Runtime> QueryService<R> {
         let Request { query, limits, deadline, .. } = request;
         let after = Position::from_wire(query.direction, position.after.clone()).unwrap_or(Position::Start);
         let sort_keys = sort_keys_between(query.direction, &after, &request.until);
-        // An ordered query can meet any key of its range at any position.
+        // In an ordered query, any key of the range can appear at any position.
         let keys = match query.order_by {
             Some(_) => query.range.intersection(&KeyRange::default()),
             None => query.range.intersection(&sort_keys),

@@ -31,11 +31,11 @@ use crate::query::pacer::Slice;
 use crate::replica::reads::{Stopped, index_failure};
 use crate::replica::source::{ReadSource, ShardView};
 
-/// The most keys or entries in one read of the view, and the fewest if a filter is going to reject some.
+/// The most keys or entries in one read of the view, and the fewest to read if a filter may reject some.
 const CHUNK_MAX: usize = 256;
 const FILTERED_CHUNK_MIN: usize = 32;
 
-/// The cost, in keys, of the few thousand tombstones that end a read of the view early.
+/// The work, counted in keys, that is charged when a run of a few thousand tombstones ends a read of the view early.
 const TOMBSTONE_RUN_KEYS: usize = 1_024;
 
 /// The most keys that are looked up together.
@@ -80,7 +80,7 @@ struct Candidate {
     term_bytes: usize,
 }
 
-/// `Break`: the part ends with this sort key.
+/// Whether to continue reading. `Break` carries the sort key at which the part ends.
 type Flow = Result<ControlFlow<Bytes>, Stopped>;
 
 const CONTINUE: Flow = Ok(ControlFlow::Continue(()));
@@ -220,12 +220,12 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
         let candidates: Vec<_> =
             found.into_iter().map(|sort_key| Candidate { sort_key, term_bytes: 0 }).collect();
         let flow = self.look_up(&candidates).await;
-        // Each of these keys has been counted as an entry.
+        // Do not count these keys twice: each was already counted as an index entry.
         self.examined = 0;
         flow
     }
 
-    /// The keys of all entries for the terms, unsorted. `None`: there are too many.
+    /// Collects the keys of all entries for the terms, unsorted. Returns `None` if there are too many.
     async fn collect_keys(
         &mut self,
         index: IndexAccess<'_>,
@@ -302,7 +302,7 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
                 &loaded[..]
             }
         };
-        // With a stale entry, the key would appear at the place of an earlier value too.
+        // Ignore a stale entry. Otherwise the key would also appear at the position of an earlier value.
         let is_current = |field| term_of(value, field).as_ref().map(Term::as_bytes) == term;
         let is_match = query.filter.as_ref().is_none_or(|filter| filter.matches(value))
             && query.order_by.as_ref().is_none_or(is_current);
@@ -385,7 +385,7 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
         skipped
     }
 
-    /// `None` if the sort key is malformed, which its checksum rules out.
+    /// Parses a sort key. Returns `None` if it is malformed, which its checksum rules out.
     fn candidate(&self, sort_key: Bytes) -> Option<Candidate> {
         let term_bytes = if self.query.order_by.is_some() { Term::split(&sort_key)?.0.len() } else { 0 };
         Some(Candidate { sort_key, term_bytes })

@@ -29,7 +29,7 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a peer has to respond.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause before a requested comparison asks again for missing hashes.
+/// The pause before an on-demand comparison requests the missing hashes again.
 const VERIFY_RETRY: Duration = Duration::from_millis(50);
 
 /// The maximum number of shards in one comparison.
@@ -212,7 +212,7 @@ impl<R: Runtime> DivergenceChecker<R> {
                 let node = node_of(*replica).0;
                 let request = v1::CompareHashes { hashes: Vec::new(), diverged: vec![point] };
                 if let Err(error) = self.peers.request(node, shard, &request, COMPARE_TIMEOUT).await {
-                    // The next comparison finds the same divergence.
+                    // No retry is needed, because the next comparison finds the same divergence.
                     tracing::warn!(shard = shard.0, node, %error, "cannot notify a diverged replica");
                 }
             }
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_cannot_verify() {
+    fn follower_rejects_a_request_to_compare_replicas() {
         testing::run(async |context| {
             let responses = Rc::new(Responses::default());
             checker(&context)
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_decides_and_a_tie_does_not() {
+    fn hash_comparison_identifies_diverged_replicas_only_with_a_majority() {
         let reported = |hashes: &[u64]| {
             let replicas = (1..).map(ReplicaId);
             replicas.zip(hashes.iter().copied()).collect::<Vec<_>>()

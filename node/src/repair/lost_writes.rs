@@ -153,8 +153,8 @@ impl<R: Runtime> LostWriteDetector<R> {
     }
 }
 
-/// Describes the loss if a peer reports a later position than recovery found. `was_replaced`: this node replaced the
-/// log's files itself, and has already marked its replicas.
+/// Describes the loss if a peer reports a later position than recovery found. `was_replaced` is true if this node
+/// replaced the log's files itself, and has already marked its replicas.
 fn evidence_of_loss(found: LogMark, reported: LogMark, was_replaced: bool) -> Option<String> {
     if found.nonce != reported.nonce {
         return (!was_replaced).then(|| "its files were replaced".to_owned());
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_ends_early_or_was_replaced_has_lost_writes() {
+    fn truncated_or_replaced_log_is_detected_as_having_lost_writes() {
         let at = |nonce, sequence| LogMark { nonce, sequence };
         assert_eq!(evidence_of_loss(at(1, 9), at(1, 9), false), None);
         assert_eq!(evidence_of_loss(at(1, 9), at(1, 8), false), None);

@@ -11,7 +11,7 @@ use krita_runtime::{Notify, Runtime, TaskClass, timeout};
 
 use crate::replica::source::Counters;
 
-/// The time from the end of one pass to the next, unless an operator requests one.
+/// The time between the end of one pass and the start of the next, unless an operator requests a pass.
 const PASS_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 /// Keeps the first pass from competing with the node's startup.
@@ -26,7 +26,7 @@ pub(crate) struct Scrubber<R: Runtime> {
     lifecycle: Rc<Lifecycle>,
     running: Rc<RunningConfig>,
     counters: Rc<Counters>,
-    /// One per log: wakes its task.
+    /// One notifier per log, which wakes that log's task.
     requests: RefCell<Vec<Notify>>,
 }
 
@@ -64,7 +64,7 @@ impl<R: Runtime> Scrubber<R> {
                     ON_DEMAND_BYTES_PER_SECOND
                 }
                 configured => {
-                    // A timeout is the normal start of a pass.
+                    // The wait normally times out, which starts the periodic pass.
                     let _ = timeout(&self.runtime, delay, requested.notified()).await;
                     configured
                 }

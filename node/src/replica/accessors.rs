@@ -1,5 +1,5 @@
-//! The access that the rest of a core has to a replica's components. Each component decides which of its methods are
-//! visible outside `replica`.
+//! Accessors through which the rest of a core reaches a replica's components. Each component decides which of its
+//! methods are visible outside `replica`.
 
 use std::rc::Rc;
 

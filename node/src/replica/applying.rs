@@ -90,7 +90,7 @@ impl Applier {
     /// Continues after a snapshot at `index`.
     pub(super) fn skip_to(&mut self, index: Index) {
         self.apply_through = self.apply_through.max(index);
-        // Key state that is being fetched for the next entry comes from the old state.
+        // Discard the read-ahead, because any key state that is being fetched comes from the old state.
         self.read_ahead = ReadAhead::default();
     }
 }
@@ -154,7 +154,8 @@ impl<R: Runtime> Replica<R> {
             self.state.hashes.record(entry.index.0, self.state.machine.state_hash());
             self.applier.read_ahead.entry_applied();
         }
-        // If no entry was applied, keep the counters: they may be for entries that have yet to be loaded from the log.
+        // If no entry was applied, keep the prefetched counter values: they may be for entries that have yet to be
+        // loaded from the log.
         if self.state.applied > applied_before {
             if waits_for.is_none() {
                 self.applier.read_ahead.release_counters();
@@ -259,7 +260,7 @@ impl<R: Runtime> Replica<R> {
             (EntryKind::TermStart | EntryKind::Configuration, machine) => {
                 match machine {
                     ShardMachine::Meta(machine) => machine.pass(entry.index.0),
-                    // A term never begins with a command.
+                    // The first entry of a term is never a command, so every new term is detected here.
                     ShardMachine::Keys(machine) if entry.term != *applied_term => {
                         start_term(machine, source, *applied_term, entry.term);
                     }
@@ -308,7 +309,7 @@ fn start_term<R: Runtime>(machine: &mut Machine, source: &ReadSource<R>, previou
     machine.start_term();
     if term.follows_recovery(previous) {
         machine.start_after_recovery();
-        // The recovery may have discarded renewals.
+        // The forced recovery may have discarded lease renewals.
         machine.forget_lease_ages();
         source.leases.replace(LeaseTracker::new(Some(machine), source.runtime.now()));
     }

@@ -127,7 +127,7 @@ impl Blocked {
         }
     }
 
-    /// The error at the deadline. For a get, it names the lock that the get has waited for.
+    /// The error that the request gets at its deadline. For a get, it names the lock that the get has waited for.
     fn timeout(&self, machine: &ShardMachine) -> Failure {
         let Some(locks) = machine.transactions().map(Transactions::locks) else {
             return Failure::deadline();
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_retried_once_per_unlock() {
+    fn blocked_requests_are_retried_once_per_lock_release() {
         let mut blocked = BlockedRequests::default();
         blocked.push(read(100).0);
         assert!(blocked.take_for_retry().is_none());
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn lock_waiter_outlasts_postponed_reads_until_its_deadline() {
+    fn failing_postponed_reads_leaves_a_lock_waiter_blocked_until_its_deadline() {
         let mut blocked = BlockedRequests::default();
         let ((waiter, mut waiter_reply), (other, mut other_reply)) = (read(100), read(100));
         let postponed = Postponed { obstacle: Obstacle::LogTime(5), basis: Basis::Since(5) };

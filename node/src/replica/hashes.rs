@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded() {
+    fn number_of_stored_hashes_is_bounded() {
         let mut hashes = Hashes::default();
         for index in 1..100 * MARK_EVERY {
             hashes.record(index, index);

@@ -14,11 +14,12 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::replica::source::ReadSource;
 
-/// Writes are cleaned after this time, or once they take this much memory. Waiting lets them share one log entry.
+/// Stale entries are removed this long after their writes, or once the recorded writes take this much memory. Waiting
+/// lets the removals share one log entry.
 const WINDOW: Duration = Duration::from_secs(1);
 const WINDOW_BYTES: usize = 256 << 10;
 
-/// If the cleaner falls this far behind, the writes are forgotten and a sweep follows.
+/// If the recorded writes reach this size before the cleaner takes them, they are discarded and a sweep follows.
 const WINDOW_BYTES_MAX: usize = 4 << 20;
 
 /// The memory overhead of an event, besides its key.
@@ -70,7 +71,7 @@ impl<R: Runtime> Cleaning<R> {
     #[inline(never)]
     pub(super) fn record(&mut self, source: &ReadSource<R>, indexes: &Indexes, changes: &[Change]) {
         let events = changes.iter().filter_map(|change| match (written(change), change) {
-            // A copy, so that the window pins no log entry in memory.
+            // Copy the key, so that the window pins no log entry in memory.
             (Some((key, _)), _) => indexes.cover(key).then(|| Event::Written(Bytes::copy_from_slice(key))),
             (None, Change::Insert { space: INDEXES, key, .. }) => Some(Event::Inserted(key.clone())),
             (None, _) => None,

@@ -51,7 +51,7 @@ impl<R: Runtime> Replica<R> {
         self.lifecycle.end_install();
         if self.lifecycle.is_quarantined() {
             self.lifecycle.suspect.end_quarantine();
-            // The corrupt state is gone, even if it was newer than the snapshot.
+            // Rewind the applier, because the corrupt state that was replaced may have been newer than the snapshot.
             self.applier.rewind_to(meta.position.index);
         } else {
             assert!(meta.position.index > self.state.applied, "a snapshot never takes a replica back");

@@ -48,7 +48,7 @@ mod tests {
         }
     }
 
-    /// The estimate after each step of shard 1 of 2, given the number of stored keys at that step.
+    /// Returns the estimate after each transfer step on shard 1 of 2, given the number of stored keys at that step.
     pub(super) fn estimates<const STEPS: usize>(steps: [(TransferAction, u64); STEPS]) -> [u64; STEPS] {
         let (mut machine, mut count) = (Machine::new(), KeyCount::default());
         steps.map(|(action, stored)| {

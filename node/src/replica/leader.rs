@@ -104,10 +104,10 @@ impl<R: Runtime> Replica<R> {
         self.state.source.views.supersede(self.shard());
     }
 
-    /// Ends the role that this replica had in `term`.
+    /// Ends this replica's leadership of `term`.
     pub(super) fn step_down(&mut self, term: Term, now: Instant) {
         tracing::debug!(shard = self.shard().0, term = term.0, "lost leadership");
-        // This wakes the reads of the history.
+        // Dropping the role wakes the reads of the history.
         self.role = None;
         self.subscriptions.notify_all();
         self.group.set_leader(None, now);

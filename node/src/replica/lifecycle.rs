@@ -58,7 +58,7 @@ enum Install {
 #[derive(Clone, Copy, Debug)]
 struct Sender {
     id: ReplicaId,
-    /// Another replica is the leader now, so the transfer will not continue.
+    /// True if another replica has become the leader, so this sender will not finish the snapshot.
     is_deposed: bool,
 }
 
@@ -135,7 +135,8 @@ impl ReplicaLifecycle {
         self.suspect_mark().is_some()
     }
 
-    /// Whether the replica has been suspect at any time since it was opened. If so, earlier losses are already handled.
+    /// Whether the replica has been suspect at any time since it was opened. If so, data lost before it was opened is
+    /// already being repaired.
     pub(crate) fn has_been_suspect(&self) -> bool {
         self.suspect.has_been_suspect()
     }
@@ -204,7 +205,8 @@ impl ReplicaLifecycle {
         match &mut self.install {
             Install::Idle => {}
             Install::Receiving(sender) | Install::Replacing(sender) => {
-                // An unknown leader does not depose the sender, which may only have been briefly silent.
+                // The sender counts as deposed only once another leader is known. Without a known leader, it might just
+                // have been silent briefly.
                 sender.is_deposed = leader.is_some_and(|leader| leader != sender.id);
             }
         }
@@ -290,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn only_another_leader_supersedes_an_install() {
+    fn snapshot_install_is_superseded_only_if_another_replica_becomes_leader() {
         let mut lifecycle = receiving();
         let superseded = [None, Some(ReplicaId(2)), Some(LEADER)].map(|leader| {
             lifecycle.on_leader_known(leader);

@@ -140,7 +140,7 @@ impl<R: Runtime> Replica<R> {
         }
     }
 
-    /// Serves a read once every entry that is in the log now has been applied. This confirms nothing.
+    /// Serves a read once every entry that is in the log now has been applied. This does not confirm leadership.
     pub(crate) fn read_after_proposals(&mut self, read: PendingRead) {
         if let Some(read) = self.reads.wait_for(self.group.raft().last_index(), self.state.applied, read) {
             self.replier().serve_read(read);
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn only_late_reads_expire() {
+    fn only_reads_past_their_deadline_expire() {
         let mut reads = PendingReads::default();
         let [(unconfirmed, first), (confirmed, second), (early, third)] = [100, 100, 101].map(barrier);
         reads.unconfirmed.insert(1, unconfirmed);

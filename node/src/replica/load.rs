@@ -23,7 +23,7 @@ pub(crate) struct Load {
     /// The time and the applied index of the last sample.
     sampled: Cell<Option<(Instant, Index)>>,
     rates: Cell<Rates>,
-    /// Requests for keys to skip before the next one is sampled.
+    /// How many requests for keys to skip before the next one is sampled.
     skip: Cell<u32>,
     keys: RefCell<KeyLoad>,
 }

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_last_pending_write_notifies() {
+    fn flush_is_signaled_only_when_the_last_pending_write_completes() {
         let mut log = LogWrites::new(0, 1);
         log.write_queued();
         log.write_queued();

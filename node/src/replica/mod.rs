@@ -114,7 +114,7 @@ pub(crate) struct ReplicaParts<R: Runtime> {
     pub(crate) shard_count: u32,
 }
 
-/// The core's time in Raft's terms.
+/// Converts the core's time to Raft's time type.
 pub(crate) fn raft_time(now: Instant) -> Time {
     Time(now.as_nanoseconds())
 }
@@ -224,7 +224,8 @@ impl<R: Runtime> Replica<R> {
     pub(crate) fn expire(&mut self, now: Instant) {
         let ShardState { machine, log_time, .. } = &mut self.state;
         if machine.has_deadlines() {
-            // If the log is ahead of the clock, a new leader's time would otherwise stand still until its first write.
+            // Observe the log time regularly. Otherwise, if the log is ahead of the clock, a new leader's log time
+            // would not advance until its first write.
             log_time.observe(now, machine.log_time_ms());
         }
         self.proposals.expire(now);
@@ -232,7 +233,8 @@ impl<R: Runtime> Replica<R> {
         self.reads.expire(now);
     }
 
-    /// Makes every request that waits for a lock, a key or a change check again whether the shard owns its keys.
+    /// Wakes every request that waits for a lock, a key or a change, so that it checks again whether the shard owns its
+    /// keys.
     pub(crate) fn wake_waiting_requests(&mut self) {
         self.blocked.request_retry();
         self.wake_watchers();

@@ -1,5 +1,6 @@
 //! A copy of the state machine's [`Ownership`], for reads that continue in tasks of the replica's core. A read checks
-//! it at the instant at which it looks up keys or pins a view, so a key that has left never looks absent.
+//! the copy at the instant at which it looks up keys or pins a view, so a key that has moved to another shard never
+//! looks absent.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -49,8 +50,8 @@ impl Owned {
         has_changed
     }
 
-    /// The ownership now, in which a plain shard owns its slice. Views and stale reads use it, because a follower may
-    /// not know yet that its shard has grown.
+    /// The current ownership, in which a plain shard owns exactly its slice. Views and stale reads use it, because a
+    /// follower may not know yet that its shard's range has grown.
     pub(crate) fn current(&self) -> Rc<Ownership> {
         self.current.borrow().clone()
     }

@@ -70,7 +70,7 @@ pub(super) async fn read_page<R: Runtime>(
     responder: &Responder,
 ) -> Result<v1::ScanReply, Stopped> {
     let as_of = AsOf::now(source);
-    // Pin the view before any await, while the range has no write locks. A later state might show a write but not an
+    // Pin the view before any await, while the range has no write locks. A later state might show a write but miss an
     // earlier transaction.
     let (view, is_owned) = (source.pinned(time), source.owned.owns(scan.part));
     let _share = reserve_page_memory(source, scan, responder).await?;

@@ -178,7 +178,8 @@ impl Proposals {
         deadline: Instant,
         waiter: Waiter,
     ) {
-        // These proposals are from an earlier term. This log has lost them, but another replica may still commit them.
+        // These proposals are from an earlier term. This replica's log no longer has them, but another replica may
+        // still commit them.
         while self.waiting.back().is_some_and(|last| last.index >= index) {
             let Some(lost) = self.waiting.pop_back() else { break };
             lost.waiter.fail(Failure::unknown_outcome("leadership was lost before the write was replicated"));
@@ -200,15 +201,16 @@ impl Proposals {
         replicated.for_each(|proposal| proposal.replicated_at = Some(now));
     }
 
-    /// The proposals up to an index, newest first.
+    /// The proposals up to and including an index, newest first.
     fn through(&mut self, index: Index) -> impl Iterator<Item = &mut Proposal> {
         let end = self.waiting.partition_point(|proposal| proposal.index <= index);
         self.waiting.range_mut(..end).rev()
     }
 
-    /// Takes the proposal whose entry is being applied. If another entry has replaced it, fails it as not applied.
+    /// Takes the proposal at the index that is being applied. If a different entry has replaced the proposed one, fails
+    /// the proposal as not applied.
     pub(crate) fn take(&mut self, term: Term, index: Index) -> Option<Proposal> {
-        // Otherwise a client could receive the outcome of another entry.
+        // No earlier proposal may remain. Otherwise a client could receive the outcome of another entry.
         assert!(
             self.waiting.front().is_none_or(|first| first.index >= index),
             "no proposed index is skipped"
@@ -282,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn successor_entries_decide_the_outcome() {
+    fn entries_of_the_next_leader_decide_the_outcome_of_pending_proposals() {
         let mut proposals = Proposals::default();
         let (mut first, mut second) = (propose(&mut proposals, 3, 7), propose(&mut proposals, 3, 8));
         proposals.shorten_deadlines(at(100));

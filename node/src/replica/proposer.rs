@@ -94,13 +94,14 @@ impl Proposer<'_> {
         }
         let now = stamp.now;
         let log_time_ms = self.log_time.next(now, self.machine.log_time_ms(), stamp.clock_ms);
-        // The keys of a commit were counted when they were prepared, and no client has requested imported keys.
+        // Count no load for a commit, whose keys were counted when they were prepared, or for an import, which no
+        // client has requested.
         let is_load = !matches!(step, Step::Finish { .. } | Step::Transfer(_));
         let has_digest = stamp.feature >= Feature::TransactionDigests.version() && request.digest != 0;
         let command = WriteCommand::of_step(log_time_ms, request.id, operations, step);
         let command = command
             .map(|command| if has_digest { command.with_request_digest(request.digest) } else { command });
-        // A shard that has seen a transfer knows the feature version, even if this node's metadata is stale.
+        // If the shard has taken part in a transfer, the feature is enabled, even if this node's metadata is stale.
         let has_scopes = stamp.feature >= Feature::Sharding.version()
             || self.machine.data().is_some_and(|machine| !machine.ownership().is_plain());
         let command = command.map(|command| match (request.scope, request.receipt) {
@@ -167,7 +168,8 @@ impl Proposer<'_> {
     fn append(&mut self, now: Instant, command: Payload) -> Result<(Term, Index), ProposeError> {
         match &mut self.history {
             Some(history) => history.propose(self.group.raft_mut(), now, command),
-            // Raft rejects the proposal unless it has won an election that it has not reported yet.
+            // Without the leader's role, Raft rejects the proposal, unless it has won an election and not reported that
+            // yet.
             None => self.group.raft_mut().propose(raft_time(now), command),
         }
     }

@@ -38,7 +38,8 @@ const WINDOW_KEY_BYTES_MAX: usize = 1 << 20;
 /// The bytes that a pinned slot, or a key of a sweep, adds to the window besides the key.
 const SLOT_BYTES: usize = 512;
 
-/// After this many reads for one entry, its versions are stored here, because they may not fit into the store's cache.
+/// After this many reads for one entry, the key versions that it needs are kept in the read-ahead, because they may not
+/// fit into the store's cache.
 const ATTEMPTS_MAX: u32 = 2;
 
 /// The most values that are read concurrently.
@@ -88,7 +89,7 @@ pub(crate) struct Wanted {
 enum Scope {
     /// Read the state that is not in memory, for a window of entries.
     Window,
-    /// Everything that the next entry needs.
+    /// Read all the state that the next entry needs.
     NextEntry,
 }
 
@@ -220,7 +221,7 @@ impl ReadAhead {
         }
     }
 
-    /// Called after each entry.
+    /// Resets the per-entry state. Called after each entry is applied.
     pub(crate) fn entry_applied(&mut self) {
         (self.attempts, self.versions) = (0, None);
     }

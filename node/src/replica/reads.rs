@@ -86,8 +86,8 @@ impl PendingRead {
     }
 }
 
-/// The applied index at which a read was confirmed. The read must not see an older state, which could otherwise happen:
-/// an older Raft snapshot may replace a corrupt state while the read is in progress.
+/// The applied index at which a read was confirmed. The read must not see an older state. That could happen if an older
+/// Raft snapshot replaces a corrupt state while the read is in progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AsOf(Option<Index>);
 
@@ -125,7 +125,7 @@ impl BatchGets {
     }
 
     /// Fails the batch. If it has writes, they are already applied, so the error is an unknown outcome: any other code
-    /// would mean that they were not.
+    /// would tell the client that they were not applied.
     pub(super) fn fail(self, mut failure: Failure) {
         if self.gets.len() < self.results.len() {
             let message =
@@ -378,9 +378,10 @@ async fn value_for<R: Runtime>(
     Ok(values.pop().flatten())
 }
 
-/// Reads the keys atomically, from the state at the first poll. A caller with several keys must pin a view meanwhile. A
-/// single key is looked up again if it was overwritten before its value was read. Several keys are never looked up
-/// again: a later state might show a write but miss an earlier transaction that still has another of the keys locked.
+/// Reads the keys atomically, from the state at the time that the future is first polled. A caller with several keys
+/// must pin a view meanwhile. A single key is looked up again if it was overwritten before its value was read. Several
+/// keys are never looked up again: a later state might show a write but miss an earlier transaction that still has
+/// another of the keys locked.
 async fn values_of<R: Runtime>(
     source: &Rc<ReadSource<R>>,
     as_of: AsOf,

@@ -102,7 +102,8 @@ impl<R: Runtime> Replier<'_, R> {
         let (time, postponed) = match &read.read {
             Read::Get { key, .. } => (state.time_of_keys(basis, std::iter::once(key)), None),
             Read::Scan { scan, .. } => {
-                // A snapshot reads at the time of its freeze, which delays the expiry of keys for all other reads.
+                // A snapshot evaluates expiry at the time of its freeze. While the freeze lasts, it delays the expiry
+                // of keys for all other reads.
                 let time =
                     state.time_of_range(if scan.of_moment { Basis::Applied } else { basis }, &scan.range());
                 let postponed = state.deadlines.obstacle_to_pinning(&time).filter(|_| scan.scan_id != 0);

@@ -34,7 +34,7 @@ const FETCH_PAUSE: Duration = Duration::from_millis(50);
 /// A read reports a lease's stored deadline, unless the lease will outlast it by more than this.
 const LEASE_DELAY_IGNORED_MS: u64 = 100;
 
-/// The most losses that the node's status lists. All of them are logged.
+/// The most data losses that the node's status lists. All of them are logged.
 const LOSSES_MAX: usize = 16;
 
 /// Counts repairs and other rare events on one core since it started.
@@ -80,7 +80,7 @@ pub(crate) struct ReadSource<R: Runtime> {
     pub(crate) clock: Rc<Cell<Clock>>,
     /// How long the leases in `store` have left.
     pub(crate) leases: RefCell<LeaseTracker>,
-    /// Takes the reads that must wait because a key is expiring.
+    /// The queue for reads that must wait because a key is expiring.
     pub(crate) postponed: Rc<PostponedReads>,
     pub(crate) load: Load,
 }
@@ -90,9 +90,10 @@ pub(crate) struct ShardView<R: Runtime> {
     pub(crate) keys: PinnedView<R>,
     /// See [`ReadSource::version_at`].
     pub(crate) version: u64,
-    /// Which of its keys have expired.
+    /// The read time, which decides which of the view's keys have expired.
     pub(crate) time: ReadTime,
-    /// The latest ranges in which pages found no live key of their part of the ring, oldest first.
+    /// The most recent key ranges in which a page found no live key, each with that page's part of the ring, oldest
+    /// first.
     pub(crate) skipped: RefCell<Vec<(HashRange, KeyRange)>>,
     /// What the shard owned when the view was pinned.
     ownership: Rc<Ownership>,
@@ -123,14 +124,14 @@ impl<R: Runtime> ReadSource<R> {
         self.machine_version.get().max(applied)
     }
 
-    /// Follows the state machine's ownership; `None` while the store is being replaced.
+    /// Copies the state machine's ownership, which is `None` while the store is being replaced.
     pub(crate) fn set_ownership(&self, ownership: Option<&Ownership>) {
         if self.owned.update(ownership) {
             self.views.supersede(ShardNumber(self.shard.0));
         }
     }
 
-    /// Pins the shard as it is now.
+    /// Pins a view of the shard's current state.
     pub(crate) fn pinned(&self, time: ReadTime) -> Result<ShardView<R>, ReadError> {
         let keys = self.store.pinned(self.shard)?;
         let (version, ownership) = (self.version_at(keys.applied().0), self.owned.current());
@@ -189,7 +190,7 @@ impl<R: Runtime> ReadSource<R> {
             let reply = self.peers.request(*node, ShardNumber(self.shard.0), &request, FETCH_TIMEOUT).await;
             match reply {
                 Ok(reply) if reply.found && value_checksum(key, &reply.value) == slot.checksum => {
-                    // Copy it, because a slice would keep the whole frame in memory.
+                    // Copy the value, because a slice would keep the whole frame in memory.
                     return Fetched::Value(Bytes::copy_from_slice(&reply.value));
                 }
                 Ok(reply) => corrupt += usize::from(reply.damaged),
@@ -224,7 +225,7 @@ impl<R: Runtime> ReadSource<R> {
         let what = format!("the value of key {} (version {version}) in {}", shown(key), self.shard);
         if matches!(fetched, Fetched::Nowhere) {
             tracing::error!(%corruption, "{what} is lost: no other node has an intact copy");
-            // The status needs only the monitoring permission, so it must not reveal the key.
+            // Reading the status requires only the monitoring permission, so the status must not reveal the key.
             self.counters
                 .record_loss(format!("a value in {} is lost, see the node's log: {corruption}", self.shard));
         } else {
@@ -238,7 +239,7 @@ enum Fetched {
     Value(Bytes),
     /// Every other replica's copy is corrupt too, or there is no other replica.
     Nowhere,
-    /// Some replica was unreachable, or is behind or ahead of that version.
+    /// Some replica was unreachable, or has an older or newer version of the key.
     NotNow,
 }
 
@@ -247,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn losses_are_bounded() {
+    fn list_of_reported_data_losses_is_bounded() {
         let counters = Counters::default();
         for number in 0..100 {
             counters.record_loss(format!("value {}", number % 50));

@@ -14,7 +14,7 @@ const FIRST_LEADER_WITHIN: Duration = Duration::from_secs(10);
 /// The state in which a replica was opened.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Startup {
-    /// The last entry of the log at that time.
+    /// The last entry of the log when the replica was opened.
     log_end: Position,
     opened_at: Instant,
 }
@@ -26,8 +26,8 @@ impl Startup {
 
     /// Returns when the replica was opened, if the entry was certainly proposed before that; otherwise `None`.
     pub(super) fn opened_after(&self, entry: Position) -> Option<Instant> {
-        // Only the log's last term is certain: the leader of an earlier term may since have appended entries that
-        // replaced those in this log.
+        // Only entries of the log's last term certainly predate the start. The leader of an earlier term may since have
+        // appended entries that replaced those in this log.
         (entry.term == self.log_end.term && entry.index <= self.log_end.index).then_some(self.opened_at)
     }
 
@@ -49,7 +49,7 @@ impl<R: Runtime> Replica<R> {
             return false;
         }
         let status = self.raft().status();
-        // A leader commits its whole log, and answers no request before it has applied that.
+        // A leader commits its whole log, and answers no request before it has applied all of it.
         let committable = if self.is_leader() { status.last } else { status.commit };
         let applied = Position { index: self.state.applied, term: self.state.applied_term };
         self.startup.is_replaying(applied, committable)
@@ -91,12 +91,12 @@ mod tests {
     }
 
     #[test]
-    fn an_uncommitted_tail_is_not_replay() {
+    fn replay_does_not_wait_for_an_uncommitted_log_tail() {
         assert!(!startup().is_replaying(at(3, 90), Index(90)));
     }
 
     #[test]
-    fn entries_that_replaced_the_tail_are_not_replay() {
+    fn replay_ends_when_a_new_leader_replaces_the_log_tail() {
         assert!(!startup().is_replaying(at(4, 91), Index(95)));
     }
 }

@@ -32,7 +32,7 @@ pub(crate) struct ShardState<R: Runtime> {
     pub(super) hashes: Hashes,
     pub(super) deadlines: Deadlines,
     pub(super) key_count: KeyCount,
-    /// Continues the state machine's log time. A follower maintains it too, for when it is elected.
+    /// Advances log time from the state machine's value. A follower maintains it too, in case it is elected.
     pub(super) log_time: LogTime,
     pub(super) slice_count: u32,
 }
@@ -105,12 +105,12 @@ impl<R: Runtime> ShardState<R> {
         log_time.next(now, self.machine.log_time_ms(), clock_ms)
     }
 
-    /// [`Self::log_time_at`] by the core's clock.
+    /// Calls [`Self::log_time_at`] with the time of the core's clock.
     pub(crate) fn log_time_now(&self, now: Instant) -> u64 {
         self.log_time_at(now, self.source.clock.get().now_ms(now))
     }
 
-    /// See [`LogTime::is_steady_since`].
+    /// Whether log time has advanced without a jump since `then`; see [`LogTime::is_steady_since`].
     pub(crate) fn has_even_time_since(&self, then: Instant) -> bool {
         self.log_time.is_steady_since(then)
     }

@@ -28,7 +28,7 @@ const REASON_BYTES_MAX: usize = 400;
 pub(crate) struct SuspectMark {
     suspicion: Suspicion,
     reason: String,
-    /// The store holds this mark, or does not need to.
+    /// True if the store holds this mark, or if the mark need not be stored.
     is_durable: bool,
 }
 
@@ -48,7 +48,7 @@ impl SuspectMark {
         Self { is_durable: true, ..Self::new(suspicion, reason) }
     }
 
-    /// The stored form.
+    /// Encodes the mark as the text that is stored.
     pub(crate) fn text(&self) -> String {
         format!("{}{}", if self.is_quarantined() { QUARANTINED } else { FORGETFUL }, self.reason)
     }
@@ -174,8 +174,8 @@ impl<R: Runtime> Replica<R> {
         tracing::error!(shard = self.shard().0, reason, "this replica is suspect: {suspicion}");
         self.raft_mut().become_suspect(now, suspicion);
         self.lifecycle.suspect.set(SuspectMark::new(suspicion, reason));
-        // Another replica must serve the waiting requests, because a snapshot may replace this state with an older one
-        // than they must see.
+        // Fail the waiting requests, so that another replica serves them. A snapshot may replace this state with one
+        // that is too old for them.
         let failure =
             Failure::unavailable("this replica may have lost data and is stepping down as leader: retry");
         self.reads.fail_confirmed(&failure);
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn engine_mark_quarantines_only_a_corrupt_state() {
+    fn mark_written_by_the_engine_quarantines_a_replica_only_if_its_state_is_corrupt() {
         assert!(SuspectMark::restored("run-1-2: corruption at byte 4096", true).is_quarantined());
         assert!(!SuspectMark::restored("segment-1: corruption at byte 4096", false).is_quarantined());
     }

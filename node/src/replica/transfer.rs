@@ -9,7 +9,7 @@ use krita_runtime::Instant;
 /// The kinds of new locks that a leader rejects, so that the shard becomes free of them as the existing ones end.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Drain {
-    /// Locks on the keys of this range. Range locks and freezes are always rejected.
+    /// New locks on the keys of this range are rejected. Range locks and freezes are rejected for any range.
     pub(crate) keys: Option<HashRange>,
     pub(crate) until: Instant,
 }

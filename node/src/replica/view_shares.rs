@@ -10,7 +10,7 @@ use krita_runtime::Instant;
 /// A token may replace a view of its own that has been idle for this long.
 const IDLE_MIN: Duration = Duration::from_secs(10);
 
-/// A view that could make space for a new one.
+/// A view that could be dropped to make space for a new one.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Usage<K> {
     pub(super) key: K,
@@ -31,7 +31,8 @@ pub(super) struct Pin<K, M> {
     pub(super) taken_at: Instant,
 }
 
-/// The view to drop so that `tenant` can pin another on a full core. `None`: the tenant has used up its share.
+/// Chooses the view to drop so that `tenant` can pin another when the core is at its limit of views. Returns `None` if
+/// the tenant has used up its share.
 pub(super) fn to_replace<K: Copy + Ord>(views: &[Usage<K>], tenant: Tenant, now: Instant) -> Option<K> {
     let mut counts: BTreeMap<Tenant, usize> = BTreeMap::new();
     for view in views {
@@ -144,25 +145,25 @@ mod tests {
     }
 
     #[test]
-    fn largest_holder_replaces_only_its_own_idle_views() {
+    fn tenant_with_the_most_views_replaces_only_its_own_idle_views() {
         let views = usages(&["other", "app", "app", "app"]);
         assert_eq!(to_replace(&views, tenant("app"), at(10)), None);
         assert_eq!(to_replace(&views, tenant("app"), at(11)), Some(1));
     }
 
     #[test]
-    fn smaller_holder_takes_a_view_from_the_largest() {
+    fn tenant_with_fewer_views_evicts_a_view_of_the_tenant_with_the_most() {
         let views = usages(&["other", "app", "app", "app"]);
         assert_eq!(to_replace(&views, tenant("other"), at(4)), Some(1));
     }
 
     #[test]
-    fn equal_holders_do_not_take_from_each_other() {
+    fn tenants_with_equally_many_views_do_not_evict_each_other() {
         assert_eq!(to_replace(&usages(&["a", "b", "a", "b", "a"]), tenant("b"), at(5)), None);
     }
 
     #[test]
-    fn scan_is_replaced_before_a_snapshot() {
+    fn scan_view_is_evicted_before_a_snapshot_view() {
         let mut views = usages(&["app", "app", "app"]);
         views[2].of_snapshot = false;
         assert_eq!(to_replace(&views, tenant("other"), at(3)), Some(2));

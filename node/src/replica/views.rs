@@ -38,11 +38,12 @@ const AGE_MAX_SHORT: Duration = Duration::from_secs(2);
 const PRESSURE_TIGHT: f64 = 1.0;
 const PRESSURE_SHORT: f64 = 2.0;
 
-/// The lower bound on the memory that a core's views may pin. Above it, the limit equals that of the core's memtables,
-/// since a view pins the memtables that existed when it was taken.
+/// The lowest value of the limit on the memory that a core's views may pin. Otherwise the limit equals that of the
+/// core's memtables, since a view pins the memtables that existed when it was taken.
 const PINNED_BYTES_MIN: usize = 64 << 20;
 
-/// When a token that has used up its share of views should retry a snapshot. Each attempt briefly blocks all writes.
+/// How long a token that has used up its share of views should wait before it retries a snapshot. Each attempt briefly
+/// blocks all writes.
 pub(crate) const SHARE_RETRY_MS: u32 = 1000;
 
 /// Which views may serve a page.
@@ -73,7 +74,7 @@ struct PinnedPart<R: Runtime> {
     of_snapshot: bool,
     /// Earlier pages of the scan were read from an older state.
     is_later: bool,
-    /// Another replica or shard may have served the range since, and shown the scan a later state.
+    /// Another replica or shard may have served the range since this view was pinned, and shown the scan a later state.
     is_superseded: bool,
     taken_at: Instant,
     used_at: Instant,
@@ -170,7 +171,7 @@ impl<R: Runtime> Views<R> {
         if covering(&pinned, part.shard, scan)
             .is_some_and(|(_, other)| !other.is_superseded && other.view.version > view.version)
         {
-            // This is a slow attempt, whose retry has already pinned a newer view.
+            // This request is a delayed attempt, and its retry has already pinned a newer view.
             return Ok(());
         }
         subtract(&mut pinned, part);
@@ -221,7 +222,7 @@ impl<R: Runtime> Views<R> {
         self.pinned.borrow().iter().any(|(part, entry)| part.shard == shard && entry.of_snapshot)
     }
 
-    /// Drops views that are old or idle, and more while they pin too much memory.
+    /// Drops views that are old or idle, and then further views until the pinned memory is within its limit.
     pub(crate) fn expire(&self, now: Instant, ttl: Duration) {
         let mut pinned = self.pinned.borrow_mut();
         if pinned.is_empty() {

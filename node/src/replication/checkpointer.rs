@@ -23,14 +23,14 @@ use crate::replication::suspects::SuspectTracker;
 /// How often a log is asked whether a checkpoint is due.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The interval while nothing is written. It is longer because the check is expensive with many shards.
+/// The polling interval while nothing is written. It is longer because the check is expensive with many shards.
 const POLL_INTERVAL_IDLE: Duration = Duration::from_millis(500);
 
 /// The interval doubles after each failed round, up to this multiple, since a full disk stays full for a while.
 const BACKOFF_MULTIPLE_MAX: u32 = 16;
 
 /// The most concurrent checkpoints of one log. Each syncs a file and its directory, and the file system combines
-/// concurrent syncs. One at a time, they would delay the log's own writes many times as often.
+/// concurrent syncs. Sequential checkpoints would need many more syncs, each of which delays the log's own writes.
 const CONCURRENT_MAX: usize = 8;
 
 /// How often a shard is polled while another checkpoint of it is in progress.
@@ -58,7 +58,7 @@ impl<R: Runtime> Checkpointer<R> {
         Self { runtime, lifecycle, replicas, meta, peers, suspects }
     }
 
-    /// Takes the checkpoints that are due until the core ends. It does not pause while there are more, because a
+    /// Takes the due checkpoints, until the core shuts down. It does not pause while more are due, because a
     /// garbage-collected segment is freed only after the checkpoints of many shards.
     pub(crate) async fn run(self: Rc<Self>) {
         let (mut seen, mut failures) = (Vec::new(), 0_u32);
@@ -87,7 +87,7 @@ impl<R: Runtime> Checkpointer<R> {
         }
     }
 
-    /// Checkpoints a shard unless nothing has changed, after any checkpoint that is in progress.
+    /// Waits for any checkpoint in progress, and then checkpoints the shard if it has changed.
     pub(crate) async fn checkpoint_now(&self, store: &Store<R>, shard: ShardId) -> Result<(), LogError> {
         while store.is_busy(shard) && !self.lifecycle.is_ending() {
             self.runtime.sleep(BUSY_INTERVAL).await;
@@ -131,7 +131,7 @@ impl<R: Runtime> Checkpointer<R> {
         let store = self.replicas.serving().as_ref().map(|serving| serving.logs[log].store.clone());
         let Some(store) = store else { return Vec::new() };
         if !store.inlines_values() && self.meta.feature() >= Feature::InlineValues.version() {
-            // The next round retries. A poisoned log ends the node.
+            // The next round retries. If the log is poisoned, the node shuts down.
             if let Err(error) = store.enable_inline_values().await {
                 tracing::warn!(%error, "cannot upgrade the format of a log; will retry");
             }
@@ -158,7 +158,8 @@ impl<R: Runtime> Checkpointer<R> {
         let meta = self.replicas.inspect_stored(ShardNumber(shard.0), Replica::checkpoint_meta);
         let meta = meta.ok_or(LogError::UnknownShard(shard))?;
         if let Err(error) = store.checkpoint(shard, meta).await {
-            // The log retains what the checkpoint would have freed. A poisoned log ends the node.
+            // After a failure, the log retains the data that the checkpoint would have freed. If the log is poisoned,
+            // the node shuts down.
             tracing::warn!(shard = shard.0, %error, "checkpoint failed");
             if let LogError::Corruption(corruption) = &error {
                 self.suspects.suspect(

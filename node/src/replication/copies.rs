@@ -42,7 +42,7 @@ impl Copies {
         self.current < self.wanted
     }
 
-    /// `is_current` must return true for the leader.
+    /// Computes the redundancy of a configuration. `is_current` must return true for the leader.
     fn of(configuration: &Configuration, wanted: u32, is_current: impl Fn(ReplicaId) -> bool) -> Self {
         let voters = || configuration.all_voters();
         let is_needed = |id: &ReplicaId| !configuration.is_quorum(|voter| voter != *id && is_current(voter));
@@ -56,7 +56,8 @@ impl Copies {
 
 /// How many replicas a shard should have, at most one for each node.
 fn wanted(cluster: &Cluster, shard: ShardNumber, configuration: &Configuration) -> u32 {
-    // The planner sizes the meta group itself, and a shard without a range has no data to lose.
+    // The replication factor applies neither to the meta group, which the planner sizes separately, nor to a shard
+    // without a range, which has no data to lose.
     let owns_nothing = cluster.state.map().shard(shard).is_none_or(|it| it.arc_start.is_none());
     (if owns_nothing { configuration.voters.len() } else { factor::target(&cluster.state) }) as u32
 }
@@ -74,7 +75,7 @@ pub(crate) fn copies<R: Runtime>(
     let status = replica.raft().status();
     let bytes_of = |index: u64| match index <= status.durable.0 {
         true => replica.store().entry_bytes(replica.engine_shard(), krita_engine::Index(index)),
-        // The followers committed this entry before the leader flushed it.
+        // The followers committed this entry before the leader flushed it, so its size is not known yet.
         false => Some(0),
     };
     let is_current = |follower: &FollowerStatus| {
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn lag_is_limited_in_entries_and_bytes() {
+    fn follower_is_up_to_date_only_within_the_entry_and_byte_lag_limits() {
         assert!(is_caught_up(1, 1_000, |_| Some(100)));
         assert!(!is_caught_up(0, 1_000, |_| Some(100)));
         assert!(!is_caught_up(900, 1_000, |_| Some(100_000)));

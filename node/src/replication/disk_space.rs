@@ -102,8 +102,8 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         free_bytes.is_ok_and(|free_bytes| free_bytes > needed)
     }
 
-    /// Until the core ends: measures free space, reports it to the peers and the logs, and transfers leaderships while
-    /// the disk is full.
+    /// Measures free space, reports it to the peers and the logs, and transfers leaderships while the disk is full.
+    /// Runs until the core shuts down.
     pub(crate) async fn run(self: Rc<Self>) {
         let mut was_full = false;
         while !self.lifecycle.is_ending() {
@@ -124,7 +124,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         }
     }
 
-    /// The space for a replica's log, which notices a full disk before the next measurement does.
+    /// The free space for a replica's log. The log itself can detect a full disk before the next measurement does.
     fn local_space(&self, replica: &Replica<R>) -> FreeSpace {
         let space = self.peers.own_space();
         match replica.store().headroom() {
@@ -166,7 +166,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         self.replicas.serving().iter().flat_map(|serving| &serving.logs).for_each(|log| visit(&log.store));
     }
 
-    /// A log can also fail in background work, where no replica waits for the result.
+    /// Checks whether a log has failed. A log can fail in background work, where no replica waits for the result.
     fn check_logs(&self) {
         let mut poisoned = None;
         self.for_each_log(|store| poisoned = poisoned.take().or_else(|| store.poisoned()));
@@ -279,7 +279,7 @@ fn disk_full(nodes: &BTreeMap<u32, FreeSpace>, reserve_bytes: u64) -> Failure {
 /// How many bytes must be free before already accepted values may be written, after they have waited for `waited`. Half
 /// of the reserve is kept for work that frees space. That share shrinks to an eighth during the wait, because the
 /// values block later deletes and votes, and leaders have stopped accepting values by then. The write may allocate a
-/// segment, so one segment is added, but at most a quarter of the reserve.
+/// segment, so the result also includes one segment, capped at a quarter of the reserve.
 fn needed_for_values(reserve_bytes: u64, segment_bytes: u64, waited: Duration) -> u64 {
     let kept = reserve_bytes >> (1 + waited.as_secs().min(2));
     kept + segment_bytes.min(reserve_bytes / 4)
@@ -297,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_leader_or_quorum_blocks_puts() {
+    fn puts_are_rejected_unless_the_leader_and_a_quorum_have_disk_space() {
         let [a, b, c] = [1, 2, 3].map(ReplicaId);
         let three = Configuration::new([a, b, c], []);
         let blocking = |full: &[ReplicaId]| blocking_replicas(&three, a, |id| full.contains(&id));
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn error_names_the_node_the_space_and_the_remedy() {
+    fn disk_full_error_names_the_node_its_free_space_and_the_remedy() {
         let space = FreeSpace { headroom: Headroom::Full, free_bytes: 3 << 19 };
         let failure = disk_full(&BTreeMap::from([(7, space)]), 64 << 20);
         assert_eq!((failure.code, failure.retry_after_ms), (ErrorCode::ResourceExhausted, 0));
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_values_get_more_of_the_reserve() {
+    fn values_may_use_more_of_the_disk_reserve_the_longer_they_wait() {
         let needed = |segment, waited| needed_for_values(64, segment, Duration::from_millis(waited));
         assert_eq!([0, 999, 1000, 2000, 600_000].map(|waited| needed(0, waited)), [32, 32, 16, 8, 8]);
         // The segment that the values need must also be free.

@@ -37,9 +37,9 @@ const IO_ATTEMPTS_MAX: u32 = 25;
 /// Whether a ready has been reported to Raft as durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Durability {
-    /// It had nothing to write, so Raft may already have more output.
+    /// The ready had nothing to write, so Raft may already have more output.
     Durable,
-    /// It waits for a log write.
+    /// The ready waits for a log write.
     Pending,
 }
 
@@ -95,7 +95,7 @@ impl<R: Runtime> GroupCommit<R> {
         }
         let is_ample = self.peers.own_space().headroom == Headroom::Ample;
         for entry in std::mem::take(&mut ready.entries) {
-            // The entry is inspected only when space is low.
+            // Check whether the entry has values only when space is low; otherwise assume that it does.
             let has_values =
                 is_ample || (entry.kind == EntryKind::Command && command::stores_values(&entry.payload.0));
             log.add_entry(
@@ -208,7 +208,7 @@ impl<R: Runtime> GroupCommit<R> {
                 return self.lifecycle.fail_gracefully(format!("log write failed: {error}"));
             }
         }
-        // The acknowledgements below must carry the new marks.
+        // The acknowledgements below must carry the logs' new durable positions.
         self.publish_log_marks();
         let written_at = self.runtime.now();
         let mut guard = self.replicas.serving_mut();

@@ -22,7 +22,7 @@ const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(100);
 const BALANCE_INTERVAL: Duration = Duration::from_millis(500);
 const TRANSFERS_MAX: usize = 4;
 
-/// How long a new leader stays before it may be moved.
+/// How long a new leader keeps its leadership before the balancer may transfer it.
 const NEW_LEADER_GRACE: Duration = Duration::from_millis(2_500);
 
 /// The pause after a failed transfer. A shard accepts no writes during one, and a node with a hung disk looks healthy.
@@ -77,7 +77,8 @@ impl<R: Runtime> LeaderBalancer<R> {
             }
             if replica.group().is_ready_to_lead(to)
                 && self.peers.is_connected(preferred)
-                // Otherwise leadership would move back as soon as that disk is full again.
+                // Require ample space. Otherwise leadership would move back as soon as the preferred node's disk is
+                // full again.
                 && self.peers.space_of(preferred, replica.shard()).is_ample()
                 && replica.raft_mut().transfer_leadership(raft_time(now), to).is_ok()
             {

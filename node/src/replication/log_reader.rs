@@ -33,9 +33,9 @@ pub(crate) struct LogReader<R: Runtime> {
 enum LoadError {
     /// The disk does not return what was written.
     Corrupt(String),
-    /// A newer version wrote them.
+    /// A newer release wrote the entries.
     Unsupported(String),
-    /// They were compacted, or the error is transient.
+    /// The entries were compacted, or the error is transient.
     Unavailable,
 }
 
@@ -187,7 +187,8 @@ impl<R: Runtime> LogReader<R> {
         records.into_iter().map(raft_entry).collect::<Result<_, _>>().map_err(LoadError::Unsupported)
     }
 
-    /// A read that failed transiently, for example for lack of memory, is retried as soon as this returns.
+    /// Pauses after a transient read error, such as a lack of memory, because the read is retried as soon as this
+    /// returns.
     async fn back_off_if_transient(&self, error: &ReadError) {
         if matches!(error, ReadError::Io { .. }) && error.clone().into_corruption().is_err() {
             tracing::warn!(%error, "a disk read failed temporarily; retrying");

@@ -150,11 +150,13 @@ impl<R: Runtime> ReplicaMembership<R> {
         }
     }
 
-    /// Does nothing while too many replicas are changing; the caller retries.
+    /// Starts a task that creates a replica. Does nothing while too many replicas are being opened or removed; the
+    /// caller retries.
     fn spawn_creation(self: &Rc<Self>, serving: &Serving<R>, id: ReplicaId, members: Membership) {
         let shard = shard_of(id);
         if serving.retained.get(shard).is_some() {
-            // The group's redundancy matters more than a snapshot.
+            // Drop the views of the retained replica, because the group's redundancy matters more than a cluster-wide
+            // snapshot.
             return self.views.release_shard(shard);
         }
         let mut changing = self.changing.borrow_mut();
@@ -271,10 +273,11 @@ impl<R: Runtime> ReplicaMembership<R> {
         });
     }
 
-    /// Returns `None` if the core ended first. The next start then completes a removal that was recorded.
+    /// Records a replica's removal and deletes its data. Returns `None` if the core shut down first. The next start
+    /// then completes a removal that was recorded.
     async fn delete(&self, shard: ShardNumber, id: ReplicaId) -> Option<()> {
         self.record(ReplicaNote { replica: id, is_removed: true }).await?;
-        // Its pending writes must complete while the log still has the shard.
+        // The replica's pending writes must complete while the log still has the shard.
         loop {
             self.snapshot_receiver.abort_shards(&[shard]);
             let is_busy = self.replicas.inspect(shard, Replica::is_using_store)?;
@@ -316,7 +319,8 @@ impl<R: Runtime> ReplicaMembership<R> {
         }
     }
 
-    /// Until the core ends, asks other nodes whether the replicas without contact to a leader were removed.
+    /// Periodically asks other nodes whether the replicas without contact to a leader were removed. Runs until the core
+    /// shuts down.
     pub(crate) async fn query_removals(self: Rc<Self>) {
         for round in 1_u64.. {
             self.runtime.sleep(QUERY_INTERVAL).await;

@@ -23,7 +23,7 @@ pub(crate) const REMOVED_FILE: &str = "removed";
 
 const REMOVED_FILE_BYTES_MAX: usize = 64 << 10;
 
-/// The most members that the reason lists.
+/// The most members that the removal message lists.
 const MEMBERS_LISTED_MAX: usize = 16;
 
 /// Whether the cluster has removed this node.
@@ -31,7 +31,7 @@ pub(crate) struct NodeRemoval<R: Runtime> {
     runtime: R,
     node: Rc<LocalNode>,
     replicas: Rc<ReplicaSet<R>>,
-    /// Set once the node is removed.
+    /// The removal message, which is set once the node is removed.
     reason: OnceCell<String>,
 }
 

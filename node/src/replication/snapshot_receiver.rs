@@ -159,7 +159,7 @@ impl<R: Runtime> SnapshotReceiver<R> {
         Ok(v1::SnapshotReply::default())
     }
 
-    /// An error aborts the snapshot.
+    /// Writes one chunk of a snapshot. An error aborts the snapshot.
     async fn receive_chunk(&self, chunk: v1::SnapshotChunk) -> Result<v1::SnapshotReply, Failure> {
         let snapshot = chunk.snapshot;
         if let Some(reply) = self.reply_to_duplicate(&chunk).await {
@@ -303,7 +303,8 @@ struct MachineParts {
 }
 
 impl MachineParts {
-    /// A `bytes_total` of 0 means that `first` is the only part. Returns `None` if the total is too large.
+    /// Starts with the first part. A `bytes_total` of 0 means that `first` is the only part. Returns `None` if the
+    /// total is too large.
     fn begin(shard: ShardNumber, first: &[u8], bytes_total: u64) -> Option<Self> {
         let bytes_total = match bytes_total {
             0 => first.len(),
@@ -313,7 +314,7 @@ impl MachineParts {
         fits.then(|| Self { bytes: BytesMut::from(first), bytes_total })
     }
 
-    /// Returns `None` if the part exceeds the announced total.
+    /// Appends a part. Returns `None` if the parts exceed the announced total.
     fn add(&mut self, part: &[u8]) -> Option<()> {
         if part.len() > self.bytes_total - self.bytes.len() {
             return None;
@@ -333,7 +334,7 @@ fn undecodable_machine(error: ShardMachineError) -> Failure {
 
 fn item_from_wire(item: v1::SnapshotItem) -> SnapshotItem {
     SnapshotItem {
-        // The installer rejects a space that it does not know.
+        // The installer rejects an unknown key space.
         space: Space(u8::try_from(item.space).unwrap_or(u8::MAX)),
         deadline: Deadline { at_ms: item.deadline_ms, lease_ms: item.lease_ms },
         key: item.key,

@@ -90,7 +90,7 @@ impl<R: Runtime> SnapshotSender<R> {
         let transfer = self.transfers.begin(shard, to);
         self.runtime.spawn(TaskClass::Background, "send-snapshot", async move {
             let sent = sender.send_checkpoint(&store, transfer).await;
-            // The transfer that replaced this one reports to Raft.
+            // A newer transfer has replaced this one, and will report to Raft instead.
             if !sender.transfers.is_newest(transfer) {
                 return;
             }
@@ -263,7 +263,8 @@ struct Transfer {
     shard: ShardNumber,
     to: ReplicaId,
     number: u64,
-    /// The previous snapshot arrived, but the log after it was gone before the follower had caught up.
+    /// True if this transfer is not throttled: the previous snapshot arrived, but the log after it was compacted before
+    /// the follower had caught up.
     is_urgent: bool,
 }
 
@@ -315,7 +316,7 @@ struct Throttle {
 
 impl Throttle {
     fn new() -> Self {
-        // The debt is limited to one pause, so that a higher rate takes effect quickly.
+        // The limiter's debt is capped at one pause, so that a higher rate takes effect quickly.
         Self { rate: Cell::new(None), limiter: RateLimiter::with_debt_max(THROTTLE_PAUSE_MAX) }
     }
 
@@ -362,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn pause_is_bounded() {
+    fn throttle_pause_has_an_upper_limit() {
         let throttle = Throttle::new();
         assert_eq!(throttle.pause_after(Instant::default(), 1 << 40), Duration::ZERO, "no limit");
         throttle.set(1, 1);
@@ -380,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn transfer_is_urgent_if_the_follower_did_not_catch_up_after_the_last() {
+    fn snapshot_is_urgent_if_the_follower_did_not_catch_up_after_the_previous_one() {
         let transfers = Transfers::default();
         transfers.make_next_urgent(transfers.begin(ShardNumber(1), FOLLOWER));
         let second = transfers.begin(ShardNumber(1), FOLLOWER);

@@ -84,7 +84,8 @@ impl<R: Runtime> SuspectTracker<R> {
         });
     }
 
-    /// Returns false if the write failed or the mark changed meanwhile, so that the caller must try again.
+    /// Saves the mark once. Returns false if the write failed or the mark changed meanwhile; the caller must then try
+    /// again.
     async fn try_save_mark(&self, shard: ShardNumber, store: &Store<R>) -> bool {
         let mark =
             self.replicas.inspect(shard, |replica| replica.lifecycle().suspect_mark().map(SuspectMark::text));
@@ -97,7 +98,7 @@ impl<R: Runtime> SuspectTracker<R> {
         if let Err(error) = saved {
             tracing::warn!(shard = shard.0, %error, "cannot save the replica's suspect state yet");
             self.runtime.sleep(SAVE_RETRY).await;
-            // A poisoned log ends the node.
+            // Stop retrying if the log is poisoned, because the node then shuts down.
             return store.poisoned().is_some();
         }
         self.replicas

@@ -92,7 +92,7 @@ impl Fixture {
         self.replication.group_commit.start_write(log, 0);
     }
 
-    /// Ticks and emits, each time until the I/O has completed.
+    /// Runs rounds of ticking and emitting, and waits for the I/O of each round.
     async fn run_rounds(&self, rounds: usize) {
         for _ in 0..rounds {
             self.replica(|replica| replica.raft_mut().tick(self.now()));
@@ -220,7 +220,7 @@ fn replay_applies_an_add_whose_entry_and_counter_are_both_only_on_disk() {
 }
 
 #[test]
-fn ready_is_durable_only_after_its_write() {
+fn raft_output_is_reported_durable_only_after_its_log_write() {
     run(3, async |node| {
         node.replica(|replica| replica.raft_mut().step(node.now(), heartbeat(id(1, 0))));
         let before = node.context.store().log_mark();
@@ -233,7 +233,7 @@ fn ready_is_durable_only_after_its_write() {
 }
 
 #[test]
-fn readies_accumulate_while_a_write_is_in_flight() {
+fn raft_outputs_accumulate_while_a_log_write_is_in_flight() {
     run(3, async |node| {
         for term in 1..=3 {
             let message = Message { term: Term(term), ..heartbeat(id(1, 0)) };
@@ -381,7 +381,7 @@ fn leader_wakes_history_reads_when_it_fails_all_requests() {
 }
 
 #[test]
-fn removed_replica_is_retained_for_a_snapshot_until_the_node_needs_a_new_one() {
+fn removed_replica_is_kept_for_a_snapshot_until_the_node_needs_a_new_replica() {
     run(3, async |node| {
         let source = node.replica(|replica| replica.source().clone());
         let view = Rc::new(source.pinned(Default::default()).unwrap());
@@ -498,7 +498,7 @@ fn follower_rejects_an_admin_command() {
 }
 
 #[test]
-fn admin_command_for_another_configuration_is_stale() {
+fn admin_command_for_another_configuration_is_rejected_as_stale() {
     run(1, async |node| {
         node.elect().await;
         node.execute(Order::Act { configuration_index: 5, action: ShardAction::AddLearner(id(2, 1)) }).await;

@@ -29,7 +29,7 @@ const OUTAGE_DURATION: Duration = Duration::from_secs(5);
 const OUTAGE_SEARCH_MAX: Duration = Duration::from_millis(500);
 
 impl<R: Runtime> Core<R> {
-    /// Whether any replica may answer a read of this level if no leader confirms it.
+    /// Whether a read of this consistency level may fall back to any replica when no leader confirms it.
     #[inline]
     pub(super) fn may_fall_back(&self, consistency: v1::Consistency) -> bool {
         match consistency {

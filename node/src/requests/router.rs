@@ -50,7 +50,7 @@ impl<R: Runtime> Core<R> {
         }
     }
 
-    /// Whether any replica may answer the read if no leader confirms it.
+    /// Whether the read may fall back to any replica when no leader confirms it.
     fn falls_back(&self, request: &ShardRequest) -> bool {
         self.may_fall_back(request.consistency) && !request.forwarded && !request.is_release()
     }
@@ -74,7 +74,7 @@ impl<R: Runtime> Core<R> {
         }
     }
 
-    /// Passes on a request for a snapshot's view.
+    /// Routes a request for a snapshot's view as `hop` directs.
     #[cold]
     fn take_hop(self: &Rc<Self>, hop: Hop, request: ShardRequest, responder: Responder) {
         match hop {
@@ -371,7 +371,8 @@ impl<R: Runtime> Core<R> {
         let mut others = nodes.into_iter().skip(1);
         let mut failure = Failure::unavailable("cannot reach any node with a replica of the shard");
         let deadline = self.runtime.now() + limit(&request);
-        // The nodes that have refused without a hint: they have no replica, or their shard does not own the key.
+        // The nodes that have rejected the request without a leader hint: they have no replica, or their shard does not
+        // own the key.
         let mut refused = Vec::new();
         for _ in 0..HOPS_MAX {
             let Some(node) = next.take().or_else(|| others.next()) else { break };
@@ -379,7 +380,7 @@ impl<R: Runtime> Core<R> {
             match self.peers.forward(node, request.shard, request.kind, &request.forwarded_body(), left).await
             {
                 Ok(frame) => match not_leader_hint(&frame) {
-                    // The group's leader itself has refused, so the request must be routed again.
+                    // The group's leader itself has rejected the request, so it must be routed again.
                     Some(Some(leader)) if refused.contains(&leader) && request.slice != SliceNumber::NONE => {
                         return responder.fail(&Failure::not_owner());
                     }
@@ -445,8 +446,8 @@ impl<R: Runtime> Core<R> {
         });
     }
 
-    /// Completes when `target` is silent and another node leads the shard, in two consecutive checks. A node that is
-    /// frozen or partitioned would never respond.
+    /// Completes when two consecutive checks find that `target` is silent and another node leads the shard. A node that
+    /// is frozen or partitioned would never respond.
     async fn await_new_leader(&self, shard: ShardNumber, target: u32) {
         let mut has_moved = false;
         loop {

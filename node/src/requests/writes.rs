@@ -42,7 +42,8 @@ impl<R: Runtime> Core<R> {
         if let Some(missing) = missing_feature(&write, || self.meta.feature()) {
             return responder.fail(&Failure::needs_upgrade(missing));
         }
-        // The gets of a batch are read after its writes, when it is too late to redirect it.
+        // Check the ownership of the gets now. They are read after the writes, when it is too late to redirect the
+        // batch.
         let mut gets = write.operations.iter().filter(|operation| matches!(operation.action, Action::Get));
         let redirect = gets.find_map(|get| replica.source().owned.check_key(&get.key).err());
         if let Some(failure) =
@@ -109,7 +110,8 @@ impl<R: Runtime> Core<R> {
             // Boxed, so that other writes do not pay for the size of its future.
             return Box::pin(self.patcher.execute(shard, write, deadline, responder, lock)).await;
         }
-        // An earlier copy of the request may have been applied. Its outcome stands, whatever has happened to the keys.
+        // An earlier copy of the request may have been applied. Its outcome is final, even if the keys have changed
+        // since.
         let remembered = |write: &Write| {
             self.replicas
                 .inspect(shard, |replica| replica.state().remembered(write.anchor(), write.request()))

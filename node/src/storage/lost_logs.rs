@@ -52,7 +52,8 @@ pub(crate) async fn read_suspect_file<R: Runtime>(
     match runtime.read_small_file(&path, SUSPECT_FILE_BYTES_MAX).await {
         Ok(text) => Ok(Some(String::from_utf8_lossy(&text).into_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        // The file's existence is enough. Failing here would let one bad sector prevent every start.
+        // A read error is tolerated, because only the file's existence matters. Failing here would let one bad sector
+        // prevent every start.
         Err(error) if is_unreadable(&error) => Ok(Some(format!("cannot read the recorded reason: {error}"))),
         Err(error) => Err(NodeFailure(format!("cannot read {}: {error}", path.display()))),
     }
@@ -137,7 +138,7 @@ pub(crate) async fn open<R: Runtime>(
                     break reason;
                 }
                 if attempts == READ_ATTEMPTS {
-                    // Corruption in a file of single shards is handled per shard, in the arm above.
+                    // If the corrupt file affects only individual shards, the arm above checks each of them.
                     if !affects_single_shards(&path) {
                         fail_if_only_copy(cluster, log, &reason)?;
                     }
@@ -210,8 +211,8 @@ fn only_copy_failure(log: u16, reason: &str, shard: ShardNumber, ring: &ShardRin
     ))
 }
 
-/// Whether corruption in this file affects only some shards. That holds for runs and checkpoints, and for segments,
-/// because recovery continues after a gap in the log.
+/// Whether corruption in this file affects only some shards. That holds for runs and checkpoints. It also holds for
+/// segments, because recovery continues after a corrupt part of the log.
 fn affects_single_shards(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     ["run-", "checkpoint-", "segment-"].iter().any(|prefix| name.starts_with(prefix))

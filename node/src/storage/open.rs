@@ -70,7 +70,7 @@ pub(crate) fn share(bytes: u64, parts: u16) -> usize {
     usize::try_from(bytes / u64::from(parts.max(1))).unwrap_or(usize::MAX)
 }
 
-/// The values that an entry puts, for the engine's compaction.
+/// Locates the values of the puts in an entry, for the engine's compaction.
 fn regions_of(kind: u8, payload: &[u8]) -> Vec<krita_engine::KeyRegion> {
     match wire::kind_of(u32::from(kind)) {
         Some(EntryKind::Command) => command::regions_of(payload),
@@ -246,7 +246,7 @@ impl<R: Runtime> ReplicaOpener<R> {
         let bad = |what: &str| NodeFailure(format!("the checkpoint of shard {shard} has no valid {what}"));
         let mark = recovered.suspect.as_deref();
         let mark = mark.map(|reason| SuspectMark::restored(reason, recovered.is_state_corrupt));
-        // A snapshot will replace the state, so it may be corrupt.
+        // The state of a quarantined replica is allowed to be corrupt, because a snapshot will replace it.
         let is_quarantined = mark.as_ref().is_some_and(SuspectMark::is_quarantined);
         let membership = match Membership::decode(&recovered.checkpoint.configuration) {
             Some(membership) => membership,
@@ -377,7 +377,7 @@ pub(crate) fn new_shard(cluster: &Cluster, replica: ReplicaId, members: &Members
 }
 
 /// The initial membership: complete for a founding replica, and empty for any other. It is empty even for the first
-/// replica of a split's target, which must not become the only voter again if it was lost.
+/// replica of a split's target, because a lost first replica must not be recreated as the only voter.
 fn first_membership(cluster: &Cluster, replica: ReplicaId) -> Membership {
     let founders = cluster.first_configuration(shard_of(replica));
     match founders.filter(|founders| founders.is_member(replica)) {

@@ -407,7 +407,7 @@ async fn copy_all<R: Runtime>(
             complete.push(log);
         }
     }
-    // Markers come last: a marked log may have been in use, so [`Copies::Unfinished`] does not delete it.
+    // Write the markers last. A log with a marker may have been in use, so [`Copies::Unfinished`] does not delete it.
     for log in complete {
         let marked = mark_created(runtime, &marker(growth.config, log)).await;
         marked.map_err(|NodeFailure(why)| why)?;
@@ -476,7 +476,7 @@ enum Copies {
     /// Only logs without a marker. A marked log may hold the only current data, if an operator has restored an older
     /// ownership file.
     Unfinished,
-    /// All of them, because the originals are known to be intact.
+    /// All unlisted logs, because the originals are known to be intact.
     All,
 }
 
@@ -688,7 +688,7 @@ mod tests {
     }
 
     #[test]
-    fn later_shard_is_found_after_logs_are_added() {
+    fn shard_created_by_a_split_keeps_its_log_after_logs_are_added() {
         let simulation = Simulation::new(1, SimulationOptions::default());
         simulation.block_on(simulation.add_host("a"), async move |runtime| {
             let (config, held) = (config(), [true, true]);

@@ -26,7 +26,7 @@ use crate::transaction::prepare::{
 };
 use crate::transaction::resolver::READ_WITHIN;
 
-/// The results of the gets, if the attempt committed.
+/// The result of an attempt. If it committed, this holds the results of the gets.
 pub(super) type AttemptResult = Result<Vec<v1::OperationResult>, AttemptError>;
 
 pub(super) struct Attempt<'a, H: Host> {
@@ -88,7 +88,7 @@ impl<H: Host> Attempt<'_, H> {
                 }
                 let writers =
                     self.writers(&parts, |part| part.iter().any(|(_, operation)| operation.is_write()))?;
-                // Boxed, so that the common case does not carry this future.
+                // Boxed, so that this future does not enlarge the future of the common case.
                 Box::pin(self.prepare_everywhere(&parts, &own, writers)).await
             }
             false => {
@@ -107,7 +107,8 @@ impl<H: Host> Attempt<'_, H> {
         }
     }
 
-    /// An atomic read is not recorded, because its session could not return the values again.
+    /// The request ID to record in the session. An atomic read is not recorded, because its session could not return
+    /// the values again.
     fn session(&self) -> ClientRequest {
         let transaction = &self.request.transaction;
         if transaction.is_atomic_read() { transaction.request.without_session() } else { transaction.request }
@@ -201,8 +202,8 @@ impl<H: Host> Attempt<'_, H> {
     }
 
     /// Prepares the coordinator's shard like a participant, for transactions with ranges or reads. All keys are then
-    /// locked at the same time. The decision only proves that the transaction was not aborted, and so that no lock was
-    /// released early.
+    /// locked at the same time. The decision only proves that the transaction was not aborted, and therefore that no
+    /// lock was released early.
     async fn prepare_everywhere(
         &self,
         parts: &BTreeMap<ShardNumber, Part>,
@@ -251,7 +252,7 @@ impl<H: Host> Attempt<'_, H> {
         let operations = operations.into_iter().filter_map(command_operation).collect();
         let step = Step::Decide { transaction: id, others: writers, above };
         let proposal = self.host.propose(*shard, self.session(), operations, step, *deadline);
-        // The log now orders later writes after this one, so they can share its flush.
+        // Release the keys. The log already orders later writes after this one, so they can share its flush.
         drop(guard);
         let outcome = match outcome_of(proposal).await {
             Ok(outcome) => outcome,
@@ -266,7 +267,8 @@ impl<H: Host> Attempt<'_, H> {
                 return Err(not_applied_if_read_only(self.request, failure).into());
             }
         };
-        // Without a recorded commit, this attempt wrote nothing elsewhere, even if an earlier copy of the request did.
+        // Without a recorded commit, this attempt wrote nothing on other shards, even if an earlier copy of the request
+        // did.
         let state = self.host.transactions(*shard, |known| (known.commit_of(&id), known.is_prepared(&id)));
         if let Some((decision, holds_own_locks)) = state {
             participants.retain(|participant| participant != shard || holds_own_locks);
@@ -276,7 +278,7 @@ impl<H: Host> Attempt<'_, H> {
     }
 }
 
-/// A transaction that writes nothing has no unknown outcome.
+/// Converts an unknown outcome to a "not applied" error if the transaction writes nothing.
 pub(super) fn not_applied_if_read_only(request: &Request, failure: Failure) -> Failure {
     match failure.code == ErrorCode::UnknownOutcome && !request.transaction.changes_data() {
         true => Failure::unavailable(failure.message),
@@ -284,7 +286,7 @@ pub(super) fn not_applied_if_read_only(request: &Request, failure: Failure) -> F
     }
 }
 
-/// What an outcome on the coordinator's shard means for the client.
+/// Converts an outcome on the coordinator's shard to the client's result.
 pub(super) fn result_of(host: &impl Host, request: &Request, outcome: &Outcome) -> AttemptResult {
     let (shard, position) =
         (request.shard, |operation: &FailedOperation| position_in_request(request, *operation));

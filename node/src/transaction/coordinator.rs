@@ -38,14 +38,15 @@ use crate::transaction::wire::send;
 /// The pause between two attempts, before jitter.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(200));
 
-/// A retry starts only if enough time remains after its pause: four times the pause, but at most this long.
+/// A retry starts only if a margin remains between the end of its pause and the deadline. The margin is four times the
+/// pause, but at most this long.
 const RETRY_MARGIN_MAX: Duration = Duration::from_millis(100);
 
 /// The bits of a transaction's number that come from its lock owner. They make advisory and replicated locks agree on
 /// the order of two transactions from the same millisecond.
 const OWNER_BITS: u64 = u64::MAX << 32;
 
-/// The results of the gets, if the transaction committed.
+/// The result of a transaction. If it committed, this holds the results of the gets.
 type TransactResult = Result<Vec<v1::OperationResult>, Failure>;
 
 pub(crate) struct Coordinator<H: Host> {
@@ -80,7 +81,8 @@ impl<H: Host> Coordinator<H> {
             Err(failure) => return responder.fail(&failure),
         };
         if !transaction.changes_data() && !self.accepts_session(shard, &transaction) {
-            // A read can be repeated without a session, and a rejected session would make its outcome unknown.
+            // Drop the session: a read can be repeated without one, and a rejected session would make its outcome
+            // unknown.
             transaction.request = transaction.request.without_session();
         }
         let request = Request { shard, transaction, deadline, slice_count, contended: RefCell::default() };
@@ -210,10 +212,10 @@ impl<H: Host> Coordinator<H> {
         });
     }
 
-    /// Reads a key's version linearizably, because a shard that reports a stale condition may have the key locked by a
-    /// committed transaction. Returns the failed condition, or a reason to retry.
+    /// Confirms a stale condition by reading the key's version linearizably. The shard that reported it may have the
+    /// key locked by a transaction that has already committed. Returns the failed condition, or a reason to retry.
     async fn confirm_stale(&self, request: &Request, position: usize) -> Failure {
-        // The read may wait for a transaction that waits for these locks.
+        // Release the advisory locks first, because the read may wait for a transaction that waits for them.
         self.release_advisory_locks(request);
         let operation = request.transaction.operations.iter().find(|(at, _)| *at == position);
         let Some((_, operation)) = operation else { return conflict() };
@@ -254,7 +256,7 @@ impl<H: Host> Coordinator<H> {
         self.final_result(request, &outcome)
     }
 
-    /// What an outcome means for the client if no further attempt follows.
+    /// Converts an outcome to the client's result when no further attempt follows.
     fn final_result(&self, request: &Request, outcome: &Outcome) -> TransactResult {
         result_of(&self.host, request, outcome).map_err(|error| match error {
             AttemptError::Retry(failure) | AttemptError::Rejected(failure) | AttemptError::Fatal(failure) => {

@@ -96,7 +96,8 @@ impl<H: Host> Finisher<H> {
         let operations = match (prepared.ok_or_else(shard_left)?, decision.commits()) {
             (None, true) => return Ok(()),
             (Some(writes), true) => writes,
-            // If the prepare arrives late, the resolver asks the coordinator.
+            // The shard has no capacity to record the abort. If the prepare arrives late, the resolver asks the
+            // coordinator.
             (None, false) if !self.host.admits(shard, &transaction) => return Ok(()),
             // An abort is recorded even without a prepare, which may still arrive.
             (_, false) => Vec::new(),

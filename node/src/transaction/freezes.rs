@@ -16,7 +16,7 @@ pub(super) fn is_frozen_first(part: HashRange) -> bool {
 pub(super) struct Freezes {
     /// The current freeze of the shard that is frozen first, if this core leads it, and when it began.
     current: Cell<Option<(TransactionId, Instant)>>,
-    /// No freeze begins before this time.
+    /// The end of the time reserved for writers. No freeze begins before it.
     writers_until: Cell<Option<Instant>>,
     /// The snapshot attempts that this core is coordinating.
     coordinating: RefCell<BTreeSet<TransactionId>>,

@@ -61,7 +61,7 @@ pub(crate) trait Shard {
     fn is_draining(&self, locks: NewLocks<'_>, now: Instant) -> bool;
 }
 
-/// A proposed step. The sender is dropped if the replica is closed first.
+/// Receives the outcome of a proposed step. The sender is dropped if the replica is closed first.
 pub(crate) type Proposal = oneshot::Receiver<Result<Outcome, Failure>>;
 
 /// The node, as the transaction components see it.
@@ -91,13 +91,13 @@ pub(crate) trait Host: Clone + 'static {
     /// Whether the core is shutting down.
     fn is_ending(&self) -> bool;
 
-    /// Inspects a data shard. `None`: it has no replica on this core.
+    /// Inspects a data shard. Returns `None` if the shard has no replica on this core.
     fn inspect<T>(&self, shard: ShardNumber, inspect: impl FnOnce(&dyn Shard) -> T) -> Option<T>;
 
     /// Inspects every data shard on this core, in order.
     fn for_each_shard(&self, inspect: impl FnMut(&dyn Shard));
 
-    /// Proposes a step. `None`: the shard has no replica on this core.
+    /// Proposes a step. Returns `None` if the shard has no replica on this core.
     fn propose(
         &self,
         shard: ShardNumber,
@@ -163,7 +163,8 @@ pub(super) trait HostExt: Host {
         self.inspect(shard, |shard| inspect(shard.machine().transactions()))
     }
 
-    /// Fails unless the shard owns the range, as of its last applied entry. A step must still name its scope.
+    /// Fails unless the shard owns the range, as of its last applied entry. Ownership can change afterwards, so a step
+    /// must still name its scope.
     fn check_owns(&self, shard: ShardNumber, range: HashRange) -> Result<(), Failure> {
         let owns = self.with_shard(shard, |shard| shard.machine().ownership().owns(range))?;
         if owns { Ok(()) } else { Err(Failure::not_owner()) }

@@ -45,7 +45,7 @@ pub(super) struct Request<'a> {
     pub(super) shard: ShardNumber,
     pub(super) priority: Priority,
     pub(super) claims: Claims,
-    /// The operations whose version conditions may end the wait, in the order of `claims`.
+    /// The operations, in the order of `claims`. The wait ends early if one of their version conditions is stale.
     pub(super) conditions: &'a [KeyOperation],
     /// The transaction, if it holds or is taking replicated locks on other shards.
     pub(super) holding: Option<TransactionId>,
@@ -55,7 +55,7 @@ pub(super) struct Request<'a> {
 /// Why a request did not get its keys.
 #[derive(Clone, Debug)]
 pub(super) enum WaitError {
-    /// The request stopped waiting for the claim with this index. If a replicated lock was the obstacle, `holder` is
+    /// The request did not get the claim with this index in time. If a replicated lock was the obstacle, `holder` is
     /// its transaction.
     Blocked {
         index: usize,
@@ -154,7 +154,7 @@ impl<H: Host> LockManager<H> {
     pub(super) async fn acquire(self: &Rc<Self>, request: Request<'_>) -> Result<Guard<H>, WaitError> {
         let Request { shard, priority, claims, conditions, holding, deadline } = request;
         if !self.host.with_shard(shard, |shard| shard.is_current())? {
-            // The previous leader's last entries may take locks.
+            // Wait for the previous leader's last entries, because they may take locks.
             self.host.barrier(shard, deadline).await?;
         }
         let (claims, began) = (Rc::new(claims), self.host.now());
@@ -204,7 +204,7 @@ impl<H: Host> LockManager<H> {
         self.with_queue(shard, |queue| queue.set_lease_end(owner, self.host.now()));
     }
 
-    /// Uses a shard's queue, unless it is empty.
+    /// Calls a function with the shard's queue. Returns `None` if the queue is empty.
     pub(super) fn with_queue<T>(
         &self,
         shard: ShardNumber,
@@ -261,7 +261,7 @@ impl<H: Host> LockManager<H> {
             (Some(id), _) if machine.transactions().has_ended(&id, machine.log_time_ms()) => {
                 Err(WaitError::Ended)
             }
-            // The snapshot waits for this transaction's locks on other shards.
+            // Do not wait for a freeze, because the snapshot is waiting for this transaction's locks on other shards.
             (Some(_), Some(freezer)) => Err(WaitError::Blocked { index, holder: Some(freezer) }),
             (Some(_) | None, _) => Ok(obstacle),
         }
@@ -412,7 +412,8 @@ fn mode_of(operation: &KeyOperation) -> Mode {
     if operation.action.is_exclusive() { Mode::Write } else { Mode::Read }
 }
 
-/// The replicated locks that conflict with the claims. An advisory lock needs only a current value, like a read.
+/// Finds the replicated locks that conflict with the claims. An advisory lock conflicts like a read, because it only
+/// needs a current value.
 fn lock_obstacle(locks: &LockTable, claims: &Claims) -> Option<Obstacle> {
     let (mut first, mut holders) = (None, Vec::new());
     let mut record = |index: usize, conflicting: &mut dyn Iterator<Item = TransactionId>| {

@@ -19,7 +19,7 @@ use krita_runtime::{Instant, Notify};
 const WAITERS_MAX: usize = 4_096;
 const LEASES_MAX: usize = 4_096;
 
-/// The most ranges that advisory locks may claim, and separately the most that prepares may claim. Every write checks
+/// The most ranges that all advisory locks may claim. The same limit applies separately to prepares. Every write checks
 /// all of these ranges.
 const RANGES_MAX: usize = 1_024;
 
@@ -37,7 +37,7 @@ impl Priority {
     pub(super) const ANONYMOUS: u64 = u64::MAX;
 }
 
-/// Identifies an entry, and orders it.
+/// Identifies a queue entry, and determines its position in the queue.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Ticket {
     pub(super) priority: Priority,
@@ -69,7 +69,8 @@ impl Mode {
     fn conflicts_with(self, other: Self) -> bool {
         match (self, other) {
             (Self::Write, _) | (_, Self::Write) => true,
-            // An advisory lock has changed nothing yet, and a read cannot invalidate it.
+            // Reads do not conflict with advisory locks: such a lock has changed nothing yet, and a read cannot
+            // invalidate it.
             (Self::Read, _) | (_, Self::Read) | (Self::Shared, Self::Shared) => false,
             (Self::Exclusive, _) | (_, Self::Exclusive) => true,
         }
@@ -95,13 +96,14 @@ impl Claims {
 /// The state of an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum State {
-    /// It waits for another entry.
+    /// The entry waits for another entry.
     Queued,
-    /// It is next, and waits for a replicated lock.
+    /// No other entry blocks this one, but it waits for a replicated lock.
     AwaitingUnlock,
-    /// It waits for a transaction that is in doubt. It blocks no other entry, so that its other keys stay available.
+    /// The entry waits for a transaction that is in doubt. It blocks no other entry, so that its other keys stay
+    /// available.
     Parked,
-    /// Its proposal is in progress, so it also blocks older entries.
+    /// The entry's proposal is in progress, so it also blocks older entries.
     Running,
     /// A granted advisory lock.
     Leased { since: Instant, until: Instant },
@@ -160,7 +162,7 @@ pub(super) struct LockQueue {
     parked_by_key: KeyIndex,
     /// The entries that claim ranges.
     with_ranges: BTreeSet<Ticket>,
-    /// The number of entries that wait, and of advisory locks, granted or not.
+    /// The number of waiting entries, and the number of advisory locks, granted or not.
     waiting: usize,
     advisory: usize,
     arrivals: u64,
@@ -171,7 +173,7 @@ impl LockQueue {
         self.entries.is_empty()
     }
 
-    /// Whether an entry with these claims fits.
+    /// Whether the queue has capacity for an entry with these claims.
     pub(super) fn has_capacity_for(&self, claims: &Claims) -> bool {
         let is_advisory = claims.is_advisory();
         let ranges = || {
@@ -400,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn release_wakes_only_the_next_in_line() {
+    fn release_wakes_only_the_next_waiter() {
         let mut queue = LockQueue::default();
         let [holder, third, second] =
             [1, 3, 2].map(|ms| enqueue(&mut queue, began(ms), keys(&["a"], Mode::Exclusive)));
@@ -445,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn parked_entry_frees_its_other_keys() {
+    fn parked_entry_does_not_block_requests_for_its_other_keys() {
         let mut queue = LockQueue::default();
         let stuck = enqueue(&mut queue, began(1), keys(&["in doubt", "healthy"], Mode::Write));
         let other = enqueue(&mut queue, began(2), keys(&["healthy"], Mode::Write));
@@ -474,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn late_release_leaves_the_successor_alone() {
+    fn late_release_does_not_affect_the_advisory_lock_of_the_next_owner() {
         let mut queue = LockQueue::default();
         let successor = enqueue(&mut queue, Priority { began_ms: 1, id: 2 }, keys(&["a"], Mode::Exclusive));
         queue.set_state(successor.ticket, leased());

@@ -1,4 +1,4 @@
-//! Runs range transactions and snapshots, which lock something on every shard, within their token's share.
+//! Limits each token's share of range transactions and snapshots, because they take locks on every shard.
 
 use krita_node_api::metrics::Limit;
 use krita_node_api::responder::Responder;
@@ -18,7 +18,7 @@ pub(super) async fn within_share<F: Future<Output = ()>>(
     responder: Responder,
     run: impl FnOnce(Responder) -> F,
 ) {
-    // The other half of the time is for the operation itself.
+    // Wait for at most half of the remaining time. The other half is for the operation itself.
     let wait_max = deadline.since(host.now()) / 2;
     let Ok(permit) = shares.acquire(host.runtime(), tenant, wait_max).await else {
         host.metrics().count_limit(Limit::LocksPerToken);

@@ -150,7 +150,8 @@ impl<H: Host> Participant<H> {
             return Ok(conflict());
         }
         let claims = claims_of(&operations, ranges.iter().cloned());
-        // A coordinator of an older release would retry a stale prepare until its deadline.
+        // Pass the conditions only if the feature is enabled: a coordinator of an older release would retry a stale
+        // prepare until its deadline.
         let conditions =
             if self.host.feature() >= Feature::Contention.version() { &operations[..] } else { &[] };
         let request = Request { shard, priority, claims, conditions, holding: Some(transaction), deadline };
@@ -226,7 +227,8 @@ impl<H: Host> Participant<H> {
         if let Some(commit) = self.host.transactions(shard, |known| known.commit_of(&transaction)).flatten() {
             return Ok(step_reply(TransactionState::Committed, commit.version()));
         }
-        // A snapshot over a slow network takes longer than participants wait, but it has its own time limit.
+        // Do not abort a snapshot that is still running. On a slow network it takes longer than participants wait, but
+        // it has its own time limit.
         let may_abort = if_undecided == IfUndecided::Abort && !self.freezes.is_coordinating(&transaction);
         if !may_abort && self.host.log_time_ms(shard) <= transaction.deadline_ms {
             return Ok(step_reply(TransactionState::Undecided, 0));

@@ -39,8 +39,8 @@ pub(super) struct Request {
 }
 
 impl Request {
-    /// Records that the claim with this index in a part has waited. Returns its position, and its key or the start of
-    /// its range.
+    /// Records that the claim with this index in a part has waited. Returns the claim's position in the request, and
+    /// its key or the start of its range.
     pub(super) fn record_wait<'a>(&'a self, part: &'a Part, index: usize) -> (usize, &'a [u8]) {
         let of_range = || {
             self.transaction
@@ -54,7 +54,7 @@ impl Request {
         (position, key)
     }
 
-    /// The error of an attempt that stopped waiting for the claim with this index.
+    /// The error of an attempt that did not get the claim with this index in time.
     pub(super) fn blocked(
         &self,
         part: &Part,
@@ -122,7 +122,8 @@ impl From<Failure> for AttemptError {
 /// Prepares all parts in parallel, each with all ranges. Returns the version that the commit version must exceed, or 0
 /// if there is no commit version.
 ///
-/// With ranges, `parts` must have every shard of `ring`. Each then names its hash range, so that there is no gap.
+/// With ranges, `parts` must include every shard of `ring`. Each prepare then names its shard's hash range, so that no
+/// part of the ring is missed.
 ///
 /// A vote to abort ends the phase at once, because other participants may wait for locks.
 pub(super) async fn prepare_all(

@@ -20,7 +20,7 @@ struct Entry {
     /// The keys that the transaction writes, sorted.
     writes: Vec<Bytes>,
     has_committed: Cell<bool>,
-    /// Each receives `has_committed` when the transaction ends.
+    /// The transactions that wait for this one. Each receives `has_committed` when this one ends.
     waiters: RefCell<Vec<oneshot::Sender<bool>>>,
 }
 

@@ -51,7 +51,8 @@ impl<H: Host> ReadForUpdate<H> {
             self.locks.release(shard, Priority { began_ms: request.owner.began_ms, id: request.owner.id });
             return responder.message(&v1::BatchReply::default());
         }
-        // The locks are advisory, so nothing is lost if the range leaves later: the commit validates the versions.
+        // Check ownership only now. If the range moves later, losing the advisory locks is harmless, because the commit
+        // validates the versions.
         if let Err(failure) = self.host.check_owns(shard, request.part) {
             return responder.fail(&failure);
         }
@@ -127,7 +128,8 @@ impl<H: Host> ReadForUpdate<H> {
     }
 }
 
-/// The claims own their bytes, so that a lock does not retain the buffer in which its request arrived.
+/// Copies the request's keys and ranges into claims, so that a lock does not retain the buffer in which its request
+/// arrived.
 fn claims_of(request: &LockRequest) -> Claims {
     let keys = request.keys.iter().map(|(key, mode)| {
         let mode = match mode {

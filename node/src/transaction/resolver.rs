@@ -135,7 +135,8 @@ impl<H: Host> Resolver<H> {
         transaction: TransactionId,
         if_undecided: IfUndecided,
     ) -> Option<Decision> {
-        // A shard is removed only when it can decide nothing more, and all participants have finished its commits.
+        // A removed coordinator means an abort. A shard is removed only when it can decide nothing more, and all
+        // participants have finished its commits.
         if self.host.is_removed(transaction.coordinator) {
             return Some(Decision::Abort);
         }

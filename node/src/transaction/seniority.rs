@@ -17,7 +17,7 @@ pub(super) enum Retried {
 }
 
 impl Retried {
-    /// `None` for a write without a session.
+    /// Identifies a write by its request ID. Returns `None` for a write without a session.
     pub(super) fn write(id: RequestId) -> Option<Self> {
         (id.session != 0).then_some(Self::Write { session: id.session, sequence: id.sequence })
     }

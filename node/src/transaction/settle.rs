@@ -61,7 +61,8 @@ async fn outcome(
         return Err(Failure::not_ready(message));
     }
     let began = host.now();
-    // This request was in transit for no longer than its timeout, because the client does not wait longer.
+    // Add the timeout to the age. It bounds how long this request was in transit, because the client does not wait
+    // longer.
     let age = settle.age.map(|age| age + deadline.since(began));
     let sent_at = age.filter(|age| *age < REMEMBERED_FOR).map(|age| began - age);
     // Digest 0 matches any write.
@@ -94,7 +95,7 @@ async fn outcome(
 fn never_registered(shard: &dyn Shard, settle: &Settle, sent_at: Option<Instant>) -> bool {
     let (machine, id) = (shard.machine(), &settle.request_id);
     let (until_ms, log_time_ms) = (id.register_until_ms, machine.log_time_ms());
-    // The range may have left since the entry was applied, and taken the session along.
+    // The range may have moved to another shard since the entry was applied, together with the session.
     let owns_anchor = machine.ownership().owns(HashRange::at(settle.position));
     if until_ms >= log_time_ms || !owns_anchor || machine.knows_session(settle.position, id.session) {
         return false;

@@ -44,7 +44,7 @@ use crate::transaction::wire::{send, send_step, step_message_for_part};
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_FACTOR: u32 = 4;
 
-/// How long a shard may take to freeze or to pin its view. Writers wait for this.
+/// How long a shard may take to freeze or to pin its view. Writers are blocked meanwhile.
 const STEP_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The step timeout after an attempt has timed out. Freezing a shard on another node takes two round trips, so this
@@ -71,7 +71,7 @@ struct Attempt<'a> {
     anchor: HashRange,
     tenant: Tenant,
     step_timeout: Duration,
-    /// When all views must be pinned.
+    /// The time by which all views must be pinned.
     deadline: Instant,
 }
 
@@ -256,8 +256,8 @@ fn describe_views(ring: &ShardRing, pages: &[v1::ScanReply]) -> v1::MomentReply 
     reply
 }
 
-/// Builds the scan of one part. A node of an earlier release reads only the `shard` field, which is correct because its
-/// ring is plain.
+/// Builds the scan of one part. A node of an earlier release reads only the `shard` field. That is correct, because no
+/// shard has been split or merged while such a node runs.
 fn scan_of_part(ring: &ShardRing, scan_id: u64, part: HashRange) -> v1::Scan {
     let slice = SliceNumber::at(part.first(), ring.slice_count());
     v1::Scan { shard: slice.0, hash_range: Some(part.to_wire()), scan_id, ..v1::Scan::default() }

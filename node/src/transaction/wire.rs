@@ -1,4 +1,4 @@
-//! Builds and sends the messages of two-phase commit. `replica::transaction` decodes them.
+//! Builds and sends the messages of two-phase commit. [`krita_node_api::request`] decodes them.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ pub(super) fn step_message(
     }
 }
 
-/// A step that the shard executes only if it owns all of `part`.
+/// Builds a step that the shard executes only if it owns all of `part`.
 pub(crate) fn step_message_for_part(
     (shard, part): (ShardNumber, HashRange),
     transaction: &TransactionId,
@@ -74,7 +74,7 @@ pub(super) fn step_reply(state: TransactionState, version: u64) -> v1::Transacti
     v1::TransactionStepReply { state: state as i32, version, ..v1::TransactionStepReply::default() }
 }
 
-/// An operation as its client sent it.
+/// Converts an operation back to the form in which its client sent it.
 pub(super) fn operation_to_wire(operation: &KeyOperation) -> v1::Operation {
     use v1::condition::Condition as WireCondition;
     use v1::operation::Operation as Wire;

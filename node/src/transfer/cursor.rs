@@ -93,7 +93,7 @@ impl Cursor {
         out.freeze()
     }
 
-    /// `None` unless [`Self::encode`] wrote the bytes.
+    /// Decodes a cursor. Returns `None` unless [`Self::encode`] wrote the bytes.
     pub(super) fn decode(encoded: &Bytes) -> Option<Self> {
         let mut header = ByteReader::new(encoded.get(..HEADER_BYTES)?);
         let term = Term(header.u64()?);
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_part_survives_encoding() {
+    fn cursor_round_trips_for_every_part_of_a_transfer() {
         let from = Bytes::from_static(b"from");
         let sessions = Part::Sessions(SessionCursor::START);
         let records = Part::Records(RecordKey::first_at(7));

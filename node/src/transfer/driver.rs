@@ -30,7 +30,7 @@ use crate::transfer::remote::{Remote, Report};
 /// How often a job's progress is recorded in shard 0.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The pause after a failed long poll, or a failed change of the map. The range may be paused meanwhile.
+/// The pause after a failed long poll, or a failed change of the map. The range may be unavailable meanwhile.
 const SWITCH_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How often an emptied shard is checked.
@@ -72,7 +72,7 @@ impl<R: Runtime> TransferDriver<R> {
         Self { runtime, lifecycle, clock, tasks: RefCell::default() }
     }
 
-    /// Starts the missing tasks, if this core leads shard 0.
+    /// Starts a task for each job that has none, if this core leads shard 0.
     pub(crate) fn tick(self: &Rc<Self>, host: &(impl MetaGroup + ShardRequests + Clone + 'static)) {
         let Some(state) = self.leader_state(host) else { return };
         let emptied = state.map().shards().filter(|(number, shard)| is_emptied(*number, shard));
@@ -208,7 +208,8 @@ impl<'a, R: Runtime, H: MetaGroup + ShardRequests> JobDriver<'a, R, H> {
         false
     }
 
-    /// Keeps a long poll open on the target, and changes the map as soon as it has taken over. Never returns.
+    /// Keeps a long poll open on the target, and changes the map as soon as the target has taken over the range. Never
+    /// returns.
     async fn switch_after_take_over(&self) {
         while let Some((_, _, transfer)) =
             self.current().filter(|(.., it)| it.phase == TransferPhase::Copying)

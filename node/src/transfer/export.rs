@@ -55,7 +55,7 @@ pub(super) struct JournalRead {
     pub(super) is_at_end: bool,
 }
 
-/// The next keys of a shard from `start` on.
+/// Reads one page of a shard's keys, beginning at `start`.
 pub(super) async fn page_from<R: Runtime>(
     view: &PinnedView<R>,
     start: &[u8],
@@ -115,8 +115,8 @@ impl<R: Runtime> Exporter<R> {
         Ok(page.next.map_or(Part::Journal, Part::Records))
     }
 
-    /// Adds the current state of the items that the next pages of the journal list. A key is sent once, however often
-    /// it changed.
+    /// Reads the next pages of the journal, and adds the current state of each item that they list. A key is sent once,
+    /// however many times it changed.
     pub(super) async fn journal(
         &mut self,
         start: JournalPosition,
@@ -174,7 +174,7 @@ impl<R: Runtime> Exporter<R> {
         Ok(read)
     }
 
-    /// Fails if any value can be neither read nor fetched from another replica.
+    /// Adds the keys with their values. Fails if a value is unreadable and no other replica can supply it.
     async fn add_values(&mut self, keys: Vec<(Bytes, Slot)>) -> Result<(), Failure> {
         self.source.runtime.pause().await;
         let reads = stream::iter(&keys).map(|(key, slot)| self.source.value(key, slot));

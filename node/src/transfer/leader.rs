@@ -27,7 +27,7 @@ pub(super) struct Leader<R: Runtime> {
     term: LeaderTerm<R>,
 }
 
-/// Pins the shard as it is now.
+/// Pins a view of the shard's current state.
 pub(super) fn pin<R: Runtime>(replica: &Replica<R>) -> Result<PinnedView<R>, Failure> {
     replica.store().pinned(replica.engine_shard()).map_err(|error| read_failure(&error))
 }
@@ -68,7 +68,7 @@ impl<R: Runtime> Leader<R> {
         self.term.change(change)
     }
 
-    /// Waits until the replica has applied everything that was acknowledged before, by any leader.
+    /// Waits until the replica has applied everything that any leader acknowledged before this call.
     pub(super) async fn confirm(&self, deadline: Instant) -> Result<(), Failure> {
         let (replicas, now) = (&self.transfers.replicas, self.now());
         let confirmed =

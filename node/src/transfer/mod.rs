@@ -103,8 +103,8 @@ impl<R: Runtime> Transfers<R> {
                 tasks.push((Leader::new(self.clone(), replica), work));
             }
         }
-        // A task may start at once, so the replicas must not be borrowed. The tasks pace themselves instead of running
-        // at a low priority, at which a busy core would never catch up with its journal.
+        // A task may start at once, so the replicas must not be borrowed. The tasks limit their own rate instead of
+        // running at a low priority, because a low-priority task on a busy core would never catch up with the journal.
         for (leader, work) in tasks {
             self.runtime.spawn(
                 TaskClass::Foreground,

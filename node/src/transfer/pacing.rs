@@ -1,4 +1,4 @@
-//! Decides when the leader of a source works and when it waits. Pure: the caller passes in the time.
+//! Decides when the leader of a transfer's source works and when it pauses. Pure: the caller passes in the time.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ const BYTE_RATE: Rate = Rate::one_per(Duration::from_nanos(31));
 /// The longest pause after a slow round, so that a transfer also finishes in an overloaded cluster.
 const REST_MAX: Duration = Duration::from_millis(50);
 
-/// When garbage collection is furthest behind, a purge deletes 1 MB of the log per second.
+/// The pause per purged byte when garbage collection lags the most. A purge then deletes 1 MB of the log per second.
 const GARBAGE_COST_PER_BYTE: Duration = Duration::from_micros(1);
 
 /// The longest pause that lets garbage collection catch up.
@@ -42,7 +42,7 @@ pub(super) fn rest_for_garbage(bytes: u64, pressure: f64) -> Duration {
 /// Tracks the progress of a sender that has not reached the end of the journal.
 #[derive(Default)]
 pub(super) struct CatchUp {
-    /// When it fell behind.
+    /// When the sender fell behind.
     since: Option<Instant>,
     behind_for: Duration,
     /// The cursor's log index and the applied index, both as of the last import.
@@ -52,8 +52,8 @@ pub(super) struct CatchUp {
 }
 
 impl CatchUp {
-    /// Records an import. Returns true if it advanced the cursor by twice as many entries as were applied since the
-    /// previous import, so that the sender can afford to pause. Otherwise the next import is larger.
+    /// Records an import. Returns true if the cursor advanced by more than twice the number of entries applied since the
+    /// previous import; the sender can then afford to pause. Otherwise the next import is larger.
     pub(super) fn record(&mut self, now: Instant, sent: u64, applied: u64) -> bool {
         self.behind_for = now.since(*self.since.get_or_insert(now));
         let is_gaining = self.last.replace((sent, applied)).is_some_and(|(sent_before, applied_before)| {
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn rest_follows_the_time_and_the_bytes_of_a_round() {
+    fn pause_after_a_round_grows_with_its_duration_and_its_bytes() {
         assert_eq!(rest_after(ms(3), 1_000), ms(3));
         assert_eq!(rest_after(ms(900), 1_000), REST_MAX);
         assert_eq!(rest_after(ms(96), 16_000_000), ms(400));
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn imports_grow_until_they_outpace_the_writers() {
-        // 1,000 pages behind, and writers add 10 pages per round.
+        // The sender starts 1,000 pages behind, and writers add 10 pages per round.
         let (mut catch_up, mut sent, mut applied) = (CatchUp::default(), 0, 1_000);
         for _ in 0..100 {
             (sent, applied) = (sent + catch_up.pages() as u64, applied + 10);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_lasts_a_second_and_its_backoff_doubles() {
+    fn lock_drain_lasts_one_second_and_its_backoff_doubles() {
         let (at, mut schedule) = (|time| Instant::default() + ms(time), SealSchedule::default());
         let turns = [0, 999, 1_000, 2_999, 3_000, 4_000, 7_999, 8_000].map(|time| schedule.turn(at(time)));
         let (drain, failed, wait) = (|until| SealTurn::Drain(at(until)), SealTurn::Failed, SealTurn::Wait);

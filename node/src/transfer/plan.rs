@@ -32,7 +32,7 @@ pub(super) enum Next {
     Switch,
     /// Cancel the job for this reason.
     Fail(&'static str),
-    /// End the job: as done after the switch, and as cancelled before it.
+    /// End the job. It ends as done if the map has been switched, and as cancelled otherwise.
     Finish,
 }
 
@@ -47,7 +47,7 @@ pub(super) struct Situation<'a> {
     pub(super) target_silence: Duration,
 }
 
-/// How far one shard has come.
+/// One shard's progress in the transfer.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Side {
     Unavailable,
@@ -81,11 +81,12 @@ impl Situation<'_> {
             Side::Sealed => self.await_take_over(target),
             // A forced recovery of shard 0 has discarded the switch.
             Side::Released if !self.source_owns_range() => Next::Switch,
-            // Shard 0 has lost later transfers too. Ending the job would remove a new shard that may have the keys.
+            // Shard 0 has also lost the records of later transfers. Ending the job would remove a new shard that may
+            // have the keys.
             Side::Ended if !self.source_owns_range() => Next::Wait,
             Side::Released | Side::Cancelled | Side::Ended if !is_cancelling => Next::Fail(ENDED_BY_SHARD),
             Side::Released | Side::Cancelled | Side::Ended => match target {
-                // A new shard is removed, even if it is unavailable.
+                // Finish a cancelled split without waiting: its new shard is removed, even if it is unavailable.
                 _ if self.transfer.kind == TransferKind::Split => Next::Finish,
                 Side::Unavailable => Next::Wait,
                 Side::NotStarted | Side::Started => self.order_target(TransferAction::Abandon),
@@ -94,7 +95,7 @@ impl Situation<'_> {
         }
     }
 
-    /// Starts both shards, and then checks that the target can continue.
+    /// Starts the transfer on both shards, and then checks that the target can continue.
     fn start(&self, source_side: Side, target_side: Side) -> Next {
         let Transfer { range, target: number, .. } = self.transfer;
         let (Some(source), Some(target)) = (self.source, self.target) else {
@@ -116,13 +117,14 @@ impl Situation<'_> {
         }
     }
 
-    /// The source has sealed, and the map has not changed. If the target can never take over, the source serves again.
+    /// Decides the next step when the source has sealed the range and the map has not changed yet. If the target can
+    /// never take over, the source serves the range again.
     fn await_take_over(&self, target: Side) -> Next {
         match target {
             Side::Unavailable if is_erased(self.state, self.transfer.target) => {
                 self.reset(self.transfer.source)
             }
-            // It may have taken over already.
+            // The target may have taken over already.
             Side::Unavailable | Side::Started => Next::Wait,
             Side::NotStarted => self.order_target(TransferAction::Accept(self.transfer.range)),
             Side::Sealed | Side::Released | Side::Cancelled | Side::Ended => self.reset(self.transfer.source),
@@ -136,7 +138,7 @@ impl Situation<'_> {
         match source {
             Side::Unavailable => Next::Wait,
             Side::Sealed => self.order_source(TransferAction::Release),
-            // The source has lost its seal, and serves the range too.
+            // A forced recovery has discarded the source's seal, so both shards serve the range.
             Side::NotStarted | Side::Started | Side::Cancelled => self.reset(self.transfer.source),
             Side::Released | Side::Ended if self.source_owns_range() => self.reset(self.transfer.source),
             // Wait for the purge to finish. Until then, the planner would overestimate the source's size.
@@ -185,7 +187,8 @@ impl Situation<'_> {
         self.target.is_some_and(|target| target.has_taken_over(self.transfer.range))
     }
 
-    /// Whether a split's target lacks a quorum. It has nothing that the source lacks, so the split is cancelled.
+    /// Whether a split's target lacks a quorum. The source still has all of the target's data, so the split is
+    /// cancelled.
     fn is_new_shard_lost(&self) -> bool {
         let Some(shard) = self.state.map().shard(self.transfer.target) else { return false };
         let members = shard.voters().filter_map(|voter| self.state.member(voter.node()));

@@ -36,7 +36,7 @@ pub(super) enum Conflict {
     MissingOn(ShardNumber, HashRange),
 }
 
-/// The ranges of which a shard has all keys.
+/// The hash ranges for which a shard stores all keys.
 struct Holding {
     owned: Option<HashRange>,
     /// The range of which the shard has all keys, including a sealed range.
@@ -126,9 +126,9 @@ pub(super) fn is_erased(state: &MetaState, shard: ShardNumber) -> bool {
         .is_some_and(|shard| shard.replicas.iter().all(|replica| is_retired(replica.node())))
 }
 
-/// Whether a shard's ownership state disagrees with the metadata, which may be arbitrarily old. In that metadata, each
-/// of the shard's transfers has ended, is running, or has a higher id than every job. Only the first case allows a
-/// comparison.
+/// Whether a shard's ownership state disagrees with the metadata, which may be arbitrarily old. The two can be compared
+/// only if the metadata shows all of the shard's transfers as ended. They cannot if a transfer is still running there,
+/// or has a higher id than every job.
 fn differs(state: &MetaState, shard: ShardNumber, ownership: &Ownership) -> bool {
     let (map, id) = (state.map(), TransferId(state.jobs_numbered));
     let is_idle = map.shard(shard).is_some_and(|shard| shard.transfer.is_none());

@@ -90,7 +90,7 @@ impl Report {
         }
     }
 
-    /// Whether a target owns the range. Unlike [`Ownership::owns`], this is false for a plain shard.
+    /// Whether a transfer's target owns the range. Unlike [`Ownership::owns`], this is false for a plain shard.
     pub(super) fn has_taken_over(&self, range: HashRange) -> bool {
         self.ownership.range().is_some_and(|owned| owned.covers(range))
     }
@@ -108,7 +108,7 @@ impl Report {
     }
 }
 
-/// How many of a shard's bytes belong to a part of its range, since keys are spread evenly.
+/// Estimates how many of a shard's bytes belong to a part of its range, assuming that keys are spread evenly.
 pub(super) fn share_of(bytes: u64, part: HashRange, whole: HashRange) -> u64 {
     // The product is below 2^128, and the quotient is at most `bytes`.
     (u128::from(bytes) * part.width().min(whole.width()) / whole.width()) as u64

@@ -165,7 +165,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
             Some(report) => report,
             None => self.target.inspect().await?,
         };
-        // The driver acts on any other stage, and on a full disk.
+        // Wait if the target is in any other stage or its disk is full. The driver handles both cases.
         let Stage::Importing(incoming) = report.stage(self.target.id) else { return Ok(RETRY_INTERVAL) };
         if stage == SourceStage::Offered && report.free_bytes == 0 {
             return Ok(RETRY_INTERVAL);
@@ -282,7 +282,8 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         self.leader.change(|replica| {
             replica.transfer_mut().set_drain(Some(Drain { keys: Some(self.range), until }))
         })?;
-        // This also shows that the target is available, which keeps the pause short.
+        // The drain request also proves that the target is available, so the range will be unavailable only briefly
+        // after the seal.
         self.report = self.target.drain().await.ok();
         let can_take_over = |report: &Report| matches!(report.stage(self.target.id), Stage::Importing(_));
         let is_sealed = self.report.as_ref().is_some_and(can_take_over)
@@ -301,7 +302,8 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         })
     }
 
-    /// Sends the next changes of a sealed range. The last of them usually share their import with the sessions.
+    /// Sends one batch of a sealed range's remaining changes. The last changes usually go into the same import as the
+    /// sessions.
     async fn send_rest(&mut self, sequence: u64, cursor: Cursor) -> Result<Duration, Failure> {
         let mut exporter = self.exporter()?;
         let read = exporter.journal(cursor.journal, JOURNAL_PAGES_MAX).await?;

@@ -108,7 +108,8 @@ pub(super) fn ready_indexes(machine: &Machine) -> impl Iterator<Item = u64> + '_
     machine.indexes().live().iter().filter(|index| !index.is_building()).map(|index| index.definition.id.0)
 }
 
-/// The approximate size of what a transfer of the whole shard would send. It errs high, for the disk space check.
+/// The approximate size of what a transfer of the whole shard would send. It is an overestimate, because the disk space
+/// check uses it.
 pub(super) fn copied_bytes<R: Runtime>(replica: &Replica<R>) -> u64 {
     let (store, shard) = (replica.store(), replica.engine_shard());
     store.data_bytes_high(shard) + store.space_bytes(shard, HISTORY) + record_bytes(replica.state())
@@ -169,7 +170,7 @@ async fn drain<R: Runtime>(leader: &Leader<R>, id: TransferId) -> Result<(), Fai
     }
 }
 
-/// Returns whether the condition held in time.
+/// Waits for a condition. Returns whether it held in time.
 async fn wait_for<R: Runtime>(
     leader: &Leader<R>,
     until: Instant,

@@ -30,11 +30,11 @@ pub(crate) trait History {
     /// clock.
     async fn latest_version(&self, enough: u64, deadline: Instant) -> Result<u64, HistoryError>;
 
-    /// Makes every later write in `part` get a greater version. This advances the shards' clocks, so the version must
-    /// be below the log time, or one that a shard has reached.
+    /// Ensures that every later write in `part` gets a version greater than `version`. This advances the shards'
+    /// clocks, so `version` must be below the log time, or a version that some shard has reached.
     async fn promise(&self, part: HashRange, version: u64, deadline: Instant) -> Result<(), HistoryError>;
 
-    /// A reader of 1 to [`RANGES_MAX`] ranges, which may overlap. It sends nothing until it is polled.
+    /// Creates a reader of 1 to [`RANGES_MAX`] ranges, which may overlap. It sends nothing until it is polled.
     fn reader(&self, part: HashRange, ranges: Vec<RangeAfter>) -> Self::Reader;
 }
 
@@ -60,11 +60,11 @@ pub(crate) trait ChangeReader {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct RangeAfter {
     pub(crate) range: KeyRange,
-    /// A version that may come from a client.
+    /// The exclusive lower bound on the versions. It may come from a client.
     pub(crate) after: u64,
 }
 
-/// A page ends with the change that reaches either limit.
+/// The size limits of a page. The change that reaches either limit is the page's last.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PageLimits {
     pub(crate) changes_max: usize,

@@ -95,7 +95,8 @@ impl<H: Host> History for HistoryClient<H> {
         let start = v1::ReadHistory { ranges: ranges.collect(), ..request(HistoryMode::Start) };
         let clocks = self.send_to_all(vec![part], start, u64::MAX, deadline).await?;
         let version = highest(&clocks);
-        // Otherwise a shard with a slow clock could give a later write a version below the start.
+        // Advance the clocks that are behind. Otherwise such a shard could give a later write a version below the start
+        // version.
         let behind = clocks.iter().filter(|(_, clock)| *clock < version).map(|(part, _)| *part);
         let resolve = v1::ReadHistory { resolve: version, ..request(HistoryMode::Resolve) };
         self.send_to_all(behind.collect(), resolve, u64::MAX, deadline).await?;

@@ -15,14 +15,15 @@ use crate::replica::reads::index_failure;
 /// The most items in one read of the store. It exceeds the number of chunks in one record.
 const ITEMS_MAX: usize = 2_048;
 
-/// One step of a scan.
+/// The result of one step of a history scan.
 pub(crate) struct Exported {
     pub(crate) records: Vec<HistoryRecord>,
     /// Where the scan continues; `None` at the end.
     pub(crate) next: Option<Bytes>,
 }
 
-/// Reads about `bytes_max` of the history from `start`, which is empty at first, and returns the records of the range.
+/// Reads about `bytes_max` bytes of history from `start`, and returns the records that belong to the hash range.
+/// `start` is empty in the first call.
 pub(crate) async fn scan<R: Runtime>(
     view: &PinnedView<R>,
     range: HashRange,

@@ -17,7 +17,7 @@ use crate::changes::history::page::size_of_change;
 /// The state of a merge. Parts are identified by their index.
 pub(super) struct Merge {
     parts: Vec<Part>,
-    /// The front of each part.
+    /// Each part's [`Front`] and index, in ascending order.
     fronts: BTreeSet<(Front, usize)>,
 }
 
@@ -27,9 +27,9 @@ struct Part {
     next: Position,
     /// The changes of the completely received transactions, which precede `next`, in order.
     complete: VecDeque<v1::Change>,
-    /// The size of `complete`.
+    /// The size of `complete`, in bytes.
     bytes: usize,
-    /// The changes received so far of the transaction at `next`. The size limits of a transaction bound this list.
+    /// The changes received so far for the transaction at `next`. The size limits of a transaction bound this list.
     incomplete: Vec<v1::Change>,
 }
 
@@ -37,7 +37,7 @@ struct Part {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Front {
     transaction: Position,
-    /// `None`: the transaction is not complete.
+    /// The key of the part's next change; `None` while its transaction is not completely received.
     key: Option<Bytes>,
 }
 
@@ -170,7 +170,7 @@ mod tests {
         keys.bytes().map(change).collect()
     }
 
-    /// The keys that are ready, with a period at the end of each transaction.
+    /// Pops all ready changes and returns their keys, with a period at the end of each transaction.
     fn drain(merge: &mut Merge) -> String {
         let shown = |(_, change): (_, v1::Change)| {
             format!("{}{}", change.key.escape_ascii(), if change.ends_transaction { "." } else { "" })
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_plan_continues_at_the_earliest_incomplete_transaction() {
+    fn merge_resumes_at_the_earliest_incomplete_transaction_after_a_ring_change() {
         let of = |slice, version, keys| {
             let mut changes = changes(version, 7, keys);
             changes.retain(|change| HashRange::of_slice(slice, 2).contains_key(&change.key));

@@ -13,7 +13,7 @@ use krita_runtime::Runtime;
 use crate::changes::history::api::RangeAfter;
 use crate::replica::reads::index_failure;
 
-/// How much is read from the store before other tasks run.
+/// The most items that are read from the store before the task yields.
 const SLICE_ITEMS_MAX: usize = 512;
 const SLICE_BYTES_MAX: usize = 64 << 10;
 

@@ -33,7 +33,7 @@ use crate::context::fan_out::RETRY_BACKOFF;
 /// How long a leader may wait for the target before it returns what it has.
 const FETCH_WAIT: Duration = Duration::from_millis(500);
 
-/// A shard that holds the reader up for this long is reported as unavailable.
+/// A shard that stalls the reader for this long is reported as unavailable.
 const STALL_MAX: Duration = Duration::from_secs(2);
 
 /// How often the target is raised to cover writes outside the ranges. The interval is shorter than a long poll, whose
@@ -55,12 +55,12 @@ pub(crate) struct Reader<H> {
     ring: Arc<ShardRing>,
     /// How many times `ring` has changed.
     plan: u64,
-    /// In the order of the ring, like the parts of `merge`.
+    /// The shards that are read, in ring order like the parts of `merge`.
     shards: Vec<Shard>,
     merge: Merge,
-    /// The change that follows the last page, if it has left the merge.
+    /// The change that follows the last page, if it was already popped from the merge.
     following: Option<Following>,
-    /// At most three requests for each shard, and one get.
+    /// The requests in flight: at most three for each shard, and one get.
     requests: FuturesUnordered<LocalBoxFuture<'static, Response>>,
     /// Every shard is asked to resolve this version. It never comes from a client.
     target: u64,
@@ -70,7 +70,7 @@ pub(crate) struct Reader<H> {
     latest: u64,
     progress_at: Instant,
     gone: Option<Failure>,
-    /// The last page, without its changes.
+    /// The last page that was returned to the caller, without its changes.
     reported: Page,
 }
 
@@ -79,15 +79,15 @@ pub(crate) struct Reader<H> {
 struct Shard {
     number: ShardNumber,
     part: HashRange,
-    /// The value of the reader's `plan` when this part was created. A response from an earlier plan may leave a gap
-    /// before the part's position.
+    /// The value of the reader's `plan` when this part was created. A response to a request of an earlier plan may
+    /// start after the part's position, and so skip changes.
     plan: u64,
     state: State,
     is_fetching: bool,
     is_waiting: bool,
     /// When a request was last sent.
     sent_at: Instant,
-    /// Since when the shard has failed or stayed below the target.
+    /// The time since which the shard has been failing or below the target version.
     stalled_since: Option<Instant>,
     /// The coordinator of a transaction that keeps this shard below the target.
     blocking_shard: Option<ShardNumber>,
@@ -97,9 +97,9 @@ struct Shard {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
-    /// It may have further changes to return.
+    /// The shard may have further changes to return.
     Behind,
-    /// It has returned everything up to its resolved version.
+    /// The shard has returned every change up to its resolved version.
     CaughtUp,
     /// The last requests have failed.
     Failing { failures: u32, retry_at: Instant },
@@ -345,9 +345,9 @@ impl<H: Host> Reader<H> {
     }
 
     fn receive_failure(&mut self, index: usize, requested: &v1::HistoryPosition, failure: Failure) {
-        // A concurrent request may have read the changes before they were dropped. While that request is open, the
-        // shard is retried. No new long poll starts meanwhile, so a real gap is reported once that request has
-        // returned.
+        // A concurrent request may have read the changes before they were dropped, so the shard is retried while that
+        // request is open. No new long poll starts meanwhile, so changes that are really missing are reported once that
+        // request has returned.
         if failure.code == ErrorCode::HistoryGone
             && !self.shards[index].is_waiting
             && !self.shards[index].is_fetching
@@ -366,7 +366,7 @@ impl<H: Host> Reader<H> {
         shard.blocking_shard = None;
     }
 
-    /// The shards that hold the reader up, each with the time at which it counts as unavailable.
+    /// The shards that stall the reader, each with the time from which it counts as unavailable.
     fn stalls(&self) -> impl Iterator<Item = (ShardNumber, Instant)> {
         let reads = self
             .shards
@@ -379,7 +379,7 @@ impl<H: Host> Reader<H> {
         reads.chain(get).map(|(shard, since)| (shard, since + STALL_MAX))
     }
 
-    /// A page without changes.
+    /// Returns a page that reports the reader's progress and has no changes.
     fn status(&self, now: Instant) -> Page {
         let mut unavailable: Vec<ShardNumber> =
             self.stalls().filter(|(_, at)| *at <= now).map(|(shard, _)| shard).collect();
@@ -393,7 +393,7 @@ impl<H: Host> Reader<H> {
         Page { changes: Vec::new(), resolved, unavailable }
     }
 
-    /// The next time at which there is something to do without a response.
+    /// The next time at which the reader must act even if no response arrives.
     fn next_timer(&self, now: Instant) -> Instant {
         let retries = self.shards.iter().filter_map(|shard| match shard.state {
             State::Failing { retry_at, .. } => Some(retry_at),
@@ -464,7 +464,7 @@ mod tests {
     use crate::changes::history::testing::run;
 
     #[test]
-    fn history_is_gone_only_once_no_other_request_is_open() {
+    fn reader_reports_history_gone_only_after_concurrent_requests_return() {
         run(async |fixture| {
             let mut reader = fixture.reader("a/", fixture.start("a/").await);
             let requested = position_to_wire(ShardNumber(1), reader.shards[0].part, reader.merge.next(0));

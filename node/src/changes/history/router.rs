@@ -14,7 +14,7 @@ use krita_runtime::Runtime;
 use crate::changes::history::service::CONFIRM_TIMEOUT;
 use crate::context::fan_out::{self, Batch, Destination, LeaderCache, Topology};
 
-/// How long a response may take beyond the request's wait and the leader's confirmation.
+/// The time allowed for a response, in addition to the request's wait time and the confirmation of leadership.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the readers of the history need from their core.

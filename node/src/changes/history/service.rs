@@ -50,7 +50,8 @@ const IDLE_PAUSE: Duration = Duration::from_millis(20);
 /// The most requests in progress on one core.
 const READS_MAX: usize = 16 * 1_024;
 
-/// The highest target version. A ceiling above it must still be a valid version.
+/// The highest version that a request may ask to resolve. It leaves a margin, because the ceiling that is reserved
+/// above it must also be a valid version.
 const RESOLVE_MAX: u64 = CLOCK_MAX.midpoint(VERSION_MAX);
 
 pub(crate) struct HistoryService<R: Runtime> {
@@ -185,7 +186,8 @@ impl<R: Runtime> HistoryService<R> {
                 Mode::Start | Mode::Resolve => {
                     Some(Failure::unavailable("the shard did not commit an entry in time"))
                 }
-                // Writes to other keys did not wake the request, but the reader needs them for its progress.
+                // Inspect the shard once more. Writes to other keys did not wake the request, but the reader needs
+                // their versions to report progress.
                 Mode::Wait => self.advance(request, shard).await.err(),
                 Mode::Fetch => None,
             };
@@ -241,7 +243,7 @@ impl<R: Runtime> HistoryService<R> {
         let confirmed = self
             .replicas
             .with_replica(shard, |replica| replica.confirm_leadership(now, now + CONFIRM_TIMEOUT));
-        // Deadlines of reads are not checked while the node shuts down.
+        // Use a separate timeout, because the replica does not check the deadlines of reads while the node shuts down.
         match timeout(&self.runtime, CONFIRM_TIMEOUT, confirmed.ok_or_else(no_replica)?).await {
             Ok(result) => result.unwrap_or_else(|_| Err(no_replica())).map(drop),
             Err(_) => Err(Failure::unavailable(format!("no quorum confirmed the leader of shard {shard}"))),
@@ -272,7 +274,8 @@ impl ShardRead {
         stamp: Stamp,
     ) -> Result<Option<PinnedView<R>>, Failure> {
         let mut history = replica.led_history()?;
-        // Check ownership on every inspection, because the promise below would not hold for a sealed range.
+        // Check ownership on every inspection, because the version promise made below would not hold for a sealed
+        // range.
         self.page.set_filter(history.filter(self.part)?);
         match request.mode {
             Mode::Start => self.start_recording(request, &mut history, stamp)?,
@@ -311,7 +314,7 @@ impl ShardRead {
     ) -> Result<(), Failure> {
         let (recordings, now_ms) = (history.replicated().recordings(), history.log_time_ms(stamp));
         let ranges = request.ranges.iter().map(|range| &range.range);
-        // An entry that stops an idle recording may already be in the log.
+        // Treat an expired recording as absent: the entry that stops it may already be in the log.
         if ranges
             .clone()
             .all(|range| recordings.coverage(range).is_some_and(|coverage| coverage.until_ms >= now_ms))

@@ -35,7 +35,7 @@ pub(super) struct Share {
 
 impl Share {
     pub(super) fn of(state: &MetaState) -> Self {
-        // Placement gives all nodes about the same number of replicas.
+        // Use the average, because placement gives all nodes about the same number of replicas.
         let replicas: usize = state.map().shards().map(|(_, shard)| shard.replicas.len()).sum();
         Self {
             percent: state.settings().get(Setting::HistoryDiskPercent),
@@ -87,28 +87,28 @@ fn of_quorum(configuration: &Configuration, free_bytes: impl Fn(ReplicaId) -> Op
 mod tests {
     use super::*;
 
-    /// Replica 0 is a learner with a full disk.
+    /// Computes the limit from the voters' free space. Replica 0 is a learner with a full disk.
     fn limit(voters: &[Option<u64>]) -> u64 {
         let configuration = Configuration::new((1..=voters.len() as u64).map(ReplicaId), [ReplicaId(0)]);
         of_quorum(&configuration, |id| (id.0 as usize).checked_sub(1).map_or(Some(0), |at| voters[at]))
     }
 
     #[test]
-    fn full_minority_does_not_lower_the_limit() {
+    fn full_disks_on_a_minority_do_not_lower_the_history_limit() {
         assert_eq!(limit(&[Some(0), Some(70), Some(90)]), 70);
         assert_eq!(limit(&[Some(50), Some(0), Some(70), Some(0), Some(90)]), 50);
         assert_eq!(limit(&[Some(30)]), 30);
     }
 
     #[test]
-    fn full_voter_that_every_quorum_needs_lowers_the_limit() {
+    fn full_disk_on_a_voter_in_every_quorum_lowers_the_history_limit() {
         assert_eq!(limit(&[Some(0), Some(0), Some(90)]), 0);
         assert_eq!(limit(&[Some(0), None, Some(90)]), 0);
         assert_eq!(limit(&[Some(0), Some(90)]), 0);
     }
 
     #[test]
-    fn nothing_is_dropped_without_a_quorum() {
+    fn history_has_no_size_limit_without_a_quorum() {
         assert_eq!(limit(&[Some(0), None, None]), u64::MAX);
     }
 }

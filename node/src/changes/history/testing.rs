@@ -188,7 +188,7 @@ impl Fixture {
         self.client.reader(HashRange::ALL, vec![RangeAfter { range: prefix(range), after }])
     }
 
-    /// Everything that a reader returns within a time, as one page.
+    /// Collects everything that a reader returns within the given time into one page.
     pub(super) async fn read(
         &self,
         reader: &mut impl ChangeReader,

@@ -83,7 +83,7 @@ fn changes_of_all_shards_arrive_once_in_version_order() {
 }
 
 #[test]
-fn long_poll_beside_a_busy_range_still_delivers_promptly() {
+fn long_poll_delivers_promptly_while_another_range_is_busy() {
     run(async |fixture| {
         fixture.start("b/").await;
         let mut reader = fixture.reader("a/", fixture.start("a/").await);
@@ -117,7 +117,7 @@ fn no_reader_skips_a_transaction_that_finishes_late() {
 }
 
 #[test]
-fn a_transaction_prepared_before_the_recording_arrives_complete() {
+fn reader_gets_all_changes_of_a_transaction_prepared_before_recording_began() {
     run(async |fixture| {
         let transfer = Transfer::prepare(&fixture).await;
         let mut reader = fixture.reader("a/", fixture.start("a/").await);
@@ -129,7 +129,7 @@ fn a_transaction_prepared_before_the_recording_arrives_complete() {
 }
 
 #[test]
-fn a_prepared_transaction_holds_up_only_the_readers_of_its_writes() {
+fn prepared_transaction_delays_only_readers_of_the_keys_it_writes() {
     run(async |fixture| {
         let start = fixture.start("").await;
         let transfer = Transfer::prepare(&fixture).await;
@@ -152,7 +152,7 @@ fn a_write_on_a_slow_clock_is_ordered_after_the_start_version() {
 }
 
 #[test]
-fn a_promise_survives_an_election() {
+fn write_after_an_election_gets_a_version_above_the_start_version() {
     run(async |fixture| {
         fixture.write_ahead(1, HOUR_MS, vec![put("a/1", "x")]).await;
         let start = fixture.start("a/").await;
@@ -203,7 +203,7 @@ fn resolving_versions_needs_no_log_entry_per_change() {
 }
 
 #[test]
-fn an_idle_reader_follows_other_writes_and_then_only_extends_its_recording() {
+fn idle_reader_advances_past_other_writes_and_then_only_extends_its_recording() {
     run(async |fixture| {
         let mut reader = fixture.reader("a/", fixture.start("a/").await);
         fixture.read(&mut reader, MINUTE).await.unwrap();
@@ -235,7 +235,7 @@ fn a_position_stays_valid_for_the_whole_retention_without_a_poll() {
 }
 
 #[test]
-fn recordings_stop_as_in_the_previous_release_until_the_feature_version_rises() {
+fn idle_recordings_stop_within_13_minutes_at_an_old_feature_version() {
     run(async |fixture| {
         fixture.change_metadata(|state| state.feature = Feature::RecordingRetention.version() - 1);
         fixture.start("a/").await;
@@ -245,7 +245,7 @@ fn recordings_stop_as_in_the_previous_release_until_the_feature_version_rises() 
 }
 
 #[test]
-fn the_latest_version_advances_no_clock_until_it_is_promised() {
+fn reading_the_latest_version_advances_no_clock_but_promising_it_does() {
     run(async |fixture| {
         let ahead = fixture.write_ahead(1, HOUR_MS, vec![put("a/1", "x")]).await;
         let latest = async |enough| fixture.client.latest_version(enough, fixture.now() + SECOND).await;
@@ -265,7 +265,7 @@ fn the_latest_version_advances_no_clock_until_it_is_promised() {
 }
 
 #[test]
-fn a_recording_stops_after_its_last_reader_and_leaves_no_silent_gap() {
+fn unread_recording_stops_without_losing_changes_silently() {
     run(async |fixture| {
         retain_for(&fixture, 60_000);
         let start = fixture.start("a/").await;
@@ -283,7 +283,7 @@ fn a_recording_stops_after_its_last_reader_and_leaves_no_silent_gap() {
 }
 
 #[test]
-fn a_reader_at_the_history_floor_never_misses_a_delete_silently() {
+fn reader_that_needs_a_trimmed_delete_gets_history_gone() {
     run(async |fixture| {
         retain_for(&fixture, 20_000);
         fixture.start("a/").await;
@@ -327,7 +327,7 @@ fn a_full_disk_drops_the_history_but_a_reader_that_keeps_up_continues() {
 }
 
 #[test]
-fn a_restore_ends_all_cursors() {
+fn restore_invalidates_all_cursors() {
     run(async |fixture| {
         let start = fixture.start("a/").await;
         fixture.step(2, Vec::new(), Step::AdvanceClock(1)).await;
@@ -337,7 +337,7 @@ fn a_restore_ends_all_cursors() {
 }
 
 #[test]
-fn a_forced_recovery_ends_cursors_that_only_the_lost_replicas_issued() {
+fn forced_recovery_invalidates_cursors_issued_only_by_the_lost_replicas() {
     run(async |fixture| {
         let lost = fixture.start("a/").await + version_at(30_000);
         fixture.replica(2, |replica| {
@@ -375,7 +375,7 @@ fn an_unreachable_shard_pauses_only_the_readers_that_need_it() {
 }
 
 #[test]
-fn a_large_value_is_omitted_only_once_it_is_overwritten() {
+fn change_omits_a_large_value_only_after_the_key_is_overwritten() {
     run(async |fixture| {
         let start = fixture.start("a/").await;
         let (copied, large) = (COPIED_VALUE_BYTES_MAX, COPIED_VALUE_BYTES_MAX + 1);

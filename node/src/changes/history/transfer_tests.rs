@@ -108,7 +108,7 @@ fn every_cursor_survives_many_splits_and_merges() {
             let position = (cycle + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let (low, high) = HashRange::ALL.split_at(position).unwrap();
             fixture.transfer(owner, high).await;
-            // This gives the two shards different recordings.
+            // Start another recording, so that the two shards' recordings differ.
             fixture
                 .client
                 .start(high, &[prefix(["b/", "c/", "d/"][cycle as usize % 3])], fixture.now() + SECOND)
@@ -125,7 +125,7 @@ fn every_cursor_survives_many_splits_and_merges() {
 }
 
 #[test]
-fn records_that_return_to_a_shard_count_once_against_its_disk_space() {
+fn history_moved_away_and_back_counts_once_against_disk_space() {
     run(async |fixture| {
         let start = fixture.start("a/").await;
         fixture.write(1, put(&key_in(second_quarter(), "a/"), vec![7; 50_000])).await;
@@ -204,7 +204,7 @@ fn a_transaction_keeps_its_order_however_the_ring_is_divided() {
 }
 
 #[test]
-fn a_sealed_range_pauses_its_reader_until_the_map_follows() {
+fn reader_of_a_sealed_range_pauses_until_the_shard_map_is_updated() {
     run(async |fixture| {
         let mut reader = fixture.reader("a/", fixture.start("a/").await);
         assert_eq!(fixture.shown(&mut reader).await.unwrap(), "");
@@ -223,7 +223,7 @@ fn a_sealed_range_pauses_its_reader_until_the_map_follows() {
 }
 
 #[test]
-fn the_target_keeps_the_promises_of_the_source() {
+fn transfer_target_writes_above_the_versions_promised_by_the_source() {
     run(async |fixture| {
         let (mut transfer, key) = (fixture.begin(1, second_quarter()).await, key_in(second_quarter(), "a/"));
         let ceiling = fixture.start("a/").await + version_at(HOUR_MS);
@@ -317,7 +317,7 @@ fn a_slow_transfer_to_a_shard_without_recordings_keeps_a_feed() {
 }
 
 #[test]
-fn a_target_without_recordings_keeps_what_it_has_imported() {
+fn transfer_target_without_recordings_keeps_its_imported_history() {
     run(async |fixture| {
         let start = fixture.start_in(slice(1)).await;
         let change = fixture.put(&key_in(slice(1), "a/"), "x").await;
@@ -330,7 +330,7 @@ fn a_target_without_recordings_keeps_what_it_has_imported() {
 }
 
 #[test]
-fn records_of_many_chunks_are_exported_whole() {
+fn export_includes_every_chunk_of_a_large_history_record() {
     run(async |fixture| {
         fixture.start("a/").await;
         for _ in 0..3 {

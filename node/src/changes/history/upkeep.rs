@@ -42,10 +42,10 @@ pub(crate) struct HistoryUpkeep<R: Runtime> {
     log_throttle: LogThrottle,
 }
 
-/// What the cluster's metadata asks for.
+/// The history settings from the cluster's metadata.
 struct Policy {
     feeds: Vec<KeyRange>,
-    /// The longest retention of the default and of all feeds.
+    /// The longest retention among the default and those of all feeds.
     retain_ms: u64,
     /// How long a recording continues after its last poll: the default retention. Feeds do not depend on polls.
     record_ms: u64,
@@ -151,7 +151,8 @@ impl Policy {
         now_ms: u64,
     ) -> Option<HistoryStep> {
         let (history, ownership) = (machine.history(), machine.ownership());
-        // The take-over continues the source's recordings, and needs the records that the target has imported.
+        // Keep the history during a transfer: the take-over continues the source's recordings, and needs the records
+        // that the target has imported.
         let is_transferring = ownership.stage().moving_range().is_some();
         let has_keys = ownership.is_plain() || ownership.range().is_some() || is_transferring;
         let recordings = history.recordings();
@@ -169,7 +170,8 @@ impl Policy {
         history.buckets().excess(Retention { retain_ms, bytes_max }, now_ms).map(HistoryStep::Trim)
     }
 
-    /// The entry that stops the recordings that have had no poll for the whole retention, if there are any.
+    /// Returns the entry that stops the recordings that were not polled during the whole retention period, if there are
+    /// any.
     fn stop(&self, recordings: &Recordings, now_ms: u64) -> Option<HistoryStep> {
         if self.feature < Feature::RecordingRetention.version() {
             return recordings.has_idle(now_ms).then_some(HistoryStep::StopIdle);

@@ -87,7 +87,7 @@ pub(crate) trait Host: Clone + 'static {
     /// Routes a request to its shard's leader.
     fn dispatch(&self, request: ShardRequest, responder: Responder);
 
-    /// Subscribes to a key of this core's replica. `None`: it has no replica of the shard.
+    /// Subscribes to a key of this core's replica. Returns `None` if the core has no replica of the shard.
     fn subscribe(&self, shard: ShardNumber, key: &Bytes, wake: &Notify) -> Option<Subscription>;
 
     /// Whether this core's replica has recorded the outcome of a request with this id.
@@ -105,7 +105,7 @@ struct ExchangeSink {
     abandonment: Notify,
     /// The responder of the request that caused this exchange.
     cause: Weak<Responder>,
-    /// Held until the response arrives, also if the request is abandoned.
+    /// The quota slot, which is held until the response arrives, even if the request is abandoned.
     _slot: Option<QuotaSlot>,
 }
 

@@ -1,7 +1,7 @@
-//! Executes the rounds of waiters on the core of their shard's leader; see the module's table.
+//! Executes the rounds of long polls on the core of their shard's leader. The parent module lists the kinds of rounds.
 //!
-//! Keys are read and leases are proposed as ordinary requests to this core, so expiry, locks, sessions and leadership
-//! are decided where they are for every request.
+//! Keys are read and leases are proposed as ordinary requests to this core, so the usual code handles expiry, locks,
+//! sessions and leadership.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -54,7 +54,7 @@ struct Waiter {
 
 /// A key, as a linearizable read has found it.
 struct KeyState {
-    /// 0 = absent.
+    /// The key's version; 0 if the key is absent.
     version: u64,
     /// When the key expires. `None` if it does not expire, or if its removal needs a log entry.
     expires_at: Option<Instant>,
@@ -74,8 +74,8 @@ impl<H: Host> Parking<H> {
         Self { host, queues: Queues::default(), releases, quota: Quota::new(LONG_POLL_LIMITS) }
     }
 
-    /// Takes over a write that releases a lease for which a request waits, and dispatches it shortly. Returns any other
-    /// write unchanged.
+    /// If the write releases a lease for which a request waits, keeps the write and dispatches it after a short delay.
+    /// Returns any other write unchanged.
     pub(crate) fn intercept_release(
         &self,
         shard: ShardNumber,
@@ -185,11 +185,12 @@ impl<H: Host> Parking<H> {
         acquire: v1::Acquire,
         receipt: Option<Receipt>,
     ) -> Result<v1::AcquireReply, Failure> {
-        // Held until the outcome is known, so that later tickets do not propose as well.
+        // Keep the queue entry until the outcome is known, so that later tickets do not propose as well.
         let place = self.enter(waiter, acquire.ticket);
         if !place.has_turn() {
             let KeyState { version, served_by, .. } = self.read(waiter).await?;
-            // The read has waited for the entries of earlier leaders. The session returns the outcome of a retry.
+            // The read has waited for the entries of earlier leaders, so a recorded outcome is visible now. A retry
+            // proceeds, and gets that outcome from its session.
             let is_retry =
                 acquire.request_id.is_some_and(|id| self.host.has_outcome(waiter.shard, &waiter.key, &id));
             if !(is_retry || (version == 0 && place.is_first())) {

@@ -13,7 +13,7 @@ type Position = (u64, u64);
 /// The queue of each key. No queue is empty.
 type ByKey = BTreeMap<Bytes, BTreeMap<Position, Entry>>;
 
-/// The queues of all keys. Their size is bounded by the number of waiters that hold a [`Place`].
+/// The queues of all keys. Their size is bounded by the number of waiters that hold a [`QueueEntry`].
 #[derive(Default)]
 pub(super) struct Queues {
     by_key: Rc<RefCell<ByKey>>,
@@ -28,15 +28,15 @@ pub(super) struct QueueEntry {
     position: Position,
 }
 
-/// What a waiter knows of its turn.
+/// A waiter's progress toward its turn.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Standing {
     Waiting,
     /// The waiter is first in the queue, and has found the key at this version.
     Behind(u64),
-    /// The key is free, or its release has arrived.
+    /// The waiter has the turn: the key is free, or its release has arrived.
     HasTurn,
-    /// The waiter's round has ended. The place keeps the turn for the next request with the same ticket.
+    /// The waiter's round has ended. Its queue entry reserves the turn for the next request with the same ticket.
     Reserved,
 }
 
@@ -53,7 +53,8 @@ impl Queues {
         self.last_ticket.get()
     }
 
-    /// Enters a key's queue. If the turn is reserved for the ticket, the new place takes it over.
+    /// Adds a waiter to a key's queue. If the turn is reserved for the ticket, the new entry takes over the
+    /// reservation.
     pub(super) fn enter(&self, key: &Bytes, ticket: u64, wake: Notify) -> QueueEntry {
         self.last_number.update(|number| number + 1);
         let position = (ticket, self.last_number.get());
@@ -111,7 +112,7 @@ impl Drop for QueueEntry {
     fn drop(&mut self) {
         let mut by_key = self.by_key.borrow_mut();
         let Some(queue) = by_key.get_mut(&self.key) else { return };
-        // A reservation may have been replaced.
+        // The entry may be gone, if it was a reservation that a newer entry has replaced.
         let was_listed = queue.remove(&self.position).is_some();
         match queue.first_key_value() {
             None => drop(by_key.remove(&self.key)),

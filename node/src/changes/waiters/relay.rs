@@ -28,8 +28,8 @@ pub(super) const ROUND_MAX: Duration = Duration::from_secs(5);
 pub(super) const RETRY_DURATION_MAX: Duration = Duration::from_millis(1_500);
 const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Before [`Feature::UncountedWaits`], the most rounds that may wait on other nodes: half of the requests that a node
-/// accepts from one link.
+/// The most rounds that may wait on other nodes until [`Feature::UncountedWaits`] is enabled. It is half of the
+/// requests that a node accepts from one link.
 const COUNTED_ROUND_LIMITS: QuotaLimits = QuotaLimits { per_token: 1024, total: 2 * 1024 };
 
 /// The polls of one core's clients.
@@ -38,7 +38,7 @@ pub(crate) struct Relay<H> {
     /// Quotas for the rounds that wait on other cores and on other nodes. A round can outlast the poll that started it.
     on_other_cores: Quota,
     forwarded: Quota,
-    /// Replaces `forwarded` before [`Feature::UncountedWaits`].
+    /// The quota that is used instead of `forwarded` until [`Feature::UncountedWaits`] is enabled.
     forwarded_counted: Quota,
 }
 
@@ -108,7 +108,7 @@ impl<H: Host> Relay<H> {
                 }
             }
             let reply = self.round(poll, || get.clone()).await?;
-            // An absent key may have been created and removed again.
+            // The version may be unchanged after all, if an absent key was created and then removed again.
             if reply.version != wait.version || self.is_over(poll) {
                 return Ok(reply);
             }

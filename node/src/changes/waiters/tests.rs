@@ -29,7 +29,7 @@ struct FakeShard {
     runtime: SimRuntime,
     waiters: Waiters<FakeHost>,
     subscriptions: Subscriptions,
-    /// 0 = absent.
+    /// The key's version; 0 if the key is absent.
     version: Cell<u64>,
     last_version: Cell<u64>,
     expires_at: Cell<Option<Instant>>,
@@ -287,7 +287,7 @@ fn wait_returns_when_the_version_changes() {
 }
 
 #[test]
-fn wait_returns_the_unchanged_key_at_its_end() {
+fn wait_returns_the_unchanged_key_when_it_times_out() {
     run(async |shard| {
         let client = shard.wait(1).await;
         shard.runtime.sleep(Duration::from_secs(60)).await;
@@ -359,7 +359,7 @@ fn release_of_another_version_does_not_disturb_the_waiter() {
 }
 
 #[test]
-fn release_is_applied_if_the_waiter_has_gone() {
+fn release_is_applied_even_if_the_waiter_has_disconnected() {
     run(async |shard| {
         shard.acquire(waiting(60_000)).await.is_gone.set(true);
         let holder = shard.begin_release(1);
@@ -396,7 +396,7 @@ fn acquire_without_waiting_neither_jumps_nor_joins_the_queue() {
 }
 
 #[test]
-fn ticket_keeps_the_place_between_polls_and_through_an_election() {
+fn ticket_preserves_the_queue_position_across_polls_and_elections() {
     run(async |shard| {
         let ticket = shard.acquire(waiting(1)).await.response::<v1::AcquireReply>().unwrap().ticket;
         let second = shard.acquire(waiting(60_000)).await;
@@ -421,7 +421,7 @@ fn retry_with_the_same_id_returns_the_grant() {
 }
 
 #[test]
-fn grant_that_loses_a_race_ends_the_poll_only_if_its_id_is_used_up() {
+fn acquire_keeps_waiting_after_a_lost_race_unless_it_has_a_request_id() {
     run(async |shard| {
         for (acquire, is_ended) in [(with_id(1), true), (waiting(60_000), false)] {
             shard.set(0);
@@ -438,7 +438,7 @@ fn grant_that_loses_a_race_ends_the_poll_only_if_its_id_is_used_up() {
 }
 
 #[test]
-fn waiter_that_has_gone_is_skipped() {
+fn disconnected_waiter_is_skipped_in_the_lease_queue() {
     run(async |shard| {
         let (gone, next) = (shard.acquire(waiting(60_000)).await, shard.acquire(waiting(60_000)).await);
         gone.is_gone.set(true);
@@ -448,7 +448,7 @@ fn waiter_that_has_gone_is_skipped() {
 }
 
 #[test]
-fn waiter_that_has_gone_from_another_node_is_not_granted_the_lease() {
+fn waiter_that_disconnected_from_another_node_is_not_granted_the_lease() {
     run(async |shard| {
         shard.is_remote.set(true);
         let (gone, next) = (shard.acquire(waiting(60_000)).await, shard.acquire(waiting(60_000)).await);

@@ -1,4 +1,4 @@
-//! Reads the history of one range in batches of whole versions, which is what a buffer holds.
+//! Reads the history of one range in batches that contain only complete versions, as a buffer requires.
 
 use bytes::Bytes;
 use krita_node_machine::history::COPIED_VALUE_BYTES_MAX;
@@ -28,7 +28,7 @@ pub(super) struct BatchReader<C> {
 pub(super) struct Batch {
     pub(super) changes: Vec<v1::Change>,
     pub(super) resolved: u64,
-    /// The shards that hold back further changes.
+    /// The shards that delay further changes.
     pub(super) unavailable: Vec<ShardNumber>,
 }
 
@@ -44,7 +44,7 @@ impl<C: ChangeReader> BatchReader<C> {
         Self { reader, incomplete: Vec::new(), resolved: after }
     }
 
-    /// As [`ChangeReader::next`]. Dropping the future loses nothing.
+    /// Returns the next batch, like [`ChangeReader::next`]. Dropping the future loses nothing.
     pub(super) async fn next(&mut self, until: Instant) -> Result<Batch, HistoryError> {
         let mut page = self.reader.next(PAGE_LIMITS, until).await?;
         self.omit_excess_values(&mut page.changes);
@@ -56,17 +56,18 @@ impl<C: ChangeReader> BatchReader<C> {
         Ok(Batch { changes, resolved: self.resolved, unavailable: page.unavailable })
     }
 
-    /// As [`ChangeReader::advance_to`]: the version must not come from a client.
+    /// Calls [`ChangeReader::advance_to`]. The version must not come from a client.
     pub(super) fn advance_to(&mut self, version: u64) {
         self.reader.advance_to(version);
     }
 
-    /// As [`ChangeReader::stop_at_target`].
+    /// Calls [`ChangeReader::stop_at_target`].
     pub(super) fn stop_at_target(&mut self) {
         self.reader.stop_at_target();
     }
 
-    /// Omits only values that were read from their keys. A poll reads them again when it delivers them.
+    /// Omits values once the batch is too large, but only those that were read from their keys. A poll reads them again
+    /// when it delivers them.
     fn omit_excess_values(&self, changes: &mut [v1::Change]) {
         let mut bytes: usize = self.incomplete.iter().map(|change| change.value.len()).sum();
         for change in changes {

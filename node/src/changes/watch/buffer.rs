@@ -20,13 +20,13 @@ const CHANGE_OVERHEAD_BYTES: usize = 384;
 /// A key or value is held once as it was read, and once encoded.
 const COPIES: usize = 2;
 
-/// What a change adds to a page apart from its key and value.
+/// The bytes that a change adds to a page, apart from its key and value.
 const PAGE_OVERHEAD_BYTES: usize = 64;
 
 /// Every change to some range with a version in `(start, resolved]`, in delivery order.
 pub(super) struct Buffer {
     events: VecDeque<Rc<Event>>,
-    /// `start <= resolved`.
+    /// The buffer holds the changes after this version. It is at most `resolved`.
     start: u64,
     resolved: u64,
     bytes: usize,
@@ -39,7 +39,7 @@ pub(super) struct Event {
     shared: RefCell<Option<(Rc<WatchRange>, EncodedChange)>>,
 }
 
-/// The limits of a page. It always has space for one change.
+/// The limits of a page. One change always fits, whatever its size.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PageLimit {
     pub(super) changes_max: usize,
@@ -86,7 +86,8 @@ impl Buffer {
         assert!(resolved >= self.resolved, "the resolved version never falls");
         for change in changes {
             assert!(self.resolved < change.version && change.version <= resolved, "a change is out of order");
-            // The originals would pin a whole receive buffer each, which `bytes` does not count.
+            // Copy the key and the value. The originals would each pin a whole receive buffer, which `bytes` does not
+            // count.
             let (key, value) = (Bytes::copy_from_slice(&change.key), Bytes::copy_from_slice(&change.value));
             let change = v1::Change { key, value, ..change };
             self.bytes += memory_bytes(&change);
@@ -95,7 +96,7 @@ impl Buffer {
         self.resolved = resolved;
     }
 
-    /// Drops the oldest versions until at most `bytes_max` remain.
+    /// Drops the oldest versions until the buffer uses at most `bytes_max` bytes.
     pub(super) fn shrink_to(&mut self, bytes_max: usize) {
         while let Some(oldest) = self.events.front()
             && (self.bytes > bytes_max || oldest.change.version == self.start)
@@ -157,7 +158,8 @@ impl Item {
         self.event = Rc::new(Event { change, shared: RefCell::new(None) });
     }
 
-    /// This change, encoded for the watchers of `range`. `build` runs unless another watcher has just built it.
+    /// Returns this change, encoded for the watchers of `range`. Calls `build` unless the encoding for that range is
+    /// cached.
     pub(super) fn shared(&self, range: &Rc<WatchRange>, build: impl FnOnce() -> v1::Change) -> EncodedChange {
         let mut shared = self.event.shared.borrow_mut();
         match &*shared {
@@ -203,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn shrinking_drops_whole_versions() {
+    fn shrinking_the_buffer_drops_all_changes_of_a_version_together() {
         let mut buffer = buffer(&[change(5, 1, b"a"), change(5, 1, b"b"), change(6, 2, b"c")]);
         buffer.shrink_to(buffer.bytes() - 1);
         assert_eq!(buffer.bytes(), memory_bytes(&change(6, 2, b"c")));

@@ -26,7 +26,7 @@ const READ_WAIT: Duration = Duration::from_secs(1);
 
 /// The history readers that are kept between the polls of lagging watchers.
 pub(super) struct CatchUp<H: History> {
-    /// The least recently used comes first.
+    /// The kept readers, least recently used first.
     kept: RefCell<VecDeque<Backlog<H::Reader>>>,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct CatchUp<H: History> {
 pub(super) struct Wanted<'a> {
     pub(super) range: &'a Rc<WatchRange>,
     pub(super) from: Position,
-    /// The highest version.
+    /// The highest version to return.
     pub(super) until: u64,
     pub(super) limit: PageLimit,
 }

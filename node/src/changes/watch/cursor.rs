@@ -34,15 +34,16 @@ pub(super) struct Position {
     pub(super) skip: u32,
 }
 
-/// How far a watch has come.
+/// The phase of a watch, with its position in that phase.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Phase {
     /// The watch is scanning the initial state. It has yet to deliver the keys from `next_key` on whose version is at
     /// most `version`.
     Scanning { version: u64, next_key: Bytes },
-    /// The rest of the initial state: the changes made during the scan, which ended at version `until`.
+    /// The watch is delivering the rest of the initial state: the changes made during the scan, which ended at version
+    /// `until`.
     Completing { position: Position, until: u64 },
-    /// The changes after the starting point.
+    /// The watch is delivering the changes after its starting point.
     Following(Position),
 }
 

@@ -46,7 +46,7 @@ impl<T> RangeIndex<T> {
         Handle { prefix, id }
     }
 
-    /// Removes an entry, unless it has been taken.
+    /// Removes an entry, unless a lookup has already removed it.
     pub(super) fn remove(&mut self, handle: &Handle) {
         let Entry::Occupied(mut groups) = self.groups.entry(handle.prefix.len()) else { return };
         let Some(group) = groups.get_mut().get_mut(&handle.prefix) else { return };
@@ -92,7 +92,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lookup_takes_exactly_the_containing_ranges(
+        fn lookup_removes_exactly_the_ranges_that_contain_the_key(
             ranges in prop::collection::vec(any_range(), 0..20),
             key in any_key(),
         ) {

@@ -49,7 +49,7 @@ use crate::changes::history::api::{History, HistoryError};
 /// How many watchers of one core may scan or catch up at once. Each of them holds a few MiB.
 const READS_MAX: u64 = 8;
 
-/// The buffer of a tail that serves a single request.
+/// The buffer size limit of a tail that serves a single request.
 const PRIVATE_BUFFER_BYTES_MAX: usize = 256 << 10;
 
 /// Serves the watches of one core.
@@ -59,7 +59,7 @@ pub(crate) struct Hub<R: Runtime, H: History> {
     metrics: Rc<CoreMetrics>,
     tails: RefCell<Tails>,
     catch_up: CatchUp<H>,
-    /// See [`READS_MAX`].
+    /// Limits concurrent scans and catch-up reads to [`READS_MAX`].
     reads: Rc<Budget>,
 }
 
@@ -72,7 +72,7 @@ pub(crate) struct ClusterInfo {
 
 /// Why a step of a request has no result.
 enum Interrupt {
-    /// The request must continue with another tail.
+    /// The tail was retired, so the request must continue with another one.
     Retired,
     /// The watch can continue once these shards are available.
     Paused(Vec<ShardNumber>),
@@ -148,7 +148,7 @@ impl<R: Runtime, H: History + 'static> Hub<R, H> {
         self.catch_up.page(&self.runtime, &self.history, tail, wanted).await
     }
 
-    /// Waits until a watcher may read from the shards. A paused watch gets no turn, because it could not use it.
+    /// Waits until a watcher may read from the shards. A paused watch gets no turn, because its read would fail.
     async fn turn_to_read(&self, tail: &Tail) -> Result<Share, Interrupt> {
         let turn = self.reads.take(1).await;
         if tail.is_retired() {

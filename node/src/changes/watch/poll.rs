@@ -50,7 +50,7 @@ pub(super) struct Poll<'a, R: Runtime, H: History, S> {
     scanner: &'a S,
     range: Rc<WatchRange>,
     scope: Scope,
-    /// For a watch of one key: its shard when the request began.
+    /// For a watch of one key, the shard that owned the key when the request began.
     owner: Option<ShardNumber>,
     codec: CursorCodec,
     limit: PageLimit,
@@ -111,7 +111,8 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
         began: now,
         present: version_at(cluster.log_time_ms),
         wait_until: now + Duration::from_millis(wait_ms.min(WAIT_MS_MAX).into()),
-        // The other half of the timeout is left for the step in progress, and for the reply to reach the client.
+        // Use half of the timeout. The other half is left for the step in progress, and for the reply to reach the
+        // client.
         grace: Duration::from_millis(request.timeout_ms.into()) / 2,
         private_tail: RefCell::new(None),
     };
@@ -149,15 +150,16 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
                 }
             }
             Start::AfterTime(time_ms) => {
-                // A shard whose clock is behind this node's must not write below the starting point.
+                // Cap the starting point at the shards' version. Otherwise a shard whose clock is behind this node's
+                // could later write below it.
                 let after = time_ms.saturating_mul(VERSIONS_PER_MS).min(version);
                 self.resume(Phase::Following(Position::after(after))).await
             }
         }
     }
 
-    /// Makes the watched shards, whose version is `current`, promise that later writes exceed a client's `version`. If
-    /// `version` is in the future, returns the cluster's latest version instead.
+    /// Makes the watched shards promise that later writes get a version above `version`, which comes from a client.
+    /// `current` is their present version. If `version` is in the future, returns the cluster's latest version instead.
     async fn promise_unless_future(&self, version: u64, current: u64) -> Result<Option<u64>, HistoryError> {
         if version <= current {
             return Ok(None);
@@ -170,7 +172,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
                 return Ok(Some(latest));
             }
         }
-        // This is needed for a past version too, because a leader's clock may be behind this node's.
+        // A past version needs the promise too, because a leader's clock may be behind this node's.
         history.promise(self.range.part(self.scope), version, deadline()).await?;
         Ok(None)
     }
@@ -419,7 +421,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
 
     fn reply(&self, changes: Vec<EncodedChange>, next: &Phase) -> Reply {
         let resolved_version = match next {
-            // 0 is reserved for the initial state.
+            // Report at least 1, because a resolved version of 0 means that the initial state is incomplete.
             Phase::Following(position) => position.after.max(1),
             Phase::Scanning { .. } | Phase::Completing { .. } => 0,
         };

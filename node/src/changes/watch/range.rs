@@ -138,7 +138,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn siblings_widen_to_their_common_prefix() {
+    fn sibling_ranges_widen_to_their_common_prefix() {
         assert_eq!(prefix("job/17").common_prefix(), "job/17");
         assert_eq!(prefix("job/17").widened(&prefix("job/52")), prefix("job/"));
         assert_eq!(prefix("bar").widened(&prefix("dog")), WatchRange::new(b"b", b"e").unwrap());
@@ -146,18 +146,18 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn widened_range_covers_both(first in any_range(), second in any_range()) {
+        fn widened_range_covers_both_input_ranges(first in any_range(), second in any_range()) {
             let widened = first.widened(&second);
             prop_assert!(widened.covers(&first) && widened.covers(&second));
         }
 
         #[test]
-        fn covering_range_contains_the_keys(outer in any_range(), inner in any_range(), key in any_key()) {
+        fn range_contains_the_keys_of_its_subrange(outer in any_range(), inner in any_range(), key in any_key()) {
             prop_assert!(!(outer.covers(&inner) && inner.contains(&key)) || outer.contains(&key));
         }
 
         #[test]
-        fn every_key_has_the_common_prefix(range in any_range(), key in any_key()) {
+        fn every_key_in_a_range_starts_with_its_common_prefix(range in any_range(), key in any_key()) {
             prop_assert!(!range.contains(&key) || key.starts_with(&range.common_prefix()));
         }
     }

@@ -1,5 +1,5 @@
-//! The reply to one poll of a watch. Its changes are encoded one by one, so that the watchers of a range can share
-//! them, and a further watcher costs only a copy.
+//! The reply to one poll of a watch. Its changes are encoded one by one, so that the watchers of a range can share the
+//! encodings and each further watcher only copies bytes.
 
 use std::rc::Rc;
 
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn concatenated_encoding_is_a_watch_reply() {
+    fn separately_encoded_changes_decode_as_one_watch_reply() {
         let changes = ["a", "b"].map(|key| v1::Change { key: key.into(), version: 7, ..Default::default() });
         let reply = Reply {
             changes: changes.iter().map(EncodedChange::new).collect(),

@@ -37,7 +37,7 @@ pub(super) struct ScanRequest<'a> {
     pub(super) timeout_ms: u32,
 }
 
-/// Keys in order.
+/// One page of the initial state, in key order.
 pub(super) struct ScanPage {
     pub(super) items: Vec<v1::ScanItem>,
     /// The first key of the next page. `None`: this is the last page.
@@ -50,7 +50,7 @@ pub(super) async fn page(
 ) -> Result<ScanPage, Interrupt> {
     let (ScanRequest { range, next_key, limit, timeout_ms }, ring) = (request, scanner.ring());
     let parts: Vec<_> = ring.parts(range.part(Scope::Ring)).collect();
-    // The key comes from the client's cursor, and only the range has been authorized.
+    // Clamp the key to the range: the key comes from the client's cursor, and only the range has been authorized.
     let start = next_key.max(&range.start).clone();
     if !range.contains(&start) {
         return Ok(ScanPage { items: Vec::new(), next_key: None });

@@ -37,12 +37,12 @@ pub(super) struct Tail {
     scope: Scope,
     range: WatchRange,
     state: RefCell<State>,
-    /// The shards that hold the tail back.
+    /// The unavailable shards that stall the tail.
     unavailable: RefCell<Vec<ShardNumber>>,
     /// The watchers that have received all buffered changes. When woken, each receives a version up to which its range
     /// has no further change.
     parked: RefCell<RangeIndex<oneshot::Sender<u64>>>,
-    /// Tasks that wait for any change of the tail.
+    /// Tasks that wait for any change in the tail's state.
     observers: RefCell<Vec<oneshot::Sender<()>>>,
     last_used: Cell<Instant>,
     /// A version that the shards have reported, and that a watcher needs the buffer to reach.
@@ -63,25 +63,25 @@ enum State {
 /// Lets concurrent callers share one request for the current version.
 #[derive(Default)]
 struct VersionRequests {
-    /// While a request is in progress: the callers that wait for its end. They are woken together, because waking
-    /// thousands of them one after another would outlast their timeouts.
+    /// The callers that wait for the request in progress; `None` if there is no such request. They are woken together,
+    /// because waking thousands of them one after another would outlast their timeouts.
     waiting: RefCell<Option<Vec<oneshot::Sender<()>>>>,
     begun: Cell<u64>,
     /// The number and the result of the last request that completed.
     last: RefCell<Option<(u64, Result<u64, HistoryError>)>>,
 }
 
-/// Ends a request for the current version, also if its caller is cancelled.
+/// A guard that ends a request for the current version, even if its caller is cancelled.
 struct VersionRequest<'a>(&'a VersionRequests);
 
 impl Drop for VersionRequest<'_> {
     fn drop(&mut self) {
-        // Dropping the senders is the signal.
+        // Dropping the senders wakes the waiting callers.
         self.0.waiting.take();
     }
 }
 
-/// Removes a parked watcher from the index, also if its poll is cancelled.
+/// A guard that removes a parked watcher from the index, even if its poll is cancelled.
 struct Parked<'a> {
     tail: &'a Tail,
     handle: Handle,
@@ -119,8 +119,9 @@ impl Tail {
         !self.unavailable.borrow().is_empty()
     }
 
-    /// True if a watch of one key may be paused only because of another key in this tail, which is locked by a prepared
-    /// transaction or is on another shard. `owner` is the shard of the watched key, or `None` for a watch of a range.
+    /// True if a single-key watch might be paused only because of another key in this tail. That key is locked by a
+    /// prepared transaction or is on another shard. `owner` is the shard of the watched key, or `None` for a watch of a
+    /// range.
     pub(super) fn is_paused_by_other_keys(&self, range: &WatchRange, owner: Option<ShardNumber>) -> bool {
         owner.is_some_and(|owner| self.unavailable.borrow().iter().any(|shard| *shard != owner))
             && self.range != *range
@@ -143,12 +144,12 @@ impl Tail {
         self.with_buffer(|buffer| buffer.shrink_to(bytes_max));
     }
 
-    /// Keeps the tail from ending.
+    /// Resets the tail's idle timer.
     pub(super) fn mark_used(&self, now: Instant) {
         self.last_used.set(now);
     }
 
-    /// As [`Buffer::page`]. `None`: the buffer does not reach back to `from`.
+    /// Returns a page like [`Buffer::page`], or `None` if the buffer does not reach back to `from`.
     pub(super) fn page(
         &self,
         range: &WatchRange,
@@ -177,12 +178,12 @@ impl Tail {
     pub(super) async fn changed(&self) {
         let (sender, receiver) = oneshot::channel();
         self.observers.borrow_mut().push(sender);
-        // Dropping the sender is the signal.
+        // The tail signals a change by dropping the sender.
         let _cancelled = receiver.await;
     }
 
-    /// Waits for a change to `range`, for a watcher that has all of the buffer's changes. It also returns when the tail
-    /// pauses, resumes or is retired. The range has no further change up to the returned version.
+    /// Suspends a watcher that has received all buffered changes, until `range` changes or the tail pauses, resumes or
+    /// is retired. The range has no further change up to the returned version.
     pub(super) async fn park(&self, clock: &impl Clock, range: Rc<WatchRange>, until: Instant) -> u64 {
         let (sender, receiver) = oneshot::channel();
         let _parked = Parked { tail: self, handle: self.parked.borrow_mut().insert(range, sender) };
@@ -289,7 +290,8 @@ impl Tail {
             let read = reader.next(clock.now() + READ_WAIT);
             let batch = match select(pin!(read), pin!(self.attention.notified())).await {
                 Either::Left((Ok(batch), _)) => batch,
-                // Each watcher then reads its own range, which shows whether it has lost anything.
+                // End the tail. Each watcher then reads its own range, which shows whether that watcher has lost any
+                // changes.
                 Either::Left((Err(error), _)) => return tracing::debug!(?error, "a watch tail has ended"),
                 Either::Right(_) => continue,
             };

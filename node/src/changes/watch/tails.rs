@@ -20,7 +20,7 @@ pub(super) const BUFFERED_BYTES_MAX: usize = 16 << 20;
 /// The tails of one core, by scope.
 #[derive(Default)]
 pub(super) struct Tails {
-    /// No list is empty, and no tail covers another one in its list.
+    /// The tails of each scope. No list is empty, and no tail covers another one in its list.
     by_scope: BTreeMap<Scope, Vec<Entry>>,
 }
 
@@ -79,7 +79,8 @@ impl Tails {
         }
     }
 
-    /// Drops the oldest changes of the largest buffers until all fit, and returns their size.
+    /// Drops the oldest changes of the largest buffers until all buffers fit the memory limit, and returns their total
+    /// size.
     pub(super) fn limit_memory(&self) -> usize {
         loop {
             let total: usize = self.iter().map(|tail| tail.buffered_bytes()).sum();

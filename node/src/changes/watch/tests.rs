@@ -280,7 +280,7 @@ impl World {
         after(&request, &self.poll(request.clone()).await.cursor)
     }
 
-    /// Polls while `event` happens a second later.
+    /// Polls, and runs `event` one second into the poll.
     async fn poll_during(&self, request: v1::Watch, event: impl FnOnce()) -> v1::WatchReply {
         let later = async {
             self.runtime.sleep(Duration::from_secs(1)).await;
@@ -386,7 +386,7 @@ fn idle_watcher_keeps_up_while_other_keys_overflow_the_buffer() {
 }
 
 #[test]
-fn cursor_at_the_floor_resumes_and_an_older_one_fails() {
+fn cursor_at_the_history_floor_resumes_and_an_older_one_fails() {
     run(async |world| {
         let versions = ["a1", "a2"].map(|key| world.fake.put(key));
         world.fake.0.floor.set(versions[0]);
@@ -428,7 +428,7 @@ fn position_that_the_cluster_has_not_reached_is_rejected() {
 }
 
 #[test]
-fn version_of_another_shard_that_is_ahead_of_time_is_accepted() {
+fn watch_accepts_a_version_ahead_of_log_time_if_another_shard_reached_it() {
     run(async |world| {
         world.fake.0.other_clock.set(50_000);
         let request = v1::Watch { end: successor(b"a1"), ..watch_from("a1", From::AfterVersion(50_000)) };
@@ -439,7 +439,7 @@ fn version_of_another_shard_that_is_ahead_of_time_is_accepted() {
 }
 
 #[test]
-fn past_version_skips_no_write_of_a_shard_whose_clock_is_behind() {
+fn watch_from_a_past_version_misses_no_write_on_a_shard_with_a_slow_clock() {
     run(async |world| {
         let next = world.start(watch_from("a", From::AfterVersion(500))).await;
         let reply = world.poll_during(next, || _ = world.fake.put("a1")).await;
@@ -459,7 +459,7 @@ fn forged_end_of_the_initial_state_is_rejected() {
 }
 
 #[test]
-fn since_counts_back_from_log_time() {
+fn since_ms_starts_the_watch_relative_to_log_time() {
     run(async |world| {
         for (clock, key) in [(3_000, "a1"), (8_000, "a2")] {
             world.fake.0.clock.set(clock);
@@ -517,7 +517,7 @@ fn key_that_changes_during_the_scan_is_delivered_once() {
 }
 
 #[test]
-fn short_election_during_the_scan_is_not_reported() {
+fn short_election_during_the_scan_is_not_reported_as_a_pause() {
     run(async |world| {
         let version = world.fake.put("a1");
         let scanning = Phase::Scanning { version, next_key: Bytes::new() };
@@ -595,7 +595,7 @@ fn transaction_prepared_on_another_key_does_not_pause_a_key_watch() {
 }
 
 #[test]
-fn unused_tail_ends() {
+fn tail_without_watchers_stops() {
     run(async |world| {
         world.start(watch("a")).await;
         assert_eq!(world.metrics.watches.tails.get(), 1);

@@ -14,7 +14,7 @@ use crate::cluster::host::Startup;
 /// How often a waiting node checks whether it must stop.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The status of a waiting node.
+/// The status of a node that waits for an operator's command.
 const WAITING: &str =
     "waiting for a command to create or join a cluster: run kritactl cluster create or kritactl node join";
 

@@ -85,8 +85,8 @@ impl<R: Runtime> Bootstrap<R> {
         }
     }
 
-    /// Persists the protocol's state, then sends its requests. Returns the record once it is final. The commit is sent
-    /// in the background; a peer that misses it learns of it through `Identify`.
+    /// Persists the protocol's state, then sends its requests. Returns the formation record once it is final. The
+    /// commit is sent in the background; a peer that misses it gets the record through `Identify`.
     async fn forming_round(
         self: &Rc<Self>,
         links: &Rc<NodeLinks<R>>,
@@ -137,7 +137,8 @@ impl<R: Runtime> Bootstrap<R> {
         Ok(())
     }
 
-    /// The node stops forming only between rounds, and never once it has accepted a record or is persisting one.
+    /// Calls `change` with the formation protocol's state. That state exists, because the node stops forming only
+    /// between rounds, and never once it has accepted a record or is persisting one.
     fn with_forming<T>(&self, change: impl FnOnce(&mut Forming) -> T) -> T {
         change(self.phase.borrow_mut().forming().expect("the node is forming"))
     }

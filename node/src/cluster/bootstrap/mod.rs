@@ -149,7 +149,7 @@ impl<R: Runtime> Bootstrap<R> {
         self.replicas.set_status(state, problems);
     }
 
-    /// Ends all cores, none of which serves yet.
+    /// Shuts down all cores. None of them serves yet.
     fn shut_down(&self) {
         self.mesh.broadcast(|| CoreMessage::Finish);
         self.lifecycle.finish();
@@ -316,7 +316,7 @@ impl<R: Runtime> Bootstrap<R> {
     }
 }
 
-/// The configuration must name the cluster that the data directory belongs to.
+/// Fails unless the configuration names the cluster that the data directory belongs to.
 fn check_cluster_name(joined: &Joined, configured: &str) -> Result<(), NodeFailure> {
     let stored = &joined.record.cluster_name;
     if stored == configured {

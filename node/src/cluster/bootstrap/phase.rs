@@ -19,11 +19,12 @@ pub(super) enum Phase {
     Starting,
     /// An operator must tell the node to create or join a cluster.
     AwaitingCommand,
-    /// The node forms a cluster with its peers. A founder stays in this phase, to answer peers that are late.
+    /// The node forms a cluster with its peers. A founder stays in this phase, to answer peers that start late.
     Forming(Box<Forming>),
     /// The node asks members to admit it.
     Joining {
-        /// The protocol that the node abandoned in order to join. It still answers `Identify`, but accepts no record.
+        /// The state of the formation protocol that the node abandoned in order to join. It still answers `Identify`,
+        /// but accepts no record.
         abandoned: Option<Box<Forming>>,
     },
     /// The node was admitted to a cluster that others formed.
@@ -68,7 +69,7 @@ impl Phase {
         }
     }
 
-    /// The response to `Identify`. `node` is this node's identity without a cluster.
+    /// The response to `Identify`. `node` is this node's identity, with the cluster fields unset.
     pub(super) fn identify(&self, node: v1::NodeIdentity) -> Result<v1::IdentifyReply, Failure> {
         match self {
             Self::Starting | Self::AwaitingCommand | Self::Joining { abandoned: None } => {

@@ -28,7 +28,7 @@ pub(super) fn step_text(state: &MetaState, step: &Step) -> String {
     }
 }
 
-/// The record of a step that changes a hash range or a floating replication factor.
+/// The audit event for a step that changes a hash range or a floating replication factor.
 pub(super) fn audit_event(state: &MetaState, step: &Step) -> Option<AuditEvent> {
     match step {
         Step::Change(start) => {

@@ -24,7 +24,7 @@ const LAG_ENTRIES_MAX: u64 = 100;
 /// A node whose disk has been stalled for this long is down.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// The health of the members. It omits those from which a new leader has not received a message yet.
+/// The health of each member. A member is omitted until a new leader has received a message from it.
 pub(super) type Health = BTreeMap<NodeNumber, NodeView>;
 
 /// Combines gossip, the peer connections and Raft's progress into a [`Health`].
@@ -91,7 +91,7 @@ impl StalledDisks {
         now: Instant,
         is_failing: impl Fn(NodeNumber) -> bool,
     ) {
-        // A full disk fails writes, but is not stalled.
+        // A disk that fails writes because it is full does not count as stalled.
         let is_stalled = |node: NodeNumber, view: &NodeView| view.alive && !view.full && is_failing(node);
         self.0.retain(|node, _| health.get(node).is_some_and(|view| is_stalled(*node, view)));
         for (node, view) in health.iter_mut().filter(|(node, view)| is_stalled(**node, view)) {
@@ -129,7 +129,7 @@ fn is_up(standing: Option<Standing>, is_in_contact: bool) -> bool {
 fn keeps_up(follower: &FollowerStatus, commit: Index) -> bool {
     let is_close =
         follower.mode == ReplicationMode::Pipeline && follower.matched.0 + LAG_ENTRIES_MAX > commit.0;
-    // A suspect replica does not count, because it may have to wait for a voter that is gone.
+    // A suspect replica does not count as caught up, because its repair may have to wait for a voter that is gone.
     (follower.is_caught_up || is_close) && !follower.suspect
 }
 
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_are_reported() {
+    fn node_health_is_proposed_only_when_it_changes() {
         let mut state = formed(3, 8, 3);
         let health = Health::from([(NodeNumber(1), view(true)), (NodeNumber(2), view(false))]);
         let commands = health_commands(&state, &health, 500);

@@ -132,7 +132,7 @@ impl JobDriver {
 }
 
 impl JobCursor {
-    /// The next few shards, without those that have a job.
+    /// Returns the next few shards to compare with the map. Shards that have a job are skipped.
     fn next_shards(&mut self, state: &MetaState) -> Vec<ShardNumber> {
         let shards = || state.map().shards();
         let first = shards().take_while(|(number, _)| number.0 < self.next_shard).count();
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_that_waits_for_a_full_disk_is_detected() {
+    fn replica_move_blocked_by_a_full_destination_disk_is_detected() {
         let (state, to) = state_with_a_move();
         let job = state.job(JobNumber(1)).expect("it runs");
         let view = |full| NodeView { alive: true, full, follows_meta: true };

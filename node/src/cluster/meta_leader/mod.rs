@@ -44,7 +44,7 @@ pub(crate) struct MetaLeader<R: Runtime, H> {
     host: H,
 }
 
-/// What a leader remembers between rounds. Losing it costs only time.
+/// What a leader remembers between rounds. Losing this state only delays the work.
 #[derive(Default)]
 struct Memory {
     /// The term in which this node leads, and the time of its first round in that term.
@@ -108,7 +108,8 @@ impl<R: Runtime, H: MetaGroup + ShardRequests + AuditTrail> MetaLeader<R, H> {
         let progress = self.jobs.drive_all(&self.host, state, &health, &mut memory.cursor).await;
         is_busy |= progress.iter().any(|job| job.has_advanced);
         memory.schedule.exclude(progress.iter().filter_map(|job| job.full_node), self.runtime.now());
-        // A new leader waits before it plans, because a silent node may just not have contacted it yet.
+        // A new leader waits before it plans, because a silent node might be healthy and simply not have contacted this
+        // leader yet.
         if leads_since + DOWN_AFTER <= now {
             is_busy |=
                 self.rebalancer.plan_if_due(&self.host, &health, leads_since, &mut memory.schedule).await;

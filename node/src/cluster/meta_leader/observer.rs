@@ -34,7 +34,8 @@ pub(super) struct Observer<R: Runtime> {
     peers: Rc<Peers<R>>,
 }
 
-/// When each shard was last polled. A shard that enters a transfer is forgotten, so it is polled right afterwards.
+/// When each shard was last polled. A shard's entry is removed during a transfer, so the shard is polled as soon as the
+/// transfer ends.
 #[derive(Default)]
 pub(super) struct PollSchedule(BTreeMap<ShardNumber, Instant>);
 
@@ -58,7 +59,7 @@ impl<R: Runtime> Observer<R> {
         self.meta.update_observed(|observed| observed.recovering = outages.recovering());
     }
 
-    /// Discards what only a leader keeps up to date.
+    /// Discards the measurements that only a leader keeps up to date.
     pub(super) fn forget(&self) {
         self.meta.update_observed(|observed| *observed = Observed::default());
         self.meta.set_splits_waiting(Vec::new());
@@ -119,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shards_are_polled_in_turn_and_only_if_needed() {
+    fn shards_are_polled_in_turn_only_if_statistics_are_needed() {
         let (mut state, mut schedule, start) =
             (formed(3, 100, 3), PollSchedule::default(), Instant::default());
         assert_eq!(schedule.take_due(&state, start), []);

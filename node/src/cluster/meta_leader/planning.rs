@@ -44,8 +44,8 @@ pub(super) struct PlanSchedule {
     empty_for: Option<(u64, Health, BTreeSet<NodeNumber>)>,
     /// The findings of the last plan, which have been logged.
     findings: Vec<Finding>,
-    /// The nodes whose disks filled up during a move, and when. Cancelling the move frees the space, so the next plan
-    /// would repeat it.
+    /// The nodes whose disks filled up during a move, and when. Cancelling the move frees the space, so without this
+    /// record the next plan would repeat the move.
     full_nodes: BTreeMap<NodeNumber, Instant>,
 }
 
@@ -112,7 +112,8 @@ impl<R: Runtime> Rebalancer<R> {
         let mut health = health.clone();
         schedule.mark_excluded(&mut health, began);
         self.mark_failing(&mut health);
-        // The plan depends on the time only while a member is down, and on measurements only if shards differ.
+        // An empty plan stays valid while its inputs are unchanged. Time is an input only while a member is down, and
+        // measurements only if shards differ.
         let is_any_down = state.members().any(|member| member.down_since_ms != 0);
         let basis = (state.applied_index(), health.clone(), self.meta.observed().recovering.clone());
         if !is_any_down && !Statistics::are_needed(&state) && schedule.empty_for.as_ref() == Some(&basis) {
@@ -180,8 +181,8 @@ async fn start(group: &impl MetaGroup, state: &MetaState, steps: &[Step]) -> Vec
 }
 
 /// Whether a step starts automatically. With the `balance` setting, all steps do. Without it, an operator may be
-/// placing replicas manually, so steps that only optimize or remove replicas of data shards wait until the operator
-/// requests a rebalance.
+/// placing replicas manually. A step that only optimizes or shrinks a data shard's set of replicas then waits until the
+/// operator requests a rebalance.
 fn is_automatic(step: &Step, balances: bool) -> bool {
     match step {
         Step::Change(start) => match start.reason {
@@ -264,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_filled_up_is_excluded_for_a_while() {
+    fn planner_temporarily_excludes_a_node_whose_disk_filled_up() {
         let (mut schedule, start) = (PlanSchedule::default(), Instant::default());
         schedule.exclude([NodeNumber(2)].into_iter(), start);
         let mut is_full = |now| {

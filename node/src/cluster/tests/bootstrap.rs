@@ -107,7 +107,7 @@ fn a_waiting_node_forms_a_cluster_only_on_command() {
 }
 
 #[test]
-fn a_command_can_be_repeated_but_not_replaced() {
+fn bootstrap_command_can_be_repeated_but_not_replaced_by_another() {
     run_with_config(WAIT, async |fixture| {
         let bootstrap = start(&fixture).await;
         let join = |address| execute(&fixture, &bootstrap, Order::Join(addresses(&[address])));

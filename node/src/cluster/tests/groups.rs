@@ -14,7 +14,7 @@ use crate::replication::Replication;
 /// The shard that the split creates. Its log is on core 0.
 const NEW: u32 = 3;
 
-/// The leader of shard 0, which reports this applied index. `None`: it is unreachable.
+/// A fake leader of shard 0 that reports this applied index; `None` makes it unreachable.
 struct Leader(Option<u64>);
 
 impl ShardRequests for Leader {
@@ -60,7 +60,7 @@ async fn follow(fixture: &Fixture, state: &MetaState) -> Option<bool> {
 }
 
 #[test]
-fn first_replica_is_the_only_voter() {
+fn first_replica_of_a_new_shard_is_its_only_voter() {
     run(async |fixture| {
         let state = start(&fixture, Leader(Some(0)), 1).await;
         assert_eq!(follow(&fixture, &state).await, Some(true));
@@ -68,7 +68,7 @@ fn first_replica_is_the_only_voter() {
 }
 
 #[test]
-fn other_nodes_create_no_first_replica() {
+fn only_the_assigned_node_creates_the_first_replica_of_a_new_shard() {
     run(async |fixture| {
         let state = start(&fixture, Leader(Some(0)), 2).await;
         assert_eq!(follow(&fixture, &state).await, None);
@@ -76,7 +76,7 @@ fn other_nodes_create_no_first_replica() {
 }
 
 #[test]
-fn unconfirmed_map_creates_no_group() {
+fn no_group_is_created_until_the_leader_confirms_the_shard_map() {
     run(async |fixture| {
         let state = start(&fixture, Leader(None), 1).await;
         assert_eq!(follow(&fixture, &state).await, None);

@@ -65,7 +65,7 @@ fn a_member_receives_the_metadata_without_the_leader() {
 }
 
 #[test]
-fn a_new_node_is_forwarded_to_the_leader() {
+fn join_request_of_a_new_node_is_forwarded_to_the_leader() {
     run(async |fixture| {
         fixture.serve(3).await;
         assert!(request_join(&fixture, 4, 0).await.take::<v1::Error>().is_some(), "the leader's error");
@@ -74,7 +74,7 @@ fn a_new_node_is_forwarded_to_the_leader() {
 }
 
 #[test]
-fn a_new_node_with_a_wrong_clock_is_not_forwarded() {
+fn join_request_with_a_skewed_clock_is_not_forwarded() {
     run(async |fixture| {
         fixture.serve(3).await;
         let reply: v1::JoinReply = request_join(&fixture, 4, 60_000).await.take().unwrap();
@@ -156,7 +156,7 @@ fn gossip_reports_a_stalled_disk() {
 }
 
 #[test]
-fn an_outdated_description_is_reported_until_the_node_stops() {
+fn node_keeps_reporting_its_description_while_the_metadata_is_outdated() {
     run(async |fixture| {
         fixture.serve(1).await;
         fixture.spawn(Reporter::new(&fixture.handles(), fixture.host.clone()).report_description());

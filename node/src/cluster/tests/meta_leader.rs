@@ -18,7 +18,7 @@ fn down_nodes(fixture: &Fixture) -> Vec<u32> {
 }
 
 #[test]
-fn a_follower_does_nothing() {
+fn follower_of_shard_0_runs_no_reconciliation() {
     run(async |fixture| {
         fixture.serve(3).await;
         start(&fixture);
@@ -92,7 +92,7 @@ fn a_node_that_joins_is_added_to_shard_0() {
 }
 
 #[test]
-fn a_change_of_the_floating_factor_is_audited() {
+fn change_of_the_floating_replication_factor_is_audited() {
     run(async |fixture| {
         fixture.lead(5).await;
         raise_feature(Arc::make_mut(fixture.host.led.borrow_mut().as_mut().unwrap()));

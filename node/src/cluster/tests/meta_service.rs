@@ -59,7 +59,7 @@ fn dry_run_of_a_merge_lists_its_steps_and_starts_nothing() {
 }
 
 #[test]
-fn a_read_fails_without_a_barrier() {
+fn metadata_read_fails_if_its_read_barrier_fails() {
     run(async |fixture| {
         let service = MetaService::new(&fixture.handles());
         let read = service.read(&fixture.host, v1::ClusterRead::default(), fixture.deadline()).await;
@@ -68,7 +68,7 @@ fn a_read_fails_without_a_barrier() {
 }
 
 #[test]
-fn digests_are_returned_only_on_request() {
+fn token_digests_are_returned_only_on_request() {
     run(async |fixture| {
         lead_at_newest_feature(&fixture, 1).await;
         assert!(!change(&fixture, create_token("app")).await.unwrap().secret.is_empty());
@@ -107,7 +107,7 @@ fn a_change_is_retried_after_a_version_conflict() {
 }
 
 #[test]
-fn a_change_without_effect_is_confirmed_by_a_barrier() {
+fn no_op_metadata_change_is_confirmed_by_a_read_barrier() {
     run(async |fixture| {
         fixture.lead(1).await;
         let reply = change(&fixture, MetaChange::Member(NodeNumber(1), MemberState::Active)).await.unwrap();

@@ -22,7 +22,7 @@ fn reporter(fixture: &Fixture) -> StatusReporter<SimRuntime> {
     StatusReporter::new(&fixture.handles(), Rc::new(ReadinessCheck::new(&fixture.handles())))
 }
 
-/// Serves as one of three nodes, and cannot reach the others.
+/// Starts serving as one of three nodes. The other two are unreachable.
 async fn serve_isolated(fixture: &Fixture) {
     fixture.serve(3).await;
     fixture.replicas.set_status(condition::SERVING.to_owned(), Vec::new());
@@ -43,7 +43,7 @@ fn a_bootstrapping_node_reports_its_problems() {
 }
 
 #[test]
-fn the_status_adds_up_all_cores() {
+fn node_status_sums_the_reports_of_all_cores() {
     run(async |fixture| {
         serve_isolated(&fixture).await;
         let reporter = reporter(&fixture);
@@ -57,7 +57,7 @@ fn the_status_adds_up_all_cores() {
 }
 
 #[test]
-fn an_unresponsive_core_is_a_problem() {
+fn node_status_reports_an_unresponsive_core_as_a_problem() {
     run(async |fixture| {
         serve_isolated(&fixture).await;
         let status = reporter(&fixture).node_status(&fixture.host, false).await;
@@ -148,7 +148,7 @@ fn recent_metrics_keep_one_hour_of_aligned_intervals() {
 }
 
 #[test]
-fn an_interval_has_only_what_was_counted_since_the_previous_one() {
+fn metrics_interval_counts_only_events_since_the_previous_interval() {
     run(async |fixture| {
         let recent = RecentMetrics::new(&fixture.handles(), Rc::new(reporter(&fixture)));
         let mut rates = Vec::new();

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn get_reports_the_deadline_and_needs_no_entry_before_it() {
+fn get_of_an_unexpired_key_reports_its_deadline_without_a_log_entry() {
     run(async |shard| {
         let sent_ms = shard.now_ms();
         shard.write(put_for("a", 1_000)).await;
@@ -16,7 +16,7 @@ fn get_reports_the_deadline_and_needs_no_entry_before_it() {
 }
 
 #[test]
-fn expired_key_does_not_return_when_the_clock_steps_back() {
+fn expired_key_does_not_reappear_when_the_clock_steps_back() {
     run(async |shard| {
         let before_ms = shard.now_ms();
         shard.write(put_for("a", 1_000)).await;
@@ -30,7 +30,7 @@ fn expired_key_does_not_return_when_the_clock_steps_back() {
 }
 
 #[test]
-fn one_entry_serves_all_reads_of_expired_keys() {
+fn reads_of_expired_keys_share_one_log_entry() {
     run(async |shard| {
         shard.write_all(vec![put_for("a", 100), put_for("b", 100)]).await.unwrap();
         shard.pass(200).await;
@@ -44,7 +44,7 @@ fn one_entry_serves_all_reads_of_expired_keys() {
 }
 
 #[test]
-fn writes_find_an_expired_key_absent() {
+fn writes_treat_an_expired_key_as_absent() {
     run(async |shard| {
         let keys = ["create", "replace", "delete", "touch", "add", "keep", "get"];
         let version = shard.write_all(keys.map(|key| put_for(key, 100)).into()).await.unwrap()[0].version;
@@ -66,7 +66,7 @@ fn writes_find_an_expired_key_absent() {
 }
 
 #[test]
-fn add_after_an_expired_counter_in_one_batch_reads_its_own_key() {
+fn expired_counter_in_a_batch_does_not_affect_an_add_to_another_key() {
     run(async |shard| {
         shard.write_all(vec![add("expired", 100), add("live", 60_000)]).await.unwrap();
         shard.write(add("live", 60_000)).await;

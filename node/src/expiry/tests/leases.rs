@@ -38,7 +38,7 @@ fn renewal_between_the_check_and_the_sweep_keeps_the_lease() {
         shard.pass(200).await;
         let checked_ms = shard.now_ms();
         shard.write(renew(version, 100)).await;
-        // The renewed deadline has passed too when the sweep is applied.
+        // By the time the sweep is applied, the renewed deadline has also passed.
         shard.set_clock(checked_ms + HOUR_MS);
         let keys = vec![DueKey { key: "lock".into(), remaining_ms: 0 }];
         shard
@@ -134,7 +134,7 @@ fn backlog_of_expired_keys_does_not_delay_a_lease() {
 }
 
 #[test]
-fn overdue_lease_admits_no_new_lock_until_it_has_ended() {
+fn overdue_lease_cannot_be_locked_until_it_is_swept() {
     run(async |shard| {
         let refuses = |operations: &[KeyOperation], ranges: &[KeyRange]| {
             shard.replica(|replica| {

@@ -28,7 +28,7 @@ impl Fixture {
 }
 
 #[test]
-fn reads_wait_for_a_shared_lock_from_before_the_deadline() {
+fn reads_wait_for_a_shared_lock_taken_before_the_key_expired() {
     run(async |shard| {
         let version = shard.write_all(vec![put_for("a", 500), put_for("b", 500)]).await.unwrap()[0].version;
         let reader = shard.prepare(1, check("a", version)).await;
@@ -44,7 +44,7 @@ fn reads_wait_for_a_shared_lock_from_before_the_deadline() {
 }
 
 #[test]
-fn check_of_absence_conflicts_with_a_range_lock_from_before_the_deadline() {
+fn absence_check_conflicts_with_a_range_lock_taken_before_the_key_expired() {
     run(async |shard| {
         shard.write(put_for("a", 500)).await;
         let scanner = shard.lock_all(1).await;
@@ -56,7 +56,7 @@ fn check_of_absence_conflicts_with_a_range_lock_from_before_the_deadline() {
 }
 
 #[test]
-fn lock_from_after_the_deadline_delays_no_read() {
+fn lock_taken_after_the_key_expired_delays_no_read() {
     run(async |shard| {
         shard.write(put_for("a", 100)).await;
         shard.pass(100).await;
@@ -164,7 +164,7 @@ fn ttl_of_a_blocked_put_counts_from_when_it_is_applied() {
 }
 
 #[test]
-fn get_in_a_writing_batch_sees_the_key_only_while_no_read_can_miss_it() {
+fn get_in_a_write_batch_sees_an_expired_key_only_while_an_older_lock_is_held() {
     run(async |shard| {
         let version = shard.write(put_for("a", 500)).await.version;
         let reader = shard.prepare(1, check("a", version)).await;
@@ -179,7 +179,7 @@ fn get_in_a_writing_batch_sees_the_key_only_while_no_read_can_miss_it() {
 }
 
 #[test]
-fn range_lock_from_after_the_deadline_does_not_delay_the_sweep() {
+fn range_lock_taken_after_the_key_expired_does_not_delay_the_sweep() {
     run(async |shard| {
         shard.write_all(vec![put_for("a", 100), put("b")]).await.unwrap();
         shard.pass(100).await;

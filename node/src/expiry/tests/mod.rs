@@ -144,7 +144,7 @@ impl Fixture {
         self.context.replicas.with_replica(SHARD, change).expect("the replica exists")
     }
 
-    /// One round of the core, for the shard.
+    /// Emits the shard's output, as one round of the core does.
     fn emit(&self) {
         let (now, mut guard) = (self.context.runtime.now(), self.context.replicas.serving_mut());
         let serving = guard.as_mut().expect("the core serves");
@@ -228,7 +228,7 @@ impl Fixture {
         self.write_all(vec![operation]).await.expect("the write is applied").remove(0)
     }
 
-    /// The key's version that a failed condition reports.
+    /// Executes an operation whose condition fails, and returns the key version that the error reports.
     async fn fail_condition(&self, operation: KeyOperation) -> u64 {
         let error = self.write_all(vec![operation]).await.expect_err("the condition fails");
         assert_eq!(ErrorCode::from_number(error.code), ErrorCode::ConditionFailed);

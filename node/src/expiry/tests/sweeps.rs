@@ -24,7 +24,7 @@ fn sweeper_deletes_only_what_is_due_and_then_writes_nothing() {
 }
 
 #[test]
-fn past_deadline_is_swept_although_the_queue_is_trimmed_beyond_it() {
+fn key_with_a_deadline_before_the_trimmed_queue_start_is_still_swept() {
     run(async |shard| {
         shard.start_sweeper();
         for put in [put_for("a", 100), put_with("b", Expiry::At { at_ms: 1 })] {
@@ -56,7 +56,7 @@ fn mass_expiry_is_paced_and_skips_a_locked_key() {
 }
 
 #[test]
-fn freeze_postpones_sweeps() {
+fn snapshot_freeze_postpones_sweeps() {
     run(async |shard| {
         shard.start_sweeper();
         shard.write(put_for("a", 500)).await;
@@ -71,7 +71,7 @@ fn freeze_postpones_sweeps() {
 }
 
 #[test]
-fn commands_round_trip_and_only_values_need_disk_space() {
+fn expiry_commands_round_trip_and_need_disk_space_only_if_they_store_values() {
     let keys = vec![DueKey { key: "a".into(), remaining_ms: 0 }, DueKey { key: "b".into(), remaining_ms: 7 }];
     let sweep = Step::Expire(Sweep { queue: Queue::Leases, checked_ms: 5, below: "c".into(), keys });
     let encode = |command: WriteCommand| {

@@ -45,7 +45,7 @@ async fn take_over(shard: &Fixture, imports: u64) {
 }
 
 #[test]
-fn imported_keys_keep_their_versions_and_count_once_they_are_owned() {
+fn imported_keys_keep_their_versions_and_are_counted_only_after_the_take_over() {
     run(async |shard| {
         let state = |version| KeyState { version, deadline: Deadline::NONE };
         let keys = [("large", vec![7; 1 << 20].into(), state(9)), ("small", "1".into(), state(4))];

@@ -52,7 +52,7 @@ fn a_build_continues_after_elections_and_under_writes() {
 }
 
 #[test]
-fn progress_rises_in_step_with_the_build() {
+fn reported_progress_grows_as_the_index_is_built() {
     run(async |fixture| {
         load(&fixture).await;
         let other_keys =

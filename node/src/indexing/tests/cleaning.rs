@@ -32,7 +32,7 @@ fn overwrites_and_deletes_are_cleaned_without_a_sweep_even_on_a_full_disk() {
 }
 
 #[test]
-fn a_key_that_is_written_just_before_and_after_a_build_is_cleaned() {
+fn cleaner_removes_stale_entries_of_a_key_written_just_before_and_after_a_build() {
     run(async |fixture| {
         let put = |value: &'static str| [Operation::put(key(1), value.into(), Condition::None)];
         fixture.create_and_build("f").await;
@@ -105,7 +105,7 @@ fn new_keys_and_unchanged_terms_cost_no_log_entry() {
 }
 
 #[test]
-fn a_new_leader_sweeps_what_its_predecessor_left() {
+fn new_leader_sweeps_the_stale_entries_left_by_its_predecessor() {
     run(async |fixture| {
         fixture.create_and_build("f").await;
         fixture.create_and_build("g").await;
@@ -133,7 +133,7 @@ fn a_new_leader_sweeps_after_it_applies_its_predecessors_writes() {
 }
 
 #[test]
-fn an_idle_shard_is_left_alone_also_by_a_new_leader() {
+fn idle_shard_causes_no_index_work_even_after_an_election() {
     run(async |fixture| {
         fixture.create_and_build("f").await;
         fixture.write([put(1, 1)]).await;
@@ -147,7 +147,7 @@ fn an_idle_shard_is_left_alone_also_by_a_new_leader() {
 }
 
 #[test]
-fn writes_that_overflow_the_window_are_swept() {
+fn sweep_removes_stale_entries_after_the_cleaning_window_overflows() {
     run(async |fixture| {
         let long_key = |number: usize| Bytes::from(format!("a/{number:04000}"));
         fixture.create_and_build("f").await;

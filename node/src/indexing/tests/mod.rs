@@ -189,7 +189,7 @@ impl Fixture {
         (needed.difference(&stored).count(), stored.difference(&needed).count())
     }
 
-    /// Asserts that the entries are exactly the needed ones after this time.
+    /// Waits for `duration`, and then asserts that no entry is missing or stale.
     async fn assert_exact_after(&self, duration: Duration) {
         self.sleep(duration).await;
         assert_eq!(self.missing_and_stale().await, (0, 0));

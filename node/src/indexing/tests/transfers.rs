@@ -18,7 +18,7 @@ async fn transfer(fixture: &Fixture, action: TransferAction, puts: Vec<Operation
 }
 
 #[test]
-fn imports_are_indexed_and_their_purge_is_cleaned_on_a_full_disk() {
+fn imported_keys_are_indexed_and_purging_them_removes_their_entries_on_a_full_disk() {
     run(async |fixture| {
         let range = HashRange::of_slice(2, 2);
         let numbers = || (0..200).filter(|number| range.contains_key(&key(*number)));

@@ -87,7 +87,7 @@ fn expired_keys_are_hidden_before_they_are_swept() {
 }
 
 #[test]
-fn snapshot_shows_its_own_state_until_it_ends() {
+fn query_on_a_snapshot_reads_the_pinned_state_until_the_snapshot_ends() {
     run(async |fixture| {
         fixture.create_index("d/", "a").await;
         fixture.write(1, [put("d/1", MATCH), put("d/2", MATCH)]).await;

@@ -137,7 +137,7 @@ fn selective_filters_examine_only_their_matches() {
 }
 
 #[test]
-fn stale_entry_does_not_repeat_a_key_in_the_order() {
+fn stale_index_entry_does_not_duplicate_a_key_in_an_ordered_query() {
     run(async |fixture| {
         fixture.create_index("d/", "a").await;
         fixture.write(1, [put("d/1", r#"{"a": 1}"#), put("d/2", r#"{"a": 2}"#)]).await;
@@ -147,7 +147,7 @@ fn stale_entry_does_not_repeat_a_key_in_the_order() {
 }
 
 #[test]
-fn equality_is_preferred_to_a_range() {
+fn query_prefers_an_index_for_an_equality_filter_to_one_for_a_range() {
     run(async |fixture| {
         fixture.create_index("d/", "a").await;
         fixture.create_index("d", "b").await;
@@ -161,7 +161,7 @@ fn equality_is_preferred_to_a_range() {
 }
 
 #[test]
-fn shard_that_is_still_building_scans_and_cannot_order() {
+fn shard_with_an_incomplete_index_uses_a_scan_and_rejects_ordered_queries() {
     run(async |fixture| {
         let index = fixture.declare_index("d/", "a");
         fixture.build_index(1, &index, Vec::new()).await;

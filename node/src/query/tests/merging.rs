@@ -10,7 +10,7 @@ use krita_runtime::sim::Random;
 use super::*;
 use crate::query::merge::{Limits, Merge, Round, item_bytes};
 
-/// A shard's keys in the query's order, with the value of those that match.
+/// A shard's keys in the query's order, each with its value if it matches.
 type Shard = BTreeMap<Position, Option<Bytes>>;
 
 struct Case {
@@ -123,7 +123,7 @@ fn each_page_has_exactly_the_matches_up_to_its_cursor() {
 }
 
 #[test]
-fn part_that_does_not_advance_is_an_error() {
+fn merge_rejects_a_shard_response_that_makes_no_progress() {
     let start = Position::after(Direction::Forward, "b".into());
     let mut merge = Merge::new(Direction::Forward, QueryOutput::Keys, 1, start, 1);
     let part = v1::ShardPage { shard: 1, examined_to: "b".into(), ..Default::default() };

@@ -37,7 +37,7 @@ fn queries_wait_for_the_feature_version() {
 }
 
 #[test]
-fn bounds_and_prefix_intersect() {
+fn query_reads_the_intersection_of_its_bounds_and_its_prefix() {
     run(async |fixture| {
         fixture.write(1, ["c", "d/1", "d/2", "d/3", "e"].map(|key| put(key, ""))).await;
         for (start, end, expected) in [
@@ -109,7 +109,7 @@ fn reading_the_last_keys_costs_no_more_than_reading_the_first() {
 }
 
 #[test]
-fn value_larger_than_a_page_gets_its_own() {
+fn value_larger_than_the_page_limit_gets_a_page_of_its_own() {
     run(async |fixture| {
         let large = vec![b'x'; PAGE_BYTES_MAX + 1];
         fixture.write(1, [put("d/1", "a"), put("d/3", "b")]).await;
@@ -122,7 +122,7 @@ fn value_larger_than_a_page_gets_its_own() {
 }
 
 #[test]
-fn shard_omits_a_value_above_its_share() {
+fn shard_omits_a_value_larger_than_its_share_of_the_page() {
     run(async |fixture| {
         fixture.write(1, [put("d/1", "1"), put("d/2", "1".repeat(600)), put("d/3", "1")]).await;
         for query in [all(), filtered("not exists a")] {
@@ -144,7 +144,7 @@ fn shard_omits_a_value_above_its_share() {
 }
 
 #[test]
-fn token_above_its_share_of_pages_is_rejected() {
+fn query_is_rejected_if_its_token_has_too_many_pages_in_progress() {
     run(async |fixture| {
         fixture.network.latency.set(Duration::from_millis(1));
         let query = all();

@@ -33,7 +33,7 @@ impl Fixture {
 }
 
 #[test]
-fn imported_keys_and_leftovers_are_not_read() {
+fn query_ignores_keys_that_a_shard_stores_but_does_not_own() {
     run(async |fixture| {
         fixture.fill_by_hash().await;
         let mut transfer = ManualTransfer::begin(&fixture.context, 1, second_quarter()).await;
@@ -46,7 +46,7 @@ fn imported_keys_and_leftovers_are_not_read() {
 }
 
 #[test]
-fn page_waits_for_the_map_and_counts_exactly() {
+fn query_of_a_moved_range_waits_for_the_new_map_and_counts_each_key_once() {
     run(async |fixture| {
         fixture.fill_by_hash().await;
         let ring = ManualTransfer::begin(&fixture.context, 1, HashRange::of_slice(1, 2)).await.switch().await;
@@ -63,7 +63,7 @@ fn page_waits_for_the_map_and_counts_exactly() {
 }
 
 #[test]
-fn snapshot_reads_its_views_on_the_former_owner() {
+fn snapshot_query_reads_a_moved_range_from_its_former_owner() {
     run(async |fixture| {
         fixture.fill_by_hash().await;
         let by_slices = fixture.snapshot(7);

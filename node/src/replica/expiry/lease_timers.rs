@@ -51,7 +51,7 @@ impl LeaseTimers {
             *last = merged;
             return;
         }
-        // Log time may have stood still. The new segment then covers the earlier renewals of that millisecond too.
+        // Log time may not have advanced. The new segment then also covers the earlier renewals of that millisecond.
         last.through_log_ms = last.through_log_ms.min(renewal.through_log_ms.saturating_sub(1));
         self.segments.push(renewal);
         if self.segments.len() > SEGMENTS_MAX {
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn steady_clocks_need_one_segment() {
+    fn lease_timers_need_only_one_segment_while_the_clocks_run_steadily() {
         let mut timers = LeaseTimers::new(0, at(0));
         (0..10_000).for_each(|time| timers.record(lease(time), at(time)));
         assert_eq!(timers.segments.len(), 2, "the restored state, and all renewals");
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_counts_while_log_time_stands_still() {
+    fn renewal_extends_a_lease_even_if_log_time_does_not_advance() {
         let mut timers = LeaseTimers::new(0, at(0));
         timers.record(lease(0), at(0));
         timers.record(lease(0), at(3_000));

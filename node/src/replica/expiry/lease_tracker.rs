@@ -20,8 +20,9 @@ use super::lease_timers::{LeaseTimers, renewed_ms};
 /// The shortest interval between checkpoints.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
 
-/// The interval between checkpoints is the time until the first lease is due, or the leader's tenure if that is
-/// shorter, divided by this number. It is at least `INTERVAL_MIN`. A restart loses at most one interval.
+/// The interval between checkpoints is a base time divided by this number, but at least `INTERVAL_MIN`. The base time
+/// is the shorter of the leader's tenure and the time until the first lease is due. A restart loses at most one
+/// interval.
 const INTERVAL_DIVISOR: u32 = 20;
 
 /// A checkpoint that is not applied within this time is proposed again.
@@ -96,7 +97,8 @@ impl LeaseTracker {
             }
         }
         let stage = machine.ownership().stage();
-        // In both cases another shard may have renewed a lease until just now.
+        // After a reset, or a take-over of leases without their remaining TTL, restart the timers: another shard may
+        // have just renewed a lease.
         let is_reset = *stage == Stage::Reset && matches!(action, TransferAction::Reset(_));
         if is_reset || (*stage == Stage::TakenOver && self.has_untimed_import) {
             self.timers = LeaseTimers::new(machine.log_time_ms(), now);
@@ -153,7 +155,7 @@ mod tests {
     const TERM: Term = Term(1);
     const HOUR: Duration = Duration::from_secs(3_600);
 
-    /// Renewed at log time 0.
+    /// A lease that was renewed at log time 0.
     const LEASE: Deadline = Deadline { at_ms: 5_000, lease_ms: 5_000 };
 
     struct NoKeys;
@@ -183,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_loses_only_the_time_since_the_last_checkpoint() {
+    fn restart_extends_a_lease_only_by_the_time_since_the_last_checkpoint() {
         let (mut machine, mut remaining_ms) = (Machine::new(), Vec::new());
         for _ in 0..4 {
             machine = Machine::decode(&machine.encode()).unwrap();
@@ -196,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn interval_grows_with_the_tenure_and_shrinks_with_the_first_deadline() {
+    fn checkpoint_interval_grows_with_leader_tenure_and_shrinks_as_a_lease_nears_expiry() {
         let (mut machine, mut tracker) = (Machine::new(), LeaseTracker::new(None, at(0)));
         assert!(tracker.is_checkpoint_due(TERM, HOUR, at(0)));
         checkpoint(&mut tracker, &mut machine, 0);

@@ -13,10 +13,10 @@ use krita_runtime::{Instant, Runtime};
 use crate::replica::expiry::Postponed;
 use crate::replica::source::ShardView;
 
-/// The keys that are read between two pauses, while skipping.
+/// How many keys are read between two yields while keys are being skipped.
 const CHUNK_KEYS: usize = 500;
 
-/// The most keys that are read at once to fill a page of which most keys are in other hash ranges.
+/// The most keys that are read at once to fill a page when most stored keys belong to other hash ranges.
 const FILTERED_CHUNK_KEYS_MAX: usize = 2_000;
 
 /// The keys that one page examines, unless its [`Effort`] demands more.

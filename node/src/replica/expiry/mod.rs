@@ -48,7 +48,7 @@ pub(crate) struct Deadlines {
     inserts: Cell<u64>,
 }
 
-/// A lower bound on the log times of a queue's items: the lesser of the two fields.
+/// A lower bound on the log times of a queue's items. The bound is the lesser of the two fields.
 #[derive(Clone, Copy, Default)]
 struct Earliest {
     /// The bound for the items that existed when the sweeper last began to read the queue.
@@ -112,7 +112,8 @@ impl Deadlines {
         self.ending.overlaps(operations.iter().map(|operation| &operation.key), ranges, now)
     }
 
-    /// What a read must wait for before it pins a view for later pages, which cannot wait for the log.
+    /// Returns what a read must wait for before it pins a view. It must wait now, because the later pages of that view
+    /// cannot wait for the log.
     pub(super) fn obstacle_to_pinning(&self, time: &ReadTime) -> Option<Postponed> {
         time.obstacle_to_pinning(self.earliest_ms(Queue::Ttls))
     }
@@ -205,7 +206,7 @@ impl<R: Runtime> ShardState<R> {
         }
     }
 
-    /// Whether the obstacle is still there.
+    /// Whether the obstacle still blocks a read.
     pub(super) fn is_obstacle(&self, obstacle: Obstacle) -> bool {
         match obstacle {
             Obstacle::LogTime(time_ms) => self.machine.log_time_ms() < time_ms,

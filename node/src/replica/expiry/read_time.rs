@@ -18,7 +18,8 @@ use krita_node_machine::transactions::{LockTime, Transactions};
 pub(crate) enum Basis {
     /// The leader's clock.
     Now,
-    /// This log time or a later one. A read that starts again keeps its first time, so it cannot starve.
+    /// Deadlines are evaluated at this log time or a later one. A restarted read keeps its first time, so it cannot
+    /// starve.
     Since(u64),
     /// The lock time of the transaction with this number, for which the read runs.
     Lock(u64),
@@ -31,7 +32,8 @@ pub(crate) enum Basis {
 /// What a read must wait for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Obstacle {
-    /// The applied log time must reach this time. Until then, a successor with a slower clock could show the key.
+    /// The applied log time must reach this time. Until then, a later leader with a slower clock could still return the
+    /// key.
     LogTime(u64),
     /// This transaction locked the key before its deadline.
     Lock(TransactionId),
@@ -49,7 +51,7 @@ pub(crate) struct Postponed {
 pub(crate) struct ReadTime {
     /// Keys with a TTL and a deadline up to this log time are expired.
     pub(super) evaluated_ms: u64,
-    /// Never [`Basis::Now`].
+    /// The basis of this attempt. It is never [`Basis::Now`].
     pub(super) basis: Basis,
     pub(super) locks: Option<Rc<LockTimes>>,
 }
@@ -64,7 +66,7 @@ pub(super) struct LockTimes {
 }
 
 impl ReadTime {
-    /// For a stale read, which ignores locks and the clock.
+    /// Creates the time for a stale read, which ignores locks and the clock.
     pub(crate) fn stale(applied_ms: u64) -> Self {
         Self { evaluated_ms: applied_ms, ..Self::default() }
     }

@@ -127,7 +127,7 @@ pub(crate) enum Progress {
 pub(crate) enum Attempt {
     /// The final outcome, and its reason.
     Finished(OrderOutcome, String),
-    /// The command must be attempted again; the outcome to report if time runs out.
+    /// The command must be attempted again. The fields give the outcome to report if its deadline passes.
     Wait(OrderOutcome, String),
     /// This replica does not lead.
     NotLeader(Failure),
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn completed_action_is_recognized() {
+    fn admin_action_that_has_already_taken_effect_is_recognized() {
         let swap = ShardAction::Swap { promote: Some(id(4, 1)), demote: Some(id(1, 0)) };
         let before = Configuration::new([id(1, 0), id(2, 0), id(3, 0)], [id(4, 1)]);
         let after = Configuration::new([id(2, 0), id(3, 0), id(4, 1)], [id(1, 0)]);

@@ -19,7 +19,8 @@ use crate::replica::group::removal::RemovalWatch;
 pub(crate) mod admin;
 mod removal;
 
-/// A group that has had no leader for less than this is not reported as leaderless: leadership is being transferred.
+/// A group that has had no leader for less than this is not reported as leaderless, because a leadership transfer may
+/// be in progress.
 const HANDOVER_MAX: Duration = Duration::from_secs(1);
 
 /// One member of one Raft group.
@@ -32,8 +33,8 @@ pub(crate) struct Group {
     led_until: Option<Instant>,
     served_by: v1::ServedBy,
     removal_watch: RemovalWatch,
-    /// The earliest time for an automatic leadership transfer. It outlasts a term, so that a re-elected replica does
-    /// not repeat a failed transfer at once.
+    /// The earliest time for an automatic leadership transfer. It is kept across terms, so that a re-elected replica
+    /// does not repeat a failed transfer at once.
     next_transfer_at: Instant,
 }
 
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn group_counts_as_led_during_a_handover() {
+    fn group_is_not_reported_as_leaderless_during_a_leadership_transfer() {
         let mut group = follower();
         assert!(!group.is_led(at(0)));
         group.set_leader(Some(id(2)), at(100));
@@ -208,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn rejection_names_a_known_leader() {
+    fn not_leader_error_names_the_leader_if_it_is_known() {
         let mut group = follower();
         assert_eq!(group.not_leader().code, ErrorCode::Unavailable);
         group.set_leader(Some(id(3)), at(0));
@@ -218,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn transfer_delay_never_shrinks() {
+    fn earliest_leadership_transfer_time_never_moves_back() {
         let mut group = follower();
         group.delay_transfer_until(at(900));
         group.delay_transfer_until(at(100));

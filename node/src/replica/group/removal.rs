@@ -28,7 +28,7 @@ pub(super) struct RemovalWatch {
 }
 
 impl RemovalWatch {
-    /// For a replica that was just opened.
+    /// Creates the state for a replica that was just opened.
     pub(super) fn new(applied: &krita_raft::Membership, id: ReplicaId, now: Instant) -> Self {
         let was_member = applied.configuration.is_member(id);
         Self { checked: applied.set_by.index, was_member, leader_contact_at: now }
@@ -82,7 +82,7 @@ impl Group {
         })
     }
 
-    /// True if this replica leads, and the query comes from a group member that is unaware of its own membership. That
+    /// True if this replica leads, and the query comes from a member that does not know that it is a member. That
     /// member has lost its log, and is rebuilt only once the leader contacts it.
     pub(crate) fn is_query_from_empty_member(&self, query: &v1::MembershipQuestion) -> bool {
         let sender = ReplicaId(query.replica_id);
@@ -115,7 +115,8 @@ impl Group {
         })
     }
 
-    /// Whether an answer to this replica's query is still valid: the replica may have learned more since it asked.
+    /// Whether a confirmation of this replica's removal is still valid. The replica may have learned a newer membership
+    /// since it asked.
     pub(crate) fn accepts_removal(&self, now: Instant, removed: &v1::RemovedReplica) -> bool {
         let membership = self.raft.membership();
         let is_newer =
@@ -131,7 +132,7 @@ mod tests {
     use crate::replica::group::tests::{at, follower, id};
 
     #[test]
-    fn member_queries_its_removal_only_after_silence() {
+    fn member_asks_whether_it_was_removed_only_after_losing_leader_contact() {
         let (mut group, lifecycle) = (follower(), ReplicaLifecycle::new(None));
         group.record_leader_contact(at(1_000));
         let queries = [3_999, 4_000].map(|now| group.removal_query(&lifecycle, at(now), false).is_some());

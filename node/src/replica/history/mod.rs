@@ -73,8 +73,9 @@ impl<'a> LedHistory<'a> {
         Ok(if self.machine.ownership().is_plain() { owned.filter(part) } else { Some(part) })
     }
 
-    /// Promises `target` as far as the ceiling allows, reserves a higher ceiling if necessary, and returns how far the
-    /// history of the ranges is complete. The target advances the shard's clock, so it must not be in the future.
+    /// Promises that later writes get versions above `target`, as far as the ceiling allows, and reserves a higher
+    /// ceiling if necessary. Returns how far the history of the ranges is complete. The target advances the shard's
+    /// clock, so it must not be in the future.
     pub(crate) fn resolve<'ranges>(
         &mut self,
         stamp: Stamp,

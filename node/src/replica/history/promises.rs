@@ -45,13 +45,13 @@ pub(crate) struct Resolved {
     /// Every command that is applied from now on gets a greater version. A watch starts at this version, so it must
     /// stay below pending proposals: a read would not see them yet, and the watch would not deliver them.
     pub(crate) clock: u64,
-    /// The prepared transaction that holds `version` back.
+    /// The prepared transaction that keeps `version` from advancing.
     pub(crate) blocked_by: Option<TransactionId>,
 }
 
 #[derive(Default)]
 pub(in crate::replica) struct Promises {
-    /// The highest promise.
+    /// The highest version that has been promised.
     promised: u64,
     /// The highest promise if no proposed entry implies it yet; otherwise 0.
     unlogged: u64,
@@ -60,7 +60,7 @@ pub(in crate::replica) struct Promises {
     pending: VecDeque<(Index, u64)>,
     /// Every command that is applied from now on gets a greater version.
     settled: u64,
-    /// For each prepared transaction, `settled` from before it was prepared; 0 if that is not known.
+    /// For each prepared transaction, the value of `settled` before it was prepared; 0 if that is not known.
     prepared: BTreeMap<TransactionId, u64>,
     /// The highest ceiling proposed.
     reserved: u64,
@@ -78,7 +78,8 @@ impl Promises {
         self.unlogged = 0;
     }
 
-    /// The ceiling to propose, if `target` is needed and the current ceiling is at least half used.
+    /// The ceiling to propose so that `target` can be promised. Returns `None` if `target` needs no new promise, or if
+    /// at most half of the current reservation is used.
     pub(super) fn ceiling_to_reserve(&self, target: u64, now_ms: u64, log: LogState) -> Option<u64> {
         let ahead =
             |part: u64| version_at(now_ms + RESERVED_MS / part).max(target + RESERVED_VERSIONS / part);
@@ -108,7 +109,7 @@ impl Promises {
         transactions: &Transactions,
         ranges: impl Iterator<Item = &'a KeyRange> + Clone,
     ) -> Resolved {
-        // A transaction that appears now was not prepared at the previous call.
+        // A transaction that is not in `prepared` yet was prepared after the previous call.
         self.prepared.retain(|transaction, _| transactions.is_prepared(transaction));
         for transaction in transactions.prepared() {
             self.prepared.entry(transaction).or_insert(self.settled);
@@ -149,14 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_never_exceeds_the_ceiling() {
+    fn promised_version_never_exceeds_the_reserved_ceiling() {
         let mut promises = Promises::default();
         promises.promise(20_000, IDLE);
         assert_eq!((resolved(&mut promises, IDLE), promises.unlogged()), (9_000, Some(9_000)));
     }
 
     #[test]
-    fn a_promise_waits_for_earlier_proposals() {
+    fn promised_version_is_resolved_only_after_earlier_proposals_are_applied() {
         let (mut promises, busy) = (Promises::default(), LogState { last: Index(7), ..IDLE });
         promises.promise(500, busy);
         assert_eq!(resolved(&mut promises, busy), 100);
@@ -177,14 +178,14 @@ mod tests {
     }
 
     #[test]
-    fn a_pending_proposal_resolves_the_time_before_it_up_to_the_ceiling() {
+    fn versions_before_a_pending_proposal_are_resolved_up_to_the_ceiling() {
         let pending =
             |pending_ms| resolved(&mut Promises::default(), LogState { last: Index(6), pending_ms, ..IDLE });
         assert_eq!([pending(3), pending(20)], [2_999, 9_000]);
     }
 
     #[test]
-    fn steady_demand_reserves_a_ceiling_every_two_seconds() {
+    fn continuous_reads_reserve_a_new_version_ceiling_every_two_seconds() {
         let (mut promises, mut log, mut entries) = (Promises::default(), IDLE, 0);
         for now_ms in NOW_MS..NOW_MS + 10_000 {
             if let Some(ceiling) = promises.ceiling_to_reserve(version_at(now_ms), now_ms, log) {

@@ -113,7 +113,7 @@ fn corrupt(context: &TestContext, value: &[u8]) {
 }
 
 #[test]
-fn adds_in_a_window_accumulate_and_replay_equally() {
+fn adds_in_one_window_accumulate_and_give_the_same_results_on_replay() {
     testing::run(async |context| {
         let mut shard = Shard::with_cold_value(&context, "40").await;
         shard.append(vec![decrement(); 64]).await;
@@ -162,7 +162,7 @@ fn a_corrupt_counter_fails_the_read_and_applies_nothing() {
 }
 
 #[test]
-fn last_attempt_does_not_depend_on_store_caches() {
+fn last_read_attempt_succeeds_without_the_store_caches() {
     testing::run(async |context| {
         let mut shard = Shard::with_cold_value(&context, "40").await;
         let command = WriteCommand::new(0, RequestId::default(), vec![decrement()]).unwrap();

@@ -72,7 +72,7 @@ impl Wanted {
                 break;
             }
         }
-        // Of several touches of one key, the one with the highest limit remains.
+        // If a key is touched several times, keep the touch with the highest length limit.
         self.touched.sort_unstable_by(|a, b| a.0.cmp(&b.0).then(b.1.cmp(&a.1)));
         self.touched.dedup_by(|next, previous| next.0 == previous.0);
         self
@@ -91,7 +91,7 @@ pub(super) async fn read<R: Runtime>(
         let value = match store.value(shard, &key, &slot).await {
             Ok(value) => Some(value),
             Err(ReadError::Corruption(_)) => None,
-            // The value has moved. The replica asks again.
+            // The value has moved on disk. The replica will request it again.
             Err(ReadError::Stale) => return Ok(None),
             Err(error) => return Err(error),
         };

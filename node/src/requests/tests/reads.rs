@@ -19,7 +19,7 @@ async fn fill(fixture: &Fixture) {
     fixture.write_all(keys.map(|key| operation(key, Action::Put("1".into()))).collect()).await.unwrap();
 }
 
-/// Makes the shard own the first `eighths`. It still stores the other keys.
+/// Makes the shard own the first `eighths` eighths of the ring. It still stores the other keys.
 async fn own(fixture: &Fixture, id: u64, eighths: u32) {
     let action = TransferAction::Reset(HashRange::new(0, eighth(eighths).last()));
     let step = TransferStep { id: TransferId(id), shard: SHARD, slice_count: 2, action };
@@ -45,7 +45,7 @@ fn keys_of(pages: &[&v1::ScanReply]) -> Vec<Bytes> {
 }
 
 #[test]
-fn key_that_has_left_is_redirected() {
+fn read_of_a_key_that_moved_to_another_shard_is_redirected() {
     run(async |fixture| {
         fill(&fixture).await;
         let source = fixture.replica(|replica| replica.source().clone());
@@ -63,7 +63,7 @@ fn key_that_has_left_is_redirected() {
 }
 
 #[test]
-fn stale_read_is_not_served_outside_the_slice_of_a_plain_shard() {
+fn shard_without_transfers_serves_stale_reads_only_within_its_slice() {
     run(async |fixture| {
         let is_served = |of_eighth| {
             let (key, consistency) = (keys_in(eighth(of_eighth), 1).remove(0), v1::Consistency::Any as i32);
@@ -78,7 +78,7 @@ fn stale_read_is_not_served_outside_the_slice_of_a_plain_shard() {
 }
 
 #[test]
-fn scan_returns_only_its_part() {
+fn scan_returns_only_keys_in_the_requested_hash_range() {
     run(async |fixture| {
         fill(&fixture).await;
         own(&fixture, 1, 2).await;
@@ -90,7 +90,7 @@ fn scan_returns_only_its_part() {
 }
 
 #[test]
-fn error_for_a_moved_part_depends_on_how_the_scan_names_it() {
+fn scan_error_for_a_moved_hash_range_depends_on_how_the_range_is_addressed() {
     run(async |fixture| {
         own(&fixture, 1, 2).await;
         let scan = first_page(eighth(2).join(eighth(3)).unwrap());
@@ -119,7 +119,7 @@ fn parts_of_one_scan_keep_and_release_their_own_views() {
 }
 
 #[test]
-fn snapshot_is_read_by_slice_after_its_range_has_left() {
+fn snapshot_stays_readable_by_slice_after_its_range_moves_to_another_shard() {
     run(async |fixture| {
         fill(&fixture).await;
         let pin = Scan { of_moment: true, keep: true, ..first_page(HashRange::of_slice(1, 2)) };
@@ -140,7 +140,7 @@ fn snapshot_is_read_by_slice_after_its_range_has_left() {
 }
 
 #[test]
-fn resumed_scan_ignores_a_view_from_before_its_range_left_and_returned() {
+fn resumed_scan_ignores_a_view_pinned_before_its_range_moved_away_and_back() {
     run(async |fixture| {
         fill(&fixture).await;
         let scan = first_page(eighth(3));
@@ -153,7 +153,7 @@ fn resumed_scan_ignores_a_view_from_before_its_range_left_and_returned() {
 }
 
 #[test]
-fn empty_page_advances_only_its_own_part() {
+fn empty_page_skips_keys_only_for_its_own_hash_range() {
     run(async |fixture| {
         let mut keys: Vec<Bytes> = (0..25_000).map(|number| Bytes::from(format!("a{number}"))).collect();
         keys.retain(|key| !eighth(1).contains_key(key));

@@ -37,26 +37,26 @@ fn get(of_eighth: u32) -> v1::Operation {
 }
 
 #[test]
-fn key_goes_to_its_shard_and_names_its_slice() {
+fn key_request_is_routed_to_the_shard_and_slice_of_its_key() {
     let routes = [1, 3, 5, 6, 8].map(|at| route(&v1::Get { key: key(at), ..Default::default() }).unwrap());
     assert_eq!(routes, [(7, 1), (7, 2), (7, 3), (5, 3), (5, 4)]);
 }
 
 #[test]
-fn batch_stays_within_one_slice_of_a_larger_shard() {
+fn batch_that_spans_two_slices_is_rejected_even_within_one_shard() {
     let batch = v1::Batch { shard: 1, operations: vec![put(1), put(3)], ..Default::default() };
     assert_eq!(route(&batch), Err(ErrorCode::InvalidArgument));
 }
 
 #[test]
-fn batch_in_a_divided_slice_goes_to_its_first_written_key() {
+fn batch_in_a_divided_slice_is_routed_by_its_first_written_key() {
     let request =
         decode(&v1::Batch { shard: 3, operations: vec![get(5), put(6)], ..Default::default() }).unwrap();
     assert_eq!((request.shard.0, request.spans_shards), (5, true));
 }
 
 #[test]
-fn scan_needs_one_owner_for_its_part() {
+fn scan_is_rejected_unless_one_shard_owns_its_hash_range() {
     let scan = |shard, range: Option<HashRange>| {
         route(&v1::Scan { shard, hash_range: range.map(HashRange::to_wire), ..Default::default() })
     };
@@ -74,7 +74,7 @@ fn snapshot_page_is_accepted_after_its_part_was_divided() {
 }
 
 #[test]
-fn settle_never_guesses_the_side_of_a_divided_slice() {
+fn settle_in_a_divided_slice_requires_a_key_or_a_ring_position() {
     let request_id = Some(v1::RequestId { session: 1, sequence: 1, ..Default::default() });
     let settle = v1::Settle { shard: 3, request_id, ..Default::default() };
     assert_eq!(route(&settle), Err(ErrorCode::RangeMoved));
@@ -85,7 +85,7 @@ fn settle_never_guesses_the_side_of_a_divided_slice() {
 }
 
 #[test]
-fn transaction_is_coordinated_at_its_position() {
+fn transaction_is_routed_to_the_owner_of_its_ring_position() {
     let transact = |position| {
         route(&v1::Transact { shard: 3, position, operations: vec![put(1)], ..Default::default() })
     };
@@ -94,6 +94,6 @@ fn transaction_is_coordinated_at_its_position() {
 }
 
 #[test]
-fn admin_request_names_a_shard_number() {
+fn admin_request_is_routed_by_shard_number() {
     assert_eq!(route(&v1::Verify { shard: 7, ..Default::default() }), Ok((7, 0)));
 }

@@ -62,7 +62,7 @@ struct Client {
     versions: BTreeMap<Bytes, u64>,
     /// The items that the client has scanned.
     items: Vec<v1::ScanItem>,
-    /// The priority of its transaction, once it has read for update. Its id changes with each commit.
+    /// The priority of the client's transaction, once it has read for update. The owner ID changes with each commit.
     owner: Option<v1::LockOwner>,
 }
 

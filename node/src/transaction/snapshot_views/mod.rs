@@ -19,11 +19,11 @@ mod tests;
 /// What the router does next with a request for a view.
 #[derive(Debug)]
 pub(crate) enum Hop {
-    /// Pass it to this core of the node.
+    /// Pass the request to the given core of this node.
     Core(CoreId),
-    /// Forward it to this node.
+    /// Forward the request to the given node.
     Node(u32),
-    /// Forward it to any node with a replica of its shard.
+    /// Forward the request to any node with a replica of its shard.
     AnyReplica,
     /// Confirm the release: the view is already gone.
     Released,

@@ -32,7 +32,7 @@ fn request_goes_to_the_node_that_has_the_view() {
 }
 
 #[test]
-fn search_ends_after_every_core() {
+fn search_for_a_missing_view_ends_after_all_cores_are_checked() {
     run(async |fixture| {
         let finder = ViewFinder::new(&fixture.context.handles());
         let last_hop = |scan: v1::Scan| {

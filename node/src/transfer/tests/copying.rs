@@ -60,7 +60,7 @@ fn lease_is_copied_with_its_version_and_its_remaining_ttl() {
 }
 
 #[test]
-fn a_backlog_is_sent_in_parts_and_trimmed() {
+fn journal_backlog_is_sent_in_several_imports_and_trimmed() {
     run(async |fixture| {
         let transaction = fixture.lock(1, moving_key()).await;
         let job = fixture.shift(1, QUARTER);

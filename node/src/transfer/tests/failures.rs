@@ -26,7 +26,7 @@ impl Fixture {
         );
     }
 
-    /// Starts a shift whose target has accepted and has this cursor.
+    /// Starts a boundary shift whose target has accepted the range and stores this cursor.
     async fn shift_from(&self, cursor: Cursor) -> JobNumber {
         self.meta_led_from.set(self.now() + SECOND);
         let job = self.shift(1, QUARTER);
@@ -59,7 +59,7 @@ impl Fixture {
 }
 
 #[test]
-fn a_transfer_survives_new_leaders_before_and_after_every_step() {
+fn transfer_survives_leader_changes_before_and_after_every_step() {
     run(async |fixture| {
         fixture.fill(1_200).await;
         fixture.fault.set(Fault::Elections);
@@ -88,7 +88,7 @@ fn a_cancelled_transfer_leaves_both_shards_as_they_were() {
 }
 
 #[test]
-fn a_cancellation_after_the_seal_finishes_the_transfer() {
+fn transfer_completes_if_it_is_cancelled_after_the_seal() {
     run(async |fixture| {
         fixture.fill(100).await;
         let transaction = fixture.lock(1, moving_key()).await;
@@ -157,7 +157,7 @@ fn a_failed_transfer_keeps_its_reason_when_shard_0_changes_leader() {
 }
 
 #[test]
-fn a_transfer_fails_with_its_reason_before_the_upgrade() {
+fn failed_transfer_reports_its_reason_at_an_old_feature_version() {
     run(async |fixture| {
         fixture.change_metadata(|state| state.feature = Feature::Sharding.version());
         let job = fixture.merge_without_space().await;

@@ -32,7 +32,7 @@ impl Fixture {
 }
 
 #[test]
-fn a_drain_backs_off_after_a_second() {
+fn source_stops_draining_locks_after_one_second_and_retries_later() {
     run(async |fixture| {
         let transaction = fixture.lock(1, moving_key()).await;
         let job = fixture.shift(1, QUARTER);

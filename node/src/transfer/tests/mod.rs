@@ -59,7 +59,7 @@ type Contents = BTreeMap<Bytes, (Bytes, u64, Deadline)>;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fault {
     None,
-    /// All leaders change before every other step, and after the others. No reply arrives.
+    /// All leaders change at each step, alternately before and after it. No reply arrives.
     Elections,
     /// The requests for this shard are lost.
     Lost(u32),
@@ -245,7 +245,7 @@ impl Fixture {
         }
     }
 
-    /// `None` if leadership was lost.
+    /// Commits a step. Returns `None` if leadership was lost.
     async fn step(
         &self,
         shard: u32,

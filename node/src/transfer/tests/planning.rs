@@ -1,4 +1,5 @@
-//! The driver's decisions for a split, whose new group the other tests do not have, and after lost steps.
+//! Tests of the driver's decisions during a split, which the other tests do not cover because it needs a new Raft
+//! group, and after lost steps.
 
 use std::time::Duration;
 
@@ -103,7 +104,7 @@ fn a_split_needs_space_for_its_share_of_the_source() {
 }
 
 #[test]
-fn a_split_whose_only_voter_is_lost_ends_unless_it_has_sealed() {
+fn unsealed_split_ends_if_the_only_voter_of_its_new_shard_is_lost() {
     let mut state = splitting(3);
     assert_eq!(next(&state, &[], None), Next::Wait);
     let down =
@@ -122,7 +123,7 @@ fn a_split_whose_only_voter_is_lost_ends_unless_it_has_sealed() {
 }
 
 #[test]
-fn a_split_whose_new_shard_stays_unavailable_ends_unless_it_has_sealed() {
+fn unsealed_split_ends_if_its_new_shard_stays_unavailable() {
     let state = splitting(3);
     assert_eq!(next_after(NEW_SHARD_TIMEOUT / 2, &state, &[], None), Next::Wait);
     assert!(matches!(next_after(NEW_SHARD_TIMEOUT, &state, &[], None), Next::Fail(_)));
@@ -149,7 +150,7 @@ fn a_split_is_not_cancelled_once_its_source_has_lost_the_range() {
 }
 
 #[test]
-fn after_the_switch_the_map_decides_about_lost_steps() {
+fn shards_that_lose_steps_after_the_map_switch_are_made_to_match_the_map() {
     let (state, (lower, upper)) = (switched(), halves());
     let (owning, importing) = (report(Some(upper), &[]), report(None, &[TransferAction::Accept(upper)]));
     let sealed = [offer(), TransferAction::Seal];

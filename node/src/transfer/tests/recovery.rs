@@ -26,7 +26,7 @@ impl Fixture {
         self.change_metadata(|state| apply(state, &switch)).unwrap();
     }
 
-    /// A shift that has ended in shard 0, and that both shards have lost.
+    /// Creates a boundary shift that has ended in shard 0, and whose steps both shards have lost.
     fn lost_shift(&self) -> JobNumber {
         let job = self.undriven_shift();
         self.switch(job);
@@ -83,12 +83,12 @@ impl Fixture {
 }
 
 #[test]
-fn the_target_keeps_a_range_whose_transfer_shard_0_has_lost() {
+fn target_keeps_its_range_if_shard_0_loses_the_transfer() {
     run(async |fixture| {
         fixture.fill(100).await;
         let before = MetaState::clone(&fixture.state());
         assert_eq!(fixture.end_of(fixture.shift(1, QUARTER)).await, JobState::Done);
-        // The repairs after a recovery use the job numbers again.
+        // The repair jobs after a recovery reuse the job numbers.
         fixture.change_metadata(|state| {
             *state = before;
             state.jobs_numbered = 5;
@@ -98,7 +98,7 @@ fn the_target_keeps_a_range_whose_transfer_shard_0_has_lost() {
 }
 
 #[test]
-fn the_source_keeps_a_range_whose_transfer_both_shards_have_lost() {
+fn source_keeps_its_range_if_both_shards_lose_the_transfer() {
     run(async |fixture| {
         fixture.fill(100).await;
         fixture.lost_shift();
@@ -129,7 +129,7 @@ fn a_recovered_target_serves_a_range_that_no_other_shard_has() {
 }
 
 #[test]
-fn a_switched_transfer_that_both_shards_have_lost_is_repeated() {
+fn transfer_is_repeated_if_both_shards_lose_it_after_the_map_switch() {
     run(async |fixture| {
         fixture.fill(100).await;
         let job = fixture.undriven_shift();
@@ -139,7 +139,7 @@ fn a_switched_transfer_that_both_shards_have_lost_is_repeated() {
 }
 
 #[test]
-fn a_switched_transfer_is_repeated_after_its_recovered_source_has_cancelled_it() {
+fn transfer_is_repeated_if_the_recovered_source_cancels_it_after_the_map_switch() {
     run(async |fixture| {
         fixture.fill(100).await;
         let transaction = fixture.lock(1, moving_key()).await;
@@ -153,7 +153,7 @@ fn a_switched_transfer_is_repeated_after_its_recovered_source_has_cancelled_it()
 }
 
 #[test]
-fn a_lost_delete_returns_a_sealed_range_to_its_source() {
+fn sealed_range_returns_to_its_source_if_the_target_loses_an_imported_delete() {
     run(async |fixture| {
         let job = fixture.sealed_shift_with_a_lost_delete().await;
         assert_eq!(fixture.drive_to_the_end(job).await, JobState::Failed);
@@ -161,7 +161,7 @@ fn a_lost_delete_returns_a_sealed_range_to_its_source() {
 }
 
 #[test]
-fn a_lost_delete_does_not_reappear_when_a_switched_range_is_copied_again() {
+fn deleted_key_does_not_reappear_when_a_range_is_copied_again_after_recovery() {
     run(async |fixture| {
         let job = fixture.sealed_shift_with_a_lost_delete().await;
         fixture.switch(job);

@@ -94,8 +94,8 @@ impl<R: Runtime> DividedBatches<R> {
         if can_transact(write) {
             return self.transact(router, request, write, deadline).await.map(Some);
         }
-        // Do not record a batch with gets: its sender separates the gets first, and the rest may still run as a
-        // transaction.
+        // Do not record the failure of a batch with gets: its sender retries without the gets, and the writes may then
+        // still run as a transaction.
         if write.receipt.is_some() && write.operations.iter().all(KeyOperation::is_write) {
             return self.records.record_divided(shard, write, deadline).await.map(Some);
         }

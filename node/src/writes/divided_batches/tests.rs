@@ -93,7 +93,7 @@ fn puts_run_as_a_transaction_with_the_same_receipt_and_anchor() {
 }
 
 #[test]
-fn batch_without_an_id_is_left_to_its_sender() {
+fn cross_shard_batch_without_an_id_fails_with_range_moved() {
     run(async |fixture| {
         fixture.write(operation(key_in(1), Action::Put("1".into()))).await;
         let failure = execute(&fixture, &FakeRouter::default(), batch([delete(1), put(3)], None)).await;
@@ -114,7 +114,7 @@ fn shard_ownership_takes_precedence_over_the_map() {
 }
 
 #[test]
-fn a_batch_that_was_divided_is_never_applied_as_a_whole() {
+fn batch_recorded_as_divided_is_not_applied_even_after_a_merge() {
     run(async |fixture| {
         let request = batch([put(1), delete(3)], Some(receipt(1, 1, 60_000)));
         assert!(is_divided(&execute(&fixture, &FakeRouter::default(), request.clone()).await.unwrap_err()));
@@ -127,7 +127,7 @@ fn a_batch_that_was_divided_is_never_applied_as_a_whole() {
 }
 
 #[test]
-fn a_get_does_not_divide_the_writes() {
+fn batch_with_a_get_on_another_shard_is_not_recorded_as_divided() {
     run(async |fixture| {
         let get = Kind::Get(v1::OperationGet { key: key_in(3), shared: false });
         let request = batch([put(1), get], Some(receipt(1, 1, 60_000)));

@@ -69,8 +69,8 @@ impl Capacity {
         if spare_bytes == 0 { Ok(()) } else { self.check_claim(token, spare_bytes.saturating_mul(2)) }
     }
 
-    /// The token with the largest share of the disk. A token reaches its limit when its records take half of the sum of
-    /// their size and the spare space.
+    /// Returns the token that uses the most disk space. A token reaches its limit when its records are as large as the
+    /// remaining spare space.
     pub(super) fn fullest_by_disk(&self, spare_bytes: u64) -> Fullest {
         let bytes = self.bytes.borrow();
         let largest = bytes.iter().max_by_key(|(_, bytes)| **bytes);

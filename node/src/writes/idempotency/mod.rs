@@ -141,7 +141,8 @@ impl<R: Runtime> IdempotencyRecords<R> {
         self.commit(shard, write.request(), step, deadline).await.map_err(not_recorded)
     }
 
-    /// Updates the tokens' use of the disk and the metrics. Returns how near the fullest token is to a limit.
+    /// Updates the metrics and each token's disk usage. Returns the highest fraction of a limit that any token has
+    /// used.
     fn measure(&self, now: Instant) -> f64 {
         let serving = self.replicas.serving();
         let replicas = || serving.iter().flat_map(|serving| serving.replicas.values());

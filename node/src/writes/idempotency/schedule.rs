@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_is_due_after_the_interval_or_a_transfer() {
+    fn sweep_pass_is_due_after_the_interval_or_a_transfer() {
         let mut schedule = Schedule::default();
         let passes = [(0, Some(0)), (1, Some(0)), (2, None), (3, Some(7)), (62, Some(7)), (63, Some(7))]
             .map(|(seconds, transfer)| run_pass(&mut schedule, seconds, 0, transfer).is_some());

@@ -25,7 +25,8 @@ use crate::replica::receipts::read_page;
 /// A shard gets this many passes per retention period, so each record is read about this many times.
 const PASSES_PER_RETENTION: u64 = 8;
 
-/// The higher number of passes that applies once a token has used this fraction of a limit.
+/// The number of passes per retention period once a token is near a limit, and the fraction of the limit at which that
+/// rate starts.
 const URGENT_PASSES_PER_RETENTION: u64 = 24;
 const URGENT_FRACTION: f64 = 0.5;
 
@@ -43,7 +44,7 @@ const FAILURES_PER_WARNING: u32 = 30;
 const _: () = assert!(RECORD_PAGE_ITEMS_MAX <= SWEEP_RECORDS_MAX);
 
 impl<R: Runtime> IdempotencyRecords<R> {
-    /// Begins the passes that are due. `used_fraction` is how near the fullest token is to a limit.
+    /// Begins the passes that are due. `used_fraction` is the highest fraction of a limit that any token has used.
     pub(super) fn schedule_sweeps(self: &Rc<Self>, now: Instant, used_fraction: f64) {
         let mut candidates = BTreeMap::new();
         for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
@@ -92,7 +93,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
         self.is_sweeping.set(false);
     }
 
-    /// Returns where the next round starts.
+    /// Runs one round of a sweep, and returns where the next round starts.
     async fn sweep_round(&self, shard: ShardNumber, start: RecordKey) -> Result<Option<RecordKey>, Failure> {
         let (mut keys, mut next) = (Vec::new(), Some(start));
         for _ in 0..ROUND_PAGES_MAX {

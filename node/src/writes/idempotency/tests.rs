@@ -89,7 +89,7 @@ fn a_pass_deletes_the_expired_records_of_an_idle_shard() {
 }
 
 #[test]
-fn records_level_off_under_a_steady_load_with_few_sweep_entries() {
+fn steady_load_keeps_the_record_count_stable_with_few_sweep_entries() {
     const PER_SECOND: u64 = 500;
     const RETAIN_SECONDS: u64 = 8;
     run(async |fixture| {
@@ -143,7 +143,7 @@ fn the_token_that_fills_the_disk_is_rejected_until_its_keys_expire() {
 }
 
 #[test]
-fn a_claimed_write_that_is_rejected_counts_toward_the_alert() {
+fn claimed_write_rejected_for_disk_space_is_counted_in_the_metrics() {
     run(async |fixture| {
         let (records, deadline) = (records(&fixture), fixture.stamp().now + TIMEOUT);
         claim_all(&fixture, &records, (0..10).map(|number| receipt(number, 1, 60_000))).await;

@@ -21,7 +21,7 @@ type Response = Result<Vec<v1::OperationResult>, v1::Error>;
 struct Leader {
     shard: Rc<Fixture>,
     patcher: Patcher<SimRuntime>,
-    /// Stands for the lock queue: one request at a time holds all keys.
+    /// Simulates the lock queue: one request at a time holds all keys.
     lock: Rc<Budget>,
     locks_taken: Cell<u32>,
 }
@@ -160,9 +160,10 @@ fn a_retry_returns_the_first_outcome_whatever_the_value_is_now() {
     });
 }
 
-/// As after a change of leader: a copy arrives before the first is applied, and resolves to another result.
+/// Simulates a leader change: a second copy of the request arrives before the first is applied, and resolves to a
+/// different result.
 #[test]
-fn two_copies_in_the_log_apply_once() {
+fn patch_proposed_twice_is_applied_once() {
     run(async |leader| {
         let (request, first) = (|| vec![patch("k", r#"{"a":1}"#)], Rc::new(Cell::new(None)));
         let version = first.clone();
@@ -198,7 +199,7 @@ fn a_request_id_cannot_be_reused_for_another_write() {
 }
 
 #[test]
-fn a_lost_race_is_retried_under_the_same_request_id() {
+fn patch_that_loses_a_race_is_retried_with_the_same_request_id() {
     run(async |leader| {
         leader.shard.write(put("k", r#"{"a":0}"#)).await;
         leader.race(1, vec![patch("k", r#"{"b":2}"#)], put("k", r#"{"a":1}"#)).await.unwrap();
@@ -208,7 +209,7 @@ fn a_lost_race_is_retried_under_the_same_request_id() {
 }
 
 #[test]
-fn a_rejection_of_a_replaced_value_is_retried() {
+fn rejected_patch_is_retried_if_the_value_changed_concurrently() {
     run(async |leader| {
         leader.shard.write(put("k", "text")).await;
         leader.race(1, vec![patch("k", r#"{"b":2}"#)], put("k", "{}")).await.unwrap();
@@ -249,7 +250,7 @@ fn rejections_are_final_for_their_request_id() {
 }
 
 #[test]
-fn results_must_fit_a_value_and_an_entry() {
+fn patch_results_must_fit_the_value_and_entry_size_limits() {
     run(async |leader| {
         let keys: Vec<String> = (0..17).map(|number| format!("k{number}")).collect();
         for key in &keys {
@@ -277,7 +278,7 @@ fn a_condition_is_checked_against_the_version_that_is_patched() {
 }
 
 #[test]
-fn a_batch_is_atomic_and_reports_by_position() {
+fn batch_with_patches_is_atomic_and_reports_the_position_of_a_failed_operation() {
     run(async |leader| {
         let version = leader.shard.write(put("read", "1")).await.version;
         let batch = |expected| {
@@ -293,7 +294,7 @@ fn a_batch_is_atomic_and_reports_by_position() {
 }
 
 #[test]
-fn an_expired_key_is_absent_although_it_is_stored() {
+fn patch_treats_an_expired_but_unswept_key_as_absent() {
     run(async |leader| {
         leader
             .shard
@@ -336,7 +337,7 @@ fn a_key_that_expires_after_it_was_read_does_not_come_back() {
 }
 
 #[test]
-fn a_patch_that_meets_a_transaction_queues_again_and_sees_its_write() {
+fn patch_blocked_by_a_transaction_waits_and_then_sees_its_write() {
     run(async |leader| {
         let transaction = leader.shard.prepare(1, put("k", r#"{"a":1}"#)).await;
         let commit_later = async move |leader: &Leader| {
@@ -368,7 +369,7 @@ fn patches_need_their_feature_version() {
 }
 
 #[test]
-fn only_a_batch_accepts_a_patch_and_only_up_to_its_limit() {
+fn patch_is_accepted_only_in_a_batch_and_within_the_size_limit() {
     let operations = |bytes| {
         let patch = v1::OperationPatch { key: "k".into(), patch: object_of(bytes), condition: None };
         vec![v1::Operation { operation: Some(v1::operation::Operation::Patch(patch)) }]

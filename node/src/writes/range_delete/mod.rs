@@ -86,7 +86,8 @@ impl<R: Runtime> RangeDeleter<R> {
             }
         })?;
         let now = self.runtime.now();
-        // The listing must leave time for the deletes, and those for the reply to reach the client.
+        // The listing must leave time for the deletes, and the deletes must leave time for the reply to reach the
+        // client.
         let page = self.list(requests, request, now + timeout / 2).await?;
         let (listed_at, deadline) = (self.runtime.now(), now + timeout * 7 / 8);
         // A batch that times out has an unknown outcome, and its keys are not counted. So no batch starts close to the

@@ -181,7 +181,7 @@ fn pages_delete_the_range_with_parallel_batches() {
 }
 
 #[test]
-fn empty_page_with_a_cursor_continues() {
+fn range_delete_returns_a_cursor_after_an_empty_page() {
     run(3, async |cluster| {
         cluster.page_items.set(0);
         assert_eq!(cluster.delete("").await, Ok((0, "dk/00000".to_owned())));
@@ -189,8 +189,8 @@ fn empty_page_with_a_cursor_continues() {
 }
 
 #[test]
-fn keys_written_meanwhile_survive_and_do_not_fail_the_others() {
-    // A short page of the second listing says nothing about the keys after it.
+fn keys_written_after_the_listing_survive_while_the_others_are_deleted() {
+    // If the second listing returns a short page, the keys after that page must not be treated as deleted.
     for scan_items in [0, 3, usize::MAX] {
         run(100, async move |cluster| {
             cluster.scan_items.set(scan_items);
@@ -235,7 +235,7 @@ fn page_is_repeated_until_every_shard_has_succeeded() {
 }
 
 #[test]
-fn unknown_outcome_outranks_errors_that_promise_no_change() {
+fn unknown_outcome_takes_precedence_over_not_applied_errors() {
     for unknown in 1..=SHARDS {
         run(100, async move |cluster| {
             cluster.failures.replace((1..=SHARDS).map(|shard| (shard, Failure::deadline())).collect());

@@ -1,4 +1,5 @@
-//! Moves one slice between the fake shards. Its steps bypass their logs, and the source keeps its leftovers.
+//! Moves one slice between the fake shards. The transfer's steps bypass the shards' logs, and the source does not purge
+//! the moved keys.
 
 use std::sync::Arc;
 
