@@ -52,8 +52,8 @@ pub(super) struct CatchUp {
 }
 
 impl CatchUp {
-    /// Records an import. Returns true if the cursor advanced by more than twice the number of entries applied since the
-    /// previous import; the sender can then afford to pause. Otherwise the next import is larger.
+    /// Records an import. Returns true if the cursor advanced by more than twice the number of entries applied since
+    /// the previous import; the sender can then afford to pause. Otherwise the next import is larger.
     pub(super) fn record(&mut self, now: Instant, sent: u64, applied: u64) -> bool {
         self.behind_for = now.since(*self.since.get_or_insert(now));
         let is_gaining = self.last.replace((sent, applied)).is_some_and(|(sent_before, applied_before)| {
