@@ -90,7 +90,8 @@ pub fn node_of_replica(replica_id: u64) -> u32 {
 /// The member with this node id or number.
 pub fn find_member<'a>(state: &'a v1::MetaSnapshot, named: &str) -> Option<&'a v1::MetaMember> {
     let has_name = |member: &&v1::MetaMember| member.node.as_ref().is_some_and(|node| node.node_id == named);
-    // A retired member keeps its name until it is removed, so prefer the live one with that name.
+    // A retired member keeps its name until it is removed, so a name can occur twice. Prefer the newer member, which is
+    // the live one.
     let by_name = state.members.iter().filter(has_name).max_by_key(|member| member.node_number);
     let number = named.parse::<u32>().ok();
     by_name.or_else(|| state.members.iter().find(|member| Some(member.node_number) == number))
@@ -108,13 +109,13 @@ pub fn member_name(state: &v1::MetaSnapshot, number: u32) -> String {
 pub enum JobAim {
     /// A replica of a shard moves from one member to another, or is added or removed.
     Move {
-        /// Which shard.
+        /// The shard whose replica moves.
         shard: u32,
         /// The member that loses a replica.
         from: Option<String>,
         /// The member that gains a replica.
         to: Option<String>,
-        /// The reason.
+        /// Why the job was started.
         reason: &'static str,
     },
     /// All replicas leave a member, which stays in the cluster.
@@ -150,7 +151,7 @@ pub struct TransferAim {
     pub kind: &'static str,
     /// The shard that loses the range.
     pub source: u32,
-    /// The shard that receives it.
+    /// The shard that receives the hash range.
     pub target: u32,
     /// The range that moves.
     pub hash_range: HashRange,
@@ -199,7 +200,7 @@ impl v1::ClusterStatusReply {
         plain.chain(self.ranges.iter().filter_map(|range| range.place.as_ref())).chain(&self.empty_shards)
     }
 
-    /// Like [`Self::places`], but mutable.
+    /// Returns mutable references to the placements that [`Self::places`] returns.
     pub fn places_mut(&mut self) -> impl Iterator<Item = &mut v1::ShardPlace> {
         let is_plain = self.ranges.is_empty();
         let plain = self.shards.iter_mut().filter(move |_| is_plain);
@@ -298,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_shards_and_not_slices() {
+    fn cluster_status_places_use_shard_numbers_instead_of_slice_numbers() {
         let place = |shard| v1::ShardPlace { shard, ..Default::default() };
         let numbers =
             |status: &v1::ClusterStatusReply| status.places().map(|it| it.shard).collect::<Vec<_>>();

@@ -1,5 +1,5 @@
-//! A node's condition in `NodeStatusReply`. It has two forms: text, which people and earlier releases read, and fields,
-//! which current programs use.
+//! The health of a node, as `NodeStatusReply` reports it. It has two forms: text, which people and earlier releases
+//! read, and structured fields, which current programs use.
 
 use std::fmt::Display;
 
@@ -30,7 +30,8 @@ pub fn cut_off(peer: &v1::PeerStatus) -> String {
     format!("cannot talk to {} at {}: ", peer.node_id, peer.address)
 }
 
-/// Whether a node's status lists all of its replicas. A node that has just joined may have none.
+/// Whether the node has opened all of its logs, so that its status lists all of its replicas. The list may still be
+/// empty on a node that has just joined.
 pub fn has_opened_all(node: &v1::NodeStatusReply) -> bool {
     of(node).reports_all_replicas
 }
@@ -49,7 +50,7 @@ pub fn own_problems(node: &v1::NodeStatusReply, is_down: impl Fn(u32) -> bool) -
     node.problems.iter().filter(is_own).cloned().collect()
 }
 
-/// Returns the condition of a node of any release.
+/// Returns the condition in a node's status. If the node is of an earlier release, parses it from the status text.
 pub fn of(node: &v1::NodeStatusReply) -> v1::NodeCondition {
     node.condition.clone().unwrap_or_else(|| of_earlier_release(node))
 }
@@ -85,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_take_precedence_over_text() {
+    fn structured_condition_takes_precedence_over_the_status_text() {
         let node = |state: &str, reports_all_replicas| v1::NodeStatusReply {
             state: state.to_owned(),
             condition: Some(v1::NodeCondition { reports_all_replicas, ..Default::default() }),

@@ -41,7 +41,7 @@ impl Addition {
         self.apply(current.map_or(Some(0), parse).ok_or(AddError::NotAnInteger)?)
     }
 
-    /// Adds to `current`. An overflow is reported as such, even if the sum also violates a bound.
+    /// Adds the amount to `current`. If the sum both overflows and violates a bound, the error is the overflow.
     pub fn apply(self, current: i64) -> Result<i64, AddError> {
         let sum = current.checked_add(self.delta).ok_or(AddError::Overflow)?;
         if (self.at_least..=self.at_most).contains(&sum) { Ok(sum) } else { Err(AddError::OutOfBounds) }
@@ -81,7 +81,8 @@ impl AddError {
         [Self::OutOfBounds, Self::Overflow, Self::NotAnInteger].into_iter().find(|error| error.code() == code)
     }
 
-    /// The message for an add to `key`. It never contains the value, which the caller may not be allowed to read.
+    /// Returns the error message for a failed add to `key`. It never contains the stored value, which the caller may
+    /// not be allowed to read.
     pub fn message(self, key: &[u8]) -> String {
         let reason = match self {
             Self::OutOfBounds => "the sum would be out of bounds",
@@ -115,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn formatted_counters_parse() {
+    fn counters_round_trip_through_their_text_form() {
         for counter in [0, 1, -1, 10, i64::MIN, i64::MAX] {
             assert_eq!(parse(&format(counter)), Some(counter));
         }
@@ -123,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn only_canonical_text_is_a_counter() {
+    fn only_canonical_decimal_text_parses_as_a_counter() {
         for text in ["", "-", "+5", "007", "-0", " 5", "5\n", "1.0", "1e3", "1_0", "9223372036854775808", "٣"]
         {
             assert_eq!(parse(text.as_bytes()), None, "{text:?}");
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn an_absent_key_is_zero_but_an_empty_value_is_not() {
+    fn add_treats_an_absent_key_as_zero_but_rejects_an_empty_value() {
         let addition = Addition::new(5, None, None);
         assert_eq!(addition.apply_to_value(None), Ok(5));
         assert_eq!(addition.apply_to_value(Some(b"")), Err(AddError::NotAnInteger));

@@ -27,7 +27,7 @@ pub enum ErrorCode {
     ResourceExhausted = 9,
     /// The deadline passed before a read could be served, or before a write was proposed. Nothing was applied.
     DeadlineExceeded = 10,
-    /// The write may have been applied, or may still be.
+    /// The write may already have been applied, or may be applied later.
     UnknownOutcome = 11,
     /// Data on this node failed its checksum and was not returned.
     Corruption = 12,

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_inclusive() {
+    fn ttl_limits_are_inclusive() {
         let checked = [0, 1, TTL_MS_MAX, TTL_MS_MAX + 1].map(check_ttl);
         assert_eq!(checked, [Err(TtlError::TooShort), Ok(1), Ok(TTL_MS_MAX), Err(TtlError::TooLong)]);
         let checked = [99, 100, LEASE_MS_MAX, LEASE_MS_MAX + 1, (1 << 32) + 100].map(check_lease_ttl);

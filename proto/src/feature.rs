@@ -41,7 +41,7 @@ features! {
     TokenTerms = 4,
     /// Cross-shard transactions, and settling a write whose outcome is unknown.
     Transactions = 5,
-    /// A job ends if its new replica can never be added, because the node is gone.
+    /// A job ends if the node for its new replica has been lost, so that the replica can never be added.
     OrphanedJobs = 5,
     /// Shards can be frozen for a cluster-wide snapshot.
     Snapshots = 6,
@@ -77,7 +77,8 @@ features! {
     LeaseClock = 16,
     /// A key range stays recorded for the full retention period after its last watcher leaves.
     RecordingRetention = 16,
-    /// A shard that takes over a hash range flattens the periods of its history instead of adding more.
+    /// When a shard takes over a hash range, it combines the recording periods of its change history instead of
+    /// accumulating them.
     FlatPeriods = 16,
     /// Idempotency records are counted by token.
     TokenTags = 16,
@@ -85,7 +86,7 @@ features! {
     ExtendedConditions = 16,
     /// A failed transfer stores its reason.
     TransferFailures = 16,
-    /// Forwarded long polls of a wait no longer count toward a node's limit on requests in flight per link.
+    /// Forwarded `Wait` long polls do not count toward the limit on requests in flight between two nodes.
     UncountedWaits = 16,
 }
 
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn features_are_in_order_and_every_version_has_one() {
+    fn features_are_sorted_by_version_without_gaps() {
         let mut versions: Vec<u32> = Feature::ALL.iter().map(|feature| feature.version()).collect();
         versions.dedup();
         assert_eq!(versions, (FEATURE_MIN + 1..=FEATURE_MAX).collect::<Vec<_>>());

@@ -42,7 +42,7 @@ pub use kinds::{FrameKind, FrameMessage, KindRole, RequestMessage};
 /// Bytes before the body.
 pub const HEADER_BYTES: usize = 16;
 
-/// Bytes of the header that the length field counts.
+/// The number of header bytes that are included in the value of the length field.
 const HEADER_BYTES_COUNTED: usize = HEADER_BYTES - 4;
 
 /// The largest body: an entry of [`ENTRY_BYTES_MAX`] plus the message's other fields.
@@ -137,7 +137,7 @@ pub enum FrameError {
         /// The length field.
         length: u32,
     },
-    /// The body is larger than this side accepts at this point.
+    /// The body exceeds the reader's current size limit.
     #[error("a frame body of {length} bytes exceeds the limit of {limit}")]
     TooLong {
         /// Bytes of the body.
@@ -148,7 +148,7 @@ pub enum FrameError {
     /// The reserved field is not zero.
     #[error("the reserved field of a frame is {value:#06x}, not zero")]
     ReservedNotZero {
-        /// Its value.
+        /// The value of the reserved field.
         value: u16,
     },
     /// The frame is complete, but this version does not know its kind. The next frame can be read.
@@ -215,7 +215,7 @@ pub fn encode<M: FrameMessage>(
     encode_message(outgoing, M::KIND, flags, correlation, message)
 }
 
-/// Like [`encode`], for a caller that chooses the kind itself.
+/// Appends one frame like [`encode`], but with the frame kind given by the caller.
 pub fn encode_message(
     outgoing: &mut BytesMut,
     kind: FrameKind,
@@ -317,9 +317,9 @@ impl Header {
 /// so far, or 1 MiB if that is more, and never larger than the frame. Each of these bounds may be rounded up by 4 KiB.
 #[derive(Debug)]
 pub struct FrameReader {
-    /// Initialised memory. The bytes `..filled` have been received but not taken yet.
+    /// The read buffer, which is fully initialised. The bytes `..filled` have been received but not taken yet.
     buffer: BytesMut,
-    /// `filled <= buffer.len()`.
+    /// The number of received bytes in `buffer`. Invariant: `filled <= buffer.len()`.
     filled: usize,
     body_bytes_max: usize,
 }
@@ -333,7 +333,7 @@ impl FrameReader {
         reader
     }
 
-    /// Changes the limit for the following frames; it is raised after the hello.
+    /// Changes the maximum body size for the following frames. Connections raise it after the hello.
     pub fn set_body_bytes_max(&mut self, body_bytes_max: usize) {
         self.body_bytes_max = body_bytes_max.min(BODY_BYTES_MAX);
     }
@@ -361,8 +361,8 @@ impl FrameReader {
         self.filled += bytes;
     }
 
-    /// Copies bytes into the reader, such as those that were read before the reader took over the stream. This does not
-    /// limit memory, so the caller must limit the bytes.
+    /// Copies bytes into the reader, such as those that were read before the reader took over the stream. The buffer
+    /// grows as needed, so the caller must bound the input.
     pub fn feed(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let space = self.space();

@@ -38,7 +38,7 @@ pub mod grpc_health {
     include!("generated/grpc.health.v1.rs");
 }
 
-/// The messages of gRPC's reflection, `grpc.reflection.v1`; `v1alpha` has the same.
+/// The messages of gRPC's reflection, `grpc.reflection.v1`. They also serve `v1alpha`, whose messages are identical.
 #[allow(missing_docs, clippy::all, reason = "generated; the .proto files carry the documentation")]
 pub mod grpc_reflection {
     include!("generated/grpc.reflection.v1.rs");

@@ -20,15 +20,16 @@ use crate::v1;
 /// The largest page that [`Merge::page_items`] suggests.
 const ITEMS_MAX: usize = 1_000;
 
-/// The assumed size of an item until the first page arrives: first without its value, then with it.
+/// The assumed size of an item until the first page arrives. The first constant is for scans of keys only, and the
+/// second for scans with values.
 const KEY_BYTES_GUESS: usize = 64;
 const ITEM_BYTES_GUESS: usize = 1024;
 
 /// A request for a shard's next page.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fetch {
-    /// The number of the part; see [`Merge::hash_range`]. In a merge created by [`Merge::new`], it starts as the slice
-    /// number.
+    /// The number of the part to read; see [`Merge::hash_range`]. In a merge created by [`Merge::new`], the initial
+    /// parts have the numbers of their slices.
     pub shard: u32,
     /// First key, inclusive.
     pub start: Bytes,
@@ -41,13 +42,13 @@ pub struct Fetch {
 pub enum Merged {
     /// The next item.
     Item(v1::ScanItem),
-    /// A shard's next page is needed first.
+    /// The next item is unknown until a shard's next page arrives.
     Waiting,
     /// All shards are exhausted.
     End,
 }
 
-/// A page that does not continue its shard's scan.
+/// The error for a page that was not requested, or whose keys are out of order.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("shard {shard} returned an unexpected scan page: {reason}")]
 pub struct BadPage {
@@ -93,9 +94,9 @@ pub struct Merge {
     items_seen: usize,
     bytes_seen: usize,
     bytes_guess: usize,
-    /// Keeps pages small if the caller wants few items.
+    /// An upper bound on the items per page, which keeps pages small if the caller wants few items.
     page_items_max: usize,
-    /// The hash range of every part, from part 1, including those that have been replaced.
+    /// The hash range of every part, starting with part 1. It includes the parts that have been replaced.
     parts: Vec<HashRange>,
     /// Shard versions that the caller has not taken yet.
     new_versions: Vec<v1::ShardVersion>,
@@ -256,7 +257,8 @@ impl Merge {
         }
         cursor.is_fetching = false;
         let is_reported = cursor.version.as_ref().is_some_and(|reported| {
-            // An evicted page may be fetched again from a key before the start of the last reported version.
+            // Compare the start keys too: an evicted page may be fetched again from a key that precedes the start of
+            // the last reported version.
             reported.applied_index == reply.applied_index && reported.start <= start
         });
         if !is_reported {
@@ -272,7 +274,8 @@ impl Merge {
         cursor.page_items = reply.items.len();
         cursor.next_start = match reply.items.last() {
             Some(last) if reply.more => Some(successor(&last.key)),
-            // Every key of the page was deleted while it was read.
+            // The page is empty because all of its keys were deleted during the read, so request it again from the same
+            // start.
             None if reply.more => Some(start),
             Some(_) | None => None,
         };
@@ -283,7 +286,8 @@ impl Merge {
         cursor.items.extend(reply.items);
         let head = cursor.items.front().map(|first| first.key.clone());
         if head != cursor.head {
-            // The cursor had no head, or the first key of its evicted page was deleted.
+            // Update the cursor's first key: either it had none, or the first key of its evicted page has since been
+            // deleted.
             if let Some(old) = cursor.head.take() {
                 self.heads.remove(&(old, shard));
             }
@@ -304,7 +308,8 @@ impl Merge {
         std::mem::take(&mut self.new_versions)
     }
 
-    /// Like [`Merge::take_versions`], but with one version for each slice that a part touches.
+    /// Returns the new shard versions like [`Merge::take_versions`], but with one entry for each slice that a part
+    /// overlaps.
     pub fn take_slice_versions(&mut self, slice_count: u32) -> Vec<v1::ShardVersion> {
         let of_slices = |version: v1::ShardVersion, range: HashRange| {
             range.slices(slice_count).map(move |shard| v1::ShardVersion { shard, ..version.clone() })
@@ -388,7 +393,8 @@ impl Merge {
     }
 }
 
-/// Keys are spread evenly over the shards: twice a shard's share is nearly always enough.
+/// Returns the maximum page size for a scan of `limit` items. Keys are spread evenly over the shards, so twice a
+/// shard's share is nearly always enough.
 fn page_items_max(limit: usize, part_count: usize) -> usize {
     match limit {
         0 => ITEMS_MAX,
@@ -477,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn replaced_part_continues_at_its_first_unreturned_key() {
+    fn scan_continues_at_the_first_unreturned_key_after_a_hash_range_is_split() {
         let keys: BTreeMap<Bytes, usize> = (0u8..40).map(|key| (Bytes::from(vec![key]), 1)).collect();
         let (mut merge, ring) = (merge(1, usize::MAX), Ring::plain(3));
         let (mut found, mut pages) = (Vec::new(), 0);
@@ -506,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn part_that_moved_as_a_whole_is_requested_again() {
+    fn page_is_requested_again_if_its_whole_hash_range_moved_to_one_shard() {
         let mut merge = merge(2, 1000);
         let fetch = merge.next_fetch().unwrap();
         merge.replan(fetch.shard, &Ring::plain(1));
@@ -514,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn small_limit_makes_small_pages() {
+    fn small_item_limit_reduces_the_requested_page_size() {
         let page_items = |limit| {
             Merge::new(64, &MergeOptions { limit, bytes_max: 8 << 20, ..MergeOptions::default() })
                 .page_items()
@@ -549,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_page_with_more_is_fetched_again() {
+    fn empty_page_is_fetched_again_if_more_items_follow() {
         let mut merge = merge(1, 1000);
         let fetch = merge.next_fetch().unwrap();
         merge.page(1, v1::ScanReply { more: true, ..Default::default() }).unwrap();
@@ -558,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_version_is_reported_with_its_first_key() {
+    fn newer_applied_index_is_reported_with_the_first_key_that_it_covers() {
         let mut merge = merge(1, 1000);
         let item = |key: &'static [u8]| v1::ScanItem { key: key.into(), ..Default::default() };
         let page = |key, applied_index, held| v1::ScanReply {

@@ -21,7 +21,7 @@ pub struct NotLocal {
 pub fn check_local(path: impl AsRef<Path>) -> Result<(), NotLocal> {
     let text = path.as_ref().to_string_lossy();
     let Some((scheme, rest)) = text.trim_start().split_once(":/") else { return Ok(()) };
-    // A single letter is a Windows drive.
+    // A scheme needs at least two characters, because a single letter is a Windows drive.
     let is_scheme = scheme.len() > 1
         && scheme.starts_with(|c: char| c.is_ascii_alphabetic())
         && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));

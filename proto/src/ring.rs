@@ -17,16 +17,17 @@ pub const CLIENT_LEVEL_HASH_RANGES: u32 = 2;
 /// Consecutive positions of the ring. It is never empty, and does not wrap around.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct HashRange {
-    /// `first <= last`.
+    /// The first position. Invariant: `first <= last`.
     first: u64,
     last: u64,
 }
 
-/// Which shard owns which hash range. The ranges cover the ring exactly, and no shard has two.
+/// Which shard owns which hash range. The ranges cover the ring exactly, and no shard has more than one range.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Ring {
     slice_count: u32,
-    /// The first position of each range, and its shard. Sorted, and starts at 0.
+    /// The first position of each range, with the shard that owns the range. The list is sorted, and the first position
+    /// is 0.
     starts: Vec<(u64, u32)>,
     is_plain: bool,
 }
@@ -186,7 +187,7 @@ impl Ring {
         self.slice_count
     }
 
-    /// The number of shards that own a range. It is not the highest shard number.
+    /// The number of shards that own a range. It can differ from the highest shard number.
     pub fn shard_count(&self) -> usize {
         self.starts.len()
     }
@@ -227,7 +228,7 @@ impl Ring {
         owned.covers(range).then_some(shard)
     }
 
-    /// The shards that share a range, each with its part of it, in the order of the ring.
+    /// Returns each shard that owns some of `range`, together with the part that it owns, in ring order.
     pub fn parts(&self, range: HashRange) -> impl Iterator<Item = (u32, HashRange)> + '_ {
         let shards = (self.index_at(range.first)..self.starts.len()).map(|index| self.entry(index));
         shards.map_while(move |(shard, owned)| Some((shard, owned.intersection(range)?)))
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_match_the_hash_formula_at_their_edges() {
+    fn first_and_last_position_of_each_slice_map_back_to_that_slice() {
         for count in [1, 2, 3, 7, 64, 1000] {
             let ring = Ring::plain(count);
             assert!(ring.is_plain() && !ring.divides_a_slice());
@@ -288,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn join_reverses_split() {
+    fn joining_the_halves_of_a_split_range_restores_the_range() {
         let (low, high) = HashRange::ALL.split_at(10).unwrap();
         assert_eq!((low.join(high), high.join(low)), (Some(HashRange::ALL), Some(HashRange::ALL)));
         assert_eq!((low.split_at(0), low.split_at(10), high.split_at(10)), (None, None, None));

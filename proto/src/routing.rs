@@ -25,8 +25,8 @@ pub const BATCH_OPERATIONS_MAX: usize = 10_000;
 /// The maximum size of the keys and values in a cross-shard transaction, which stay in memory until it ends.
 pub const TRANSACTION_BYTES_MAX: usize = 1024 * 1024;
 
-/// The maximum size of a merge patch, and of the value before and after it, in bytes. The leader serves no other
-/// request on its core while it merges them.
+/// The maximum size in bytes of a merge patch, and of the value both before and after the patch. It is limited because
+/// applying a patch blocks the leader's core.
 pub const PATCH_BYTES_MAX: usize = 1024 * 1024;
 
 /// The maximum number of ranges that a transaction checks.
@@ -69,8 +69,8 @@ pub fn ring_position(key: &[u8]) -> u64 {
     XxHash3_64::oneshot(key)
 }
 
-/// The name under which [`crate::ring::slice_of`] was released. The result is also the key's shard, but only while
-/// shard n owns exactly slice n.
+/// An alias of [`crate::ring::slice_of`], kept because it was released under this name. The result is also the key's
+/// shard, but only while shard n owns exactly slice n.
 pub fn shard_of(key: &[u8], shard_count: u32) -> u32 {
     crate::ring::slice_of(key, shard_count)
 }
@@ -104,8 +104,9 @@ fn preferred_add_key(operations: &[v1::Operation]) -> Option<&Bytes> {
     increment.or_else(|| adds.next()).map(|add| &add.key)
 }
 
-/// The checksum of a key and its value: CRC-32 (the IEEE polynomial) of the key's length as a little-endian u32, the
-/// key, and the value. It is computed where they enter the cluster, and verified before the value is returned.
+/// Returns the checksum of a key and its value: CRC-32 (the IEEE polynomial) of the key's length as a little-endian
+/// u32, the key, and the value. It is computed when the value enters the cluster, and verified before the value is
+/// returned.
 pub fn value_checksum(key: &[u8], value: &[u8]) -> u32 {
     let key_length = u32::try_from(key.len()).expect("keys are at most KEY_BYTES_MAX long");
     let mut hasher = crc32fast::Hasher::new();
@@ -201,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_and_checksums_are_part_of_the_protocol() {
+    fn key_hash_and_value_checksum_match_their_test_vectors() {
         // A published test vector of XXH3-64: the empty input with seed 0.
         assert_eq!(ring_position(b""), 0x2d06_8005_38d3_94c2);
         // The check value of CRC-32/ISO-HDLC, which is our polynomial.
@@ -227,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn coordinator_prefers_an_increment_then_an_add_then_a_range_then_the_first_key() {
+    fn coordinator_key_is_chosen_from_increments_then_adds_then_ranges_then_any_key() {
         let add = |key: &'static str, delta, at_least| {
             Operation::Add(v1::OperationAdd { key: key.into(), delta, at_least, ..Default::default() })
         };

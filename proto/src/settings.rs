@@ -1,5 +1,5 @@
 //! Parses the values of cluster settings as operators type them, and warns about changes that put data or clients at
-//! risk. `kritactl` and the REST API share both, and `krita.yaml` shares the syntax of sizes.
+//! risk. `kritactl` and the REST API use the parser and the warnings, and `krita.yaml` uses the same syntax for sizes.
 
 use std::time::Duration;
 
@@ -66,8 +66,9 @@ impl SettingRow {
         text.parse().ok().or(value).ok_or_else(|| format!("{} must be {forms}, not {text:?}", self.name))
     }
 
-    /// Describes what is deleted, put at risk or locked out if the setting changes to `value` in a cluster with this
-    /// `state`. Empty if the change is harmless, or `value` is out of bounds.
+    /// Returns warnings about the data that would be deleted or put at risk, or the clients that would be rejected, if
+    /// the setting changed to `value`. Returns none if the change is harmless in this `state`, or if `value` is out of
+    /// bounds.
     pub fn warnings(&self, value: u64, state: &v1::MetaSnapshot) -> Vec<String> {
         let current = self.value_in(state);
         if value == current || !(self.least..=self.most).contains(&value) {
@@ -165,8 +166,8 @@ fn factor_warnings(current: u64, factor: u64, floor: u64) -> Vec<String> {
     [lowered, even, below_floor].into_iter().flatten().collect()
 }
 
-/// Returns the warning for changing `replication_factor_min` from `current` to `floor`. A value of 0 means that the
-/// number of replicas never drops below `factor`.
+/// Returns the warning for changing `replication_factor_min` from `current` to `floor`. For this setting, 0 means that
+/// the number of replicas never drops below the replication factor `factor`.
 fn floor_warning(current: u64, floor: u64, factor: u64) -> Option<String> {
     if floor > factor {
         return Some(format!(
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn unit_of_another_kind_is_rejected() {
+    fn unit_that_does_not_match_the_setting_is_rejected() {
         for (name, texts, forms) in [
             ("shard_bytes_max", &["5m", "on", "1GB", "1.5GiB", "8MiB/s", "99999999TiB", ""][..], "in bytes"),
             ("replace_after_ms", &["16MiB", "off", "1500us", "-5m", "1.5"], "milliseconds"),
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn risky_changes_name_their_consequence() {
+    fn warning_for_a_risky_change_describes_its_consequence() {
         let five = [("replication_factor", 5)];
         for (name, value, set, part) in [
             (

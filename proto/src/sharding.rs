@@ -22,7 +22,7 @@ pub struct SliceNumber(pub u32);
 pub struct ShardRing(Ring);
 
 impl ShardNumber {
-    /// The slice that this shard owns if it is plain.
+    /// Returns the slice with the same number, which this shard owns until shards split or merge.
     #[inline]
     pub const fn plain_slice(self) -> SliceNumber {
         SliceNumber(self.0)
@@ -72,7 +72,7 @@ impl SliceNumber {
         self.exists(slice_count).then(|| self.range(slice_count))
     }
 
-    /// The shard that owns this slice if the ring is plain.
+    /// Returns the shard with the same number, which owns this slice until shards split or merge.
     #[inline]
     pub const fn plain_shard(self) -> ShardNumber {
         ShardNumber(self.0)
@@ -113,7 +113,7 @@ impl ShardRing {
         self.0.slice_count()
     }
 
-    /// The number of shards that own a range. It is not the highest shard number.
+    /// The number of shards that own a range. It can differ from the highest shard number.
     #[inline]
     pub fn shard_count(&self) -> usize {
         self.0.shard_count()
@@ -161,7 +161,7 @@ impl ShardRing {
         self.0.owner_of(range).map(ShardNumber)
     }
 
-    /// The shards that share a range, each with its part of it, in the order of the ring.
+    /// Returns each shard that owns some of `range`, together with the part that it owns, in ring order.
     #[inline]
     pub fn parts(&self, range: HashRange) -> impl Iterator<Item = (ShardNumber, HashRange)> + '_ {
         self.0.parts(range).map(|(shard, part)| (ShardNumber(shard), part))
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_slices_from_one_to_the_count_have_a_range() {
+    fn only_valid_slice_numbers_have_a_hash_range() {
         let ranges = [0, 1, 2, 3].map(|slice| SliceNumber(slice).checked_range(2));
         assert_eq!(ranges, [None, HashRange::new(0, (1 << 63) - 1), HashRange::new(1 << 63, u64::MAX), None]);
     }
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_display_without_their_type() {
+    fn shard_and_slice_numbers_display_as_plain_integers() {
         assert_eq!(format!("{} {:>3}", ShardNumber(7), SliceNumber(64)), "7  64");
     }
 }

@@ -9,8 +9,8 @@ pub const OF_WRITES: [&str; 6] = ["queue", "append", "flush", "replicate", "appl
 pub const OF_READS: [&str; 2] = ["confirm", "reply"];
 
 impl Stages {
-    /// The stages that the request has passed, in order, with their durations in microseconds. Empty if the core that
-    /// served it reported no stages, or if it was a read that did not wait for confirmation.
+    /// Returns the stages that the request has passed, in order, with their durations in microseconds. The list is
+    /// empty if the serving core reported no stages, or if the request was a read that did not wait for confirmation.
     pub fn passed(&self) -> Vec<(&'static str, u32)> {
         let Self { queue_us, append_us, flush_us, replicate_us, apply_us, confirm_us } = *self;
         let of_write = [queue_us, append_us, flush_us, replicate_us, apply_us];

@@ -14,12 +14,12 @@ pub enum InvalidText {
     Utf8 {
         /// The line of the first invalid byte, from 1.
         line: usize,
-        /// Its column, in characters from 1.
+        /// The column of the first invalid byte, in characters, starting at 1.
         column: usize,
     },
 }
 
-/// Detects UTF-16 from the first bytes of a file: a byte-order mark, or an ASCII character.
+/// Detects UTF-16 from the first bytes of a file, which must be a byte-order mark or a UTF-16 encoded ASCII character.
 pub fn detect_utf16(head: &[u8]) -> Option<&'static Encoding> {
     match head {
         [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => Some(UTF_16LE),
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_utf8_is_located() {
+    fn invalid_utf8_error_gives_the_line_and_column() {
         assert_eq!(decode(b"\xef\xbb\xbfZ\xfc"), Err(InvalidText::Utf8 { line: 1, column: 2 }));
         assert_eq!(decode(b"a\n\xc3\xa4b\xfc"), Err(InvalidText::Utf8 { line: 2, column: 3 }));
     }

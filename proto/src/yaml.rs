@@ -8,7 +8,7 @@ use serde_saphyr::{DuplicateKeyPolicy, Error, ExternalMessageSource, MergeKeyPol
 /// The maximum number of rewrites by [`corrected`] in one file.
 const CORRECTIONS_MAX: usize = 256;
 
-/// Parses a document. `007`, `1_000` and `yes` are strings, and indentation inside brackets is free.
+/// Parses a YAML document. `007`, `1_000` and `yes` are strings, and lines inside brackets may have any indentation.
 ///
 /// # Errors
 /// The text is not valid YAML, or does not match `T`.

@@ -1,4 +1,5 @@
-//! Properties of the frame codec: it handles any division of the stream and any garbage, with bounded memory.
+//! Property tests of the frame codec: it accepts a stream in chunks of any size, and handles arbitrary bytes with
+//! bounded memory.
 
 use bytes::BytesMut;
 use krita_proto::frame::{
@@ -71,7 +72,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_causes_no_panic_and_bounded_memory(
+    fn reader_handles_random_bytes_without_panics_and_in_bounded_memory(
         garbage in proptest::collection::vec(any::<u8>(), 0..4000),
         length in prop_oneof![any::<u32>(), 0..300u32, (1u32 << 20)..(20 << 20)],
         limit in prop_oneof![Just(HELLO_BODY_BYTES_MAX), Just(BODY_BYTES_MAX)],
@@ -111,7 +112,7 @@ proptest! {
 }
 
 #[test]
-fn buffer_fits_the_largest_frame_and_then_shrinks() {
+fn read_buffer_grows_for_the_largest_frame_and_shrinks_afterwards() {
     let put = v1::Put { key: "k".into(), value: vec![1; VALUE_BYTES_MAX].into(), ..Default::default() };
     let mut stream = BytesMut::new();
     frame::encode(&mut stream, Flags::NONE, 1, &put).unwrap();

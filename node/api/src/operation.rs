@@ -10,14 +10,14 @@ use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use prost::{DecodeError, Message as _};
 
-/// When an operation is written to the audit log. A denied request always is.
+/// When an operation is written to the audit log. A denied request is always logged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Audit {
-    /// It changes nothing, so it is logged only when denied.
+    /// The operation changes nothing, so it is logged only when denied.
     Read,
-    /// It may change keys, and is logged if `audit.writes` is set.
+    /// The operation may change keys, and is logged if `audit.writes` is set.
     Write,
-    /// It may change the cluster, and is always logged.
+    /// The operation may change the cluster, and is always logged.
     Admin,
 }
 
@@ -41,21 +41,22 @@ macro_rules! operations {
                 }
             }
 
-            /// Its name in the audit log. Admin commands have more specific names if their body can be decoded.
+            /// The operation's name in the audit log. An admin command gets a more specific name if its body can be
+            /// decoded.
             pub(crate) fn event_name(self) -> &'static str {
                 match self {
                     $(Self::$name => $event,)*
                 }
             }
 
-            /// When it is written to the audit log.
+            /// When the operation is written to the audit log.
             pub fn audit(self) -> Audit {
                 match self {
                     $(Self::$name => Audit::$audit,)*
                 }
             }
 
-            /// The permission that it requires: on the keys that it names, or on all keys if it names none.
+            /// The permission that the operation requires on the keys that it names, or on all keys if it names none.
             pub(crate) fn permission(self) -> Option<Rights> {
                 match self {
                     $(Self::$name => $permission,)*
@@ -101,7 +102,7 @@ operations! {
     Watch:         frame Watch,         "watch",         Read,  READ,       None;
     Lock:                               "read for update", Write, WRITE,    None;
     Settle:        frame Settle,        "settle",        Write, WRITE,      None;
-    // Every client needs the shard map.
+    // This requires no permission, because every client needs the shard map.
     ClusterStatus: frame ClusterStatus, "ClusterStatus", Read,  None,       None;
     NodeStatus:    frame NodeStatus,    "node status",   Read,  MONITOR,    None;
     ListLocks:     frame ListLocks,     "lock list",     Read,  MONITOR,    None;
@@ -130,7 +131,7 @@ impl OperationKind {
         Self::ALL.split_at(count).0
     };
 
-    /// Whether its requests name single keys instead of a range.
+    /// Whether requests of this kind name individual keys instead of a range.
     pub(crate) fn has_single_keys(self) -> bool {
         matches!(self, Self::Put | Self::Delete | Self::Get | Self::Batch | Self::Transact)
     }
@@ -182,12 +183,13 @@ pub struct KeyAccess<'a> {
     pub key: &'a Bytes,
     /// The exclusive end of the range; empty means unbounded. `None` for a single key.
     pub(crate) range_end: Option<&'a Bytes>,
-    /// The outcome depends on the stored value, as that of `if_value` does, so it also requires read permission.
+    /// True if the outcome depends on the stored value, as with `if_value`. The operation then also requires read
+    /// permission.
     pub(crate) reveals_value: bool,
 }
 
 impl<'a> KeyAccess<'a> {
-    /// An operation on one key that reveals no more than its kind implies.
+    /// Describes an operation on one key whose outcome does not depend on the stored value.
     pub fn key(kind: OperationKind, key: &'a Bytes) -> Self {
         Self { kind, key, range_end: None, reveals_value: false }
     }
@@ -233,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_client_request_has_a_row() {
+    fn every_client_request_has_a_row_in_the_operation_table() {
         for &kind in FrameKind::ALL {
             let is_client_request =
                 kind.role() == KindRole::Request && !kind.is_between_nodes() && kind != FrameKind::Hello;

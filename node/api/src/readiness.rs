@@ -17,7 +17,7 @@ pub enum Readiness {
         available: u32,
         total: u32,
     },
-    /// The node has just started, and shards that have a quorum have no leader yet.
+    /// The node has just started, and some shards have a quorum but have not elected a leader yet.
     Electing {
         shards: u32,
     },

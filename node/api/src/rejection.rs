@@ -18,7 +18,7 @@ pub fn was_settled() -> Failure {
     )
 }
 
-/// The response to every copy of a batch whose idempotency record says [`FailedOperation::Divided`].
+/// Returns the error for a batch, or any retry of it, whose idempotency record holds [`FailedOperation::Divided`].
 pub fn was_divided() -> Failure {
     let message = "the batch's slice is divided between shards: send each write alone";
     Failure {
@@ -32,7 +32,8 @@ pub fn is_divided(failure: &Failure) -> bool {
     failure.code == ErrorCode::RangeMoved && failure.operation == u32::from(FailedOperation::Divided.encode())
 }
 
-/// The error of the add at `position`. The shard does not record its key: [`name_add_key`] completes the message.
+/// Returns the error for the failed add at `position`. The shard does not record the key, so [`name_add_key`] adds it
+/// to the message later.
 pub fn add_failed(position: usize, error: AddError) -> Failure {
     let operation = u32::try_from(position).unwrap_or(u32::MAX);
     Failure { operation, ..Failure::new(error.code(), "an add failed; nothing was applied") }
@@ -60,8 +61,8 @@ fn patch_failed(error: PatchError) -> Failure {
     }
 }
 
-/// The error for a request that stopped waiting for a lock on the key of the operation at `position`. `coordinator` is
-/// the coordinator shard of the transaction that holds the lock, if a prepared transaction does.
+/// Returns the error for a request that timed out waiting for a lock on the key of the operation at `position`. If a
+/// prepared transaction holds the lock, `coordinator` is that transaction's coordinator shard.
 pub fn lock_timeout(position: usize, key: &[u8], coordinator: Option<ShardNumber>) -> Failure {
     let cause = match coordinator {
         Some(shard) => format!(
@@ -75,7 +76,7 @@ pub fn lock_timeout(position: usize, key: &[u8], coordinator: Option<ShardNumber
     Failure { contended: true, operation, ..Failure::new(ErrorCode::DeadlineExceeded, message) }
 }
 
-/// The error for a command that was not applied, on a shard with this log time.
+/// Returns the error for a command that was not applied. `log_time_ms` is the shard's current log time.
 pub fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
     let failure = match outcome {
         Outcome::Applied(_) => Failure::new(ErrorCode::Internal, "an applied write was reported as rejected"),
@@ -142,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_escaped_and_truncated() {
+    fn keys_in_error_messages_are_escaped_and_truncated() {
         assert_eq!(shown(b"a\0\"b"), "\"a\\x00\\\"b\"");
         assert_eq!(shown(&[b'k'; 100]).len(), KEY_BYTES_SHOWN + 2);
     }

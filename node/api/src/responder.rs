@@ -23,8 +23,8 @@ const SPACE_WAIT_MAX: Duration = Duration::from_secs(60);
 /// A response up to this size is never rejected for lack of memory.
 const SMALL_RESPONSE_BYTES: usize = 1 << 10;
 
-/// The response to a request that may have changed data is never rejected for lack of memory up to this size. The
-/// results of the largest batch of writes fit.
+/// If a request may have changed data, its response is never rejected for lack of memory unless it exceeds this size.
+/// The results of the largest batch of writes fit within it.
 const SMALL_WRITE_RESPONSE_BYTES: usize = 256 << 10;
 
 const NO_MEMORY: &str = "cannot send the response: the node's memory for responses in flight is full";
@@ -34,7 +34,7 @@ pub trait ReplySink {
     /// Queues one response. Never blocks; drops the response if its reader is gone.
     fn reply(&self, ticket: u64, kind: FrameKind, body: Bytes);
 
-    /// Receives the stages of an attempt, just before its response.
+    /// Receives the stage durations of an attempt, just before its response.
     fn record_stages(&self, _stages: v1::Stages) {}
 
     /// Whether a response can still be delivered.
@@ -42,12 +42,14 @@ pub trait ReplySink {
         true
     }
 
-    /// Notified after [`Self::is_open`] has become false, if the sink detects that.
+    /// Returns a signal that is notified after [`Self::is_open`] has become false. `None` if the sink has no such
+    /// signal.
     fn abandonment(&self) -> Option<&Notify> {
         None
     }
 
-    /// The budgets of the connection and of its core for large responses, if the reader may fall behind.
+    /// Returns the connection's and the core's memory budgets for large responses. `None` if responses cannot
+    /// accumulate in this sink.
     fn budgets(&self) -> Option<(&Rc<Budget>, &MemoryBudget)> {
         None
     }
@@ -66,13 +68,14 @@ pub trait ReplySink {
 pub struct Responder {
     sink: Option<Rc<dyn ReplySink>>,
     ticket: u64,
-    /// The request may have changed data.
+    /// True if the request is one that can change data.
     changes_data: bool,
     /// When the caller stops waiting.
     deadline: Option<Instant>,
     /// Counts the response, if this core measures the request.
     measured: Option<Measured>,
-    /// Replaces the shard's number in the reply's `served_by.shard`, unless it is [`SliceNumber::NONE`].
+    /// The slice number that replaces the shard number in the reply's `served_by.shard`. [`SliceNumber::NONE`] leaves
+    /// the field unchanged.
     slice: SliceNumber,
 }
 
@@ -97,7 +100,8 @@ impl Responder {
         self
     }
 
-    /// Makes the reply, or the hint of a failure, name the request's slice. Clients look up leaders by slice.
+    /// Makes the reply, or the leader hint of an error, contain the request's slice number instead of the shard number.
+    /// Clients look up leaders by slice.
     #[inline]
     #[must_use]
     pub fn for_slice(mut self, slice: SliceNumber) -> Self {
@@ -110,7 +114,7 @@ impl Responder {
         self.deadline
     }
 
-    /// Sets the measurement that the response completes.
+    /// Sets the request's measurement, which ends when the response is sent.
     #[inline]
     #[must_use]
     pub fn measured(mut self, measured: Option<Measured>) -> Self {
@@ -135,7 +139,7 @@ impl Responder {
         }
     }
 
-    /// Records that the read was confirmed at this time, or now. Only the first call has an effect.
+    /// Records that the read was confirmed at the time `at`, which defaults to now. Only the first call has an effect.
     pub fn confirmed(&mut self, at: Option<Instant>) {
         if let Some(measured) = &mut self.measured {
             measured.confirmed(at);
@@ -315,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_and_hints_name_the_slice() {
+    fn replies_and_leader_hints_contain_the_slice_number_instead_of_the_shard_number() {
         let expected = Some(v1::ServedBy { shard: 3, ..OF_SHARD });
         macro_rules! check {
             ($($reply:ident),*) => {$(

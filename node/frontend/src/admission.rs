@@ -1,8 +1,9 @@
-//! Admission control for connections: the limits on their number, on the connections and handshakes of one address, and
-//! on its invalid tokens. Each core has an [`Admission`]; the counts are shared by the node (`base::addresses`).
+//! Admission control for connections. It limits the total number of connections, and each address's connections,
+//! handshakes and invalid tokens. Each core has an [`Admission`]; the counts are shared by the node
+//! (`base::addresses`).
 //!
-//! Other nodes are admitted whatever their address and however many clients there are, so that clients cannot cost a
-//! shard its quorum. Only their handshakes are limited like those of clients.
+//! Other nodes are exempt from the connection limits, so that clients cannot make a shard lose its quorum. Only the
+//! limit on handshakes also applies to nodes.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -22,10 +23,11 @@ use krita_runtime::Runtime;
 
 use crate::Handles;
 
-/// How many invalid tokens an address may send before its rejections are delayed. The count falls by one per second.
+/// How many invalid tokens an address may send before its rejections are delayed. An address's count of invalid tokens
+/// falls by one per second.
 const FREE_FAILURES: u32 = 32;
 
-/// Each further invalid token adds this much to the delay, up to the maximum.
+/// Each invalid token beyond the free ones lengthens the delay of a rejection by this much, up to a maximum.
 const DELAY_STEP: Duration = Duration::from_millis(50);
 const DELAY_MAX: Duration = Duration::from_secs(5);
 
@@ -59,7 +61,8 @@ impl<R: Runtime> Admission<R> {
         }
     }
 
-    /// Counts a connection that has not identified itself yet, until the result is dropped. `None`: there are too many.
+    /// Counts a connection that has not identified itself yet, until the returned slot is dropped. `None`: there are
+    /// too many connections.
     pub(super) fn admit_connection(&self, address: Option<SocketAddr>) -> Option<ConnectionSlot> {
         let input = self.node.input();
         let limit = self.client_limit().saturating_add(input.descriptors.handshakes_max());
@@ -88,11 +91,11 @@ impl<R: Runtime> Admission<R> {
         is_admitted
     }
 
-    /// Counts a client's connection against its address, until the result is dropped.
+    /// Counts a client's connection against the limit of its address, until the returned slot is dropped.
     ///
     /// # Errors
-    /// The address has too many connections. The rejected one is not counted, however long the rejection takes, so that
-    /// clients that retry do not lock each other out.
+    /// The address has too many connections. The rejected connection is not counted, even while it stays open, so that
+    /// retrying clients do not lock each other out.
     pub(super) fn admit_address(&self, address: Option<SocketAddr>) -> Result<Option<AddressSlot>, Failure> {
         let address_slot = self.node.input().addresses.enter(address);
         let limit = self.running.config().connections_per_address_max;
@@ -113,7 +116,8 @@ impl<R: Runtime> Admission<R> {
         Err(Failure::new(ErrorCode::WrongCluster, format!("this is cluster {ours:?}, not {theirs:?}")))
     }
 
-    /// Accepts a valid token at once. The rejection of an invalid one is delayed if its address has sent many.
+    /// Authenticates a token. A valid token is accepted at once. The rejection of an invalid token is delayed if its
+    /// address has sent many invalid ones.
     pub(super) async fn authenticate(
         &self,
         token: &str,
@@ -144,14 +148,15 @@ impl<R: Runtime> Admission<R> {
         }
     }
 
-    /// Logs that a client was rejected for its level, rate-limited.
+    /// Logs that a client was rejected because its client level is too low. The log is rate-limited.
     pub(super) fn report_old_client(&self, client: &str, address: Option<SocketAddr>) {
         if let Some(suppressed) = self.log_throttle.admit("client level", self.runtime.now()) {
             tracing::warn!(peer = ?address, client, suppressed, "rejected a client below client_level_min");
         }
     }
 
-    /// Counts a failed handshake and logs its cause, rate-limited: probes repeat every few seconds.
+    /// Counts a failed handshake and logs its cause. The log is rate-limited, because health probes fail the handshake
+    /// every few seconds.
     pub(super) fn report_failed_handshake(&self, error: &AcceptError) {
         let cause = error.failure.cause();
         self.metrics.count_failed_handshake(cause);
@@ -188,7 +193,8 @@ impl<R: Runtime> Admission<R> {
         }
     }
 
-    /// Authenticates a token. If it is well-formed but unknown, it may be new, so this waits for the metadata.
+    /// Authenticates a token. A well-formed but unknown token may have just been created, so this waits briefly for
+    /// newer metadata.
     async fn await_token(&self, token: &str) -> Result<Caller, Failure> {
         let until = self.runtime.now() + NEW_TOKEN_WAIT_MAX;
         loop {
@@ -242,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn full_client_limit_leaves_capacity_for_nodes() {
+    fn nodes_can_still_connect_when_the_client_limit_is_reached() {
         run("connections_max: 16", async |server| {
             let admission = Admission::new(&server.handles());
             let client = || admission.admit_client(admission.admit_connection(None)?, None);
@@ -276,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_invalid_tokens_delay_only_rejections() {
+    fn repeated_invalid_tokens_delay_rejections_but_not_valid_logins() {
         run("", async |server| {
             let admission = Admission::new(&server.handles());
             let is_delayed = async |token| {
@@ -293,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn well_formed_unknown_token_is_awaited() {
+    fn authentication_waits_for_a_newly_created_token() {
         run("", async |server| {
             let (admission, token) = (Admission::new(&server.handles()), Token::generate(&[7; 32]));
             let create = async {

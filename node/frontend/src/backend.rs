@@ -55,13 +55,13 @@ pub trait Backend {
     /// Responds with the members and the shard map.
     fn cluster_status(&self, responder: Responder);
 
-    /// Where this core appears in the trace of a request. `None`: the core does not serve yet.
+    /// The node and core numbers that identify this core in a request's trace. `None`: the core does not serve yet.
     fn trace_place(&self) -> Option<TracedCore>;
 
     /// Unpins the views of a finished scan on all shards, in the background.
     fn release_scan(&self, scan_id: u64);
 
-    /// The cluster setting `read_fallback`: any replica may serve a read that no leader confirms.
+    /// Whether the cluster setting `read_fallback` is on. If so, any replica may serve a read that no leader confirms.
     fn reads_fall_back(&self) -> bool;
 }
 
@@ -110,30 +110,31 @@ pub trait Management {
 
 /// Handles the handshake of the native protocol, and the frames that only nodes send.
 pub trait PeerHandler {
-    /// A node has sent its hello, which has not been validated yet.
+    /// Called when a node's hello arrives, before it is validated.
     fn on_peer_hello(&self, peer: &v1::NodeIdentity);
 
     /// Rejects a node that belongs to a different cluster with the same name.
     fn validate_peer(&self, peer: &v1::NodeIdentity) -> Result<(), Failure>;
 
-    /// Handles an accepted node's report of the log positions that it remembers for this node. The report precedes all
-    /// frames from that node.
+    /// Handles a peer's report of the positions that it last saw in this node's logs. It is called after the peer's
+    /// hello is accepted, and before any of its frames.
     fn on_remembered_logs(&self, peer: &v1::NodeIdentity, remembered: &v1::RememberedLogs);
 
     /// Returns the reply to an accepted hello. `peer` is set if the hello came from a node, and `None` if it came from
     /// a client.
     fn hello_reply(&self, peer: Option<&v1::NodeIdentity>) -> v1::HelloReply;
 
-    /// The node's number, if it is a member. `last_known` is the previous result, which is cheaper to confirm.
+    /// Returns the peer's node number, if it is a member. `last_known` is the result of the previous call, which is
+    /// checked first because that is cheaper than a search.
     fn member_number(&self, peer: &v1::NodeIdentity, last_known: Option<u32>) -> Option<u32>;
 
-    /// A member has sent a batch of Raft messages.
+    /// Handles a batch of Raft messages from a member.
     fn on_raft_burst(&self, node_number: u32, frame: Frame);
 
-    /// A node has sent gossip.
+    /// Handles a gossip message from a node.
     fn on_gossip(&self, peer: &v1::NodeIdentity, frame: Frame);
 
-    /// A node has sent a request that the [`Backend`] does not execute. `node_number` is set if it is a member.
+    /// Handles a node's request that the [`Backend`] does not execute. `node_number` is set if the sender is a member.
     fn on_peer_request(
         &self,
         peer: &v1::NodeIdentity,
@@ -143,7 +144,7 @@ pub trait PeerHandler {
     );
 }
 
-/// The error for a frame that its connection may not send.
+/// Returns the error for a frame whose kind is not allowed on the connection that it arrived on.
 pub fn unexpected_frame(kind: FrameKind) -> Failure {
     Failure::invalid(format!("{kind} is not a request that this connection may send"))
 }

@@ -47,7 +47,7 @@ impl<'a> AuditedBatch<'a> {
         }
         for (error, operations) in by_error {
             let failure = error.map(|code| Failure::new(ErrorCode::from_number(code), ""));
-            // A denied part has its own record, with the reason.
+            // Skip denials: a denied part was already audited separately, with the reason.
             if !failure.as_ref().is_some_and(Auditor::is_denial) {
                 self.record_operations(&operations, failure.as_ref());
             }

@@ -2,9 +2,9 @@
 //! `batching` sends the requests.
 //!
 //! A shard records a request id or a receipt once per slice, so the writes of a slice stay in one request, even if a
-//! shard boundary divides them. Gets record nothing, so they can be sent separately. If the anchor's owner cannot
-//! execute the writes together and the batch has an idempotency key, the owner records that fact. Each write is then
-//! sent alone, with its own receipt.
+//! shard boundary divides them. Gets record nothing, so they can be sent separately. If the shard that owns the anchor
+//! cannot execute the writes together, and the batch has an idempotency key, that shard records the batch as divided.
+//! Each write is then sent alone, with its own receipt.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ pub(super) struct Plan<'a> {
     identity: Identity,
 }
 
-/// What prevents a retried batch from being applied twice.
+/// The identifier, if any, that prevents a retried batch from being applied twice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Identity {
     None,
@@ -34,7 +34,7 @@ pub(super) enum Identity {
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Part {
     pub(super) slice: SliceNumber,
-    /// The positions of its operations in the batch, in ascending order.
+    /// The positions of the part's operations in the batch, in ascending order.
     pub(super) positions: Vec<usize>,
     pub(super) record: Record,
 }
@@ -42,11 +42,11 @@ pub(super) struct Part {
 /// The identity under which a shard records the outcome of a part.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Record {
-    /// The batch has no identity, or the part has only gets.
+    /// Nothing is recorded, because the batch has no request id or idempotency key, or the part has only gets.
     None,
-    /// The batch's request id or receipt. The part has all writes of its slice.
+    /// The outcome is recorded under the batch's request id or receipt. The part has all writes of its slice.
     OfBatch,
-    /// The receipt of the part's only write.
+    /// The part has a single write, whose outcome is recorded under that write's own receipt.
     OfWrite,
 }
 
@@ -55,7 +55,7 @@ pub(super) enum Record {
 pub(super) enum Next {
     /// Send these parts instead.
     Send(Vec<Part>),
-    /// Wait for a newer ring, and [`Plan::fit`] the part to it.
+    /// Wait for a newer ring, and then divide the part again with [`Plan::fit`].
     Refit,
     Fail(Failure),
 }
@@ -98,8 +98,8 @@ impl<'a> Plan<'a> {
     pub(super) fn after_move(&self, part: &Part, failure: &Failure) -> Next {
         let (gets, writes) = self.separate_gets(part);
         match (part.record, self.identity) {
-            // Send each write alone only once the shard has recorded the division. Otherwise another copy of the batch
-            // could still apply the writes together.
+            // Send the writes separately only after the shard has recorded the batch as divided. Otherwise a concurrent
+            // retry of the batch could still apply them together.
             (Record::OfBatch, Identity::IdempotencyKey) if is_divided(failure) => {
                 let alone =
                     |position| Part { slice: part.slice, positions: vec![position], record: Record::OfWrite };
@@ -155,12 +155,12 @@ mod tests {
 
     use super::*;
 
-    /// One slice, whose halves belong to two shards.
+    /// Returns a ring with one slice, whose halves belong to two different shards.
     fn divided_ring() -> ShardRing {
         ShardRing::new(1, vec![(0, ShardNumber(1)), (1 << 63, ShardNumber(2))]).unwrap()
     }
 
-    /// A delete and a get in the first half of the ring, and the same in the second.
+    /// Returns four operations: a delete and a get in each half of the ring.
     fn operations() -> Vec<v1::Operation> {
         let operation = |quarter: u32| {
             let mut keys = (0..1000).map(|number| Bytes::from(format!("k{number}")));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn recorded_writes_stay_together_and_gets_are_split_off() {
+    fn divided_slice_keeps_writes_with_a_request_id_together_and_separates_gets() {
         let operations = operations();
         let parts = |identity, ring| Plan::new(&operations, identity).parts(&ring);
         assert_eq!(parts(Identity::RequestId, ShardRing::plain(1)), [part(&[0, 1, 2, 3], Record::OfBatch)]);
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_are_sent_singly_only_after_the_division_is_recorded() {
+    fn writes_are_sent_separately_only_after_the_batch_is_recorded_as_divided() {
         let operations = operations();
         let (plan, whole) =
             (Plan::new(&operations, Identity::IdempotencyKey), part(&[0, 1, 2], Record::OfBatch));
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_with_a_request_id_fail_without_a_retry() {
+    fn writes_with_a_request_id_are_not_retried_after_range_moved() {
         let (operations, moved) = (operations(), Failure::range_moved(HashRange::ALL));
         let next = |positions: &[usize]| {
             Plan::new(&operations, Identity::RequestId).after_move(&part(positions, Record::OfBatch), &moved)

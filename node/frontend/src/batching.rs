@@ -1,6 +1,7 @@
 //! Executes a gRPC or REST batch over any keys. An atomic batch is one transaction, and a batch with `lock` is a read
 //! for update (`locking`). Any other batch is split by slice (`batch_plan`), and each part succeeds or fails alone.
-//! Slices never change, so a retry has the same writes under the same request id, however shards have split or merged.
+//! Slices never change, so a retry groups the same writes under the same request id, even if shards have split or
+//! merged since.
 
 use std::future::Future;
 use std::time::Duration;
@@ -38,7 +39,7 @@ use crate::{batch_plan, idempotency, locking};
 pub(super) const PARTS_AT_ONCE: usize = 64;
 const PARTS_WITH_GETS_AT_ONCE: usize = 8;
 
-/// Executes a batch. `limit` is how long the client waits for all shards together, in addition to `timeout_ms`.
+/// Executes a batch. `limit` is the transport's timeout for the whole batch; the request's `timeout_ms` also applies.
 ///
 /// # Errors
 /// Nothing was applied, unless the error is an unknown outcome. If the batch is split by shard, the errors of the
@@ -103,7 +104,7 @@ pub(super) async fn add<R: Runtime>(
     if sum.is_some() == wants_sum { Ok((sum, result.version)) } else { Err(missing_result()) }
 }
 
-/// Executes a single write that has no request of its own: a put with a TTL, a touch, a renewal or a patch.
+/// Executes a single write that has no native frame kind of its own: a put with a TTL, a touch, a renewal or a patch.
 pub(super) async fn write<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,
@@ -163,7 +164,7 @@ async fn transact<R: Runtime>(
         // An older node would send a retry or a settle to a different shard.
         return Err(Failure::needs_upgrade("request ids with coordinate_by_key"));
     }
-    // A range has keys in all slices, which is reported as slice 0.
+    // A range check has keys in all slices, so its outcome reports slice 0.
     let of_key = |operation: &v1::Operation| {
         operation.key().map_or(SliceNumber::NONE, |key| SliceNumber::of_key(key, slice_count))
     };
@@ -310,11 +311,11 @@ pub(super) fn key_of(operation: &v1::Operation) -> &[u8] {
     operation.key().expect("only an atomic batch passes validation with an operation that has no key")
 }
 
-/// The batches for the shards.
+/// The batches to send to the shards, and the options for sending them.
 struct Parts<I> {
     /// Each batch with the part of the plan that it executes.
     batches: I,
-    /// How many are in flight at once.
+    /// The maximum number of batches in flight at once.
     at_once: usize,
     /// The cluster's setting `read_fallback`.
     falls_back: bool,
@@ -357,8 +358,8 @@ pub(super) fn is_get(operation: &v1::Operation) -> bool {
     matches!(operation.operation, Some(Kind::Get(_)))
 }
 
-/// Validates a batch before it is split. Otherwise only some shards would reject an invalid batch, or none could detect
-/// the problem.
+/// Validates a batch before it is split. After the split, some shards could apply their parts of an invalid batch, and
+/// some mistakes would not be visible to any shard.
 fn validate(request: &v1::KeyBatch) -> Result<(), Failure> {
     let v1::KeyBatch { operations, atomic, lock, lock_owner, coordinator_key, .. } = request;
     let invalid = |message: &str| Err(Failure::invalid(message));
@@ -446,7 +447,7 @@ impl Outcomes {
         }
     }
 
-    /// Stores a part's error, after translating the position that it names into a position in the request.
+    /// Stores a part's error. The operation index in the error is translated from the part to the whole request.
     fn fail_part(&mut self, part: &batch_plan::Part, failure: Failure) {
         let position = part.positions.get(failure.operation as usize).copied().unwrap_or(0);
         let operation = u32::try_from(position).unwrap_or(u32::MAX);
@@ -490,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn coordinator_is_the_shard_of_the_named_key_or_of_the_positive_add() {
+    fn coordinator_key_or_else_a_positive_add_selects_the_coordinator() {
         let payment = [put_on(1), add_on(2, -5), add_on(3, 5)];
         for id in (1..20).map(|session| Some(id_by_key(session))).chain([None]) {
             assert_eq!(coordinator_slice(&payment, &Bytes::new(), id.as_ref(), SHARD_COUNT).0, 3);
@@ -499,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn session_chooses_the_coordinator_by_default() {
+    fn session_id_determines_the_coordinator_by_default() {
         let operations = [put_on(2), add_on(1, 5)];
         for session in 1..20_u64 {
             let expected = slice_of(&session.to_be_bytes(), SHARD_COUNT);
@@ -535,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn coordinator_key_is_rejected_if_a_settle_could_miss_its_shard() {
+    fn coordinator_key_with_a_request_id_requires_coordinate_by_key_and_its_feature() {
         run("", async |server| {
             let request = v1::KeyBatch {
                 operations: vec![put_on(1)],
@@ -614,7 +615,7 @@ mod tests {
     }
 
     #[test]
-    fn only_reads_fall_back() {
+    fn only_read_only_batches_may_fall_back_to_any_replica() {
         let get = Kind::Get(v1::OperationGet { key: "a".into(), shared: false });
         let delete = Kind::Delete(v1::OperationDelete { key: "b".into(), condition: None });
         let may = |kinds: &[&Kind], consistency: v1::Consistency, by_default| {
@@ -628,8 +629,9 @@ mod tests {
         assert!(!may(&[&get, &delete], v1::Consistency::Linearizable, true));
     }
 
-    /// Sends to 64 shards without leaders, eight at a time, within a second. A read that may fall back succeeds after
-    /// three quarters of its time, and any other fails at its timeout. Returns the counts of sent and successful parts.
+    /// Sends a batch to 64 shards that have no leader, eight at a time, with a one-second deadline. A read that may
+    /// fall back succeeds after three quarters of its timeout, and any other request times out. Returns how many parts
+    /// were sent, and how many succeeded.
     fn send_without_leaders(consistency: v1::Consistency) -> (usize, usize) {
         let simulation = Simulation::new(1, SimulationOptions::default());
         let host = simulation.add_host("node");
@@ -666,7 +668,7 @@ mod tests {
     }
 
     #[test]
-    fn all_parts_share_the_deadline() {
+    fn all_parts_of_a_batch_share_one_deadline() {
         assert_eq!(send_without_leaders(v1::Consistency::Linearizable), (8, 0));
         assert_eq!(send_without_leaders(v1::Consistency::Available), (64, 64));
     }

@@ -18,7 +18,7 @@ fn counted(server: &TestServer) -> Vec<String> {
     series.map(|series| format!("{} {}", series.labels.join(" "), series.value)).collect()
 }
 
-/// A put to each slice.
+/// Returns a batch with one put for each slice.
 fn batch() -> v1::KeyBatch {
     let put = |slice| v1::OperationPut { key: key_on(slice), ..Default::default() };
     let operations = (1..=SHARD_COUNT).map(|slice| Some(v1::operation::Operation::Put(put(slice))));
@@ -72,7 +72,7 @@ fn request_in_an_outage_counts_once_with_its_total_latency() {
 }
 
 #[test]
-fn a_retried_request_counts_only_its_success() {
+fn retried_request_is_counted_once_as_a_success() {
     run("", async |server| {
         server.backend.respond(&Failure::unavailable("no leader").to_wire());
         server.backend.respond(&v1::WriteReply::default());

@@ -1,5 +1,5 @@
-//! The deadline of an HTTP request that takes several shard requests. It is fixed once: each shard request gets the
-//! remaining time, and none starts after it.
+//! The deadline of an HTTP request that needs several shard requests. It is computed once, at the start. Each shard
+//! request gets the remaining time, and none starts after the deadline.
 
 use std::time::Duration;
 

@@ -37,18 +37,19 @@ const READ_GRACE: Duration = Duration::from_millis(500);
 /// The kind and the body of a response frame.
 type Response = (FrameKind, Bytes);
 
-/// Which part of its client's request an executed message is.
+/// The role of an executed message in its client's request, which decides how the message is audited and measured.
 #[derive(Clone, Copy)]
 pub(super) enum Scope<'a> {
-    /// The message is the whole request. It is audited, and the meter receives its stages.
+    /// The message is the whole request. It is audited, and its stage durations go to the meter.
     Whole(&'a RequestMeter),
-    /// The part that represents the request in the audit log.
+    /// The message is one of several parts, and is audited on behalf of the whole request.
     MainPart,
     /// Any other part, or a request of the node itself. It is audited only if it is denied.
     Part,
 }
 
-/// Executes the requests of one core's tasks. The backend is an argument, so that the backend can own the executor.
+/// Executes the requests of one core's tasks. Each method takes the backend as an argument, so that the backend can own
+/// the executor.
 pub struct Executor<R: Runtime> {
     runtime: R,
     running: Rc<RunningConfig>,
@@ -82,7 +83,7 @@ impl<R: Runtime> Executor<R> {
         decode_reply(self.execute_encoded(backend, caller, M::KIND, request.encode_to_vec().into()).await?)
     }
 
-    /// As [`Self::execute`], with an encoded request and an encoded response.
+    /// Authorizes and executes a request like [`Self::execute`], but takes and returns encoded messages.
     pub async fn execute_encoded(
         &self,
         backend: &dyn Backend,
@@ -94,8 +95,9 @@ impl<R: Runtime> Executor<R> {
         self.attempt(backend, &request, self.timeout_of(&request), Scope::Part).await
     }
 
-    /// Authorizes, executes and audits an encoded request, for a client that waits no longer than `limit`. Errors that
-    /// an election causes are retried briefly, and redirects until the deadline. In both cases nothing was applied.
+    /// Authorizes, executes and audits an encoded request, for a client that waits no longer than `limit`. It retries
+    /// briefly after an error caused by an election, and until the deadline after a redirect. Both are safe, because
+    /// nothing was applied.
     pub(super) async fn execute_with_retries(
         &self,
         backend: &dyn Backend,
@@ -116,7 +118,7 @@ impl<R: Runtime> Executor<R> {
         result
     }
 
-    /// Passes a decoded request to `dispatch`, and awaits the response. It is neither authorized nor measured.
+    /// Passes a decoded request to `dispatch`, and awaits the response. The request is neither authorized nor measured.
     pub async fn await_dispatch(
         &self,
         request: ShardRequest,
@@ -314,7 +316,8 @@ struct TaskSink {
     stages: Cell<v1::Stages>,
     /// The budget to which scan pages are charged while a scan buffers them.
     scan_memory: Option<MemoryBudget>,
-    /// The memory of a large write, which continues even if its HTTP client disconnects.
+    /// The memory reservation of a large write. It is held here because the write continues even if its HTTP client
+    /// disconnects.
     _request_memory: Option<Reservation>,
 }
 
@@ -351,7 +354,7 @@ struct AuditGuard<'a> {
     auditor: &'a Auditor,
     caller: &'a Caller,
     kind: FrameKind,
-    /// `None` once the request has been audited.
+    /// The encoded request, or `None` once it has been audited.
     body: Option<Bytes>,
     only_denial: bool,
 }

@@ -1,5 +1,5 @@
-//! The interface that gRPC and REST handlers are written against: authenticate a request, then authorize and execute
-//! it as the message that a native client would send. Each core has one gateway.
+//! The interface between the gRPC and REST handlers and the rest of the node. It authenticates a request, and then
+//! authorizes and executes it as the message that a native client would send. Each core has one gateway.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ use crate::survey::Listers;
 use crate::watch_memory::WatchMemory;
 use crate::{Handles, host_check, idempotency};
 
-/// The header (or gRPC metadata) that carries a token without `authorization: Bearer`.
+/// The header (or gRPC metadata) that carries a token, as an alternative to `authorization: Bearer`.
 pub(super) const TOKEN_HEADER: &str = "token";
 
 /// The header (or gRPC metadata) in which a client may name the cluster that it expects.
@@ -97,7 +97,8 @@ impl<R: Runtime> Gateway<R> {
         }
     }
 
-    /// Protects a node that requires no token from DNS rebinding; see [`host_check`].
+    /// Checks the request's host name, to prevent DNS rebinding attacks on a node that requires no token; see
+    /// [`host_check`].
     #[inline]
     pub(super) fn check_host(&self, uri: &Uri, headers: &HeaderMap, origin: Origin) -> Result<(), Failure> {
         if self.authorizer.requires_token() {
@@ -124,7 +125,7 @@ impl<R: Runtime> Gateway<R> {
         self.execute_within(caller, request, None).await
     }
 
-    /// As [`Self::execute`], for a client that waits no longer than `limit`.
+    /// Executes a client's request like [`Self::execute`], but waits no longer than `limit`.
     pub(super) async fn execute_within<M: RequestMessage>(
         &self,
         caller: &Caller,
@@ -134,7 +135,7 @@ impl<R: Runtime> Gateway<R> {
         decode_reply(self.execute_encoded(caller, M::KIND, request.encode_to_vec().into(), limit).await?)
     }
 
-    /// As [`Self::execute_within`], with an encoded request and an encoded response.
+    /// Executes a client's request like [`Self::execute_within`], but takes and returns encoded messages.
     pub(super) async fn execute_encoded(
         &self,
         caller: &Caller,
@@ -146,8 +147,8 @@ impl<R: Runtime> Gateway<R> {
         meter.observe(self.execute_in_scope(caller, kind, body, limit, Scope::Whole(&meter)).await)
     }
 
-    /// Starts to measure a request that takes several calls of [`Self::execute_part`]. It is counted like a message of
-    /// this kind. `keys` are its keys, or the start of its range.
+    /// Starts to measure a request that takes several calls of [`Self::execute_part`]. The request is counted as one
+    /// message of this kind. `keys` are its keys, or the start of its range.
     pub(super) fn meter<'a>(
         &self,
         kind: FrameKind,
@@ -225,8 +226,8 @@ impl<R: Runtime> Gateway<R> {
     /// Waits briefly after a `RANGE_MOVED` failure, and returns the ring with which to plan the request again.
     ///
     /// # Errors
-    /// `failure` is of another kind, or the deadline is near. The error is never `RANGE_MOVED`, because HTTP clients
-    /// have no shard map.
+    /// Returns `failure` if it is not `RANGE_MOVED`, and `UNAVAILABLE` if the deadline is near. HTTP clients never get
+    /// `RANGE_MOVED`, because they have no shard map.
     pub(super) async fn ring_after(
         &self,
         failure: Failure,
@@ -273,7 +274,7 @@ impl<R: Runtime> Gateway<R> {
         })
     }
 
-    /// Counts a read that the gateway downgraded because it found no leader in time.
+    /// Counts a read that was sent to any replica, instead of the leader, because no leader was found in time.
     pub(super) fn count_fallback_read(&self) {
         metrics::count(&self.metrics.reads_fallen_back);
     }

@@ -1,10 +1,10 @@
-//! Protects a node that requires no token from DNS rebinding.
+//! Prevents DNS rebinding attacks on a node that requires no token.
 //!
-//! The owner of a web page can make its name resolve to the node. The browser then treats the node as the page's own
-//! origin, so only the name in `Host` reveals the attack. Its usual target is a developer's local node, so over
-//! loopback every request is checked. Over other connections, programs use names that the node cannot know, such as
-//! those of containers, so only requests that look like a browser's are checked. Browsers cannot send gRPC, which is
-//! exempt.
+//! The owner of a web page can make the page's host name resolve to the node. The browser then treats the node as the
+//! page's own origin, so only the name in `Host` reveals the attack. The usual target is a developer's local node, so
+//! every request over loopback is checked. On other connections, programs use host names that the node cannot know,
+//! such as container names, so only requests that appear to come from a browser are checked. gRPC is exempt, because
+//! browsers cannot send it.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -13,7 +13,7 @@ use krita_node_base::failure::Failure;
 use krita_node_config::Config;
 use krita_proto::error::ErrorCode;
 
-/// The longest host that an error message repeats, in characters.
+/// The maximum number of characters of a host name that an error message quotes.
 const SHOWN_CHARS_MAX: usize = 300;
 
 /// The paths that are exempt from the check, because load balancers and orchestrators request them under any host name.
@@ -28,7 +28,7 @@ pub(super) fn check(
     uri: &Uri,
     headers: &HeaderMap,
 ) -> Result<(), Failure> {
-    // A browser always sends Host.
+    // A request without a host is accepted: it cannot come from a browser, which always sends `Host`.
     if uri.authority().is_none() && !headers.contains_key(header::HOST) {
         return Ok(());
     }
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn only_addresses_and_configured_names_are_known() {
+    fn host_check_accepts_only_ip_addresses_and_local_or_configured_names() {
         run("cors_origins: [\"http://db.example:8080\"]\n", async |server| {
             let config = server.handles().running.config();
             let is_known = |authority| is_known(&config, Some("Laptop"), host_of(authority));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn every_client_is_checked_over_loopback() {
+    fn host_check_applies_to_every_client_on_loopback() {
         run("cors_origins: [https://shop.example]\n", async |server| {
             let config = server.handles().running.config();
             let check = |peer: &str, path, lines: &[&'static str]| {
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn node_without_tokens_rejects_a_rebound_page_on_all_routes_but_health_probes() {
+    fn node_without_tokens_blocks_dns_rebinding_except_on_health_probes() {
         run("cors_origins: [https://shop.example]\n", async |server| {
             let get = async |path: &str, headers: &str| {
                 server.http_with_headers(&format!("GET http://rebound.example:1{path}"), headers).await

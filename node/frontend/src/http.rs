@@ -53,7 +53,7 @@ impl<R: Runtime> HttpFrontEnd<R> {
 
     /// Completes when no connection is left, or after a time limit.
     pub async fn closed(&self) {
-        // Connections close themselves in time; the limit is for tasks that do not get to run.
+        // Connections close by themselves in time. The timeout only covers connection tasks that are never scheduled.
         let _ = timeout(&self.runtime, CLOSE_WAIT_MAX, self.server.closed()).await;
     }
 }
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn allowed_page_can_read_overload_errors() {
+    fn overload_errors_have_cors_headers_for_an_allowed_origin() {
         run("cors_origins: [https://shop.example]\n", async |server| {
             let service = Service(Rc::new(server.gateway()));
             let request = HeaderMap::from_iter([(header::ORIGIN, "https://shop.example".parse().unwrap())]);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn rest_request_is_retried_through_an_election() {
+    fn rest_request_is_retried_during_a_leader_election() {
         run("", async |server| {
             server.backend.respond(&Failure::unavailable("no leader").to_wire());
             server.backend.respond(&v1::WriteReply::default());

@@ -27,7 +27,7 @@ const WAITING_BYTES_MAX: usize = 64 << 20;
 /// The maximum number of bytes that this core has read from disk for one connection but not yet queued.
 const UNQUEUED_BYTES_MAX: u64 = 16 << 20;
 
-/// The limit on the size of one client's open requests, not counting those below [`REQUEST_BYTES`].
+/// The maximum total size of one client's open requests. Requests smaller than [`REQUEST_BYTES`] are not counted.
 const HELD_BYTES_MAX: usize = 64 << 20;
 
 /// The bytes charged to each open request, for its bookkeeping and a small body. Only larger bodies are tracked
@@ -38,20 +38,20 @@ pub(super) const REQUEST_BYTES: usize = 2 << 10;
 pub(super) struct InFlight {
     sender: FrameSender,
     memory: MemoryBudget,
-    /// Requests whose response has not been queued yet.
+    /// The number of requests whose response has not been queued yet.
     open: Cell<u32>,
     responded: Notify,
     /// Responses that did not fit into the outgoing queue. A task moves them into the queue as it drains.
     waiting: RefCell<VecDeque<Response>>,
     waiting_bytes: Cell<usize>,
     is_moving: Cell<bool>,
-    /// See [`HELD_BYTES_MAX`].
+    /// The total size of the large open requests, which is limited by [`HELD_BYTES_MAX`].
     held_bytes: Cell<usize>,
-    /// The part of `held_bytes` that has no reservation of its own.
+    /// The part of `held_bytes` that belongs to requests without their own reservation in the core's budget.
     unreserved_bytes: Cell<usize>,
     /// The memory reserved for pipelined requests beyond the connection's allowance.
     window: RefCell<Reservation>,
-    /// See [`UNQUEUED_BYTES_MAX`].
+    /// The budget for bytes that were read from disk but not yet queued; see [`UNQUEUED_BYTES_MAX`].
     unqueued: Rc<Budget>,
     /// The memory reserved for responses that are still being produced, by correlation id.
     prepared: RefCell<BTreeMap<u64, Prepared>>,
@@ -93,7 +93,7 @@ impl InFlight {
         self.open.set(self.open.get() + 1);
     }
 
-    /// Whether the connection has reached one of its own bounds.
+    /// Whether the connection has reached one of the per-connection limits.
     pub(super) fn is_full(&self) -> bool {
         self.open.get() >= REQUESTS_MAX
             || self.held_bytes.get() >= HELD_BYTES_MAX
@@ -119,8 +119,8 @@ impl InFlight {
             .saturating_sub(UNMETERED_BYTES)
     }
 
-    /// Reserves memory for the open requests. It can fail only while requests are open, so a later response will free
-    /// memory.
+    /// Reserves memory for the open requests, and returns whether that succeeded. It can fail only while requests are
+    /// open, so a later response will free memory.
     fn grow_window(&self) -> bool {
         let (needed, mut window) = (self.window_bytes(), self.window.borrow_mut());
         needed <= window.bytes() || window.try_resize(needed.next_multiple_of(UNMETERED_BYTES))
@@ -181,12 +181,13 @@ impl InFlight {
     }
 }
 
-/// Sends responses to the connection's outgoing queue. One round may produce more responses than the queue holds, even
-/// for a client that reads as fast as it can, so the excess waits.
+/// Sends responses to the connection's outgoing queue. A burst of responses can exceed the queue's capacity even if the
+/// client reads promptly, so the excess waits in a separate list.
 pub(super) struct ConnectionSink<R: Runtime> {
     pub(super) runtime: R,
     pub(super) in_flight: Rc<InFlight>,
-    /// The other side is a node. Its connection also carries Raft messages, so it is never closed for being slow.
+    /// True if the other end is a node. Its connection also carries Raft messages, so it is never closed for being
+    /// slow.
     pub(super) is_node: bool,
 }
 
@@ -201,7 +202,7 @@ impl<R: Runtime> ReplySink for ConnectionSink<R> {
             if !self.is_node {
                 // Close the connection, because silently dropping the response would leave the client waiting.
                 in_flight.sender.close("the client does not read its responses");
-                // A closed queue accepts anything, which completes the request.
+                // The closed queue discards the response, but queuing it still marks the request as completed.
                 in_flight.queue(response);
                 return;
             }
@@ -241,7 +242,8 @@ impl<R: Runtime> ReplySink for ConnectionSink<R> {
             Some(reservation) if bytes <= reservation.bytes() => reservation.shrink_to(bytes),
             _ if is_unmetered => {}
             _ => {
-                // The estimate was too low, or the response comes from another core or node.
+                // Reserve memory now: either the earlier reservation was too small, or there is none because another
+                // core or node produced the response.
                 let larger = in_flight.memory.try_reserve(Lane::of_response(bytes), bytes);
                 *reservation = larger;
                 return reservation.is_some();
@@ -262,7 +264,8 @@ pub(super) struct LargeSink {
 }
 
 impl LargeSink {
-    /// `held_bytes` count towards the connection's bound; `reservation` is the one made for the frame, if any.
+    /// Wraps the sink of a large request. `held_bytes` counts towards the connection's limit. `reservation` is the
+    /// memory that was reserved for the request's frame, if any.
     pub(super) fn new(
         inner: Rc<dyn ReplySink>,
         in_flight: &Rc<InFlight>,
@@ -303,7 +306,7 @@ impl ReplySink for LargeSink {
     }
 }
 
-/// Sends the response to a long poll, which does not count as open while it waits.
+/// Sends the response to a long poll. While the poll waits, it does not count as an open request of the connection.
 pub(super) struct LongPollSink {
     pub(super) inner: Rc<dyn ReplySink>,
     pub(super) in_flight: Rc<InFlight>,
@@ -324,8 +327,8 @@ impl ReplySink for LongPollSink {
     }
 }
 
-/// The error that replaces a potentially large response to another node, if too many responses are already waiting.
-/// Other responses need no replacement: they are small, and that node's open requests are bounded.
+/// Returns the error to send to another node instead of a potentially large response, when too many responses are
+/// already waiting. Returns `None` for the other kinds: they are small, and that node's open requests are bounded.
 fn replacement_error(kind: FrameKind) -> Option<Failure> {
     let reason = "cannot send the response: the forwarding node has too many unread responses";
     match kind {

@@ -33,8 +33,8 @@ impl<R: Runtime> IndexLister<R> {
         }
     }
 
-    /// Executes an encoded `ListIndexes`, for a client that waits no longer than `limit`. It sees every change of a
-    /// definition that was acknowledged before it.
+    /// Executes an encoded `ListIndexes`, for a client that waits no longer than `limit`. The result reflects every
+    /// index creation or drop that was acknowledged before the request.
     pub(super) async fn list(
         &self,
         caller: &Caller,
@@ -51,7 +51,8 @@ impl<R: Runtime> IndexLister<R> {
             (request.name.is_empty() || index.name == request.name) && is_visible(&index.prefix)
         });
         indexes.sort_by(|first, second| first.name.cmp(&second.name));
-        // A cluster whose feature version predates indexes has none, so older nodes never receive a progress request.
+        // Return early if there are no indexes. This also ensures that nodes of releases without indexes never receive
+        // a progress request.
         if indexes.is_empty() {
             return Ok(v1::ListIndexesReply::default());
         }
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn readable_indexes_are_listed_with_the_progress_of_the_shards_that_respond() {
+    fn listing_shows_readable_indexes_with_the_progress_of_reachable_shards() {
         run("", async |server| {
             server.backend.respond(&metadata());
             for (ready, progress_per_mille) in [(true, 1_000), (false, 600)] {
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreadable_index_looks_like_an_unknown_one() {
+    fn index_that_the_caller_may_not_read_is_treated_as_nonexistent() {
         run("", async |server| {
             let reader = server.authorizer.authenticate(READER_TOKEN).unwrap();
             for name in ["bank", "unknown"] {

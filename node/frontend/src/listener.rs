@@ -24,7 +24,8 @@ use crate::http::HttpFrontEnd;
 use crate::native::NativeFrontEnd;
 use crate::survey::Listers;
 
-/// How long an HTTP connection beyond its address's limit stays open, so that the client can read the error.
+/// How long an HTTP connection stays open if its address has too many connections, so that the client can read the
+/// error.
 const SURPLUS_LIFETIME_MAX: Duration = Duration::from_secs(5);
 
 /// The pause after the operating system has failed to accept a connection.
@@ -66,7 +67,7 @@ impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listen
         &self.http
     }
 
-    /// Withholds `needed()` file descriptors from clients, until the core ends.
+    /// Reserves `needed()` file descriptors, so that client connections cannot use them up. Runs until the core ends.
     pub async fn reserve_descriptors(self: Rc<Self>, needed: impl Fn() -> u64) {
         self.admission.reserve_descriptors(&self.lifecycle, needed).await;
     }

@@ -103,7 +103,7 @@ impl Listing {
         if self.involving_shard.is_some() { ROWS_MAX } else { ROWS_MAX.min(self.limit + 1) }
     }
 
-    /// Merges the rows of a shard. `None`: it did not respond.
+    /// Merges a shard's rows into the listing. `locks` is `None` if the shard did not respond.
     fn add(&mut self, shard: ShardNumber, locks: Option<Vec<v1::LockInfo>>) {
         let Some(mut locks) = locks else { return self.reply.unreachable_shards.push(shard.0) };
         self.reply.truncated |= locks.len() >= self.rows_per_shard() as usize;
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn unreadable_keys_are_removed_and_silent_shards_are_named() {
+    fn listing_hides_forbidden_keys_and_reports_unreachable_shards() {
         run("", async |server| {
             for key in ["shop/1", "bank/1"] {
                 let locks = vec![v1::LockInfo { key: Some(key.into()), ..Default::default() }];
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn listings_in_progress_are_bounded() {
+    fn number_of_concurrent_lock_listings_is_limited() {
         run("", async |server| {
             let (lister, admin) =
                 (LockLister::new(&server.handles(), server.backend.clone()), server.admin());

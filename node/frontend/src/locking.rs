@@ -19,11 +19,12 @@ use crate::gateway::Gateway;
 
 /// Executes a validated batch of gets that has `lock`.
 ///
-/// Locking stops at the first shard that fails. If locks were granted before, the response has their owner, and the
-/// error is the outcome of each get that remains.
+/// Locking stops at the first shard that fails. If earlier shards have granted locks, the response still contains the
+/// lock owner, and each remaining get has the error as its outcome.
 ///
 /// # Errors
-/// The first shard failed, or no get remains to carry the error. Any locks that were granted expire with their lease.
+/// The first shard failed, or a later one failed and there is no remaining get whose outcome could report that. Any
+/// locks that were granted expire with their lease.
 pub(super) async fn read_for_update<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,
@@ -43,7 +44,8 @@ pub(super) async fn read_for_update<R: Runtime>(
         let batch = v1::Batch { operations, timeout_ms, lock: Some(lock.clone()), ..plan.batch(range) };
         let failure = match execute(gateway, caller, &batch, deadline).await {
             Ok(reply) => {
-                // The first shard assigns the owner's priority, which the others must share.
+                // The first shard assigns the owner's priority, and the requests to the other shards must use the same
+                // priority.
                 lock_owner = reply.lock_owner.or(lock_owner);
                 lock.owner = lock_owner.or(lock.owner);
                 outcomes.insert_reply(SliceNumber(batch.shard), &positions, reply);
@@ -72,7 +74,7 @@ pub(super) async fn read_for_update<R: Runtime>(
 /// Releases the owner's locks on the shards of the batch's keys, or on all shards if it has ranges.
 ///
 /// # Errors
-/// A shard failed and has no get to carry the error. The other shards were still contacted.
+/// A shard failed, and its part has no get whose outcome could report that. The other shards were still contacted.
 pub(super) async fn release<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,
@@ -209,7 +211,7 @@ mod tests {
         Failure { contended: true, ..Failure::deadline() }.to_wire()
     }
 
-    /// Each get's version, or the position that its error names.
+    /// Returns for each get its version or, if it failed, the operation index in its error.
     fn outcomes(reply: &v1::KeyBatchReply) -> Vec<Result<u64, u32>> {
         let outcome = |outcome: &v1::KeyOutcome| match outcome.outcome.as_ref().unwrap() {
             Outcome::Result(result) => Ok(result.version),
@@ -219,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_are_locked_in_order_with_the_owner_from_the_first() {
+    fn shards_are_locked_in_order_using_the_lock_owner_that_the_first_shard_returns() {
         run("", async |server| {
             [10, 30].into_iter().for_each(|version| server.backend.respond(&grant(version)));
             let reply = send(&server, &[3, 1], v1::LockRequest::default()).await.unwrap();
@@ -242,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn contended_range_is_numbered_after_the_gets() {
+    fn error_for_a_contended_range_has_an_operation_index_after_the_gets() {
         run("", async |server| {
             server.backend.respond(&grant(10));
             server.backend.respond(&contended());

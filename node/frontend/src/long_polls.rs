@@ -28,13 +28,13 @@ use prost::Message as _;
 use crate::backend::Backend;
 use crate::executor::decode_failure;
 
-/// How often the open polls are checked.
+/// How often the open polls are checked for revoked permissions, disconnected clients and expired deadlines.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval between checks for a shutdown, which ends all open polls.
 const SHUTDOWN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long before the deadline of its transport a poll stops waiting, so that its response arrives in time.
+/// A poll stops waiting this long before the deadline of its transport, so that its response arrives in time.
 const TRANSPORT_MARGIN: Duration = Duration::from_millis(250);
 
 /// Admits and supervises the long polls of one core.
@@ -84,8 +84,8 @@ impl<R: Runtime> LongPolls<R> {
         })
     }
 
-    /// Authorizes, executes and audits a long poll. Its response goes to `sink`, under `ticket`. Returns its number if
-    /// it was admitted.
+    /// Authorizes, executes and audits a long poll, and sends the response to `sink` under `ticket`. Returns the poll's
+    /// sequence number, or `None` if it was rejected.
     pub(super) fn begin(
         self: &Rc<Self>,
         backend: &dyn Backend,
@@ -127,7 +127,7 @@ impl<R: Runtime> LongPolls<R> {
         Some(number)
     }
 
-    /// As [`Self::begin`], and awaits the response. Dropping the future abandons the poll.
+    /// Starts a long poll like [`Self::begin`], and awaits the response. Dropping the future abandons the poll.
     pub(super) async fn execute(
         self: &Rc<Self>,
         backend: &dyn Backend,
@@ -187,7 +187,7 @@ fn shutting_down() -> Failure {
     Failure::not_ready("this node is shutting down; retry on another node")
 }
 
-/// One admitted poll, between the backend's responder and the client.
+/// An admitted long poll. It receives the backend's response and passes it to the client.
 struct OpenPoll<R: Runtime> {
     polls: Rc<LongPolls<R>>,
     number: u64,
@@ -196,7 +196,7 @@ struct OpenPoll<R: Runtime> {
     deadline: Instant,
     sink: Rc<dyn ReplySink>,
     ticket: u64,
-    /// `None` once the response has been sent.
+    /// The poll's slot in the quota, or `None` once the response has been sent.
     slot: RefCell<Option<QuotaSlot>>,
     abandonment: Notify,
 }
@@ -224,7 +224,8 @@ impl<R: Runtime> OpenPoll<R> {
 
     fn check(&self) {
         let Err(failure) = self.may_wait() else { return };
-        // Only the backend knows whether a write has been applied, so the response to a write is left to the backend.
+        // End only a read here. For a write, wait for the backend's response, because only the backend knows whether it
+        // was applied.
         if !self.poll.changes_data() {
             self.fail(&failure);
         }

@@ -55,10 +55,10 @@ async fn while_moving<T>(
 }
 
 #[test]
-fn redirect_is_routed_again_until_the_deadline() {
+fn redirected_request_is_retried_until_its_deadline() {
     run("", async |server| {
         server.backend.set_ring(one_shard());
-        // Redirect for twice as long as requests are retried while a shard has no leader.
+        // Keep redirecting for twice the time limit that applies to retries while a shard has no leader.
         (0..120).for_each(|_| server.backend.respond(&Failure::not_owner().to_wire()));
         server.backend.respond(&v1::GetReply::default());
         let (gateway, caller) = (server.gateway(), server.admin());
@@ -85,7 +85,8 @@ fn batch_keeps_one_part_per_slice_after_a_merge() {
     });
 }
 
-/// Sends puts of two keys of one slice, which a shard boundary then divides. Returns whether each succeeded.
+/// Sends a batch of two puts in one slice, and meanwhile splits the slice between the two keys. Returns whether each
+/// put succeeded.
 async fn batch_in_divided_slice(server: &TestServer, request_id: Option<v1::RequestId>) -> Vec<bool> {
     let slice = HashRange::of_slice(1, SHARD_COUNT);
     let keys = (0..).map(|number: u32| Bytes::from(format!("shop/{number}")));
@@ -102,7 +103,7 @@ async fn batch_in_divided_slice(server: &TestServer, request_id: Option<v1::Requ
 }
 
 #[test]
-fn batch_without_an_id_is_divided_with_its_slice() {
+fn batch_without_a_request_id_is_split_when_its_slice_is_divided() {
     run("", async |server| {
         assert_eq!(batch_in_divided_slice(&server, None).await, [true, true]);
         assert_eq!(server.backend.shards(), [1, 9, 10]);
@@ -118,7 +119,7 @@ fn request_id_is_never_used_for_two_parts_of_a_slice() {
 }
 
 #[test]
-fn atomic_batch_is_settled_where_it_was_coordinated() {
+fn settle_of_an_atomic_batch_goes_to_its_coordinator_shard() {
     run("", async |server| {
         let slice = session_slice(&atomic_id(ID), SHARD_COUNT).0;
         server.backend.set_ring(split_at(ring_position(&key_on(slice))));
@@ -145,7 +146,7 @@ fn settle_in_a_divided_slice_must_name_a_key() {
 }
 
 #[test]
-fn range_lock_covers_the_ring_after_a_split() {
+fn range_lock_is_sent_to_both_shards_after_a_split() {
     run("", async |server| {
         server.backend.set_ring(one_shard());
         (0..2).for_each(|_| server.backend.respond(&written(0)));
@@ -176,7 +177,7 @@ fn scanner(server: &TestServer) -> Scanner<krita_runtime::sim::SimRuntime> {
 const PAGE: PageSize = PageSize { items_max: 10, bytes_max: usize::MAX };
 
 #[test]
-fn scan_reads_each_shard_once_and_follows_a_split() {
+fn scan_reads_each_shard_once_and_continues_after_a_split() {
     run("", async |server| {
         server.backend.set_ring(one_shard());
         for key in ["b", "a"] {

@@ -60,17 +60,18 @@ pub(super) struct NativeFrontEnd<R: Runtime, B> {
 struct Session {
     sender: FrameSender,
     in_flight: Rc<InFlight>,
-    /// The memory of the current frame, until its request takes it over.
+    /// The memory reservation of the frame that is being handled. It is moved to the frame's request.
     reserved: Cell<Option<Reservation>>,
     sink: Rc<dyn ReplySink>,
-    /// [`Caller::Node`] for a peer, which has authorized the requests that it forwards.
+    /// The authenticated sender. For a peer it is [`Caller::Node`], because the peer has already authorized the
+    /// requests that it forwards.
     caller: Caller,
     address: Option<SocketAddr>,
     /// Set if the other end is a node.
     peer: Option<Peer>,
     /// Set if the other end is a client that knows only slices.
     old_client: Option<Registration>,
-    /// The adaptation for the reply to the current frame, until its responder takes it over.
+    /// How the reply to the current frame must be translated for an old client. It is moved to the frame's responder.
     adaptation: Cell<Option<Adaptation>>,
 }
 
@@ -79,8 +80,8 @@ struct Peer {
     identity: v1::NodeIdentity,
     /// The node's number, once it is known to be a member.
     number: Cell<Option<u32>>,
-    /// True if the node connected before this core was serving, so the hello reply did not list the cores of the
-    /// shards.
+    /// True if the node connected before this core was serving. The hello reply then did not say which core owns each
+    /// shard.
     is_early: bool,
 }
 
@@ -272,7 +273,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             Some(Ok(request)) if is_peer && !(request.forwarded && self.member_number(session).is_some()) => {
                 measured_responder(false).fail(&not_forwarded_by_member(&request));
             }
-            // A peer's connection has no backpressure, so the excess is rejected.
+            // A peer's connection has no backpressure, so requests beyond the connection's limits are rejected.
             Some(Ok(_)) if is_peer && session.in_flight.is_full() => {
                 let failure =
                     Failure::overloaded("the forwarding node has too many requests in progress; retry later");
@@ -405,13 +406,14 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         );
     }
 
-    /// The responder of a frame. It holds the memory of a large request, and audits the response if that is required.
+    /// Creates the responder for a frame. The responder holds the memory reservation of a large request, and audits the
+    /// outcome if required.
     fn responder(&self, session: &Session, frame: &Frame, changes_data: bool) -> Responder {
         let (bytes, is_client) = (frame.body.len(), session.peer.is_none());
         let mut sink = session.sink.clone();
         if !is_client && LongPoll::has_kind(frame.kind) {
-            // The leader limits long polls itself. They do not count as open requests, or they could cause the peer's
-            // other forwarded requests to be rejected.
+            // The leader has its own limit on long polls. Do not count them as open requests, because they could fill
+            // the connection's limit and cause the peer's other forwarded requests to be rejected.
             sink = Rc::new(LongPollSink { inner: sink, in_flight: session.in_flight.clone() });
         } else {
             session.in_flight.begin();
@@ -426,7 +428,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             sink = LargeSink::new(sink, &session.in_flight, held_bytes, session.reserved.take());
         }
         if is_client && self.auditor.records_all(frame.kind) {
-            // The request is described now, so that its values need not stay in memory.
+            // Build the audit event now, so that the request's values need not stay in memory until the response.
             let described = Cell::new(Some(self.auditor.describe(frame.kind, &frame.body)));
             let (auditor, caller) = (self.auditor.clone(), session.audited_caller());
             sink = Rc::new(AuditedSink { inner: sink, auditor, caller, described });
@@ -450,8 +452,8 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
     }
 }
 
-/// Returns the error for a peer's request that was not forwarded by a member. A node that has just joined may not be
-/// known here yet, so the error for a forwarded request is retryable.
+/// Returns the error for a peer's request that is not marked as forwarded, or whose sender is not a known member. The
+/// second error is retryable, because this node may not yet know a member that has just joined.
 fn not_forwarded_by_member(request: &ShardRequest) -> Failure {
     match request.forwarded {
         true => Failure::not_ready("the forwarding node is not known as a cluster member yet; retry"),
@@ -612,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn old_client_is_closed_and_rejected_once_the_minimum_level_rises() {
+    fn old_client_is_disconnected_and_rejected_once_client_level_min_rises() {
         run("", async |server| {
             let hello =
                 |client_level| v1::Hello { client: "shop\n1".into(), client_level, ..client(ADMIN_TOKEN) };
@@ -634,7 +636,7 @@ mod tests {
     }
 
     #[test]
-    fn request_is_not_ready_until_the_core_serves() {
+    fn request_fails_with_not_ready_before_the_core_starts_serving() {
         run("", async |server| {
             server.backend.set_ring(None);
             let mut connection = server.connect(client(ADMIN_TOKEN)).await.unwrap();

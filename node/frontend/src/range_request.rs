@@ -41,7 +41,7 @@ impl RangeRequest {
         }
     }
 
-    /// The time limit that the request names, or else the default.
+    /// The request's own timeout, or the default if it has none.
     pub(super) fn timeout(&self) -> Duration {
         match self {
             Self::Query(query) => query.timeout(),

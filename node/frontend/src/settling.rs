@@ -1,9 +1,9 @@
 //! Settles a write that came over HTTP: a single-key write or an atomic batch. The client names any one of its keys,
 //! and need not know which shard coordinated it.
 //!
-//! Only the coordinator records the outcome of an atomic batch. It is in the slice of the session, unless the request
-//! id has `coordinate_by_key`. The id does not reveal that key, so "not applied" is then certain only after every slice
-//! has confirmed it.
+//! Only the coordinator records the outcome of an atomic batch. By default, the session id determines the coordinator.
+//! If the request id has `coordinate_by_key`, a key determines it, but the id does not say which key. The result "not
+//! applied" is then certain only after every slice has confirmed it.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ use crate::batching::PARTS_AT_ONCE;
 use crate::deadline::Deadline;
 use crate::gateway::Gateway;
 
-/// Distinguishes the sessions of atomic batches from those of other writes.
+/// A constant that is mixed into the session id of an atomic batch, so that it differs from the sessions of other
+/// writes.
 const ATOMIC: u64 = 0x6b72_6974_615f_7478;
 
 /// Returns the request id under which shards record an atomic batch. It differs from the client's id because an
@@ -36,7 +37,7 @@ pub(super) fn session_slice(id: &v1::RequestId, slice_count: u32) -> SliceNumber
 }
 
 /// Returns whether a write was applied; if not, it never will be. The request names a shard or a key of the write.
-/// `atomic` is whether the write was an atomic batch, if the client has specified that.
+/// `atomic` says whether the write was an atomic batch, and is `None` if the client did not say.
 pub(super) async fn settle<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,
@@ -89,7 +90,8 @@ async fn settle_atomic<R: Runtime>(
 ) -> Result<v1::SettleReply, Failure> {
     let settle_on = async |caller: &Caller, slice: SliceNumber| {
         let left = deadline.left(gateway.runtime())?;
-        // An atomic batch is coordinated at the start of its slice, wherever in that slice the key is.
+        // The coordinator of an atomic batch is the owner of the slice's first position, even if another shard owns the
+        // key.
         let position = Some(slice.range(slice_count).first());
         gateway
             .execute_within(caller, &v1::Settle { shard: slice.0, position, ..request.clone() }, Some(left))
@@ -113,7 +115,8 @@ async fn settle_atomic<R: Runtime>(
             match result {
                 Ok(reply) if reply.applied => return Ok(reply),
                 Ok(_) => {}
-                // A shard that failed may yet know the outcome, so its error outranks an unknown outcome.
+                // A shard whose request failed may still know the outcome, so report its error in preference to an
+                // unknown outcome.
                 Err(failure) if outcome.is_ok() || !is_unknown(&failure) => outcome = Err(failure),
                 Err(_) => {}
             }
@@ -166,14 +169,14 @@ mod tests {
     }
 
     #[test]
-    fn an_atomic_batch_has_an_id_of_its_own() {
+    fn atomic_batch_is_recorded_under_a_different_id_than_a_plain_batch() {
         assert_eq!(atomic_id(ID).sequence, 1);
         assert_ne!(atomic_id(ID).session, ID.session);
         assert_ne!(atomic_id(v1::RequestId { session: ATOMIC, ..ID }).session, 0);
     }
 
     #[test]
-    fn only_the_session_shard_is_queried_by_default() {
+    fn settle_queries_only_the_shard_of_the_session_by_default() {
         run("", async |server| {
             server.backend.respond(&v1::SettleReply::default());
             let request_id = Some(v1::RequestId { coordinate_by_key: false, ..ID });
@@ -184,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn search_ends_at_the_shard_of_the_key() {
+    fn settle_stops_searching_if_the_shard_of_the_key_applied_the_batch() {
         run("", async |server| {
             assert_eq!(settle_with(&server, &[Ok(false), Ok(true)]).await, Ok(true));
             let second = server.backend.messages::<v1::Settle>().remove(1);
@@ -193,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_is_found_on_any_shard() {
+    fn settle_finds_an_applied_batch_on_any_shard() {
         run("", async |server| {
             let responses = [Err(ErrorCode::UnknownOutcome), Ok(false), Err(ErrorCode::Overloaded), Ok(true)];
             assert_eq!(settle_with(&server, &responses).await, Ok(true));
@@ -201,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn not_applied_result_requires_every_shard_and_is_audited_once() {
+    fn settle_queries_every_shard_before_reporting_not_applied_and_is_audited_once() {
         run("", async |server| {
             assert_eq!(settle_with(&server, &[Ok(false); 4]).await, Ok(false));
             assert_eq!(server.records.take(), ["admin native settle OK"]);

@@ -1,8 +1,9 @@
-//! Presents the cluster to admin clients of level 1, for which a shard is a slice. Any core's front ends use it.
+//! Translates admin requests and replies for clients of level 1, which assume that shards and slices are the same. The
+//! front ends of every core use it.
 //!
-//! Such a client joins the rows of `ClusterStatus`, which are slices, with the shard numbers in other messages. So each
-//! slice appears as a shard that has the replicas of its owner. A command for a data shard is refused unless the ring
-//! is plain, because the number that the operator saw may be that of another shard.
+//! Such a client matches the rows of `ClusterStatus`, which are slices, with the shard numbers in other messages. So
+//! each slice appears as a shard that has the replicas of its owner. A command for a data shard is refused unless shard
+//! n owns exactly slice n for every n, because the number that the operator saw may otherwise belong to another shard.
 //!
 //! No slice is divided while these clients are connected; see [`MetaView::old_clients`].
 
@@ -26,7 +27,7 @@ use prost::Message;
 pub(super) enum Adaptation {
     NodeStatus,
     ClusterRead,
-    /// The request named this slice, and went to its owner.
+    /// The `Verify` request named this slice and was sent to the slice's owner, so the reply must name the slice again.
     Verify {
         slice: SliceNumber,
     },
@@ -46,7 +47,8 @@ pub(super) fn applies_to(kind: FrameKind) -> bool {
     matches!(kind, NodeStatus | ClusterRead | Verify | VerifyIndex | ShardOrder | ClusterChange | NodeOrder)
 }
 
-/// Rewrites a request, and returns what its reply needs. A malformed request is left to its decoder.
+/// Rewrites a request from slice numbers to shard numbers, and returns how its reply must be adapted. A malformed
+/// request is left unchanged, for its decoder to reject.
 ///
 /// # Errors
 /// The request would act on a data shard, or names a slice that does not exist.
@@ -73,8 +75,8 @@ pub(super) fn adapt_request(
 
 /// Replaces the row of each replica by one row for each slice that its shard owns.
 ///
-/// A shard without a hash range has no row, but a range that is being handed over depends on it. So every data shard's
-/// leader reports that it needs the voters of those shards, and `may-stop` errs on the safe side.
+/// A shard without a hash range gets no row, although a transfer in progress may depend on it. So the voters of such
+/// shards are added to the `needed_nodes` of every data shard's leader, which makes `may-stop` err on the safe side.
 pub(super) fn adapt_node_status(map: &ShardMap, status: &mut v1::NodeStatusReply) {
     let empty = map.shards().filter(|(number, shard)| *number != META_SHARD && shard.arc_start.is_none());
     let needed: Vec<u32> = empty.flat_map(|(_, shard)| shard.voters()).map(|voter| voter.node().0).collect();
@@ -144,8 +146,8 @@ fn changed_shard(change: Change) -> Option<u32> {
     }
 }
 
-/// Expands each replica's row into one row per slice. `needed` is added to the needed nodes of every data shard's
-/// leader.
+/// Expands each replica's row into one row per slice. The nodes in `needed` are added to `needed_nodes` in the row of
+/// every data shard's leader.
 fn rows_by_slice(ring: &ShardRing, needed: &[u32], replicas: Vec<v1::ShardStatus>) -> Vec<v1::ShardStatus> {
     let mut rows = Vec::new();
     for mut replica in replicas {
@@ -168,7 +170,8 @@ fn rows_by_slice(ring: &ShardRing, needed: &[u32], replicas: Vec<v1::ShardStatus
     rows
 }
 
-/// Indexes the shards by slice. The ring is that of the metadata itself, which may be newer than this node's.
+/// Rewrites the metadata's list of shards to have one entry per slice. It uses the ring in that metadata, which may be
+/// newer than this node's ring.
 fn adapt_metadata(state: &mut v1::MetaSnapshot) {
     let data_shards = (0..).zip(&state.shards).skip(1);
     let owners = data_shards.filter(|(_, shard)| !shard.owns_nothing && !shard.replica_ids.is_empty());
@@ -186,7 +189,8 @@ fn adapt_metadata(state: &mut v1::MetaSnapshot) {
     state.shards.extend(slices);
 }
 
-/// Changes an encoded reply. One that cannot be decoded is passed on, for the client to reject.
+/// Decodes a reply, applies `change`, and encodes it again. A reply that cannot be decoded is passed on unchanged, for
+/// the client to reject.
 fn rewrite<M: Message + Default>(body: Bytes, change: impl FnOnce(&mut M)) -> Bytes {
     let Ok(mut message) = M::decode(body.clone()) else { return body };
     change(&mut message);
@@ -217,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn command_for_a_data_shard_is_refused_unless_the_ring_is_plain() {
+    fn old_clients_command_for_a_data_shard_is_refused_if_shards_differ_from_slices() {
         let change = |change| v1::ClusterChange { change: Some(change), timeout_ms: 0 };
         for (ring, shard, expected) in
             [(ring(), 2, true), (ring(), 0, false), (ShardRing::plain(4), 2, false)]
@@ -247,14 +251,14 @@ mod tests {
     }
 
     #[test]
-    fn each_slice_has_the_row_of_its_owner() {
+    fn status_row_of_each_slice_is_copied_from_the_shard_that_owns_it() {
         let rows = rows_by_slice(&ring(), &[], [0, 2, 3, 7].map(|shard| leader(shard, &[])).to_vec());
         let rows: Vec<_> = rows.iter().map(|row| (row.shard, row.term)).collect();
         assert_eq!(rows, [(0, 0), (1, 7), (2, 7), (3, 7), (4, 2)]);
     }
 
     #[test]
-    fn leaders_need_the_voters_of_shards_without_a_range() {
+    fn needed_nodes_of_leaders_include_the_voters_of_shards_without_a_range() {
         let mut state = resharding_state(formed(3, 2, 3));
         split_at(&mut state, 1, 1 << 62, 3).unwrap();
         let shards = vec![leader(0, &[]), leader(1, &[1]), leader(3, &[3])];

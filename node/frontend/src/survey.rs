@@ -1,5 +1,5 @@
-//! Sends one request to every shard's leader, for the listings that any core serves. A shard that does not respond in
-//! time is reported as such, and does not fail the listing.
+//! Sends one request to every shard's leader, to list the locks or indexes of the cluster. A shard that does not
+//! respond in time is reported as unreachable, and does not fail the listing.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -26,7 +26,7 @@ const SHARDS_AT_ONCE: usize = 128;
 /// How long one shard may take, so that unavailable shards do not use up the time of the others.
 const SHARD_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// The listings of one core, which all of its front ends share.
+/// The lock and index listers of one core, which all of its front ends share.
 pub(super) struct Listers<R: Runtime> {
     pub(super) locks: LockLister<R>,
     pub(super) indexes: IndexLister<R>,
@@ -44,7 +44,7 @@ pub(super) struct Surveyor<R: Runtime> {
     executor: Rc<Executor<R>>,
     backend: Box<dyn Backend>,
     meta: Rc<MetaView>,
-    /// Each survey in progress holds a clone.
+    /// Each survey in progress holds a clone, so the reference count gives their number.
     in_progress: Rc<()>,
     in_progress_max: usize,
 }
@@ -94,14 +94,16 @@ impl<R: Runtime> Survey<'_, R> {
         &self.ring
     }
 
-    /// The data shards, including those that own nothing: a merged shard may still coordinate transactions.
+    /// Returns all data shards, including those without a hash range, because a merged shard may still coordinate
+    /// transactions.
     pub(super) fn all_shards(&self) -> BTreeSet<ShardNumber> {
         let state = self.surveyor.meta.state();
         let in_map = state.iter().flat_map(|state| state.map().data_shard_numbers());
         self.ring.shards().map(|(shard, _)| shard).chain(in_map).collect()
     }
 
-    /// Sends one request, which `request` builds from its timeout in milliseconds. It may take up to `limit`.
+    /// Sends one request, with a timeout of at most `limit`. `request` builds the message, given the timeout in
+    /// milliseconds.
     pub(super) async fn send<M: RequestMessage>(
         &self,
         limit: Duration,
@@ -115,8 +117,8 @@ impl<R: Runtime> Survey<'_, R> {
         decode_reply(timeout(runtime, left, response).await.map_err(|_| Failure::deadline())??)
     }
 
-    /// Yields each of the shards with its reply, in any order; `None` if it failed.
-    /// `request` gets the shard and the timeout.
+    /// Sends a request to each of these shards, and yields each shard with its reply, in any order. The reply is `None`
+    /// if the request failed. `request` builds the message, given the shard and the timeout.
     pub(super) fn send_to_shards<M: RequestMessage>(
         &self,
         shards: BTreeSet<ShardNumber>,

@@ -47,10 +47,10 @@ use crate::survey::Listers;
 
 pub(super) const ADMIN_TOKEN: &str = "admin";
 
-/// May read the keys that begin with `shop/`.
+/// A token that may read the keys that begin with `shop/`.
 pub(super) const READER_TOKEN: &str = "reader";
 
-/// May see the cluster's status, but no keys.
+/// A token that may see the cluster's status, but no keys.
 pub(super) const MONITOR_TOKEN: &str = "monitor";
 
 /// The only node that the fake backend accepts as a member.
@@ -62,7 +62,7 @@ pub(super) const LOG_TIME_MS: u64 = 1_000_000;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The handles of front ends that audit every write.
+/// The front ends under test and their shared handles. Auditing of writes is enabled.
 pub(super) struct TestServer {
     pub(super) backend: Rc<FakeBackend>,
     pub(super) records: Records,
@@ -169,7 +169,7 @@ impl TestServer {
         Gateway::new(&handles, Rc::new(Admission::new(&handles)), listers, self.backend.clone())
     }
 
-    /// Makes this node 1 of a cluster with two data shards. The other nodes do not run.
+    /// Forms a cluster with two data shards, in which this node is node 1. The other nodes do not run.
     pub(super) fn form_cluster(&self, nodes: u8) {
         self.backend.cluster.replace(Some(self.context.cluster(nodes)));
     }
@@ -235,12 +235,12 @@ pub(super) struct FakeBackend {
 }
 
 impl FakeBackend {
-    /// Queues the response to a later request.
+    /// Appends a scripted response to the queue of responses.
     pub(super) fn respond<M: FrameMessage>(&self, message: &M) {
         self.responses.borrow_mut().push_back((M::KIND, encode(message)));
     }
 
-    /// Queues the response to the next request.
+    /// Puts a scripted response at the front of the queue, so that the next request gets it.
     pub(super) fn respond_first<M: FrameMessage>(&self, message: &M) {
         self.responses.borrow_mut().push_front((M::KIND, encode(message)));
     }
@@ -274,7 +274,8 @@ impl FakeBackend {
         of_kind.map(|(_, body)| M::decode(body.clone()).unwrap()).collect()
     }
 
-    /// The queries so far. In these queries and in scripted replies, a cursor is simply the last key before it.
+    /// Returns the queries received so far. In them and in scripted replies, a cursor is just the last key of the
+    /// previous page.
     pub(super) fn queries(&self) -> Vec<v1::Query> {
         self.queries.borrow().clone()
     }

@@ -1,9 +1,9 @@
-//! Limits the memory that the unsent replies of one core's gRPC and REST watches take, so that clients that stop
-//! reading delay neither other requests nor other watches.
+//! Limits the memory used by the unsent replies of one core's gRPC and REST watches. A client that stops reading thus
+//! delays neither other requests nor other watches.
 //!
 //! Replies with several changes may fill a quarter of the core's budget. Beyond that, watches read so few changes at a
-//! time that they need no reservation. A single large change may use up to half of the budget. Only if that is full
-//! too, the watches that hold memory and are not being read are ended.
+//! time that they need no reservation. Replies with a single large change may use up to half of the budget. Only when
+//! that half is full too does the node end the watches that hold memory and whose clients are not reading.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -50,19 +50,20 @@ impl WatchMemory {
         Some(reservation?.attach(chunk))
     }
 
-    /// Whether a full reply would fit.
+    /// Whether there is enough memory for a watch reply of the maximum size.
     pub(super) fn has_capacity(&self) -> bool {
         self.budget.used_bytes(Lane::SmallResponses) + PAGE_BYTES_MAX
             <= self.budget.statistics().limit_bytes / 4
     }
 
-    /// Whether a watch cannot continue until memory is freed.
+    /// Whether some watch is currently waiting for memory.
     pub(super) fn is_short(&self, now: Instant) -> bool {
         self.short_at.get().is_some_and(|at| now.since(at) <= SHORTAGE_DURATION)
     }
 }
 
-/// How many changes probably fit into a small chunk, if `changes` took `bytes`. At least 1.
+/// Estimates how many changes fit into a small chunk, given that `changes` changes took `bytes` bytes. Returns at least
+/// 1.
 pub(super) fn changes_per_small_chunk(changes: usize, bytes: usize) -> u32 {
     u32::try_from(changes * (SMALL_CHUNK_BYTES * 3 / 4) / bytes.max(1)).unwrap_or(u32::MAX).max(1)
 }
@@ -90,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn reduced_change_count_fits_a_small_chunk() {
+    fn changes_per_reply_are_reduced_to_fit_a_small_chunk() {
         assert_eq!(changes_per_small_chunk(1_000, 512 << 10), 11);
         assert_eq!(changes_per_small_chunk(2, SMALL_CHUNK_BYTES + 1), 1);
         assert_eq!(changes_per_small_chunk(8, 512 << 10), 1);

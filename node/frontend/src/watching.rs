@@ -38,9 +38,9 @@ pub(super) type Render = fn(Bytes, Stage) -> Bytes;
 /// Where a reply is in its stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Stage {
-    /// More of the initial state follows.
+    /// The reply is part of the initial state, and more of that state follows.
     Initial,
-    /// The reply ends the initial state, or is the first reply of a stream without one.
+    /// The reply completes the initial state. In a stream without an initial state, it is the first reply.
     Ready,
     Following,
 }
@@ -65,14 +65,14 @@ struct Poller<R: Runtime> {
     /// The stage of the previous reply.
     stage: Stage,
     render: Render,
-    /// Replaces a larger `changes_max` of the request while memory is scarce.
+    /// A lower limit on the changes per reply, which overrides the request's `changes_max` while memory is scarce.
     reduced_changes_max: Option<u32>,
 }
 
 /// The fields of a `WatchReply` that can be read without decoding its changes.
 #[derive(prost::Message)]
 struct Progress {
-    /// The changes are only counted.
+    /// The changes are decoded as empty messages, because only their number is needed.
     #[prost(message, repeated, tag = "1")]
     changes: Vec<()>,
     #[prost(string, tag = "2")]
@@ -82,8 +82,8 @@ struct Progress {
 }
 
 impl<R: Runtime> WatchStream<R> {
-    /// Executes the first poll without waiting for changes, so that its error can be the status of the response. The
-    /// request's `wait_ms` is the interval of progress reports.
+    /// Executes the first poll without waiting for changes, so that an error can be returned as the HTTP or gRPC
+    /// status. The request's `wait_ms` is the interval of progress reports.
     pub(super) async fn open(
         gateway: Rc<Gateway<R>>,
         caller: Caller,
@@ -160,7 +160,8 @@ impl<R: Runtime> Poller<R> {
         }
     }
 
-    /// Renders a reply, and advances past it. `None`: there is no memory for it, so it must be read again.
+    /// Renders a reply as a chunk, and advances the cursor past it. `None`: there is no memory for the chunk, so the
+    /// changes must be read again.
     fn accept(&mut self, reply: Bytes) -> Option<Bytes> {
         let progress = Progress::decode(&reply[..]).expect("this core has encoded the reply");
         let stage = match self.stage {
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn watch_continues_in_small_replies_while_others_hold_the_memory() {
+    fn watch_sends_small_replies_while_other_watches_hold_the_memory() {
         run("", async |server| {
             let gateway = Rc::new(server.gateway());
             let held =

@@ -4,7 +4,7 @@ use prost::Message;
 
 use crate::v1;
 
-/// Kinds from this number on are for nodes only.
+/// Only nodes may send frames whose kind number is at least this.
 const FIRST_KIND_BETWEEN_NODES: u8 = 64;
 
 macro_rules! kinds {
@@ -71,7 +71,8 @@ kinds! {
     Hello = 1, Request;
     /// Accepts the hello.
     HelloReply = 2, Reply;
-    /// The reply to any failed request. With correlation id 0, it closes the connection.
+    /// The reply to any failed request. If its correlation id is 0, it applies to the whole connection, which is then
+    /// closed.
     Error = 3, Reply;
     /// Writes one key.
     Put = 10, Request;
@@ -83,19 +84,19 @@ kinds! {
     Get = 14, Request;
     /// The reply to `Get` and `Wait`.
     GetReply = 15, Reply;
-    /// Many operations on one shard.
+    /// Runs several operations on keys of one slice.
     Batch = 16, Request;
     /// The reply to `Batch`.
     BatchReply = 17, Reply;
-    /// One page of a shard's keys.
+    /// Reads one page of a shard's keys.
     Scan = 18, Request;
     /// The reply to `Scan`.
     ScanReply = 19, Reply;
-    /// Members and the shard map.
+    /// Requests the members and the shard map.
     ClusterStatus = 20, Request;
     /// The reply to `ClusterStatus`.
     ClusterStatusReply = 21, Reply;
-    /// One node's own state.
+    /// Requests the status of the receiving node.
     NodeStatus = 22, Request;
     /// The reply to `NodeStatus`.
     NodeStatusReply = 23, Reply;
@@ -139,7 +140,7 @@ kinds! {
     ListLocks = 42, Request;
     /// The reply to `ListLocks`.
     ListLocksReply = 43, Reply;
-    /// Acquires a lease, waiting for its turn.
+    /// Acquires a lease, and waits in a queue while it is held.
     Acquire = 44, Request;
     /// The reply to `Acquire`.
     AcquireReply = 45, Reply;
@@ -153,7 +154,7 @@ kinds! {
     Query = 50, Request;
     /// The reply to `Query`.
     QueryReply = 51, Reply;
-    /// Deletes the next keys of a range.
+    /// Deletes one page of keys from a range.
     DeleteRange = 52, Request;
     /// The reply to `DeleteRange`.
     DeleteRangeReply = 53, Reply;
@@ -169,11 +170,11 @@ kinds! {
     RaftBurst = 64, OneWay;
     /// Node discovery and failure detection.
     Gossip = 65, OneWay;
-    /// Starts a snapshot of one shard.
+    /// Starts to send a Raft snapshot of one shard.
     SnapshotBegin = 66, Request;
     /// The reply to `SnapshotBegin` and `SnapshotChunk`.
     SnapshotReply = 67, Reply;
-    /// A part of a snapshot.
+    /// Sends one chunk of a Raft snapshot.
     SnapshotChunk = 68, Request;
     /// Requests a node's identity during cluster formation.
     Identify = 70, Request;

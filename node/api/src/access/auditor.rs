@@ -34,7 +34,7 @@ pub struct Auditor {
     wall_clock: Box<dyn Fn() -> WallTime>,
 }
 
-/// What is recorded.
+/// Which requests the audit log records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Level {
     Off,
@@ -78,7 +78,7 @@ impl Auditor {
             }
     }
 
-    /// Whether access was denied, as opposed to a request that failed.
+    /// True if the failure is a denial of access, and false for any other error.
     pub fn is_denial(failure: &Failure) -> bool {
         matches!(
             failure.code,

@@ -50,11 +50,12 @@ pub struct Authorizer {
     /// The configured admin token. `None`: everything is allowed, as with `insecure: true`.
     admin: Cell<Option<TokenDigest>>,
     tokens: RefCell<Access>,
-    /// The tokens before the last change. They identify a client that has just revoked its own token.
+    /// The tokens as they were before the last change. The audit log needs them to name a client that has just revoked
+    /// its own token.
     previous_tokens: RefCell<Access>,
-    /// The newest metadata. It has the roles and tokens that `tokens` was built from.
+    /// The newest metadata, which contains the roles and tokens that `tokens` was built from.
     state: RefCell<Option<Arc<MetaState>>>,
-    /// The names of the tokens whose last use is due to be recorded in the metadata.
+    /// The names of recently used tokens whose time of last use must be updated in the metadata.
     used: RefCell<BTreeSet<Rc<str>>>,
 }
 
@@ -118,11 +119,12 @@ impl Authorizer {
     /// Authorizes a request to a shard. A read of the metadata is restricted to what the caller may see.
     ///
     /// # Errors
-    /// `PermissionDenied`, or `Unauthenticated` if the caller's token is no longer valid. The other checks fail alike.
+    /// `PermissionDenied`, or `Unauthenticated` if the caller's token is no longer valid. The other `authorize_*`
+    /// methods return the same errors.
     #[inline]
     pub fn authorize(&self, caller: &Caller, request: &mut ShardRequest) -> Result<(), Failure> {
         match caller {
-            // The common cases need no call and no clock.
+            // Handle the common callers inline, without a function call or a clock read.
             Caller::Node => Ok(()),
             Caller::Admin(digest) if self.is_admin(digest) => Ok(()),
             Caller::Admin(_) | Caller::Token(_) | Caller::Anonymous | Caller::Remote(_) => {
@@ -217,7 +219,7 @@ impl Authorizer {
         }
     }
 
-    /// Takes the names of the tokens whose last use is due to be recorded in the metadata.
+    /// Removes and returns the names of the tokens whose time of last use must be updated in the metadata.
     pub fn take_used(&self) -> BTreeSet<Rc<str>> {
         self.used.take()
     }
@@ -226,7 +228,7 @@ impl Authorizer {
         self.admin.get().is_none_or(|admin| admin == *digest)
     }
 
-    /// Runs `check` on the caller's permissions, unless the caller may do everything.
+    /// Runs `check` on the caller's permissions. Skips it for a caller that has unrestricted access.
     fn check(
         &self,
         caller: &Caller,
@@ -271,7 +273,7 @@ impl Authorizer {
                     check_operation(permissions, index, operation.access())
                 })
             }
-            // A release reads nothing.
+            // Releasing a scan's view reads no keys, so it requires no permission.
             ShardOperation::Scan(scan) if scan.release => Ok(()),
             ShardOperation::Scan(scan) => on_range(OperationKind::Scan, &scan.start, &scan.end),
             ShardOperation::Snapshot(range) => {
@@ -319,7 +321,8 @@ impl Authorizer {
         }
     }
 
-    /// Authorizes an index request. An unknown index name is denied in the same way as another tenant's index.
+    /// Authorizes an index request. An unknown index name gets the same denial as an index that the caller may not
+    /// access.
     fn check_index_request(&self, permissions: &Permissions, request: &IndexRequest) -> Result<(), Failure> {
         let IndexRequest::Verify { name, .. } = request else {
             return check_everywhere(permissions, Rights::ADMINISTER);
@@ -361,7 +364,7 @@ impl Authorizer {
                     false => Err(denied("advance the versions of all keys", permissions, Rights::WRITE)),
                 }
             }
-            // The strictest rule is the default, also for changes that are added later.
+            // All other changes, including any that are added later, require admin permission on all keys.
             _ => check_everywhere(permissions, Rights::ADMINISTER),
         }
     }
@@ -531,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn denied_batch_names_the_operation() {
+    fn batch_denial_identifies_the_denied_operation() {
         let get = |key: &'static str| v1::Operation {
             operation: Some(Operation::Get(v1::OperationGet { key: key.into(), shared: false })),
         };
@@ -608,7 +611,7 @@ mod tests {
     }
 
     #[test]
-    fn prefix_admin_reads_only_its_part_of_the_metadata() {
+    fn prefix_admin_sees_only_the_roles_and_tokens_of_its_prefix() {
         let authorizer = authorizer();
         let mut request = shard_request(&v1::ClusterRead::default());
         authorizer.authorize(&authorizer.authenticate("owner").unwrap(), &mut request).unwrap();
@@ -643,7 +646,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_token_is_retryable_until_the_tokens_are_loaded() {
+    fn unknown_token_gets_a_retryable_error_until_the_tokens_are_loaded() {
         let authorizer = Authorizer::new(Some(TokenDigest::of("good")), || 0);
         assert_eq!(code(authorizer.authenticate("")), Err(ErrorCode::Unauthenticated));
         assert_eq!(code(authorizer.authenticate("goo")), Err(ErrorCode::NotReady));

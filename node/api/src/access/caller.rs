@@ -18,7 +18,8 @@ pub enum Caller {
     Token(TokenDigest),
     /// A client without a token. It may only use the public HTTP routes.
     Anonymous,
-    /// Another kind of caller, together with its origin. Only remote callers appear in the audit log.
+    /// Wraps one of the other variants with the connection that the request arrived on. Only remote callers appear in
+    /// the audit log.
     Remote(Rc<RemoteCaller>),
 }
 
@@ -33,7 +34,7 @@ pub struct RemoteCaller {
 /// The idempotency key of a REST or gRPC request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Idempotency {
-    /// The key that the client sent, before it is claimed.
+    /// The key that the client sent, which has not been claimed yet.
     Key(ReceiptId, TokenTag),
     /// The key has been bound to the request, whose writes carry this receipt.
     Claimed(Receipt),
@@ -46,7 +47,7 @@ pub struct Origin {
     pub address: Option<SocketAddr>,
     /// The front end, as the audit log names it.
     pub front_end: &'static str,
-    /// The connection exceeds `connections_per_address_max`.
+    /// True if the client's address already had `connections_per_address_max` connections when this one was opened.
     pub is_surplus: bool,
 }
 

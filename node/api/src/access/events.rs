@@ -51,7 +51,7 @@ fn decode(kind: OperationKind, body: &Bytes, state: Option<&MetaState>) -> Resul
     })
 }
 
-/// The event of a batch.
+/// Returns the audit event of a batch.
 pub fn of_batch(operations: &[v1::Operation]) -> AuditEvent {
     describe_batch(operations).event
 }
@@ -165,7 +165,7 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
             changing("index create", format!("{}, field {:?}", with_prefix(&index), index.field))
         }
         Some(Change::DropIndex(index)) => changing("index drop", with_prefix(&index)),
-        // Only nodes send these.
+        // Only nodes send these changes, never clients.
         Some(Change::Describe(_) | Change::Join(_) | Change::TokenUsed(_)) | None => {
             reading(changing("change between nodes", ""))
         }
@@ -208,7 +208,8 @@ fn of_node_command(order: Option<Order>) -> Described {
     }
 }
 
-/// A manual compaction, or a poll of it. `node` is the target, if the request names one.
+/// Describes a request that starts a manual compaction or polls its progress. `node` is the node to compact, if the
+/// request names one.
 pub fn of_compaction(request: &v1::NodeCompact, node: Option<&str>) -> Described {
     let shard = request.shard.map(|shard| format!("shard {shard}"));
     let details: Vec<&str> = node.into_iter().chain(shard.as_deref()).collect();
@@ -239,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn resharding_events_name_their_shards() {
+    fn split_and_merge_audit_events_include_the_shard_numbers() {
         let split = described(Change::Split(v1::ClusterSplit { shard: 3, position: Some(1 << 63) }));
         assert_eq!(split, ("shard split".to_owned(), "3 at 8000000000000000".to_owned(), true));
         let merge = described(Change::Merge(v1::ClusterMerge { shard: 3, neighbour: 4 }));
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_beyond_the_size_limit_are_only_counted() {
+    fn audit_event_counts_but_omits_keys_beyond_its_size_limit() {
         let key = Bytes::from(vec![b'k'; 4096]);
         let delete = Kind::Delete(v1::OperationDelete { key, ..Default::default() });
         let event = of_batch(&vec![v1::Operation { operation: Some(delete) }; 300]);
@@ -277,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn admin_commands_are_named_as_in_kritactl() {
+    fn audit_events_use_the_kritactl_names_of_admin_commands() {
         let text = |text: &str| text.to_owned();
         assert_eq!(
             described(Change::Setting(v1::ClusterSetting { setting: 9, value: 0 })),

@@ -43,7 +43,7 @@ pub fn shard_request<M: FrameMessage>(message: &M) -> ShardRequest {
         .unwrap()
 }
 
-/// An audit log, and the records that are written to it.
+/// Returns an in-memory audit log, and a handle for reading its records.
 pub fn audit_log() -> (AuditLog, Records) {
     let (sender, receiver) = mpsc::channel();
     (AuditLog::new(Sink(sender)), Records(receiver))
@@ -52,7 +52,7 @@ pub fn audit_log() -> (AuditLog, Records) {
 pub struct Records(mpsc::Receiver<AuditRecord>);
 
 impl Records {
-    /// The records since the last call, each as "who front-end event outcome".
+    /// Returns the records written since the last call, each formatted as "caller front-end event outcome".
     pub fn take(&self) -> Vec<String> {
         let line = |record: AuditRecord| {
             format!("{} {} {} {}", record.who, record.door, record.event.what, record.outcome)

@@ -1,4 +1,4 @@
-//! Whether one core is running or has ended, and the fatal error that ended it. Each core has its own.
+//! Tracks whether a core is running or has ended, and the fatal error that ended it. Each core has its own `Lifecycle`.
 
 use std::cell::{Cell, OnceCell};
 
@@ -8,9 +8,9 @@ use krita_runtime::Notify;
 
 /// Ends a core, and tells its tasks that it has ended.
 pub struct Lifecycle {
-    /// Shared by all cores of the node.
+    /// The shutdown signal, shared by all cores of the node.
     stop: StopSignal,
-    /// The first fatal error. A core can fail before it ends; see [`Self::fail_gracefully`].
+    /// The first fatal error. It may be set while the core is still running; see [`Self::fail_gracefully`].
     failure: OnceCell<NodeFailure>,
     has_ended: Cell<bool>,
     end: Notify,
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_graceful_failure_stops_all_cores_before_it_ends_this_one() {
+    fn graceful_failure_signals_all_cores_to_stop_before_the_failed_core_ends() {
         let stop = StopSignal::default();
         let (failed, other) = (Lifecycle::new(stop.clone()), Lifecycle::new(stop));
         failed.fail_gracefully("the log failed".to_owned());

@@ -1,4 +1,5 @@
-//! The facts that stay fixed while a node runs: its identity, its input and its start time. Each core has a copy.
+//! The facts that stay fixed while a node runs: its identity, its startup parameters and its start time. Each core has
+//! a copy.
 
 use std::sync::Arc;
 
@@ -25,7 +26,7 @@ impl LocalNode {
         Self { input, identity, core: runtime.core(), started_at, started_wall }
     }
 
-    /// What the node was started with.
+    /// The parameters that the node was started with.
     pub fn input(&self) -> &Arc<NodeInput> {
         &self.input
     }

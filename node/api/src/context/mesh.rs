@@ -1,4 +1,5 @@
-//! One core's endpoint for messages to the other cores of its node, and its requests that await their replies.
+//! Sends and receives one core's messages to and from the other cores of its node, and tracks the requests that await a
+//! reply.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,8 +13,8 @@ use crate::context::Lifecycle;
 use crate::context::messages::CoreMessage;
 use crate::responder::Responder;
 
-/// The maximum number of requests of one core that wait for other cores.
-/// Up to 32,768 of them are waits and acquires.
+/// The maximum number of requests for which one core awaits a reply from other cores. Up to 32,768 of them are `Wait`
+/// and `Acquire` long polls.
 const TICKETS_MAX: usize = 48 * 1024;
 
 /// The interval between attempts to send a message to a full queue.
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_beyond_the_ticket_limit_is_rejected() {
+    fn request_to_another_core_is_rejected_if_too_many_await_replies() {
         testing::run(async |context| {
             let responses = Rc::new(testing::Responses::default());
             let issue = || context.mesh.issue_ticket(responses.responder());

@@ -22,11 +22,12 @@ use crate::topology::view::View;
 pub enum CoreMessage<H> {
     /// The node's identity: the first message from core 0.
     Identity(Identity),
-    /// A socket for this core, with the bytes that were read to find its core.
+    /// A connection that is handed over to this core, with the bytes that were already read to determine the target
+    /// core.
     Connection {
         /// The detached stream.
         handoff: H,
-        /// Bytes already read from it.
+        /// The bytes that were already read from the stream.
         prefix: Bytes,
     },
     /// A request on a shard of this core; answered by [`CoreMessage::Reply`] with the same ticket.
@@ -58,23 +59,24 @@ pub enum CoreMessage<H> {
     },
     /// A peer has changed its election timeout.
     Promise {
-        /// The node.
+        /// The number of the peer.
         node_number: u32,
-        /// Its timeout.
+        /// The peer's new election timeout.
         election_timeout: Duration,
     },
     /// A peer's report of the durable positions of this core's logs.
     Remembered {
-        /// The peer.
+        /// The number of the peer.
         from: u32,
-        /// The positions.
+        /// The log positions that the peer has stored.
         remembered: Box<v1::RememberedLogs>,
     },
-    /// The samples that another core has reported in a scrape.
+    /// The metric samples that another core has returned in a Prometheus scrape.
     Scraped(LastSamples),
     /// The current gossip view.
     GossipView(Arc<View>),
-    /// The cluster is formed and this node's shards have their logs: open them and serve.
+    /// Tells the core to open its logs and start serving. It is sent once the cluster is formed and each local shard is
+    /// assigned to a log.
     Serve(Arc<Serve>),
     /// The state of the meta group that core 0 has applied.
     Meta(Arc<MetaState>),
@@ -84,7 +86,7 @@ pub enum CoreMessage<H> {
     Finish,
     /// The progress of the bootstrap, for this core's status responses.
     FormingStatus {
-        /// One line.
+        /// A one-line description of the progress.
         state: String,
         /// Which peers this node cannot reach, and why.
         problems: Vec<String>,
@@ -102,46 +104,46 @@ pub struct RequestFromCore {
 /// A request that concerns no shard's data.
 #[derive(Clone, Debug)]
 pub enum NodeRequest {
-    /// Bootstrap: requests this node's identity. For core 0.
+    /// Requests this node's identity during bootstrap. Core 0 handles it.
     Identify,
-    /// Bootstrap: proposes a cluster record. For core 0.
+    /// Proposes a cluster record during bootstrap. Core 0 handles it.
     Form {
         /// The sender, as identified by its hello.
         from: Box<v1::NodeIdentity>,
         /// The request.
         form: Box<v1::Form>,
     },
-    /// A node wants to be a member. For core 0.
+    /// Another node requests to join the cluster. Core 0 handles it.
     Join {
         /// The sender, as identified by its hello.
         from: Box<v1::NodeIdentity>,
         /// The request.
         join: Box<v1::Join>,
     },
-    /// Requests the node's status, combined over all cores. For core 0.
+    /// Requests the node's status, combined over all cores. Core 0 handles it.
     NodeStatus {
-        /// What to include.
+        /// Selects the details that the status includes.
         request: v1::NodeStatus,
-        /// The caller may see keys.
+        /// True if the caller may see the keys of other clients' requests.
         sees_keys: bool,
     },
-    /// One core's part of the node's state.
+    /// Requests one core's part of the node's status.
     CoreStatus {
-        /// Whether to include each shard.
+        /// Whether to include the status of each shard.
         shards: bool,
     },
-    /// One core's metrics.
+    /// Requests one core's metrics.
     CoreMetrics {
-        /// Whether to include each shard.
+        /// Whether to include the metrics of each shard.
         shards: bool,
     },
     /// Ends the current interval of one core's recent metrics, and returns it.
     EndMetricsInterval,
-    /// One core's part of the readiness check.
+    /// Requests one core's part of the readiness check.
     CoreReadiness,
-    /// An admin command for this node. For core 0.
+    /// An admin command for this node. Core 0 handles it.
     Order(Box<v1::NodeOrder>),
-    /// Starts a scrub on every core. For core 0.
+    /// Starts a scrub on every core. Core 0 handles it.
     Scrub,
     /// Starts a scrub on one core.
     CoreScrub,
@@ -159,6 +161,7 @@ pub enum NodeRequest {
 #[derive(Debug)]
 pub struct Serve {
     pub cluster: Cluster,
-    /// The longest election timeout that this node used before it restarted. Leases may still rely on it.
+    /// The longest election timeout that this node used before it restarted. Leader leases on other nodes may still
+    /// rely on that timeout.
     pub promised: Duration,
 }

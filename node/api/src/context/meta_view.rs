@@ -11,13 +11,13 @@ use krita_node_meta::{FEATURE_MIN, MetaState, Setting, ShardNumber};
 use crate::context::old_clients::OldClients;
 use crate::topology::view::View;
 
-/// The newest metadata that this core has received. It may be known before the core serves.
+/// The newest metadata that this core has received. It may arrive before the core starts to serve.
 #[derive(Default)]
 pub struct MetaView {
     state: RefCell<Option<Arc<MetaState>>>,
     gossip: RefCell<Arc<View>>,
-    /// The planner's measurements. This field and `splits_waiting` are set only on core 0 of the node that leads shard
-    /// 0.
+    /// The measurements that the planner uses. This field and `splits_waiting` are set only on core 0 of the meta
+    /// group's leader.
     observed: RefCell<Rc<Observed>>,
     splits_waiting: RefCell<Vec<ShardNumber>>,
     /// The clients that know only slices. They are disconnected before a shard map that they cannot use becomes
@@ -26,12 +26,12 @@ pub struct MetaView {
 }
 
 impl MetaView {
-    /// Borrows the state, if there is one yet.
+    /// Borrows the cluster metadata. It is `None` until this core first receives it.
     pub fn state(&self) -> Ref<'_, Option<Arc<MetaState>>> {
         self.state.borrow()
     }
 
-    /// Replaces the state.
+    /// Replaces the cluster metadata.
     pub fn set(&self, state: Arc<MetaState>) {
         self.old_clients.follow(&state);
         *self.state.borrow_mut() = Some(state);
@@ -52,7 +52,7 @@ impl MetaView {
         self.state().as_ref().map_or(FEATURE_MIN, |state| state.feature().0)
     }
 
-    /// The value of a setting, or its default if there is no state yet.
+    /// Returns the value of a setting, or its default if this core has no metadata yet.
     pub fn setting(&self, setting: Setting) -> u64 {
         let (_, default, _) = setting.bounds();
         self.state().as_ref().map_or(default, |state| state.settings().get(setting))
@@ -76,7 +76,7 @@ impl MetaView {
         update(Rc::make_mut(&mut self.observed.borrow_mut()));
     }
 
-    /// The shards that the last plan would have divided if `client_level_min` had been 2.
+    /// The shards whose split or resize is blocked until `client_level_min` is 2, according to the planner's last run.
     pub fn splits_waiting(&self) -> Vec<ShardNumber> {
         self.splits_waiting.borrow().clone()
     }

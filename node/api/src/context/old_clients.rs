@@ -1,8 +1,8 @@
-//! The native connections of one core whose clients know only slices, which is client level 1.
+//! Tracks one core's native connections from clients of level 1, which know only slices.
 //!
 //! Such a client cannot route to a shard that ends inside a slice. The metadata allows such a shard only after the
-//! setting `client_level_min` has risen. The core closes these connections as soon as it learns of that setting, so
-//! they are closed before it routes any request by such a ring.
+//! setting `client_level_min` has risen. The core closes these connections as soon as it sees the higher setting, so
+//! they are gone before any slice is divided in its shard map.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ pub struct OldClients {
     last_id: Cell<u64>,
 }
 
-/// Keeps a connection listed until it is dropped.
+/// Keeps a connection in the list of old clients until this guard is dropped.
 pub struct Registration {
     clients: Rc<OldClients>,
     id: u64,
@@ -50,7 +50,7 @@ impl OldClients {
         if self.are_rejected.get() { Err(too_old()) } else { Ok(()) }
     }
 
-    /// Lists a connection. The caller must not yield between [`Self::admit`] and this.
+    /// Adds a connection to the list of old clients. The caller must not yield between [`Self::admit`] and this call.
     pub fn register(
         self: &Rc<Self>,
         name: &str,
@@ -67,7 +67,8 @@ impl OldClients {
         Registration { clients: self.clone(), id }
     }
 
-    /// Applies the setting `client_level_min`: closes every connection with an error if it has risen.
+    /// Applies the setting `client_level_min`. If it has risen, closes the connection of every old client with an
+    /// error.
     pub(super) fn follow(&self, state: &MetaState) {
         self.are_rejected.set(state.may_divide_slices());
         let Err(failure) = self.admit() else { return };
@@ -84,7 +85,7 @@ impl OldClients {
         u32::try_from(self.connections.borrow().len()).unwrap_or(u32::MAX)
     }
 
-    /// The clients, as [`summarize`] lists them.
+    /// Returns the connected old clients, grouped and truncated by [`summarize`].
     pub fn list(&self) -> Vec<v1::OldClient> {
         summarize(self.connections.borrow().values().map(|connection| v1::OldClient {
             name: connection.name.clone(),
@@ -100,8 +101,9 @@ impl Drop for Registration {
     }
 }
 
-/// Adds up the entries with the same name and address, and returns the first few, sorted by name and address. The
-/// summaries of several cores can be summarized again without losing connections of a listed client.
+/// Sums the connections of entries with the same name and address, and returns the first few entries, sorted by name
+/// and address. The result can be combined with those of other cores by another call, and the count of each listed
+/// client stays exact.
 pub fn summarize(clients: impl Iterator<Item = v1::OldClient>) -> Vec<v1::OldClient> {
     let mut counts: BTreeMap<(String, String), u32> = BTreeMap::new();
     for client in clients {
@@ -124,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn summary_adds_up_connections_and_is_bounded() {
+    fn summary_sums_connections_per_client_and_limits_the_number_of_clients() {
         let client = |number: usize| v1::OldClient {
             name: format!("{number:02}"),
             address: String::new(),

@@ -12,7 +12,7 @@ use krita_proto::v1;
 pub struct RunningConfig {
     config: RefCell<Arc<Config>>,
     certificates: RefCell<Option<Certificates>>,
-    /// Changed keys that take effect only after a restart.
+    /// The configuration keys that have changed, but take effect only after a restart.
     waiting: RefCell<Vec<&'static str>>,
     /// Why the last reload was rejected; empty if it was accepted.
     refused: RefCell<String>,
@@ -45,7 +45,7 @@ impl RunningConfig {
         self.promised.get()
     }
 
-    /// Raises [`Self::promised`]; it never falls.
+    /// Raises [`Self::promised`] to this value. A lower value is ignored.
     pub fn promise(&self, promised: Duration) {
         self.promised.set(promised.max(self.promised.get()));
     }
@@ -55,7 +55,7 @@ impl RunningConfig {
         self.config.borrow().request_timeout
     }
 
-    /// Whether any web page may call the REST API.
+    /// Whether `cors_origins` allows at least one web origin to call the REST API.
     pub fn has_cors_origins(&self) -> bool {
         !self.config.borrow().cors_origins.is_empty()
     }

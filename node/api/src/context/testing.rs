@@ -1,4 +1,5 @@
-//! Builds the shared handles of core 0 on the simulated runtime, for the unit tests of this crate and those above it.
+//! Builds the shared handles of core 0 on the simulated runtime, for the unit tests of this crate and of the crates
+//! that depend on it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -29,7 +30,7 @@ const TEST_DURATION_MAX: Duration = Duration::from_secs(2 * 3600);
 /// One core's end of the mesh.
 pub type Endpoint = SimMesh<CoreMessage<SimHandoff>>;
 
-/// The handles of core 0 of a node with two cores, which does not serve yet.
+/// The handles of core 0 of a two-core node that has not started to serve.
 pub struct TestContext {
     pub simulation: Simulation,
     pub host: HostId,
@@ -45,8 +46,8 @@ pub struct TestContext {
 }
 
 impl TestContext {
-    /// A new cluster in which this is node 1. Every node has a replica of shard 0 and of the data shards 1 and 2; here
-    /// they are all in log 0, on core 0. The other nodes do not run.
+    /// Returns a new cluster in which this node is node 1. Every node has a replica of shard 0 and of the data shards 1
+    /// and 2. On this node, all three are in log 0, on core 0. The other nodes do not run.
     pub fn cluster(&self, nodes: u8) -> Arc<Cluster> {
         let member = |number: u8| Member {
             number: number.into(),

@@ -30,7 +30,7 @@ impl ExpiryMetrics {
         self.lag.set(lag);
     }
 
-    /// Adds the series of the core with this number.
+    /// Adds these metrics to `sample`, labelled with the core number `core`.
     pub fn sample(&self, core: &str, sample: &mut CoreSample) {
         sample.add(Id::ExpiredKeys, &[], self.expired[Queue::Ttls as usize].get());
         sample.add(Id::ExpiredLeases, &[], self.expired[Queue::Leases as usize].get());

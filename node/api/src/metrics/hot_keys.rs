@@ -17,23 +17,24 @@ use super::KEY_BYTES_KEPT;
 /// On average, one request in this many is sampled.
 const SAMPLING_INTERVAL: u32 = 16;
 
-/// The maximum number of keys that are counted, and of keys that are reported.
+/// The maximum number of keys that are counted, and the maximum number that are reported.
 const COUNTERS_MAX: usize = 512;
 const REPORTED_MAX: usize = 16;
 
 /// The length of the window in which samples are counted together.
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// No key is hot after this long without a sample.
+/// After this long without a sampled request, no key is reported as hot.
 const IDLE_AFTER: Duration = Duration::from_secs(5);
 
-/// Rates are computed over at least this long.
+/// The minimum period over which a request rate is computed.
 const DURATION_MIN: Duration = Duration::from_secs(1);
 
 /// The minimum number of samples of a hot key. Fewer are not statistically significant.
 const SAMPLES_MIN: u32 = 5;
 
-/// A key with this share of a core's requests is hot even if the few other keys are equally busy.
+/// A key that gets this share of a core's requests is hot, even if the remaining requests go to a few keys that are
+/// equally busy.
 const DOMINANT_SHARE: f64 = 0.2;
 
 /// Chooses the requests to sample. The gaps between samples are random. With a fixed gap, a client that cycles through
@@ -61,7 +62,7 @@ impl RequestSampler {
     }
 }
 
-/// The sampled keys of the current window, and the result of the previous one.
+/// The key counts of the current window, and the hot keys of the previous window.
 #[derive(Default)]
 pub(super) struct HotKeys {
     window: Window,
@@ -75,7 +76,7 @@ struct Window {
     samples: u32,
     /// The sample count of each key; at most [`COUNTERS_MAX`] entries.
     counts: BTreeMap<Bytes, u32>,
-    /// More keys were sampled than there are counters.
+    /// True if more distinct keys were sampled than there are counters.
     has_overflowed: bool,
 }
 
@@ -139,7 +140,7 @@ impl Window {
     /// is its square root.
     fn is_hot(&self, count: u32) -> bool {
         let others = if self.has_overflowed { COUNTERS_MAX } else { self.counts.len() - 1 };
-        // This never underestimates the true mean, because it ignores the keys that were never sampled.
+        // This estimate is never below the true mean, because it ignores the keys that were never sampled.
         let mean_of_others = f64::from(self.samples - count) / others.max(1) as f64;
         let samples = f64::from(count);
         let stands_out = samples >= 2.0 * mean_of_others + 5.0 * mean_of_others.sqrt() + 2.0;
@@ -168,7 +169,7 @@ mod tests {
         XxHash3_64::oneshot(&request.to_le_bytes())
     }
 
-    /// Sends requests for 14 s. Returns the keys with their rates after each second.
+    /// Sends requests for 14 s. Returns one report per second, which lists the hot keys with their rates.
     fn reports(per_second: u64, key_of: impl Fn(u64) -> u64) -> Vec<Vec<(u64, u64)>> {
         let (sampler, mut hot_keys) = (RequestSampler::default(), HotKeys::default());
         let after_second = |second: u64| {

@@ -6,13 +6,13 @@ use crate::metrics::count;
 use crate::metrics::sample::CoreSample;
 use crate::metrics::table::Id;
 
-/// How the claim of an idempotency key has ended.
+/// The outcome of claiming an idempotency key.
 #[derive(Clone, Copy)]
 pub enum Claim {
     New,
-    /// The key is known, with the same request.
+    /// The key was already used for the same request.
     Repeated,
-    /// The key is known, with another request.
+    /// The key was already used for a different request.
     Reused,
     /// The key or its outcome could not be recorded, because the token has reached a limit or the disk is full.
     Full,

@@ -43,14 +43,16 @@ pub fn difference(later: &MetricsInterval, earlier: &MetricsInterval) -> Metrics
     }
 }
 
-/// Scales the counts of a longer period down to one interval, so that their rates stay true.
+/// Scales counts that cover `period_ms` down to the length of one interval, so that the rates derived from them stay
+/// correct.
 pub fn shorten(interval: &mut MetricsInterval, period_ms: u64) {
     for count in [&mut interval.reads, &mut interval.writes, &mut interval.errors, &mut interval.busy_us] {
         *count = count.saturating_mul(INTERVAL_MS).div_ceil(period_ms);
     }
 }
 
-/// Adds the same interval of another core or node. Sums saturate, so an unknown `free_bytes` stays unknown.
+/// Adds the metrics that another core or node measured in the same interval. Sums saturate, so an unknown `free_bytes`
+/// stays unknown.
 pub fn add(sum: &mut MetricsInterval, other: &MetricsInterval) {
     for (sum, other) in [
         (&mut sum.reads, other.reads),
@@ -100,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_of_a_sum_weigh_each_node_by_its_requests() {
+    fn combined_percentiles_weight_each_node_by_its_request_count() {
         let mut sum = reads(&[(100, 980)]);
         add(&mut sum, &reads(&[(50_000, 20)]));
         for (percent, expected) in [(50, 100.0), (99, 50_000.0)] {
@@ -111,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn difference_survives_a_wrapped_bucket() {
+    fn interval_difference_is_correct_after_a_bucket_count_overflows() {
         let before = u64::from(u32::MAX) - 1;
         let earlier = reads(&[(100, before), (9_000, 1)]);
         let interval = difference(&reads(&[(100, before + 5), (9_000, 1)]), &earlier);

@@ -1,5 +1,6 @@
-//! The last sample of each core that a scrape has reported. If a core does not respond, its last sample is used
-//! instead. Otherwise Prometheus would treat the smaller sum as a restart, and count the whole value again.
+//! Remembers the last metric sample that each core contributed to a scrape. If a core does not respond to a later
+//! scrape, its last sample is used instead. Otherwise the node's totals would fall, and Prometheus would assume a
+//! restart and count them again.
 //!
 //! Any core may serve the next scrape, so each core has a copy, and sends the samples that it reports to the others.
 
@@ -23,7 +24,7 @@ impl LastSamples {
         }
     }
 
-    /// Takes over the newer samples of another core's copy.
+    /// Copies from `other` each sample that is newer than the one stored here.
     pub fn merge(&mut self, other: Self) {
         other.0.into_iter().enumerate().for_each(|(core, sample)| self.update(core, sample));
     }
@@ -39,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_delayed_copy_does_not_replace_newer_samples() {
+    fn merging_older_samples_does_not_replace_newer_ones() {
         let copy =
             |sequences: [u64; 2]| LastSamples(sequences.map(|it| Arc::new(CoreSample::numbered(it))).into());
         let mut samples = copy([5, 1]);

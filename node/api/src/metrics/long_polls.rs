@@ -1,4 +1,5 @@
-//! Counts the long polls of one core's clients. Their duration is the client's choice, so it is not measured.
+//! Counts the long polls of one core's clients. Their latency is not measured, because the client chooses how long they
+//! wait.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -28,12 +29,12 @@ impl Default for LongPollMetrics {
 }
 
 impl LongPollMetrics {
-    /// A long poll has arrived.
+    /// Counts a long poll that has arrived.
     pub fn begin(&self, operation: OperationKind) {
         self.0.borrow_mut().entry(operation.event_name()).or_default().open += 1;
     }
 
-    /// A long poll has been answered, with this error or with none.
+    /// Counts a long poll that has been answered. `error` is `None` on success.
     pub fn end(&self, operation: OperationKind, error: Option<ErrorCode>) {
         let mut by_operation = self.0.borrow_mut();
         let counts = by_operation.entry(operation.event_name()).or_default();

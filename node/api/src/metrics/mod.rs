@@ -83,7 +83,7 @@ impl FrontEnd {
     }
 }
 
-/// Limits that clients may reach.
+/// The resource limits that can cause a client's connection or request to be rejected or delayed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Limit {
     /// The total number of connections.
@@ -96,17 +96,17 @@ pub enum Limit {
     WrongTokens,
     /// The memory budget, reached by a native request.
     Memory,
-    /// A token's share of REST and gRPC scans.
+    /// The number of REST and gRPC scans that one token may have in progress.
     ScansPerToken,
-    /// A token's share of pinned views.
+    /// The number of views that one token may pin.
     SnapshotsPerToken,
-    /// A token's share of range transactions and snapshots in progress.
+    /// The number of range transactions and snapshots that one token may have in progress.
     LocksPerToken,
-    /// The long polls of a core.
+    /// The number of open long polls on one core.
     LongPolls,
-    /// The long polls of one token.
+    /// The number of open long polls of one token.
     LongPollsPerToken,
-    /// A token's share of the queries in progress.
+    /// The number of queries that one token may have in progress.
     QueriesPerToken,
 }
 
@@ -177,14 +177,14 @@ impl Times {
         self.sum_us.set(self.sum_us.get() + microseconds);
     }
 
-    /// Adds the times to a histogram of [`interval`].
+    /// Adds the recorded latencies to `buckets`, a histogram in the format of [`interval`].
     fn add_to(&self, buckets: &mut Vec<u32>) {
         for recorded in self.histogram.borrow().iter_recorded() {
             interval::record(buckets, recorded.value_iterated_to(), recorded.count_at_value());
         }
     }
 
-    /// The count in each bucket of the table, followed by the count above the last bound.
+    /// Returns the count in each latency bucket of the metrics table, followed by the count above the highest bucket.
     fn buckets(&self) -> Vec<u64> {
         let histogram = self.histogram.borrow();
         let mut buckets = vec![0; BUCKETS_US.len() + 1];
@@ -223,7 +223,7 @@ pub struct CoreMetrics {
     pub raft_messages_received: Cell<u64>,
     pub reads_fallen_back: Cell<u64>,
     pub range_deleted_keys: Cell<u64>,
-    /// Attempts of patches that lost a race or met a lock.
+    /// The number of times that a patch was retried because its key was locked or had changed concurrently.
     pub patch_retries: Cell<u64>,
     pub transactions: transactions::TransactionMetrics,
     pub expiry: expiry::ExpiryMetrics,
@@ -285,7 +285,7 @@ impl CoreMetrics {
         )
     }
 
-    /// Starts to measure a request. The argument of `request_keys` says whether the request is sampled for hot keys.
+    /// Starts to measure a request. `request_keys` is called with true if the request is sampled for hot keys.
     #[inline]
     fn begin_request(
         self: &Rc<Self>,
@@ -328,7 +328,7 @@ impl CoreMetrics {
         *self.failed_handshakes.borrow_mut().entry(cause).or_default() += 1;
     }
 
-    /// The last slow requests, and hot keys.
+    /// Returns the most recent slow requests, and the hot keys.
     pub fn noteworthy(&self) -> (Vec<v1::SlowRequest>, Vec<v1::HotKey>) {
         self.noteworthy.borrow().to_wire((self.now)())
     }
@@ -410,7 +410,7 @@ impl CoreMetrics {
     }
 }
 
-/// The label of the counter at this index; see [`CODES`].
+/// Returns the name of the result code that has this counter index; see [`CODES`].
 fn code_name(index: usize) -> &'static str {
     match index.checked_sub(1) {
         None => "OK",
@@ -418,8 +418,8 @@ fn code_name(index: usize) -> &'static str {
     }
 }
 
-/// Whether a request with this error still counts as served, like one whose condition failed. Other errors mean that
-/// the cluster failed or redirected the request.
+/// Whether a request that ends with this error still counts as served, as it does after a failed condition. Other
+/// errors mean that the cluster could not serve the request, or redirected it.
 pub fn is_served(code: ErrorCode) -> bool {
     code.row().http < 500 && code != ErrorCode::Overloaded
 }
@@ -455,24 +455,24 @@ pub struct Measured {
     is_sampled: bool,
     began: Instant,
     stages: v1::Stages,
-    /// Set once only the response remains to be sent.
+    /// Set when the request enters its last stage, which is sending the response.
     responding: Option<Responding>,
-    /// This core, if the response must include a trace.
+    /// The identity of this core. It is set if the response must include a trace.
     traced_at: Option<TracedCore>,
 }
 
 /// What a [`Measured`] records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Role {
-    /// The request, and its stages.
+    /// Counts the request, and records the durations of its stages.
     Request(FrontEnd),
-    /// Only the stages.
+    /// Records only the durations of the stages, for one attempt of a request.
     Attempt,
-    /// Nothing but the trace in its response: another core counts the request.
+    /// Records only the trace step for the response, because another core counts the request.
     Trace,
 }
 
-/// The kind of request that is in its last stage, and when that stage began.
+/// Whether the request that is sending its response is a read or a write, and when that last stage began.
 #[derive(Clone, Copy, Debug)]
 enum Responding {
     Write(Instant),
@@ -507,7 +507,7 @@ impl Measured {
         }
     }
 
-    /// The stages so far, if this is an attempt.
+    /// Returns the stage durations so far, or `None` unless this measures a single attempt.
     #[inline]
     pub(crate) fn stages_of_attempt(&self) -> Option<v1::Stages> {
         (self.role == Role::Attempt).then_some(self.stages)
@@ -532,7 +532,7 @@ impl Measured {
         self.responding = Some(Responding::Write(now));
     }
 
-    /// Records that a read was confirmed at this time, or now. Only the first call has an effect.
+    /// Records that a read was confirmed at the time `at`, which defaults to now. Only the first call has an effect.
     pub fn confirmed(&mut self, at: Option<Instant>) {
         if self.responding.is_some() {
             return;
@@ -591,7 +591,8 @@ impl Measured {
         // Skip forwarded requests: the forwarding node records them, with the latency that its client saw.
         if front_end != FrontEnd::Peer {
             metrics.times[self.operation as usize].record(took);
-            // A key that overloads its shard is hot, although its requests fail.
+            // Requests that are rejected as overloaded count too, so that a key that overloads its shard is reported as
+            // hot.
             let is_load = |code| is_served(code) || code == ErrorCode::Overloaded;
             let is_sampled = self.is_sampled && error.is_none_or(is_load);
             let (at, error) = (self.began + took, error.map_or(0, |code| code as u32));
@@ -610,7 +611,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_fall_into_the_fixed_buckets() {
+    fn latencies_are_counted_in_the_correct_histogram_buckets() {
         let times = Times::new();
         let (first, last) = (BUCKETS_US[0], BUCKETS_US[BUCKETS_US.len() - 1]);
         for microseconds in [1, first, first + first / 10, last, last * 2] {
@@ -683,7 +684,7 @@ mod tests {
     }
 
     #[test]
-    fn request_is_counted_once_at_its_response() {
+    fn request_is_counted_once_when_its_response_is_sent() {
         let now = Rc::new(Cell::new(1_000));
         let clock = now.clone();
         let metrics = CoreMetrics::new(move || Instant::from_nanoseconds(clock.get()));

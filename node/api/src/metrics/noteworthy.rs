@@ -16,10 +16,10 @@ use crate::operation::OperationKind;
 const SLOW: Duration = Duration::from_millis(100);
 const SLOW_KEPT: usize = 32;
 
-/// The maximum size of a frame that is retained while its request is in progress.
+/// The largest frame that is kept in memory during its request, so that its keys can be reported afterwards.
 const FRAME_BYTES_KEPT: usize = 1024;
 
-/// The maximum number of keys in a sampled batch. In a larger batch, each key is a negligible part of the cost.
+/// Only batches of at most this many keys are sampled. In a larger batch, each key is a negligible part of the cost.
 const BATCH_KEYS_MAX: usize = 32;
 
 /// Recorded keys are truncated to this length.
@@ -31,16 +31,16 @@ pub(super) struct Slow {
     pub(super) operation: OperationKind,
     pub(super) took: Duration,
     pub(super) at: Instant,
-    /// The error's number; 0: none.
+    /// The error code, or 0 on success.
     pub(super) error: u32,
     pub(super) stages: v1::Stages,
 }
 
-/// What is retained of a request in case its keys are needed when it ends.
+/// The part of a request that is kept so that its keys can be reported when it ends.
 pub(super) enum RequestKeys {
     /// A small frame, which costs nothing to keep.
     Frame(OperationKind, Bytes),
-    /// The key of a large frame.
+    /// Only the key of a request whose frame is too large to keep.
     Key(Option<Bytes>),
     /// The keys of a batch; at most [`BATCH_KEYS_MAX`].
     Keys(Vec<Bytes>),

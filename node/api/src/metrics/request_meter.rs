@@ -18,7 +18,7 @@ use crate::operation::{Audit, OperationKind};
 pub struct RequestMeter {
     /// `None`: requests of this kind are not measured.
     measured: Option<Measured>,
-    /// The error with which the request would be counted now.
+    /// The error code to record if the request is dropped now. `None` means success.
     error: Cell<Option<ErrorCode>>,
     stages: Cell<v1::Stages>,
 }
@@ -49,7 +49,8 @@ impl RequestMeter {
         meter
     }
 
-    /// Marks the request as waiting for the cluster. If it ends now, its client has stopped waiting.
+    /// Marks the request as waiting for the cluster. If it is dropped in this state, it is counted as abandoned by its
+    /// client.
     #[inline]
     pub fn resume(&self) {
         let operation = self.measured.as_ref().map(|measured| measured.operation);
@@ -57,7 +58,7 @@ impl RequestMeter {
         self.error.set(Some(if is_read { ErrorCode::DeadlineExceeded } else { ErrorCode::UnknownOutcome }));
     }
 
-    /// Takes the outcome from a result, and returns that result.
+    /// Sets the request's outcome from `result`, and returns `result` unchanged.
     #[inline]
     pub fn observe<T>(&self, result: Result<T, Failure>) -> Result<T, Failure> {
         self.set_error(result.as_ref().err().map(|failure| failure.code));

@@ -1,4 +1,4 @@
-//! A sample of one core's metrics, as it crosses the mesh, and the merging of the samples of all cores.
+//! A sample of one core's metrics in the form that is sent between cores, and the merging of the samples of all cores.
 
 use super::Times;
 use super::table::{Id, Kind, METRICS};
@@ -24,7 +24,7 @@ pub struct Series {
 pub struct CoreSample {
     #[prost(message, repeated, tag = "1")]
     series: Vec<Series>,
-    /// Orders the samples of one core.
+    /// A sequence number that is higher in each newer sample of the same core.
     #[prost(uint64, tag = "2")]
     pub(super) sequence: u64,
 }

@@ -4,15 +4,15 @@
 /// The Prometheus type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
-    /// Only grows, until the process ends.
+    /// A value that only increases while the process runs.
     Counter,
-    /// Goes up and down.
+    /// A value that can rise and fall.
     Gauge,
-    /// Times, in the buckets of [`BUCKETS_US`].
+    /// A distribution of durations, in the buckets of [`BUCKETS_US`].
     Histogram,
 }
 
-/// The bounds of all histograms, in microseconds.
+/// The upper bounds of the buckets of every histogram, in microseconds.
 pub(crate) const BUCKETS_US: [u64; 17] = [
     50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
     2_500_000, 5_000_000, 10_000_000,
@@ -36,7 +36,7 @@ macro_rules! metrics {
             $($id,)*
         }
 
-        /// The table.
+        /// The name, type, labels and help text of every metric.
         pub(crate) const METRICS: &[Metric] = &[
             $(Metric { name: $name, kind: Kind::$kind, labels: &[$($label),*], help: $help },)*
         ];
@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_follow_the_conventions() {
+    fn metric_names_follow_the_prometheus_conventions() {
         let mut names: Vec<&str> = METRICS.iter().map(|metric| metric.name).collect();
         for Metric { name, kind, labels, help } in METRICS {
             let is_word = |text: &str| text.chars().all(|c| c.is_ascii_lowercase() || c == '_');

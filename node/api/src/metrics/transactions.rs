@@ -12,7 +12,7 @@ use crate::metrics::table::Id;
 pub enum AbortCause {
     /// A key had changed since it was read, or a condition or an add failed.
     Condition,
-    /// It did not get a lock in time, or a shard was at a limit.
+    /// The transaction did not get a lock in time, or a shard had reached a limit.
     Conflict,
     /// The transaction was aborted by an older transaction, or by a participant that had waited too long.
     Wounded,
@@ -71,7 +71,7 @@ impl TransactionMetrics {
         self.oldest_lock.set(age);
     }
 
-    /// Adds the series of the core with this number.
+    /// Adds these metrics to `sample`, labelled with the core number `core`.
     pub fn sample(&self, core: &str, sample: &mut CoreSample) {
         sample.add(Id::TransactionCommits, &[], self.commits.get());
         for cause in AbortCause::ALL {

@@ -1,4 +1,4 @@
-//! Counts what a core's watches receive, and what serving them costs.
+//! Counts the changes that a core delivers to watches, and the work of serving those watches.
 
 use std::cell::Cell;
 

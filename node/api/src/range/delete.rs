@@ -1,4 +1,4 @@
-//! A `DeleteRange`, validated and authorized where it enters a core.
+//! Validates and authorizes a `DeleteRange` on the core that receives it.
 
 use std::time::Duration;
 
@@ -15,15 +15,16 @@ use crate::operation::{KeyAccess, OperationKind};
 use crate::range::query::key_range;
 use crate::request::malformed;
 
-/// The prefix of a range delete's cursor, followed by the query's cursor. The tag alone means the start of the range,
-/// so a reply can always report the deleted keys and make the client repeat the page.
+/// A range delete's cursor is this prefix followed by the cursor of its query. The prefix alone means the start of the
+/// range. So even after a partly deleted first page, the reply can report the count and make the client repeat that
+/// page.
 pub const CURSOR_TAG: &str = "d";
 
 /// An authorized request to delete one page of a range.
 pub struct RangeDelete {
     /// The range to delete, which may be empty.
     pub range: KeyRange,
-    /// The cursor of the query that lists the page.
+    /// The cursor of the query that lists the keys to delete.
     pub position: String,
     pub tenant: Tenant,
     pub timeout: Duration,
@@ -60,7 +61,7 @@ impl RangeDelete {
         Ok(Self { range, position: position.to_owned(), tenant: caller.tenant(), timeout })
     }
 
-    /// The time limit that the request names, or else the default.
+    /// The request's own timeout, or the default if it has none.
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
@@ -92,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn caller_must_read_and_write_the_whole_range() {
+    fn range_delete_requires_read_and_write_permission_on_the_whole_range() {
         let narrowed = v1::DeleteRange { start: "shop/5".into(), ..prefix("shop/") };
         assert_eq!(
             authorize("owner", narrowed),
@@ -110,13 +111,13 @@ mod tests {
     }
 
     #[test]
-    fn whole_key_space_must_be_confirmed() {
+    fn deleting_the_whole_key_space_requires_confirmation() {
         assert_eq!(authorize("admin", prefix("")), Err(ErrorCode::InvalidArgument));
         assert_eq!(authorize("admin", v1::DeleteRange { all: true, ..prefix("") }), Ok(KeyRange::default()));
     }
 
     #[test]
-    fn foreign_cursor_is_rejected() {
+    fn cursor_that_is_not_from_a_range_delete_is_rejected() {
         let request = v1::DeleteRange { cursor: "abc".to_owned(), ..prefix("shop/") };
         assert_eq!(authorize("admin", request), Err(ErrorCode::InvalidArgument));
     }

@@ -20,7 +20,7 @@ use krita_proto::routing::KEY_BYTES_MAX;
 
 const CURSOR_TEXT_MAX: usize = (TERM_BYTES_MAX + KEY_BYTES_MAX + 4).div_ceil(3) * 4;
 
-/// How far a read has come. Positions of one query compare in the query's order.
+/// How far a query has read. Positions of the same query compare in the order in which it returns keys.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Position {
     Start,
@@ -46,7 +46,8 @@ impl Position {
         }
     }
 
-    /// Decodes a sort key. Returns `None` if it is empty, which stands for the start or the end.
+    /// Decodes a sort key into a position. Returns `None` for an empty sort key, which stands for the start or the end
+    /// of the range.
     pub fn from_wire(direction: Direction, sort_key: Bytes) -> Option<Self> {
         (!sort_key.is_empty()).then(|| Self::after(direction, sort_key))
     }
@@ -60,7 +61,8 @@ impl Position {
 }
 
 impl CursorCodec {
-    /// `identity` is an encoding of everything that determines the query's sort keys and their order.
+    /// Creates the codec of one query. `identity` encodes everything that determines the query's sort keys and their
+    /// order.
     pub fn new(direction: Direction, identity: &[u8]) -> Self {
         let mut query = crc32fast::Hasher::new();
         query.update(identity);

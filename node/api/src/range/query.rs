@@ -1,4 +1,5 @@
-//! A query, validated where it enters a core. The client's core also authorizes it and chooses its index.
+//! Validates a query on each core that receives it. The core with the client's connection also authorizes the query and
+//! chooses its index.
 
 use std::cmp::Reverse;
 use std::rc::Rc;
@@ -32,12 +33,12 @@ pub struct ClientQuery {
     /// The maximum number of items in the page, from 1 to [`SCAN_ITEMS_MAX`].
     pub items_max: usize,
     pub snapshot: Option<v1::MomentReply>,
-    /// The query that the shards receive. It omits the cursor, the limit and the snapshot's lists.
+    /// The query that the shards receive. It omits the cursor, the limit and the snapshot's per-shard lists.
     pub for_shards: v1::Query,
     pub tenant: Tenant,
     timeout: Duration,
     index_use: IndexUse,
-    /// `None`: the caller may read everything.
+    /// The caller's permissions. `None`: the caller may read everything.
     permissions: Option<Rc<Permissions>>,
 }
 
@@ -61,7 +62,7 @@ enum IndexUse {
     Forbidden,
 }
 
-/// The keys from `start` to `end` that have the prefix. The range may be empty.
+/// Returns the range of the keys from `start` to `end` that begin with `prefix`. The range may be empty.
 pub fn key_range(start: &Bytes, end: &Bytes, prefix: &Bytes) -> Result<KeyRange, Failure> {
     check_range(start, end)?;
     if prefix.len() > KEY_BYTES_MAX {
@@ -130,13 +131,14 @@ impl ClientQuery {
         })
     }
 
-    /// The time limit that the request names, or else the default.
+    /// The request's own timeout, or the default if it has none.
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
 
-    /// The index that the shards may use. Its prefix covers the range, and the caller may read all of that prefix:
-    /// cursors and the number of entries examined would otherwise reveal other keys.
+    /// Chooses the index that the shards may use. The index's prefix must cover the query's range. The caller must be
+    /// allowed to read that whole prefix, because cursors and the number of examined entries would otherwise reveal
+    /// other keys.
     ///
     /// # Errors
     /// The query is ordered by a field that has no such index.
@@ -200,7 +202,8 @@ impl Query {
     }
 }
 
-/// Conversions for fake backends. In their scripts, a cursor is simply the last key before it.
+/// Conversions for the fake backends of tests. In their scripted replies, a cursor is just the last key of the previous
+/// page.
 impl ClientQuery {
     pub fn to_scripted(&self) -> v1::Query {
         let cursor = String::from_utf8_lossy(&self.start.to_wire()).into_owned();

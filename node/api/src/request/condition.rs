@@ -1,4 +1,5 @@
-//! The condition of one operation in a request, and how the leader reduces it to one that a log entry can carry.
+//! The condition of one operation in a request. The leader reduces it to a condition on one version, which a log entry
+//! can carry.
 
 use bytes::Bytes;
 use krita_node_base::failure::Failure;
@@ -13,12 +14,12 @@ const VERSIONS_MAX: usize = 1024;
 /// What must hold for the whole write to be applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Condition {
-    /// The key's version is this; 0 = absent.
+    /// The key has this version; 0 means that the key must not exist.
     Version(u64),
-    /// The key's version is not this; 0 = present.
+    /// The key does not have this version; 0 means that the key must exist.
     NotVersion(u64),
-    /// The key is present with this value. The leader resolves this condition, and the version lists, before it
-    /// proposes the write.
+    /// The key exists and has this value. Before the leader proposes the write, it reduces this condition to one on a
+    /// version, as it does for version lists.
     Value(Bytes),
     /// The key has one of these versions, none of which is 0.
     VersionIn(Box<[u64]>),
@@ -45,7 +46,7 @@ impl Condition {
         }
     }
 
-    /// Whether the leader must read the key to resolve it.
+    /// Whether the leader must read the key to reduce this condition to one on a single version.
     pub(crate) fn is_unresolved(&self) -> bool {
         match self {
             Self::Value(_) | Self::VersionIn(_) | Self::VersionNotIn(_) => true,
@@ -53,7 +54,7 @@ impl Condition {
         }
     }
 
-    /// Whether the client has sent it as a list of versions.
+    /// Whether the client sent this condition as a list of versions.
     pub(crate) fn is_list(&self) -> bool {
         match self {
             Self::NotVersion(_) | Self::VersionIn(_) | Self::VersionNotIn(_) => true,
@@ -111,7 +112,7 @@ mod tests {
     /// A rejected write must violate its condition at the read or when it is applied. An accepted write must meet its
     /// condition when it is applied.
     #[test]
-    fn resolved_lists_are_linearizable_under_concurrent_writes() {
+    fn version_list_conditions_are_linearizable_under_concurrent_writes() {
         const NEWER: u64 = 9;
         let lists: [&[u64]; 6] = [&[], &[0], &[5], &[0, 5], &[4, 5], &[0, 4, 5]];
         for (versions, is_excluded) in lists.into_iter().flat_map(|list| [(list, true), (list, false)]) {
@@ -133,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_lists_are_rejected() {
+    fn invalid_version_lists_are_rejected() {
         assert!(Condition::version_in(list(&[5, 0])).is_err());
         assert!(Condition::version_in(list(&[5; VERSIONS_MAX])).is_ok());
         assert!(Condition::version_not_in(list(&[5; VERSIONS_MAX + 1])).is_err());

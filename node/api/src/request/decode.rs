@@ -77,7 +77,7 @@ impl ShardRequest {
         }))
     }
 
-    /// The same read with another consistency.
+    /// Returns this read request with its consistency level changed to `wanted`.
     pub fn with_consistency(mut self, wanted: v1::Consistency) -> Result<Self, Failure> {
         let (body, consistency) = (self.body.clone(), wanted as i32);
         let body = match self.kind {
@@ -251,7 +251,8 @@ pub fn batch_operation(wire: v1::Operation) -> Result<KeyOperation, Failure> {
 fn decode_scan(body: &Bytes, ring: &ShardRing) -> Decoded {
     let scan = v1::Scan::decode(body.clone()).map_err(malformed)?;
     let part = Route::part(ring, SliceNumber(scan.shard), scan.hash_range.as_ref())?;
-    // A snapshot's view stays where it was pinned, however its hash range has been divided since.
+    // A snapshot's view stays on the shard that pinned it, even if the hash range has since been divided among several
+    // shards.
     let route = match scan.held_by {
         0 => Route::of_part(ring, part)?,
         _ => Route::at(ring, part.first()),
@@ -313,8 +314,8 @@ fn decode_settle(body: &Bytes, ring: &ShardRing) -> Decoded {
     Ok(Checked::new(route, operation, settle.timeout_ms))
 }
 
-/// Returns the anchor of the write to settle. It never guesses, because a shard that never saw the write would report
-/// it as not applied.
+/// Returns the anchor of the write to settle. Fails rather than guess, because a shard that never saw the write would
+/// report it as not applied.
 fn settle_position(settle: &v1::Settle, ring: &ShardRing) -> Result<u64, Failure> {
     let of_key = (!settle.key.is_empty()).then(|| ring_position(&settle.key));
     if let (0, Some(of_key)) = (settle.shard, of_key) {

@@ -7,7 +7,7 @@ use krita_proto::v1;
 
 use crate::request::{Action, Condition, KeyOperation};
 
-/// The latest deadline: 1 January 2200. A later one is probably in the wrong unit.
+/// The latest allowed expiry time: 1 January 2200. A later one is probably in the wrong unit.
 const AT_MS_MAX: u64 = 7_258_118_400_000;
 
 pub(crate) fn ttl(ttl_ms: u64) -> Result<u64, Failure> {

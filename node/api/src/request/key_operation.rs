@@ -5,20 +5,20 @@ use bytes::Bytes;
 use crate::operation::{KeyAccess, OperationKind};
 use crate::request::{Action, Condition, KeyOperation};
 
-/// The space in an entry for the command's own header, beyond keys and values.
+/// The bytes that an operation needs in a log entry for headers, in addition to its key and value.
 const OPERATION_OVERHEAD_BYTES: usize = 64;
 
 /// The methods of a [`KeyOperation`], whose type the state machine defines.
 pub trait KeyOperationExt {
-    /// An upper bound on the bytes that it takes in a log entry.
+    /// An upper bound on the operation's size in a log entry, in bytes.
     fn entry_bytes(&self) -> usize;
 
     fn is_write(&self) -> bool;
 
     fn has_value_condition(&self) -> bool;
 
-    /// Whether it requires `Feature::ExtendedConditions`: its condition is a list of versions, or it is a conditional
-    /// add. Transactions support neither.
+    /// Whether the operation requires `Feature::ExtendedConditions`, because it is a conditional add or its condition
+    /// is a list of versions. Transactions support neither.
     fn has_extended_condition(&self) -> bool;
 
     fn has_unresolved_condition(&self) -> bool;

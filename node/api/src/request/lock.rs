@@ -13,14 +13,14 @@ use krita_proto::v1;
 
 use crate::request::{Checked, Decoded, Route, ShardOperation, check_key, check_range};
 
-/// The default and the maximum lease of a lock.
+/// The default and the maximum time for which an advisory lock is held.
 const LEASE_DEFAULT: Duration = Duration::from_secs(1);
 const LEASE_MAX: Duration = Duration::from_secs(6);
 
 /// Takes or releases advisory locks on one shard.
 #[derive(Clone, Debug)]
 pub struct LockRequest {
-    /// The owner of the locks. The leader fills in any of its fields that are 0.
+    /// The owner of the locks. If its id or its priority is 0, the leader assigns one.
     pub owner: v1::LockOwner,
     /// The part of the ring that the shard must own. It contains the keys.
     pub part: HashRange,
@@ -28,7 +28,7 @@ pub struct LockRequest {
     pub keys: Vec<(Bytes, KeyLockMode)>,
     pub ranges: Vec<KeyRange>,
     pub lease: Duration,
-    /// Releases all of the owner's locks on the shard. There are then no keys and no ranges.
+    /// True if the request releases all of the owner's locks on the shard. It then has no keys and no ranges.
     pub is_release: bool,
 }
 
@@ -69,7 +69,8 @@ pub(super) fn decode(batch: v1::Batch, lock: v1::LockRequest, ring: &ShardRing) 
         }
     }
     if request.ranges.is_empty() {
-        // Narrow the part to the keys, because they may all be on one side of a divided slice.
+        // Narrow the hash range to the span of the keys, because one shard may own them all even if their slice is
+        // divided.
         let positions = request.keys.iter().map(|(key, _)| ring_position(key));
         let ends = positions.clone().min().zip(positions.max());
         request.part = ends.and_then(|(first, last)| HashRange::new(first, last)).unwrap_or(part);

@@ -1,5 +1,5 @@
-//! Long polls: the requests that may wait for up to a minute before they are answered. Plain data, decoded and
-//! validated where it enters the node.
+//! Long polls: the requests that may wait for up to a minute before they are answered. They are plain data, decoded and
+//! validated by the core that receives them.
 
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ impl LongPoll {
         Ok(poll)
     }
 
-    /// What it reads or writes, for authorization.
+    /// The keys that the poll reads or writes, for authorization.
     pub fn access(&self) -> KeyAccess<'_> {
         match self {
             Self::Wait(wait) => KeyAccess::key(OperationKind::Wait, &wait.key),
@@ -85,7 +85,7 @@ impl LongPoll {
         }
     }
 
-    /// Its kind and its encoded message.
+    /// Returns the poll's frame kind and its encoded message.
     pub fn encode(&self) -> (FrameKind, Bytes) {
         match self {
             Self::Wait(wait) => (FrameKind::Wait, wait.encode_to_vec().into()),
@@ -102,7 +102,7 @@ impl LongPoll {
         }
     }
 
-    /// The longest time until its response: the wait plus the timeout.
+    /// The longest time until the poll is answered: its wait plus its timeout.
     pub fn duration_max(&self) -> Duration {
         let (Self::Wait(v1::Wait { wait_ms, timeout_ms, .. })
         | Self::Acquire(v1::Acquire { wait_ms, timeout_ms, .. }, _)
@@ -110,7 +110,7 @@ impl LongPoll {
         Duration::from_millis(u64::from(wait_ms + timeout_ms))
     }
 
-    /// Shortens its wait to at most `wait_max`.
+    /// Shortens the poll's wait to at most `wait_max`.
     pub fn limit_wait(&mut self, wait_max: Duration) {
         let (wait_ms, _) = self.times_mut();
         *wait_ms = to_milliseconds(wait_max).min(*wait_ms);
@@ -174,7 +174,7 @@ impl ShardRequest {
 }
 
 impl Write {
-    /// The put-if-absent that grants the lease of a valid request.
+    /// Returns the put-if-absent that grants the lease. `acquire` must have been validated.
     pub fn of_grant(acquire: v1::Acquire, receipt: Option<Receipt>) -> Self {
         let ttl_ms = check_lease_ttl(acquire.ttl_ms).expect("the request has been validated");
         let action = Action::PutExpiring(acquire.value, Expiry::Lease { ttl_ms });
@@ -218,8 +218,8 @@ pub fn to_milliseconds(duration: Duration) -> u32 {
     u32::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
 }
 
-/// Counts a rejection by a limit on long polls, and returns the error. `which` completes the phrase "long polls that
-/// ...".
+/// Counts a long poll that was rejected by a limit, and returns its error. `which` describes the limited polls in the
+/// message, after the words "long polls that".
 pub fn reject(metrics: &CoreMetrics, exceeded: QuotaExceeded, which: &str) -> Failure {
     let (limit, owner, count) = match exceeded {
         QuotaExceeded::PerToken(count) => (Limit::LongPollsPerToken, "this token has", count),

@@ -1,4 +1,5 @@
-//! Requests to one shard: decoded and checked once, where they enter the node. The rest of the node relies on that.
+//! Requests to one shard. They are decoded and validated once, when they enter the node, and the rest of the node
+//! assumes that they are valid.
 
 pub mod condition;
 mod decode;
@@ -45,7 +46,7 @@ use krita_node_meta::recovery::Recovery;
 /// A validated request for one shard, with its encoded frame for forwarding. It is cheap to send to another core.
 #[derive(Clone, Debug)]
 pub struct ShardRequest {
-    /// The number of the shard that should serve it, by the map of the core that decoded it.
+    /// The shard that should serve the request, according to the shard map of the core that decoded it.
     pub shard: ShardNumber,
     /// The slice that the reply names, or [`SliceNumber::NONE`] if the request names its shard by number.
     pub slice: SliceNumber,
@@ -54,7 +55,7 @@ pub struct ShardRequest {
     pub operation: ShardOperation,
     pub kind: FrameKind,
     pub body: Bytes,
-    /// Another node forwarded it; it is not forwarded again.
+    /// True if another node forwarded the request. It is then not forwarded again.
     pub forwarded: bool,
     pub timeout: Duration,
     /// The consistency that a read requires.
@@ -133,8 +134,8 @@ impl Write {
             .any(|operation| operation.action.value().is_some_and(|value| value.len() >= LARGE_BYTES))
     }
 
-    /// Returns the ring position whose owner stores the session. It is the position of the first written key, because
-    /// the logged command has no gets.
+    /// Returns the write's anchor: the ring position whose owner stores the session. It is the position of the first
+    /// written key. Gets are skipped, because the command in the log omits them.
     pub fn anchor(&self) -> u64 {
         let first_write = self.operations.iter().find(|operation| !matches!(operation.action, Action::Get));
         ring_position(
@@ -153,19 +154,21 @@ impl Write {
     }
 }
 
-/// An operation as the client sent it: the value has no checksum yet, and the condition may be on the value.
+/// An operation as the client sent it. The value has no checksum yet, and the condition may still compare the stored
+/// value.
 pub type KeyOperation = command::Operation<Bytes, Option<Condition>>;
 
 /// What a [`KeyOperation`] does.
 pub type Action = command::Action<Bytes>;
 
-/// What deduplicates a client's request: its id, digest, scope and receipt.
+/// The fields by which a shard deduplicates a client's request: its id, digest, scope and receipt.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct ClientRequest {
     pub id: command::RequestId,
     /// The digest of the request's operations; 0 = unknown.
     pub digest: u32,
-    /// For a step: the hash range that the shard must own. Its first position selects the session's slice.
+    /// For a transaction step: the hash range that the shard must own. The session is stored in the slice that contains
+    /// the range's first position.
     pub scope: Option<HashRange>,
     /// The receipt of the idempotency key. It is recorded at the first position of `scope`, which must then be set.
     pub receipt: Option<Receipt>,
@@ -216,8 +219,8 @@ pub struct Settle {
     pub age: Option<Duration>,
 }
 
-/// The `applied_index` of a scan whose earlier pages were read by another request, possibly from another leader.
-/// Requires [`Feature::ResumedScans`](krita_proto::feature::Feature::ResumedScans).
+/// The value of `applied_index` in a resumed scan, whose earlier pages were read by another request, possibly from
+/// another leader. Requires [`Feature::ResumedScans`](krita_proto::feature::Feature::ResumedScans).
 pub const RESUMED: u64 = u64::MAX;
 
 /// A request for one page of keys, in order.
@@ -225,35 +228,36 @@ pub const RESUMED: u64 = u64::MAX;
 pub struct Scan {
     /// Only keys at these positions are read. The shard, or the pinned view, must own all of them.
     pub part: HashRange,
-    /// True if the request specified `part` as a hash range, so its sender is able to split the request.
+    /// True if the request gave `part` as an explicit hash range instead of a slice. Its sender can then split the
+    /// request if the range is divided.
     pub names_part: bool,
     pub start: Bytes,
     /// The end of the range, exclusive. Empty means unbounded.
     pub end: Bytes,
     pub items_max: usize,
     pub keys_only: bool,
-    /// Names the scan that the page is part of; 0 = none.
+    /// The id of the scan that this page belongs to; 0 = none.
     pub scan_id: u64,
-    /// The applied index that the scan's earlier pages were read at; 0 = there were none, or see [`RESUMED`].
+    /// The applied index at which the scan's earlier pages were read; 0 = this is the first page. See also [`RESUMED`].
     pub applied_index: u64,
     /// Keep the view pinned after the last page.
     pub keep: bool,
-    /// Reads nothing: the scan has ended, and its view is dropped.
+    /// True if the request only unpins the view of a finished scan, and reads nothing.
     pub release: bool,
-    /// The view belongs to a snapshot, so no other view may replace it.
+    /// True if the scan reads a snapshot. It must then use the pinned view, and never a newer one.
     pub of_moment: bool,
-    /// Omit the values whose version is not above this; 0 = omit none.
+    /// Omit each value whose version is at most this; 0 = omit none.
     pub values_since: u64,
     /// The node that has the snapshot's view; 0 = unknown.
     pub held_by: u32,
     /// The number of cores on the node `held_by` that were already searched for the view.
     pub cores_searched: u16,
-    /// As [`ShardRequest::tenant`].
+    /// The token against whose quota the scan counts; see [`ShardRequest::tenant`].
     pub tenant: Tenant,
 }
 
 impl Scan {
-    /// The failure on a shard that does not own all of `part`.
+    /// Returns the error for a scan that reaches a shard that does not own all of `part`.
     pub fn not_owned(&self) -> Failure {
         if self.names_part { Failure::range_moved(self.part) } else { Failure::not_owner() }
     }
@@ -269,14 +273,14 @@ impl ShardRequest {
         (self.shard, self.slice, self.spans_shards) = (decoded.shard, decoded.slice, decoded.spans_shards);
     }
 
-    /// The node that has the view, if this reads or releases a snapshot.
+    /// If the request reads or releases a snapshot, returns the node that holds the snapshot's view.
     #[inline]
     pub fn view_holder(&self) -> Option<u32> {
         let ShardOperation::Scan(scan) = &self.operation else { return None };
         (scan.held_by != 0).then_some(scan.held_by)
     }
 
-    /// Whether only nodes may send it, not clients.
+    /// Whether only nodes, and not clients, may send this request.
     pub fn is_between_nodes(&self) -> bool {
         match &self.operation {
             ShardOperation::MetaChange(change) => change.is_between_nodes(),
@@ -299,12 +303,12 @@ impl ShardRequest {
         }
     }
 
-    /// Whether it only releases the view of a scan.
+    /// Whether the request only releases the view of a scan.
     pub fn is_release(&self) -> bool {
         matches!(&self.operation, ShardOperation::Scan(scan) if scan.release)
     }
 
-    /// Whether it reads keys and changes nothing.
+    /// Whether the request reads keys and changes nothing.
     pub fn is_read(&self) -> bool {
         match &self.operation {
             ShardOperation::Get { .. } | ShardOperation::Scan(_) => true,
@@ -331,7 +335,7 @@ impl ShardRequest {
         match &self.operation {
             ShardOperation::Write(write) => write.changes_data(),
             ShardOperation::Get { .. } | ShardOperation::Scan(_) | ShardOperation::Verify => false,
-            // These are safe to repeat.
+            // These requests are safe to repeat, so a lost response needs no special handling.
             ShardOperation::Order(_)
             | ShardOperation::Index(_)
             | ShardOperation::Transfer(_)
@@ -350,7 +354,7 @@ impl ShardRequest {
 }
 
 impl Write {
-    /// False for a batch that has only gets.
+    /// Whether the request writes any key. False for a batch that has only gets.
     pub fn changes_data(&self) -> bool {
         self.operations.iter().any(|operation| !matches!(operation.action, Action::Get))
     }

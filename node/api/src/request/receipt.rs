@@ -1,8 +1,8 @@
 //! The receipt of an idempotency key, as requests carry it.
 //!
 //! The node that serves a request with an idempotency key prepends the receipt to the encoded message, as protobuf
-//! field 1001. It thus survives forwarding, and other requests pay one comparison. A batch that has a receipt but no
-//! operations is a claim.
+//! field 1001. The receipt thus survives forwarding, and a request without one costs only one comparison. A batch that
+//! has a receipt but no operations claims the idempotency key.
 
 use bytes::{Bytes, BytesMut};
 use krita_node_machine::command::receipt::{RECEIPT_BYTES, Receipt};
@@ -15,7 +15,7 @@ use crate::request::{Checked, Route, ShardOperation};
 /// The tag of field 1001, and its length.
 const FIELD_HEADER: [u8; 3] = [0xca, 0x3e, RECEIPT_BYTES as u8];
 
-/// The encoded request `body` with a receipt.
+/// Returns the encoded request `body` with `receipt` prepended.
 pub fn prepend(receipt: &Receipt, body: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(FIELD_HEADER.len() + RECEIPT_BYTES + body.len());
     out.extend_from_slice(&FIELD_HEADER);
@@ -39,7 +39,7 @@ pub(super) fn claim(receipt: Receipt, ring: &ShardRing, timeout_ms: u32) -> Chec
 }
 
 impl ShardOperation {
-    /// The receipt of a write, a transaction or the grant of a lease, and its anchor.
+    /// Returns the receipt and the anchor of a write, a transaction or a lease grant that has an idempotency key.
     #[inline]
     pub fn receipt(&self) -> Option<(Receipt, u64)> {
         if let Self::Write(write) = self {

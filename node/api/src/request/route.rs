@@ -68,7 +68,7 @@ impl Route {
         ring.owner_of(part).map(|_| Self::at(ring, part.first())).ok_or_else(|| Failure::range_moved(part))
     }
 
-    /// Routes to the owner of the batch's anchor. All keys must be in the slice.
+    /// Routes a batch to the owner of its anchor. Fails unless all of its keys are in `slice`.
     pub(super) fn of_batch(ring: &ShardRing, slice: SliceNumber, batch: &Write) -> Result<Self, Failure> {
         check_slice(ring, slice)?;
         let mut route = Self::at(ring, batch.anchor());
@@ -81,7 +81,7 @@ impl Route {
         Ok(route)
     }
 
-    /// The part of the ring that a request names: its hash range, or else its slice.
+    /// Returns the part of the ring that a request names: its hash range if it has one, and otherwise its slice.
     pub fn part(
         ring: &ShardRing,
         slice: SliceNumber,

@@ -1,4 +1,4 @@
-//! Attributes requests to their token.
+//! Attributes each request to a tenant: the token against whose quota it counts.
 
 use bytes::Bytes;
 use krita_net::memory::UNMETERED_BYTES;
@@ -16,7 +16,7 @@ impl ShardRequest {
         }
     }
 
-    /// Attributes a request from another node to the tenant that it names.
+    /// Attributes a forwarded request to the tenant that the forwarding node appended to its body.
     pub fn set_forwarded_tenant(&mut self) {
         if self.carries_tenant() {
             self.set_tenant(Tenant::of_forwarded(&self.body));
@@ -36,8 +36,8 @@ impl ShardRequest {
         match &self.operation {
             ShardOperation::Scan(_) | ShardOperation::Snapshot(_) | ShardOperation::Round(_) => true,
             ShardOperation::Transact(transaction) if !transaction.ranges.is_empty() => true,
-            // For these requests, the tenant only shows that the token is active. That is not worth copying a large
-            // body.
+            // For these requests, the tenant only marks the token as active, which is not worth copying a large body to
+            // append it.
             ShardOperation::Get { .. } | ShardOperation::Write(_) | ShardOperation::Transact(_) => {
                 self.body.len() <= UNMETERED_BYTES
             }

@@ -24,14 +24,15 @@ use crate::request::{
 pub struct Transaction {
     /// The operations, each with its index in the request. Either all of them are gets, or none is.
     pub operations: Vec<(usize, KeyOperation)>,
-    /// The ranges that it has scanned, each with its index in the request. Empty if the operations are gets.
+    /// The ranges that the transaction has scanned, each with its index in the request. Empty if the operations are
+    /// gets.
     pub ranges: Vec<(usize, ScannedRange)>,
     pub request: ClientRequest,
     /// The transaction's anchor. The shard that owns this position is the coordinator, and stores the session.
     pub position: u64,
     /// The owner of the advisory locks that the transaction uses and releases.
     pub lock_owner: Option<v1::LockOwner>,
-    /// The outcome in its idempotency record, if the leader has found one.
+    /// The outcome stored in the transaction's idempotency record, if the leader has found such a record.
     pub recorded: Option<Outcome>,
 }
 
@@ -39,7 +40,8 @@ pub struct Transaction {
 #[derive(Clone, Debug)]
 pub struct ScannedRange {
     pub range: KeyRange,
-    /// The digest of the keys that the client saw. The check fails if any subset of the shards has more keys.
+    /// The count and digest of the keys that the client saw. The check fails as soon as the shards have reported more
+    /// keys than this count.
     pub seen: RangeDigest,
 }
 
@@ -88,9 +90,9 @@ pub enum StepAction {
     /// Blocks writes to the shard.
     Freeze,
     Finish(Decision),
-    /// Makes every later version greater than this one. There is no transaction.
+    /// Makes every later version greater than this one. This step does not belong to a transaction.
     AdvanceClock(u64),
-    /// Lists at most this many locks. There is no transaction.
+    /// Lists at most this many locks. This step does not belong to a transaction.
     ListLocks(usize),
     /// Asks the coordinator for its decision.
     Settle(IfUndecided),

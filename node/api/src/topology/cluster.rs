@@ -29,20 +29,21 @@ pub struct Cluster {
     pub identity: Identity,
     /// This node's number in the record.
     pub node_number: u32,
-    /// The state of the meta group when the cluster was formed. It is derived from the record.
+    /// The metadata of the cluster at the time that it was formed, derived from the cluster record.
     pub genesis: Arc<MetaState>,
-    /// The newest state of the meta group that is applied here.
+    /// The newest metadata that this node has applied.
     pub state: Arc<MetaState>,
     /// The replicas that this node held or had removed when it started.
     pub noted: Arc<ReplicaRegistry>,
     /// The log of this node that owns each shard, indexed by shard number, even if the node has no replica of the
     /// shard. It covers every number in `state` and in `noted`, including those of removed shards.
     pub shard_logs: Vec<Option<u16>>,
-    /// Logs in the data directory; at least as many as cores.
+    /// The number of logs in the data directory. It is at least the number of cores.
     pub logs_total: u16,
     pub cores: u16,
     pub boot_id: u64,
-    /// The address in the configuration. After a restart, `state` may not list this node yet.
+    /// This node's address from its configuration. It is stored separately because, after a restart, `state` may not
+    /// list this node yet.
     pub own_address: String,
 }
 
@@ -57,12 +58,14 @@ impl Cluster {
         self.state.map().ring()
     }
 
-    /// The core of this node that owns the shard, whether or not there is a replica; `None`: there is no such shard.
+    /// Returns the core that the shard is assigned to on this node, even if the node has no replica of it. `None`:
+    /// there is no such shard.
     pub fn core_of(&self, shard: ShardNumber) -> Option<CoreId> {
         self.log_of(shard).map(|log| self.core_of_log(log))
     }
 
-    /// The log of this node that owns the shard, whether or not it holds a replica; `None`: there is no such shard.
+    /// Returns the log that the shard is assigned to on this node, even if the node has no replica of it. `None`: there
+    /// is no such shard.
     pub fn log_of(&self, shard: ShardNumber) -> Option<u16> {
         *self.shard_logs.get(shard.0 as usize)?
     }
@@ -116,8 +119,8 @@ impl Cluster {
         self.state.map().shard(shard).map(|of| of.preferred_leader)
     }
 
-    /// The preferred leader, or `None` if a job is removing that replica. A replica that is being removed must not
-    /// regain the leadership that it hands over.
+    /// Returns the preferred leader, or `None` if a job is removing that replica. Otherwise the replica would take
+    /// leadership back after handing it over.
     pub fn leader_to_be(&self, shard: ShardNumber) -> Option<ReplicaId> {
         let of = self.state.map().shard(shard)?;
         let leaves = of.job.and_then(|job| self.state.job(job)).and_then(|job| match job.kind {
@@ -179,8 +182,8 @@ impl Cluster {
     /// Returns the core of this node that owns each shard, in the form of `HelloReply.shard_cores`.
     pub fn shard_cores(&self) -> Vec<u32> {
         let is_default = |shard: ShardNumber| self.log_of(shard) == Some(default_log(shard, self.logs_total));
-        // Omit trailing shards that are in their default log, because peers compute their cores. Always list the
-        // founding shards: earlier releases cannot compute cores, and know only those shards.
+        // Omit the shards at the end of the list that are in their default log, because peers can compute their cores.
+        // Always list the initial shards: earlier releases cannot compute cores, and know only those shards.
         let founding = self.record.founding_shards();
         let last =
             (founding + 1..self.shard_logs.len() as u32).rfind(|shard| !is_default(ShardNumber(*shard)));
@@ -204,8 +207,8 @@ impl Cluster {
     }
 }
 
-/// The log of a data shard that the node's ownership file does not list. Every core and every peer computes the same
-/// answer, so a new shard needs no coordination.
+/// Returns the log of a data shard that is not listed in the node's ownership file. Every core and every peer computes
+/// the same answer, so a new shard needs no coordination.
 pub fn default_log(shard: ShardNumber, logs_total: u16) -> u16 {
     // The remainder is below `logs_total`.
     ((shard.0 - 1) % u32::from(logs_total)) as u16

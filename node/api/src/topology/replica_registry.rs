@@ -50,7 +50,7 @@ const FILE_BYTES_MAX: usize = HEADER_BYTES + NOTE_BYTES * MAP_SHARDS_MAX;
 /// The suffix of the file's name.
 const FILE_SUFFIX: &str = ".replicas";
 
-/// The newest replica of a shard that this node has had.
+/// Records the newest replica of one shard that this node has held, and whether it was removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicaNote {
     pub replica: ReplicaId,
@@ -88,13 +88,13 @@ impl ReplicaRegistry {
         self.by_shard.get(&shard).filter(|note| !note.is_removed).map(|note| note.replica)
     }
 
-    /// The highest number of a shard of which this node has had a replica; 0 if there is none.
+    /// The highest shard number for which this node has ever held a replica; 0 if there is none.
     pub fn last_shard(&self) -> ShardNumber {
         self.by_shard.keys().next_back().copied().unwrap_or(ShardNumber(0))
     }
 
-    /// Whether this node may create a replica to which a leader sends messages. The replica must be newer than every
-    /// replica of that shard that this node has had.
+    /// Whether this node may create the replica that a leader's message is addressed to. The replica must be newer than
+    /// every replica of that shard that this node has held.
     pub fn may_open(&self, replica: ReplicaId) -> bool {
         let known = self.by_shard.get(&shard_of(replica));
         known.is_none_or(|known| generation_of(known.replica) < generation_of(replica))
@@ -147,7 +147,7 @@ impl ReplicaRegistry {
         Ok(decoded)
     }
 
-    /// Replaces the file of a log, which holds the notes of its shards; durable on return.
+    /// Replaces the log's registry file with these notes. The file is durable when this returns.
     pub async fn store<R: Runtime>(&self, runtime: &R, config: &Config, log: u16) -> std::io::Result<()> {
         twin_files::replace(runtime, &path(config, log), &self.encode()).await
     }
@@ -157,10 +157,10 @@ fn path(config: &Config, log: u16) -> PathBuf {
     config.data_directory.join(format!("log-{log:03}{FILE_SUFFIX}"))
 }
 
-/// Reads the notes in the data directory, by log.
+/// Reads the registry file of each log in the data directory.
 ///
 /// # Errors
-/// Neither a file nor its copy is intact. Without them, the node cannot know which replicas were removed.
+/// Both copies of a file are corrupt. The node then cannot know which replicas were removed.
 pub async fn load<R: Runtime>(
     runtime: &R,
     config: &Config,
@@ -188,9 +188,9 @@ pub async fn load<R: Runtime>(
     Ok(notes)
 }
 
-/// Before any log serves, writes each `known` note to the file of its shard's log, unless that file or the cluster's
-/// record (`founding`) already has it. A shard that has moved to another log has its note only in the old log's file,
-/// which is about to be rewritten without it.
+/// Copies each note in `known` to the registry file of its shard's current log, unless that file or the initial
+/// registry (`founding`) already has it. This must run before any log serves: a shard that has moved between logs has
+/// its note only in the old log's file, which is about to be rewritten without it.
 pub async fn carry_over<R: Runtime>(
     runtime: &R,
     config: &Config,
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn newest_note_wins_in_any_order() {
+    fn registry_keeps_the_newest_replica_regardless_of_insertion_order() {
         let steps =
             [note(5, 0, false), note(5, 0, true), note(5, 2, false), note(5, 2, true), note(5, 7, false)];
         for last in 0..steps.len() {

@@ -12,30 +12,31 @@ use krita_runtime::Instant;
 
 use crate::topology::cluster::Cluster;
 
-/// A node that other nodes can reach, but this one cannot, is reported after this time.
+/// How long a node must be unreachable from this node, while other nodes can reach it, before that is reported as a
+/// problem.
 const UNREACHED_MIN: Duration = Duration::from_secs(5);
 
 /// The state of a node, according to gossip.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Standing {
-    /// It responds, and has not restarted since `since`.
+    /// The node responds, and has not restarted since `since`.
     Up {
         /// When this node learned that the node is up.
         since: Instant,
     },
-    /// Some node cannot reach it. It has a few seconds to refute the suspicion.
+    /// Another node, or this one, failed to reach the node. The node has a few seconds to refute the suspicion.
     Suspect {
         /// When this node learned of the suspicion.
         since: Instant,
     },
-    /// It did not refute a suspicion, or has never responded.
+    /// The node did not refute a suspicion, or has never responded.
     Dead {
-        /// When it went down.
+        /// When the node went down.
         since: Instant,
     },
-    /// It announced its own shutdown.
+    /// The node announced its own shutdown.
     Left {
-        /// When it went down.
+        /// When the node shut down.
         since: Instant,
     },
 }
@@ -75,7 +76,7 @@ pub struct Sighting {
     pub profile: Arc<Profile>,
     pub incarnation: u64,
     pub vitals: Vitals,
-    /// The time since which other nodes can reach the node, but this node cannot.
+    /// Since when this node has been unable to reach the node, although other nodes can.
     pub unreached_since: Option<Instant>,
 }
 
@@ -89,7 +90,8 @@ pub struct View {
 }
 
 impl View {
-    /// The state of a node. `None` if gossip does not know it, which may only mean that gossip has just started.
+    /// Returns the state of a node. `None` if gossip does not know the node, which might just be because gossip has
+    /// only recently started.
     pub fn standing(&self, node: NodeUuid) -> Option<Standing> {
         self.nodes.get(&node).map(|sighting| sighting.standing)
     }
@@ -201,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspect_is_not_down() {
+    fn suspected_node_is_not_reported_as_down() {
         for (standing, down) in [
             (Standing::Up { since: at(1) }, None),
             (Standing::Suspect { since: at(1) }, None),

@@ -55,8 +55,8 @@ pub(super) fn range(scan: &v1::KeyScan, new_id: u64) -> Result<(ScanRange, Range
         (false, true) => scan.end.clone(),
         (false, false) => scan.end.clone().min(prefix_end),
     };
-    // A stream without a limit runs to the end, so finished shards need not stay pinned. If it is interrupted, it
-    // resumes on newer views of those shards.
+    // A stream without a limit runs to the end, so a shard can unpin its view once it has returned all its keys. If the
+    // stream is interrupted, it resumes on newer views of those shards.
     let mut name = ScanIdentity { id: new_id, is_resumed: false, retains_views: scan.limit > 0 };
     if !scan.cursor.is_empty() {
         let (scan_id, last) = parse(&scan.cursor, checksum)?;
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_narrows_a_range() {
+    fn scan_range_is_the_intersection_of_the_prefix_and_the_bounds() {
         assert_eq!(bounds("", "", ""), ("".into(), "".into()));
         assert_eq!(bounds("", "", "ab"), ("ab".into(), "ac".into()));
         assert_eq!(bounds("abc", "", "ab"), ("abc".into(), "ac".into()));

@@ -35,7 +35,7 @@ pub(super) async fn native<R: Runtime>(
     Ok(unary(framed(&reply)))
 }
 
-/// Returns the node's status. Its replicas are listed by slice, unless the caller follows hash ranges.
+/// Returns the node's status. Its replicas are listed by slice, unless the client's level supports hash ranges.
 pub(super) async fn node_status<R: Runtime>(
     call: &Call<R>,
     body: IncomingBody,
@@ -117,7 +117,8 @@ pub(super) async fn renew<R: Runtime>(
     .await
 }
 
-/// Serves a method whose message is one write. `into_parts` returns its operation, its request id and its timeout.
+/// Serves a method whose request is a single write. `into_parts` splits the request into its operation, request id and
+/// timeout.
 async fn write<R: Runtime, M: prost::Message + Default>(
     call: &Call<R>,
     body: IncomingBody,

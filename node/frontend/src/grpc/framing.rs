@@ -216,7 +216,8 @@ async fn decompressed<R: Runtime>(
             reservation.shrink_to(0);
             let bytes = output.capacity().min(bytes_max);
             let lane = Lane::of_request(bytes);
-            // If the lane holds only this message's compressed form, admit the message regardless of the budget.
+            // If this message's compressed form is the only memory in use in the lane, admit the message even if it
+            // exceeds the budget.
             reservation = match memory.used_bytes(lane) <= PREFIX_BYTES + message.len() {
                 true => memory.charge(lane, bytes),
                 false => {
@@ -231,8 +232,8 @@ async fn decompressed<R: Runtime>(
     }
 }
 
-/// Reads every member of a gzip stream (RFC 1952, section 2.2). A message that ends after the first member may still
-/// decode, without its last fields, such as the condition of a put.
+/// Returns a reader for all members of a gzip stream (RFC 1952, section 2.2). If only the first member were read, the
+/// truncated message could still decode, but would lack its last fields, such as the condition of a put.
 fn gzip_reader(message: &[u8]) -> impl Read {
     flate2::read::MultiGzDecoder::new(message)
 }
@@ -319,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn every_gzip_member_is_read() {
+    fn concatenated_gzip_streams_are_decompressed_completely() {
         let mut message = Vec::new();
         for part in ["value, ", "condition"] {
             let mut member = flate2::read::GzEncoder::new(part.as_bytes(), flate2::Compression::fast());
@@ -331,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn prefix_is_validated_before_allocation() {
+    fn message_length_prefix_is_validated_before_allocation() {
         let length = |bytes: &[u8]| {
             let prefix = Prefix::of(bytes, 100).map_err(|status| status.code());
             prefix.map(|prefix| prefix.map(|prefix| prefix.length))

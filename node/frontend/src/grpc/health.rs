@@ -16,7 +16,7 @@ use super::{Call, KRITA_SERVICE};
 
 /// How often a watch checks whether the node is shutting down.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
-/// A watch checks readiness once in this many intervals.
+/// A health watch checks readiness once per this many `WATCH_INTERVAL`s.
 const INTERVALS_PER_READINESS_CHECK: u32 = 4;
 
 /// The maximum size of a request, which holds only a service name.

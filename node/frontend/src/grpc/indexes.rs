@@ -31,10 +31,10 @@ pub(super) async fn remove<R: Runtime>(
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let v1::IndexDrop { name, timeout_ms } = decode_request(call, body, BODY_BYTES_MAX).await?;
-    // Look up the index first, because the command must include the prefix, by which it is authorized.
+    // Look up the index first: the drop command is authorized by the index's prefix, so it must include that prefix.
     let request = v1::ListIndexes { name: name.clone(), timeout_ms };
     let listed = call.gateway.execute_within(&caller, &request, call.left()).await?.indexes;
-    // An empty name lists all indexes.
+    // Compare the names, because a request with an empty name lists all indexes.
     let Some(v1::IndexInfo { prefix, .. }) = listed.into_iter().find(|index| index.name == name) else {
         let message = format!("there is no index {name:?}, or this token may not read its prefix");
         return Err(Failure::invalid(message).into());

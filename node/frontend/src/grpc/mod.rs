@@ -43,7 +43,7 @@ const KRITA_SERVICE: &str = "krita.v1.Krita";
 /// The content type that identifies a gRPC request.
 pub(crate) const CONTENT_TYPE: &str = "application/grpc";
 
-/// The maximum margin before a deadline that is reserved for delivering the response to the client.
+/// The maximum time that is subtracted from a call's deadline, so that the response reaches the client in time.
 const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(50);
 
 /// The context of one call: everything except its messages.
@@ -86,7 +86,7 @@ pub(crate) fn is_grpc(content_type: Option<&HeaderValue>) -> bool {
     matches!(rest.first(), None | Some(b'+' | b';'))
 }
 
-/// Whether the method waits for a change.
+/// Whether the method at this path is a long poll, which waits for a change.
 pub(crate) fn is_long_poll(path: &str) -> bool {
     matches!(
         path,
@@ -129,7 +129,8 @@ pub(crate) async fn serve<R: Runtime>(
 }
 
 async fn dispatch<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
-    // Every call copies the largest of these futures, so the large ones are boxed.
+    // The combined future is as large as the largest handler's, and every call copies it, so the large handlers are
+    // boxed.
     match call.uri.path() {
         "/krita.v1.Krita/Put" => data::native(&call, FrameKind::Put, body).await,
         "/krita.v1.Krita/Get" => data::native(&call, FrameKind::Get, body).await,

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn services_and_their_files_are_found() {
+    fn reflection_lists_the_services_and_returns_their_proto_files() {
         let services = names(respond_to(MessageRequest::ListServices(String::new())));
         let expected = [
             "grpc.health.v1.Health",
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn error_details_are_found_with_their_imports() {
+    fn reflection_returns_the_error_detail_types_with_their_imports() {
         let files = |symbol: &str| names(respond_to(MessageRequest::FileContainingSymbol(symbol.to_owned())));
         assert_eq!(files("google.rpc.Status"), ["google/rpc/status.proto", "google/protobuf/any.proto"]);
         for symbol in ["google.rpc.ErrorInfo", "google.rpc.RetryInfo"] {

@@ -25,7 +25,7 @@ const CODE_OK: &str = "0";
 const CODE_NOT_FOUND: u8 = 5;
 const CODE_UNIMPLEMENTED: u8 = 12;
 
-/// Longer messages are truncated, both in `grpc-message` and in the details.
+/// The maximum length of an error message. Longer ones are truncated, both in `grpc-message` and in the details.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
 /// The domain of the names in google.rpc.ErrorInfo.
@@ -36,7 +36,7 @@ const DOMAIN: &str = "krita";
 pub(super) struct Status {
     code: u8,
     message: String,
-    /// `None` for an error of gRPC itself, such as an unknown method.
+    /// The Krita error, or `None` for an error of gRPC itself, such as an unknown method.
     failure: Option<Failure>,
 }
 
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn long_messages_fit_a_header() {
+    fn long_error_messages_are_truncated_to_fit_in_a_header() {
         let failure = Failure::new(ErrorCode::Internal, "é".repeat(10_000));
         let trailers = Status::from(failure).trailers();
         let bytes: usize = trailers.values().map(HeaderValue::len).sum();

@@ -81,7 +81,8 @@ pub(super) async fn prepare<R: Runtime>(
     let (began, deadline) = (gateway.runtime().now(), gateway.deadline(summary.timeout_ms, limit));
     let receipt = receipt_for(gateway, id, token, &summary)?;
     let (caller, body) = (caller.with_idempotency(Idempotency::Claimed(receipt)), prepend(&receipt, &body));
-    // Check the request first, so that an invalid or forbidden one uses up neither its key nor the capacity for keys.
+    // Check the request before the claim, so that an invalid or denied request neither consumes its idempotency key nor
+    // counts against the limit on keys.
     let claimed = match check(gateway, &caller, kind, &body) {
         Ok(()) => claim(gateway, &receipt, deadline).await,
         Err(failure) => Err(failure),
@@ -95,7 +96,8 @@ pub(super) async fn prepare<R: Runtime>(
     Ok(Prepared { caller, body, limit })
 }
 
-/// Claims the caller's key for an authorized batch that is not atomic. Returns the caller for its parts.
+/// Claims the caller's idempotency key for an authorized, non-atomic batch. Returns the caller with the receipt
+/// attached, for executing the batch's parts.
 pub(super) async fn claim_batch<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,
@@ -106,7 +108,7 @@ pub(super) async fn claim_batch<R: Runtime>(
     let Some(Idempotency::Key(id, token)) = caller.idempotency().filter(|_| has_writes(operations)) else {
         return Ok(caller.clone());
     };
-    // The digested batch names no slice, so its digest differs from the digests of its parts.
+    // This batch leaves `shard` at 0, so its digest differs from the digests of its parts, which each name a slice.
     let digest =
         digest_of(FrameKind::Batch, &v1::Batch { operations: operations.to_vec(), ..Default::default() });
     let receipt = receipt_for(gateway, *id, *token, &Summary { digest, request_id, timeout_ms: 0 })?;
@@ -223,7 +225,7 @@ fn receipt_for<R: Runtime>(
     Ok(Receipt { id, digest: summary.digest, retain_ms, token })
 }
 
-/// Validates and authorizes a write, as its execution will.
+/// Validates and authorizes a write with the same checks that its execution applies.
 fn check<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,

@@ -1,4 +1,4 @@
-//! What the front ends send for an idempotency key, against the fake backend.
+//! Tests of the requests that the front ends send to the fake backend for a write with an idempotency key.
 
 use krita_net::http::{HeaderName, HeaderValue};
 use krita_node_api::access::testing::encode;
@@ -23,7 +23,7 @@ fn put_on(slice: u32) -> v1::Operation {
 }
 
 #[test]
-fn a_write_follows_its_claim_with_the_same_receipt() {
+fn write_is_sent_after_its_key_is_claimed_and_carries_the_same_receipt() {
     run("", async |server| {
         server.load_newest_metadata();
         for request in ["PUT /v1/kv/a", "PUT /v1/kv/a?timeout_ms=900", "PUT /v1/kv/b"] {
@@ -44,7 +44,7 @@ fn a_write_follows_its_claim_with_the_same_receipt() {
 }
 
 #[test]
-fn a_failed_claim_stops_the_write() {
+fn write_is_not_sent_if_claiming_its_idempotency_key_fails() {
     run("", async |server| {
         server.load_newest_metadata();
         server.backend.respond(&refusal_of(&Outcome::KeyReused, 0).to_wire());
@@ -58,7 +58,7 @@ fn a_failed_claim_stops_the_write() {
 }
 
 #[test]
-fn a_rejected_request_claims_nothing() {
+fn rejected_request_does_not_claim_its_idempotency_key() {
     run("", async |server| {
         assert_eq!(status(&server, "PUT /v1/kv/a", ADMIN_TOKEN, "").await, 503, "before the upgrade");
         server.load_newest_metadata();
@@ -75,7 +75,7 @@ fn a_rejected_request_claims_nothing() {
 }
 
 #[test]
-fn the_parts_of_a_batch_share_one_claim() {
+fn batch_claims_its_idempotency_key_once_for_all_parts() {
     run("", async |server| {
         server.load_newest_metadata();
         (0..3).for_each(|_| server.backend.respond(&v1::BatchReply::default()));
@@ -104,7 +104,7 @@ fn a_client_cannot_attach_a_receipt_itself() {
 }
 
 #[test]
-fn a_key_belongs_to_its_token_and_is_bounded() {
+fn idempotency_keys_are_scoped_to_their_token_and_limited_in_length() {
     assert_ne!(id_of("token:a", "k"), id_of("token:b", "k"));
     let parse = |values: &[&str]| {
         let header =
@@ -120,7 +120,7 @@ fn a_key_belongs_to_its_token_and_is_bounded() {
 }
 
 #[test]
-fn digests_do_not_depend_on_the_wait_or_the_lock_owner() {
+fn request_digest_ignores_the_wait_time_and_the_lock_owner() {
     let digest = |kind, body| summarize(kind, &body).unwrap().map(|summary| summary.digest);
     let acquire =
         |wait_ms| encode(&v1::Acquire { wait_ms, ticket: u64::from(wait_ms), ..Default::default() });

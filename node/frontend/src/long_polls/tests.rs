@@ -1,4 +1,4 @@
-//! Long polls through the front ends, against a backend that parks them.
+//! Tests of long polls through the front ends, against a fake backend that leaves them waiting.
 
 use futures_util::FutureExt as _;
 use krita_net::Connection;
@@ -34,7 +34,7 @@ async fn receive(connection: &mut Connection<SimRuntime>) -> Result<FrameKind, E
 }
 
 #[test]
-fn parked_polls_do_not_block_their_connection_and_are_limited() {
+fn waiting_polls_are_limited_in_number_and_do_not_block_their_connection() {
     run("", async |server| {
         let mut connection = send(&server, ADMIN_TOKEN, &wait()).await;
         for correlation in 0..LONG_POLL_LIMITS.per_token as u64 {
@@ -85,7 +85,7 @@ fn revoked_token_does_not_receive_the_response() {
 }
 
 #[test]
-fn revocation_ends_the_wait() {
+fn revoking_a_token_ends_its_long_poll() {
     run("", async |server| {
         let mut connection = send(&server, READER_TOKEN, &wait()).await;
         server.authorizer.follow(&state_with_tokens(&[]));
@@ -126,7 +126,7 @@ fn cancelled_http_request_abandons_its_poll() {
 }
 
 #[test]
-fn shutdown_ends_waits_at_once_but_delivers_a_grant_in_progress() {
+fn shutdown_ends_waits_at_once_but_completes_a_lease_grant_in_progress() {
     run("", async |server| {
         let mut waiting = send(&server, ADMIN_TOKEN, &wait()).await;
         let mut acquiring = send(&server, ADMIN_TOKEN, &acquire()).await;

@@ -157,17 +157,18 @@ impl FindingKind {
         Finding { kind: self, severity, nodes, message, advice, command }
     }
 
-    /// One finding for all of these nodes, if there are any. `message` receives their names as a phrase.
+    /// Returns one finding that covers all of `nodes`, or `None` if the list is empty. `message` receives their names
+    /// as the subject of a sentence.
     fn about(self, nodes: Vec<String>, message: impl FnOnce(Subject) -> String) -> Option<Finding> {
         let text = message(Subject::of(&nodes)?);
         Some(self.finding(nodes, text))
     }
 }
 
-/// Nodes as the subject of a sentence.
+/// A list of node names, formatted as the subject of a sentence.
 struct Subject {
     names: String,
-    /// "is" or "are".
+    /// The verb that agrees with the subject: "is" or "are".
     is: &'static str,
 }
 
@@ -198,7 +199,7 @@ fn names(overview: &Overview, is_affected: impl Fn(&MemberView) -> bool) -> Vec<
     overview.members.iter().filter(|member| is_affected(member)).map(|it| it.node_id.clone()).collect()
 }
 
-/// The members whose current status has a property.
+/// Returns the names of the members whose current status satisfies `property`.
 fn reporting(overview: &Overview, property: impl Fn(&v1::NodeStatusReply) -> bool) -> Vec<String> {
     names(overview, |member| member.current_status().is_some_and(&property))
 }
@@ -223,7 +224,8 @@ fn availability(overview: &Overview, metadata: &Metadata) -> Option<Finding> {
         _ => "all shards are unavailable".to_owned(),
     };
     if !metadata.has_quorum {
-        // This node may be the one that is cut off, so the message names it.
+        // This node may itself be the one that is partitioned from the others, so the message says which node reports
+        // the problem.
         return FindingKind::NoQuorum.about(
             names(overview, MemberView::is_unreachable),
             |Subject { names, .. }| {
@@ -251,7 +253,7 @@ fn member_faults(overview: &Overview) -> Vec<Finding> {
     .into_iter()
     .flatten()
     .collect();
-    // Any other problem, as the member describes it.
+    // Report the problems of members that no earlier finding covers, in the member's own words.
     let explained: BTreeSet<String> = findings.iter().flat_map(|finding| finding.nodes.clone()).collect();
     let up = overview.members.iter().filter(|member| member.current_status().is_some());
     for member in up.filter(|member| !member.problems.is_empty() && !explained.contains(&member.node_id)) {

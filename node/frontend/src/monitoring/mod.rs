@@ -55,7 +55,7 @@ pub(super) async fn overview<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Overview {
     Overview::new(&cluster, observations, &management.sightings(), management.log_time_ms())
 }
 
-/// Sends a request to these members concurrently. Skips members that have just failed a probe.
+/// Sends a request to these members concurrently. Skips members whose most recent probe has failed.
 pub(super) async fn survey<R: Runtime>(
     gateway: &Gateway<R>,
     members: impl Iterator<Item = Member>,

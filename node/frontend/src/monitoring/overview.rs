@@ -26,11 +26,11 @@ pub(crate) struct Metadata {
     pub feature_version: u32,
     /// The members, the jobs and the time of the last backup.
     pub(crate) summary: v1::MetaSnapshot,
-    /// The transfers that wait for replicas.
+    /// The job numbers of the transfers that are waiting for their target shard to get its replicas.
     pub(crate) waiting_jobs: Vec<u64>,
-    /// As in `NodeStatusReply`; `None` if it is unknown.
+    /// The age of this copy of the metadata, as in `NodeStatusReply.metadata_age_ms`; `None` if it is unknown.
     pub age_ms: Option<u64>,
-    /// Whether a majority of the voters of shard 0 may be up.
+    /// False if so many voters of shard 0 are known to be down that the rest is not a majority.
     pub(crate) has_quorum: bool,
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct MemberView {
     /// How long the member has been down according to gossip, if it is unreachable.
     pub(crate) down_for_ms: Option<u64>,
     pub version: Option<String>,
-    /// Its current problems, or why it is unreachable.
+    /// The member's current problems, or why it is unreachable.
     pub problems: Vec<String>,
     pub report: Option<Report>,
 }
@@ -141,7 +141,7 @@ impl MemberView {
         matches!(self.liveness, Liveness::Unreachable(_))
     }
 
-    /// A member without the fields that come from the metadata.
+    /// Builds a member's view from its probe and from gossip. The fields that come from the metadata are not filled in.
     fn observed(Observation { liveness, report }: Observation, sighting: Option<&v1::NodeSighting>) -> Self {
         let is_unreachable = matches!(liveness, Liveness::Unreachable(_));
         let is_gone = |sighting: &&v1::NodeSighting| matches!(&*sighting.state, "suspect" | "dead" | "left");
@@ -211,8 +211,8 @@ fn count_shards(total: u32, without_quorum: u32, members: &[MemberView]) -> Shar
     let sum = |count: fn(&v1::NodeStatusReply) -> u32| {
         members.iter().filter_map(MemberView::current_status).map(count).fold(0, u32::saturating_add)
     };
-    // The reports are not atomic, so a shard whose leadership is moving may be claimed by no member. It lacks a leader
-    // only if one of its replicas confirms that.
+    // The members report at different times, so a shard whose leadership is moving may appear to have no leader. Count
+    // it as leaderless only if one of its replicas also reports that it has no leader.
     let unclaimed = total.saturating_sub(sum(|status| status.shards_led));
     let confirmed = sum(|status| status.shards_total.saturating_sub(status.shards_with_leader));
     ShardCounts {

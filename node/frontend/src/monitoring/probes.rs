@@ -18,10 +18,10 @@ use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 /// How long a request waits for probes.
 const WAIT_MAX: Duration = Duration::from_millis(250);
 
-/// A result that is younger than this is reused without a new probe.
+/// A probe result that is younger than this is reused without a new probe.
 const REUSE_MAX: Duration = Duration::from_millis(500);
 
-/// A result that is older than this no longer shows whether the member is up.
+/// A probe result that is older than this is too stale to show whether the member is up.
 const VALID_MAX: Duration = Duration::from_secs(4);
 
 /// Whether a member responds to this node.
@@ -85,7 +85,7 @@ impl<R: Runtime> Probes<R> {
             // Do not wait for a member that is already unreachable, because its probe will probably fail again.
             awaited.extend(probe.filter(|_| !self.is_unreachable(number)));
         }
-        // Members that are late keep their previous result.
+        // A member whose probe does not finish in time keeps its previous result.
         let _ = timeout(&self.runtime, WAIT_MAX, join_all(awaited)).await;
         let now = self.runtime.now();
         self.members.borrow().iter().map(|(number, probed)| (*number, probed.observation(now))).collect()
@@ -97,7 +97,7 @@ impl<R: Runtime> Probes<R> {
         matches!(liveness, Some(Liveness::Unreachable(_)))
     }
 
-    /// Returns the member's probe in flight, after starting one if it is due.
+    /// Starts a probe of the member if one is due, and returns the probe that is in flight, if any.
     fn probe<F>(
         self: &Rc<Self>,
         number: u32,

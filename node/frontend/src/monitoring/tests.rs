@@ -16,7 +16,7 @@ use super::probes::{Liveness, Observation, Probes, Report};
 
 const NOW_MS: u64 = 1_000_000;
 
-/// One member that responds at once, until it hangs.
+/// A fake member that responds at once, unless the test has made it hang.
 struct Member {
     runtime: SimRuntime,
     probes: Rc<Probes<SimRuntime>>,
@@ -52,7 +52,7 @@ impl Member {
 }
 
 #[test]
-fn hung_member_barely_delays_a_response_and_is_soon_unreachable() {
+fn hung_member_delays_a_response_only_briefly_and_is_then_reported_unreachable() {
     run(async |context| {
         let (member, second) = (Member::new(&context), Duration::from_secs(1));
         assert_eq!(member.observe_after(second).await.0.liveness, Liveness::Up);
@@ -87,7 +87,7 @@ fn frequent_requests_share_a_probe() {
     });
 }
 
-/// The status of a healthy member that leads this many of the two shards.
+/// Returns the status of a healthy member that leads `shards_led` of the two shards.
 fn serving(shards_led: u32) -> v1::NodeStatusReply {
     v1::NodeStatusReply {
         state: condition::SERVING.to_owned(),
@@ -99,7 +99,7 @@ fn serving(shards_led: u32) -> v1::NodeStatusReply {
     }
 }
 
-/// Adds the problem that the member cannot reach node 3.
+/// Adds a problem to the status: the member cannot reach node 3.
 fn cut_off(mut status: v1::NodeStatusReply) -> v1::NodeStatusReply {
     let problem = "cannot talk to node3".to_owned();
     status.problems.push(problem.clone());
@@ -148,7 +148,7 @@ fn cluster_is_healthy_during_a_leadership_transfer() {
 }
 
 #[test]
-fn only_the_dead_node_is_blamed() {
+fn diagnosis_reports_the_dead_node_but_not_the_peers_that_cannot_reach_it() {
     let survivor = || Some(v1::NodeStatusReply { shards_under_replicated: 1, ..cut_off(serving(1)) });
     check(
         [survivor(), survivor(), None],
@@ -190,7 +190,7 @@ fn leaderless_shard_is_counted_once() {
 }
 
 #[test]
-fn full_disk_outranks_warnings() {
+fn full_disk_is_reported_ahead_of_warnings() {
     let storage = Some(v1::StorageStatus { full: true, ..Default::default() });
     let full = v1::NodeStatusReply { storage, problems: vec!["full".to_owned()], ..serving(1) };
     let config = Some(v1::ConfigStatus { waiting: vec!["port".to_owned()], ..Default::default() });
@@ -204,7 +204,7 @@ fn full_disk_outranks_warnings() {
 }
 
 #[test]
-fn single_replica_is_a_warning() {
+fn replication_factor_of_one_causes_a_warning() {
     let status = || Some(v1::NodeStatusReply { replication_factor_target: 1, ..serving(1) });
     check(
         [status(), status(), status()],
@@ -215,7 +215,7 @@ fn single_replica_is_a_warning() {
 }
 
 #[test]
-fn expiring_certificate_is_a_warning() {
+fn expiring_certificate_causes_a_warning() {
     let expiring = v1::NodeStatusReply { certificate_expires_ms: NOW_MS + 1, ..serving(0) };
     check(
         [Some(serving(1)), Some(serving(1)), Some(expiring)],

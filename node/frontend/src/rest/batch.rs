@@ -110,7 +110,7 @@ enum ResultKind {
     Touch,
     Delete,
     Get,
-    /// A write or a check in an atomic batch: the result reports only that it was committed.
+    /// The operation is a write or a check in an atomic batch. Its result reports only that the batch was committed.
     Committed,
 }
 
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_operations_are_named_by_position() {
+    fn error_for_an_invalid_operation_gives_its_position_in_the_batch() {
         let message = |text: &str| parse(text).err().unwrap().failure.message;
         assert!(message(r#"{"operations": []}"#).contains("1 to 10000"));
         let twice = r#"{"operations": [{"get": {"key": "a"}}, {"delete": {"key_base64": "YQ=="}}]}"#;
@@ -196,13 +196,13 @@ mod tests {
     }
 
     #[test]
-    fn add_has_a_sum_only_if_the_shard_returned_it() {
+    fn add_result_includes_the_sum_only_if_the_shard_returned_it() {
         let results = json!([{ "shard": 1, "version": 3, "sum": -7 }, { "shard": 1, "version": 3 }]);
         assert_eq!(response([added("-7"), added("")]), json!({ "complete": true, "results": results }));
     }
 
     #[test]
-    fn all_results_of_a_failed_shard_name_the_key_that_caused_it() {
+    fn every_result_from_a_failed_shard_reports_the_key_that_caused_the_failure() {
         let failure = Failure { operation: 1, ..Failure::new(ErrorCode::OutOfBounds, "no") };
         let response = response([(); 2].map(|()| Some(Outcome::Error(failure.to_wire()))));
         assert_eq!(response["complete"], false);
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_outcome_is_unknown() {
+    fn operation_without_a_result_is_reported_as_unknown_outcome() {
         let response = response([added(""), None]);
         assert_eq!(response["complete"], false);
         assert_eq!(response["results"][1]["error"]["name"], "UNKNOWN_OUTCOME");

@@ -187,7 +187,8 @@ pub(crate) async fn job<R: Runtime>(
     Ok(response::json(StatusCode::OK, &Job::from_wire(&state, &waiting_jobs(gateway), job)))
 }
 
-/// The transfers that wait for replicas, according to this node's copy of the shard map.
+/// Returns the job numbers of the transfers whose target shards still lack replicas, according to this node's shard
+/// map.
 fn waiting_jobs<R: Runtime>(gateway: &Gateway<R>) -> Vec<u64> {
     let cluster = gateway.management().cluster();
     cluster.map(|cluster| admission::jobs_without_voters(&cluster.state)).unwrap_or_default()

@@ -25,7 +25,7 @@ use super::shard_numbers::{self, CLIENT_LEVEL};
 use super::{Call, response};
 use crate::gateway::Gateway;
 
-/// How long another node has to respond. It does not wait for the compaction.
+/// The timeout for another node's response. That node responds without waiting for the compaction to finish.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) const START: Operation = Operation {
@@ -113,7 +113,7 @@ async fn serve<R: Runtime>(
     if let Some(shard) = request.shard {
         shard_numbers::check(&*gateway.ring()?, call, ShardNumber(shard))?;
     }
-    // In a task of its own, so that the request is audited even if the client disconnects.
+    // Run the request in a separate task, so that it is audited even if the client disconnects.
     let (task, caller, name, described) = (gateway.clone(), call.caller.clone(), node.clone(), described());
     let (sender, receiver) = oneshot::channel();
     gateway.runtime().spawn(TaskClass::Foreground, "compact", async move {
@@ -148,7 +148,8 @@ async fn forward<R: Runtime>(
         Ok(reply) => reply.compaction.ok_or_else(too_old),
         Err(RequestError::Refused(error)) => {
             let failure = Failure::from_wire(*error);
-            // A node that supports this command never rejects it as invalid.
+            // `INVALID_ARGUMENT` means that the node is too old, because a node that supports this command never
+            // returns that error.
             Err(if failure.code == ErrorCode::InvalidArgument { too_old() } else { failure })
         }
         Err(error) => Err(Failure::unavailable(format!("cannot reach {node}: {error}"))),

@@ -12,23 +12,23 @@ use super::response::JSON;
 /// The header that carries a request id; see [`request_id`].
 pub(crate) const REQUEST_ID_HEADER: &str = "krita-request-id";
 
-/// The condition of a write (RFC 9110, sections 13.1.1 and 13.1.2). Conditions on one version are `if_version`, which
-/// every feature version supports.
+/// Parses the condition of a write (RFC 9110, sections 13.1.1 and 13.1.2). A condition on a single version becomes
+/// `if_version`, which every feature version supports.
 pub(crate) fn write_condition(headers: &HeaderMap) -> Result<Option<v1::Condition>, RestError> {
     let ReadConditions { must_match, must_not_match } = ReadConditions::of(headers)?;
     if must_match.is_none() && must_not_match.is_none() {
         return Ok(None);
     }
     for name in ["if-match", "if-none-match"] {
-        // An empty header most likely comes from an unset variable. An empty If-None-Match would make the write
-        // unconditional.
+        // Reject a header without a tag, which most likely comes from an unset variable. An empty If-None-Match would
+        // otherwise make the write unconditional.
         let has_tag =
             headers.get_all(name).iter().any(|line| line.as_bytes().iter().any(|byte| b"*\"".contains(byte)));
         if headers.contains_key(name) && !has_tag {
             return Err(RestError::invalid(format!("the {name} header of a write must not be empty")));
         }
-        // A quoted `*` is a valid tag that matches no key. In If-None-Match, it would let the write overwrite the key
-        // that it is meant to protect.
+        // Reject a quoted `*`. It is a valid tag that matches no key, so in If-None-Match it would let the write
+        // overwrite the key that the header is meant to protect.
         if headers.get_all(name).iter().any(|line| line == "\"*\"") {
             return Err(RestError::invalid(format!("the * in the {name} header must not be in quotes")));
         }
@@ -144,7 +144,7 @@ fn read_tags(mut rest: &[u8], comparison: Comparison, versions: &mut Vec<u64>) -
         if !(rest.is_empty() || rest.starts_with(b",")) {
             return None;
         }
-        // Tags are compared as strings, and a version has no leading zero.
+        // Tags are compared as strings, so a tag with a leading zero matches no version.
         let text = std::str::from_utf8(&quoted[..end]).ok().filter(|text| !text.starts_with('0'));
         if weak.is_none() || comparison == Comparison::Weak {
             versions.extend(text.and_then(number));
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn read_conditions_accept_weak_and_foreign_tags() {
+    fn read_conditions_accept_weak_etags_and_etags_that_are_not_versions() {
         let evaluate = |pairs: &[(&str, &str)]| {
             ReadConditions::of(&headers(pairs)).map(|conditions| conditions.evaluate(12)).ok()
         };

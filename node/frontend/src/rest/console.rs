@@ -17,8 +17,8 @@ use twox_hash::XxHash3_64;
 use super::error::RestError;
 use super::response;
 
-/// The page may load only its own files and call only its own origin. It cannot be framed, and cannot turn text into
-/// markup or code, so a key or a value can never run as a script.
+/// The console may load only its own files and call only its own origin. It cannot be embedded in a frame, and cannot
+/// turn text into markup or code, so a key or a value can never run as a script.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
@@ -46,7 +46,7 @@ impl Console {
         Self { running, files: files.collect() }
     }
 
-    /// Serves a file whose path [`file_path`] has returned.
+    /// Serves the console file at a path that [`file_path`] returned.
     pub(super) fn serve(
         &self,
         method: &Method,
@@ -83,7 +83,7 @@ struct File {
 
 impl File {
     fn response(&self, request: &HeaderMap) -> Response<OutgoingBody> {
-        // The tag is weak, because it is the same for both encodings.
+        // The entity tag is weak, because the compressed and the uncompressed file share it.
         let tag = format!("\"{:016x}\"", XxHash3_64::oneshot(self.content));
         let media_type = media_type(self.path);
         let mut known_tags = list_items(request, header::IF_NONE_MATCH);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn file_is_compressed_only_on_request() {
+    fn console_file_is_compressed_only_if_the_client_accepts_gzip() {
         let file = script();
         for (accepted, is_compressed) in
             [("gzip, br", true), ("br, GZIP;q=0.5", true), ("gzip;q=0", false), ("identity", false)]

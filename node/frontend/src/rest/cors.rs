@@ -21,7 +21,7 @@ const PREFLIGHT_TTL_SECONDS: u32 = 600;
 /// an HTTP/2 client without a token can leave thousands of responses unread.
 const PREFLIGHT_VALUE_BYTES_MAX: usize = 1024;
 
-/// The longest origin that an error message repeats, in characters.
+/// The maximum number of characters of an origin that an error message quotes.
 const SHOWN_CHARS_MAX: usize = 300;
 
 /// The allowed origins, as currently configured.
@@ -34,7 +34,7 @@ pub(crate) struct Cors {
 pub(crate) enum Page<'a> {
     /// No web page sent the request, or the node's own console did.
     Own,
-    /// Its origin is in `cors_origins`.
+    /// The request's origin is listed in `cors_origins`.
     Allowed(&'a HeaderValue),
     Foreign(&'a HeaderValue),
 }
@@ -79,7 +79,7 @@ impl<'a> Page<'a> {
         headers.get(header::ACCESS_CONTROL_ALLOW_ORIGIN).map_or(Self::Own, Self::Allowed)
     }
 
-    /// Rejects a foreign page's request, unless it is a read.
+    /// Rejects a request from a web page whose origin is not allowed, unless the request is a read.
     pub(super) fn authorize(self, method: &Method) -> Result<(), Failure> {
         let Self::Foreign(origin) = self else { return Ok(()) };
         if matches!(*method, Method::GET | Method::HEAD) {
@@ -102,8 +102,8 @@ pub(super) fn is_preflight(method: &Method, headers: &HeaderMap) -> bool {
         && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
 }
 
-/// Allows the method and the headers that a preflight request names. If the API rejects them, the page can then read
-/// the error.
+/// Returns a response that allows whatever method and headers the preflight request names. If the API then rejects the
+/// actual request, the page can read the error.
 pub(super) fn preflight_response(request: &HeaderMap) -> Response<OutgoingBody> {
     let mut response = response::no_content();
     let headers = response.headers_mut();
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn allowed_page_may_write_and_read_the_headers() {
+    fn allowed_origin_may_write_keys_and_read_response_headers() {
         run(SETTING, async |server| {
             server.backend.respond(&v1::WriteReply { version: 7, ..Default::default() });
             let headers = format!("token: {ADMIN_TOKEN}\r\norigin: https://shop.example\r\n");
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn allowed_page_still_needs_a_token_and_can_read_the_error() {
+    fn allowed_origin_without_a_token_gets_an_error_with_cors_headers() {
         run(SETTING, async |server| {
             let response = server.http_with_headers("PUT /v1/kv/a", "origin: https://shop.example\r\n").await;
             assert!(response.starts_with("HTTP/1.1 401") && response.contains(ALLOWED), "{response}");
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn app_may_write_only_if_its_origin_is_listed() {
+    fn origin_with_a_custom_scheme_may_write_only_if_it_is_listed() {
         run("cors_origins: [\"capacitor://localhost\"]\n", async |server| {
             server.backend.respond(&v1::WriteReply::default());
             for (origin, status) in [("tauri://node1", 403), ("capacitor://localhost", 200)] {
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn preflight_response_does_not_repeat_a_long_value() {
+    fn preflight_response_does_not_echo_an_oversized_header_value() {
         let is_repeated = |bytes: usize| {
             let names = "a".repeat(bytes).parse().unwrap();
             let request =

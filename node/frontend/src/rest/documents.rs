@@ -1,5 +1,5 @@
-//! The routes of `/v1/json/{key}`, which store and return a JSON document as it is, and of the merge patch. They name
-//! the same keys as `/v1/kv/{key}`, where `application/json` means an envelope around the value.
+//! The routes of `/v1/json/{key}`, which store and return a JSON document unchanged, and the routes for merge patches.
+//! They access the same keys as `/v1/kv/{key}`, where a JSON body is instead an envelope around the value.
 
 use bytes::Bytes;
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
@@ -118,8 +118,8 @@ pub(super) async fn patch<R: Runtime>(
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
-    // A JSON Patch (RFC 6902) has its own media type, which is rejected. Applied as a merge patch, it would replace the
-    // document.
+    // Reject other media types, in particular that of JSON Patch (RFC 6902). If a JSON Patch were applied as a merge
+    // patch, it would replace the document.
     if !conditions::has_type(call.headers, MERGE_PATCH) && !conditions::is_json(call.headers) {
         let message = format!("the body must be a JSON merge patch, with Content-Type: {MERGE_PATCH}");
         return Err(RestError::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));

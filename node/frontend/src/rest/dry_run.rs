@@ -38,7 +38,7 @@ pub(super) async fn execute<R: Runtime>(
     Ok(response::json(StatusCode::OK, &outcome(gateway, call, action).await?))
 }
 
-/// Like [`execute`], but returns the body of the response.
+/// Executes or validates an action like [`execute`], but returns only the body of the response.
 pub(super) async fn outcome<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
@@ -130,7 +130,7 @@ fn cancel_steps(state: &MetaState, number: JobNumber) -> Vec<String> {
         Some(JobKind::Transfer(transfer)) => {
             vec![format!("Roll back the {transfer}, or complete it if it is too late.")]
         }
-        // This node has not applied the job's start yet.
+        // The job is unknown here, because this node's copy of the metadata does not include it yet.
         None => vec![format!("Stop job {}.", number.0)],
     }
 }
@@ -148,7 +148,7 @@ mod tests {
     use crate::testing::{ADMIN_TOKEN, run};
 
     #[test]
-    fn dry_run_sends_only_a_trial() {
+    fn dry_run_only_asks_the_leader_to_validate_the_change() {
         run("", async |server| {
             server.form_cluster(3);
             let state = Some(formed(3, 2, 3).to_message());
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn setting_takes_a_unit_and_returns_warnings() {
+    fn changing_a_setting_accepts_a_unit_and_returns_warnings() {
         run("", async |server| {
             server.form_cluster(3);
             let put = async |target: &str, body: &str| {
@@ -213,8 +213,8 @@ mod tests {
         });
     }
 
-    /// A route can inherit the parameter from another row of the table. If its handler ignored it, a dry run would make
-    /// the change.
+    /// A route can inherit the `dry_run` parameter from another row of the route table. If its handler ignored the
+    /// parameter, a dry run would make the change.
     #[test]
     fn only_operations_that_support_a_dry_run_accept_the_parameter() {
         let operations = routes().flat_map(|route| route.operations);
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn action_without_an_effect_has_no_steps() {
+    fn dry_run_lists_no_steps_for_a_command_that_changes_nothing() {
         let state = formed(3, 8, 3);
         let set = |value| Action::Setting(v1::ClusterSetting { setting: Setting::MovesMax.number(), value });
         assert_eq!(steps(&state, set(8)), ["Change moves_max from 64 to 8."]);

@@ -65,7 +65,8 @@ pub(super) fn check_touch(touch: v1::OperationTouch) -> Result<v1::OperationTouc
     }
 }
 
-/// Returns milliseconds, rounded up. A duration that does not fit saturates, so that the caller reports its own limit.
+/// Parses a duration into milliseconds, rounded up. An overflow saturates, so that the caller's error message can name
+/// the caller's own limit.
 fn parse_ms(name: &str, text: &str) -> Result<u64, RestError> {
     let invalid = |rule: &str| RestError::invalid(format!("{name} must {rule}, not {text:?}"));
     let malformed = || invalid("be a number of seconds, or a duration such as 500ms or 1h30m");
@@ -88,14 +89,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ttl_is_seconds_or_has_units() {
+    fn ttl_is_parsed_as_plain_seconds_or_with_units() {
         let parsed =
             ["60", "0.1", "0.0001", "500ms", "1.5s", "1h30m", "7d"].map(|text| parse_ttl(text).unwrap());
         assert_eq!(parsed, [60_000, 100, 1, 500, 1_500, 5_400_000, 604_800_000]);
     }
 
     #[test]
-    fn invalid_ttl_is_explained() {
+    fn error_for_an_invalid_ttl_gives_the_reason() {
         for (texts, reason) in [
             (&["0", "0s", "0.0"][..], "at least 1 ms"),
             (&["-1", "-5m"], "must be positive"),

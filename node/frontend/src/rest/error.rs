@@ -29,11 +29,11 @@ pub(crate) struct RestError {
     /// The advice for the caller, if the default advice in the error table would mislead.
     action: Option<&'static str>,
     is_absent_key: bool,
-    /// The log index of a read that no quorum confirmed, and otherwise 0.
+    /// If no quorum confirmed the read, the log index that it reflects; otherwise 0.
     stale_at: u64,
     /// The key of a failed add or patch, or the contended key.
     key: Option<Bytes>,
-    /// Where the text of a filter is malformed.
+    /// The column of the syntax error in a filter's text.
     column: Option<u32>,
 }
 
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_adds_name_their_operation_and_key() {
+    fn error_for_a_failed_add_includes_the_operation_index_and_key() {
         for code in [ErrorCode::OutOfBounds, ErrorCode::IntegerOverflow, ErrorCode::NotAnInteger] {
             let error = detail_with_key(Failure::new(code, "no"));
             assert!(
@@ -233,20 +233,20 @@ mod tests {
     }
 
     #[test]
-    fn lock_waits_name_the_contended_key() {
+    fn error_for_a_failed_lock_wait_includes_the_contended_key() {
         let error = detail_with_key(Failure { contended: true, ..Failure::deadline() });
         assert!(error["contended"] == true && error["operation"] == 2 && error["key"] == "k2", "{error}");
     }
 
     #[test]
-    fn other_errors_name_no_key() {
+    fn error_that_is_not_about_a_key_has_no_key_field() {
         let error = detail_with_key(Failure::deadline());
         let fields: Vec<&String> = error.as_object().unwrap().keys().collect();
         assert_eq!(fields, ["action", "code", "message", "name"]);
     }
 
     #[test]
-    fn unknown_outcome_has_a_unique_status() {
+    fn unknown_outcome_shares_its_http_status_with_no_other_error() {
         let unknown = ErrorCode::UnknownOutcome.row().http;
         assert_eq!(ERRORS.iter().filter(|row| row.http == unknown).count(), 1);
     }

@@ -110,7 +110,8 @@ fn respond(body: &Health<'_>) -> Response<OutgoingBody> {
     response::json(if body.healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, body)
 }
 
-/// The member's state without its details: a forming node appends the names and addresses of the nodes that it awaits.
+/// Returns the member's state without its details. A node that is forming a cluster appends the names and addresses of
+/// the nodes that it awaits, and those must not be public.
 fn public_state(member: &MemberReport) -> &str {
     let state = member.state();
     let end = state.find(':').unwrap_or(state.len());

@@ -25,10 +25,10 @@ use super::{Call, bodies, documents, durations, snapshots};
 use crate::gateway::Gateway;
 use crate::{batching, settling};
 
-/// The maximum size of a JSON body. Parsing it blocks the core.
+/// The maximum size of a JSON body. It is limited because parsing blocks the core.
 pub(crate) const JSON_BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// The maximum size of a value that is returned in a JSON envelope. Encoding it blocks the core.
+/// The maximum size of a value that is returned in a JSON envelope. It is limited because encoding blocks the core.
 const JSON_VALUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// How long a wait lasts by default: less than the idle timeout of most proxies.
@@ -58,7 +58,7 @@ pub(crate) async fn get<R: Runtime>(
     read(gateway, call, Form::negotiate(call.headers)?).await
 }
 
-/// Reads the key of the path.
+/// Reads the key that the URL path names.
 pub(super) async fn read<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
@@ -252,7 +252,7 @@ pub(crate) async fn touch<R: Runtime>(
     if reply.existed { Ok(written(reply.version)) } else { Err(RestError::absent_key(None)) }
 }
 
-/// Executes one operation on the key of the path.
+/// Executes one operation on the key that the URL path names.
 pub(super) async fn execute_operation<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
@@ -264,7 +264,7 @@ pub(super) async fn execute_operation<R: Runtime>(
     reply.map_err(|failure| call.key_error(failure))
 }
 
-/// The response to a write that has left its key at this version.
+/// Returns the response to a successful write. `version` is the key's version after the write.
 pub(super) fn written(version: u64) -> Response<OutgoingBody> {
     let mut response = response::json(StatusCode::OK, &Written { version: Version(version) });
     response.headers_mut().insert(header::ETAG, response::etag(version));

@@ -52,7 +52,8 @@ pub(crate) async fn renew<R: Runtime>(
     Ok(kv::written(reply.version))
 }
 
-/// `DELETE /v1/leases/{key}`: a delete that must be conditional.
+/// `DELETE /v1/leases/{key}`: releases a lease by deleting its key. The request must give the lease's version in
+/// `If-Match`.
 pub(crate) async fn release<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,

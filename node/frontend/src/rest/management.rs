@@ -75,8 +75,8 @@ pub(crate) async fn shards<R: Runtime>(
     Ok(response::json(StatusCode::OK, &Shards::from_wire(&status)))
 }
 
-/// Fills in the leaders that this node does not know, because it has no replica of their shards. It queries the members
-/// that have one, for at most [`MEMBER_TIMEOUT`].
+/// Fills in the leaders of the shards that have no replica on this node. It queries the members that do have a replica,
+/// and waits at most [`MEMBER_TIMEOUT`].
 async fn fill_in_leaders<R: Runtime>(gateway: &Rc<Gateway<R>>, status: &mut v1::ClusterStatusReply) {
     let unknown = status.places().filter(|place| place.leader_node == 0);
     let holders: BTreeSet<u32> = unknown.flat_map(|place| place.nodes.iter().copied()).collect();
@@ -114,8 +114,8 @@ pub(crate) async fn nodes<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Respon
     Ok(response::json(StatusCode::OK, &Nodes { nodes }))
 }
 
-/// Requests the status of all members concurrently, for at most [`MEMBER_TIMEOUT`]. A node that has not joined a
-/// cluster yet returns only its own.
+/// Requests the status of all members concurrently, and waits at most [`MEMBER_TIMEOUT`]. A node that has not joined a
+/// cluster yet returns only its own status.
 pub(crate) async fn member_reports<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Vec<MemberReport> {
     let others: Vec<(u32, String, String)> = match gateway.management().cluster() {
         None => Vec::new(),

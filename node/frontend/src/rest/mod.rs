@@ -91,7 +91,7 @@ pub(crate) struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// The key of the path.
+    /// Decodes the key in the URL path.
     pub(crate) fn key(&self) -> Result<Bytes, RestError> {
         let bytes = percent_decode(self.path_text, Plus::IsItself)?;
         self.query.key_encoding()?.decode(bytes, "the key")
@@ -102,13 +102,13 @@ impl Call<'_> {
         RestError::naming_key(failure, |_| self.key().ok())
     }
 
-    /// The name in the path.
+    /// Returns the name that matches the route's `{parameter}`, such as a role or node name.
     pub(crate) fn named(&self) -> Result<String, RestError> {
         let bytes = percent_decode(self.path_text, Plus::IsItself)?;
         String::from_utf8(bytes).map_err(|_| RestError::invalid("the name in the path must be UTF-8"))
     }
 
-    /// The number in the path.
+    /// Returns the number that matches the route's `{parameter}`, such as a shard or job number.
     pub(crate) fn number(&self) -> Result<u32, RestError> {
         let named = self.named()?;
         let is_number = !named.is_empty() && named.bytes().all(|byte| byte.is_ascii_digit());
@@ -121,7 +121,8 @@ impl Call<'_> {
 /// client is still writing, and the client would lose the response.
 const DRAINED_BYTES_MAX: u64 = BODY_BYTES_MAX as u64;
 
-/// How long an unused HTTP/2 body is drained. That costs no memory and delays no other request.
+/// How long the node keeps reading and discarding an unused HTTP/2 body. Doing so costs no memory and delays no other
+/// request.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum size of an unused body that is drained for a client without a valid token, instead of
@@ -198,7 +199,7 @@ fn drain_in_background<R: Runtime>(gateway: &Rc<Gateway<R>>, body: IncomingBody)
     });
 }
 
-/// Whether the route waits for a change.
+/// Whether the route is a long poll, which waits for a change.
 pub(crate) fn is_long_poll(method: &Method, path: &str) -> bool {
     path == "/v1/watch"
         || path.starts_with("/v1/wait/")
@@ -221,7 +222,7 @@ struct RequestHead<'a> {
 }
 
 impl RequestHead<'_> {
-    /// The event for the audit log. It omits the query, in which a client may have put a token.
+    /// Returns the event for the audit log. It omits the URL's query string, in which a client may have put a token.
     fn event(&self) -> AuditEvent {
         AuditEvent::new(format!("{} {}", self.method, self.uri.path()), "")
     }
@@ -353,7 +354,7 @@ async fn handle<R: Runtime>(
 }
 
 /// Authenticates the client. An open route accepts a request without a token. An invalid token is an error on every
-/// route, so that a probe reports it as such, and not as an unhealthy node.
+/// route, so that a misconfigured probe reports an authentication error instead of an unhealthy node.
 async fn admit<R: Runtime>(
     gateway: &Gateway<R>,
     operation: &Operation,

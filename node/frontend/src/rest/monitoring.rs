@@ -50,7 +50,8 @@ async fn metrics<R: Runtime>(
     let only =
         call.query.text("node")?.map(|named| number_of(&cluster.state.to_summary(), named)).transpose()?;
     let members = cluster.members().filter(|member| only.is_none_or(|number| number == member.number));
-    // Read the time before querying the members, so that every member already has each point that is returned.
+    // Read the time before querying the members, so that every member has already collected each interval that the
+    // response includes.
     let time_ms = gateway.management().log_time_ms();
     let request = v1::NodeStatus { metrics_since_ms: since_ms.max(1), ..Default::default() };
     Ok(response::json(StatusCode::OK, &RecentMetrics::new(survey(gateway, members, request).await, time_ms)))
@@ -71,7 +72,7 @@ async fn activity<R: Runtime>(
     response::json(StatusCode::OK, &activity)
 }
 
-/// The request for a status with shards, slow requests and hot keys.
+/// Returns a status request that also asks for the shards, the slow requests and the hot keys.
 fn with_shards() -> v1::NodeStatus {
     v1::NodeStatus { shards: true, ..Default::default() }
 }
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn local_settings_need_the_monitor_permission_but_no_quorum() {
+    fn reading_local_settings_requires_the_monitor_permission_but_no_quorum() {
         run("", async |server| {
             server.form_cluster(3);
             let path = "/v1/cluster/settings?local=true";

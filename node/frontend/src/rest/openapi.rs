@@ -24,7 +24,8 @@ impl Serialize for Document {
     }
 }
 
-/// Lists raw bytes as the first media type. Generated clients send no `Accept` header, and expect the first type.
+/// Serializes a JSON value with raw bytes listed as the first media type. Generated clients send no `Accept` header,
+/// and expect the first type.
 struct BytesFirst<'a>(&'a Value);
 
 impl Serialize for BytesFirst<'_> {
@@ -220,7 +221,8 @@ fn parameter_object(parameter: &Parameter) -> Value {
 
 fn content(content: &[Content], generator: &mut SchemaGenerator) -> Value {
     let media_types = content.iter().map(|Content { media_type, schema }| {
-        // Code generators need a schema for raw bytes, and `{}` instead of `true` for any JSON value.
+        // Code generators need an explicit schema for raw bytes. They also need the schema that accepts any JSON value
+        // to be written as `{}`, not `true`.
         let schema = match schema {
             Some(schema) => Value::Object(schema(generator).ensure_object().clone()),
             None if *media_type == BYTES => json!({ "type": "string", "format": "binary" }),
@@ -339,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn the_document_has_every_route_and_each_id_once() {
+    fn openapi_document_lists_every_route_with_unique_operation_ids() {
         let document = document();
         let mut ids = Vec::new();
         for route in routes() {

@@ -47,7 +47,7 @@ impl KeyEncoding {
     }
 }
 
-/// The parameters of a query. Each is known to the operation and occurs once.
+/// The parameters of a URL's query string. Each is one that the operation accepts, and occurs only once.
 #[derive(Debug)]
 pub(crate) struct Query {
     parameters: Vec<(String, Vec<u8>)>,
@@ -137,7 +137,8 @@ impl Query {
         self.bytes(name).map(|bytes| encoding.decode(bytes.to_vec(), name)).transpose()
     }
 
-    /// Returns the start and end of the intersection of `prefix`, `start` and `end`. An empty end means unbounded.
+    /// Returns the bounds of the key range that the parameters `prefix`, `start` and `end` select together. An empty
+    /// end means unbounded.
     pub(crate) fn range(&self) -> Result<(Bytes, Bytes), RestError> {
         let bound = |name| match self.key(name)?.unwrap_or_default() {
             // A bound may be one byte longer than a key, because a key's successor is the key plus a zero byte.
@@ -173,7 +174,8 @@ pub(crate) enum Plus {
 
 /// Decodes `%41` to `A`. A percent sign without two hexadecimal digits is an error.
 pub(crate) fn percent_decode(text: &str, plus: Plus) -> Result<Vec<u8>, RestError> {
-    // The library would pass a malformed escape through, and the request would then use a different key.
+    // Validate the escapes first: the decoding library would pass a malformed one through, and the request would then
+    // use a different key.
     let is_escape =
         |rest: &[u8]| rest.get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
     if !text.as_bytes().split(|byte| *byte == b'%').skip(1).all(is_escape) {

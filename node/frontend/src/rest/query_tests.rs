@@ -11,7 +11,7 @@ use crate::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer, run};
 const JSON: &str = "content-type: application/json";
 const MERGE_PATCH: &str = "content-type: application/merge-patch+json";
 
-/// Returns the status and the body.
+/// Sends an HTTP request, and returns the response's status and body.
 async fn send(server: &TestServer, request: &str, headers: &[&str], body: &str) -> (u16, String) {
     let common = format!("token: {ADMIN_TOKEN}\r\ncontent-length: {}\r\n", body.len());
     let headers = headers.iter().fold(common, |lines, line| lines + line + "\r\n");
@@ -56,7 +56,7 @@ fn a_query_returns_values_with_their_exact_numbers() {
 }
 
 #[test]
-fn count_sums_its_pages() {
+fn count_returns_the_total_over_all_pages() {
     run("", async |server| {
         server.backend.respond(&v1::QueryReply { count: 2, stale: true, ..page(&[], "a5") });
         server.backend.respond(&v1::QueryReply { count: 3, ..page(&[], "") });
@@ -129,7 +129,7 @@ fn a_document_is_stored_as_sent_only_if_it_is_json() {
 }
 
 #[test]
-fn only_json_is_returned_as_a_document() {
+fn json_route_rejects_a_stored_value_that_is_not_json() {
     run("", async |server| {
         for value in ["[1.10]", "<html>"] {
             let reply = v1::GetReply { found: true, value: value.into(), version: 7, ..Default::default() };

@@ -1,5 +1,5 @@
-//! Queries, counts and range deletes. Each is the request that a native client sends. A count or a delete is repeated
-//! here while time is left, so that most callers need one request.
+//! The handlers for queries, counts and range deletes. Each sends the request that a native client would send. A count
+//! or a delete continues with further pages while time is left, so that most callers need only one HTTP request.
 
 use bytes::Bytes;
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
@@ -79,7 +79,7 @@ pub(super) async fn delete<R: Runtime>(
     Ok(response::json(StatusCode::OK, &RangeDeleted::from_wire(&reply)))
 }
 
-/// A request that covers its range in steps.
+/// A request that processes its key range one page at a time.
 trait Stepwise: RequestMessage {
     /// Where the range starts.
     fn start(&self) -> &Bytes;
@@ -88,7 +88,7 @@ trait Stepwise: RequestMessage {
     /// range remains.
     fn advance(&mut self, total: &Self::Reply) -> bool;
 
-    /// The sum of two consecutive replies.
+    /// Combines the replies of two consecutive steps.
     fn add(total: Self::Reply, next: Self::Reply) -> Self::Reply;
 }
 

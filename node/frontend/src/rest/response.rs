@@ -11,7 +11,7 @@ pub(crate) const BYTES: &str = "application/octet-stream";
 pub(crate) const NDJSON: &str = "application/x-ndjson";
 pub(crate) const EVENT_STREAM: &str = "text/event-stream";
 
-/// How many bytes of a long response are written before the task yields, or are sent as one chunk.
+/// The chunk size of a long response: the task yields, or sends a chunk, each time that it has written this many bytes.
 pub(crate) const CHUNK_BYTES: usize = 32 * 1024;
 
 /// The JSON text of a page up to its first item.

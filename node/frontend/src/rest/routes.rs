@@ -114,7 +114,7 @@ pub(crate) enum Location {
 pub(crate) enum Kind {
     /// Text or percent-encoded bytes, with limits on the length.
     Text { min: usize, max: usize },
-    /// Text that matches a regular expression, and its minimum length.
+    /// Text that matches this regular expression and has at least this length.
     Pattern(&'static str, usize),
     /// A whole number.
     Number { min: u32, max: u32 },
@@ -122,7 +122,7 @@ pub(crate) enum Kind {
     LargeNumber,
     /// `true` or `false`.
     Switch,
-    /// Like `Switch`, but the schema also allows the name without a value, which means true.
+    /// `true` or `false`, like `Switch`. The schema also allows the parameter without a value, which means true.
     Flag,
     /// One of these words.
     OneOf(&'static [&'static str]),
@@ -157,7 +157,7 @@ impl Content {
     }
 }
 
-/// A documented response that does not have the error body.
+/// A documented response whose body is not the standard error body.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResponseSpec {
     pub status: u16,
@@ -168,7 +168,7 @@ pub(crate) struct ResponseSpec {
     pub(crate) has_etag: bool,
 }
 
-/// One method of one path.
+/// One operation of the REST API: an HTTP method on a path.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Operation {
     pub(crate) endpoint: Endpoint,
@@ -181,11 +181,11 @@ pub(crate) struct Operation {
     /// The media types that the request body may have; empty if there is no body.
     pub body: &'static [Content],
     pub(crate) responses: &'static [ResponseSpec],
-    /// The statuses of the responses that have the error body.
+    /// The HTTP statuses with which the operation returns the standard error body.
     pub(crate) errors: &'static [u16],
 }
 
-/// One path.
+/// One path of the REST API, with its operations.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Route {
     pub path: &'static str,
@@ -620,7 +620,7 @@ pub(crate) fn find<'a>(path: &'a str, method: &str) -> Result<Matched<'a>, RestE
     operation.map(|operation| Matched { operation, path_text }).ok_or_else(|| RestError::method(route.allow))
 }
 
-/// The first operation with an endpoint.
+/// Returns the first operation in the route table that has this endpoint.
 #[cfg(test)]
 pub(crate) fn operation_of(endpoint: Endpoint) -> &'static Operation {
     let mut operations = routes().flat_map(|route| route.operations);
@@ -632,7 +632,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_and_methods_find_their_operation() {
+    fn path_and_method_select_the_matching_operation() {
         let found =
             |path, method| find(path, method).map(|matched| (matched.operation.id, matched.path_text));
         assert_eq!(found("/v1/kv/a%2Fb/c", "PUT").unwrap(), ("putKey", "a%2Fb/c"));

@@ -32,8 +32,8 @@ const PAGE_BYTES_MAX: usize = 1024 * 1024;
 /// The first byte of a cursor.
 const CURSOR_VERSION: u8 = 2;
 
-/// A cursor is the base64url of its version, a 4-byte checksum, an 8-byte scan id and a key. The version determines the
-/// first character and the top two bits of the second.
+/// The regular expression for a cursor, which is the base64url of a format version, a 4-byte checksum, an 8-byte scan
+/// id and a key. The version determines the first character and the top two bits of the second.
 pub(crate) const CURSOR_PATTERN: &str = "^A[g-v][A-Za-z0-9_-]+$";
 pub(crate) const CURSOR_TEXT_MIN: usize = ((1 + 4 + 8 + 1) * 8_usize).div_ceil(6);
 const _: () = assert!(CURSOR_VERSION == 2, "the pattern begins with the version");
@@ -48,7 +48,7 @@ enum Direction {
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Range {
     start: Bytes,
-    /// Exclusive. Empty means unbounded.
+    /// The end of the range, exclusive. Empty means unbounded.
     end: Bytes,
     direction: Direction,
     /// Binds a cursor to the query that it came from.
@@ -132,7 +132,8 @@ impl<R: Runtime> PageSource<R> {
         }
     }
 
-    /// Whether a reverse scan may be stale. A forward scan reports that for each shard, in its versions.
+    /// Whether a reverse scan may have returned stale data. A forward scan instead reports staleness per shard, in the
+    /// page's `versions`.
     fn is_stale(&self) -> bool {
         matches!(self, Self::Queries(scanner) if scanner.is_stale())
     }
@@ -156,7 +157,7 @@ pub(crate) async fn scan<R: Runtime>(
         scan: ScanIdentity {
             id: range.resumed.unwrap_or_else(|| gateway.runtime().random_u64()),
             is_resumed: range.resumed.is_some(),
-            // Each JSON page is a separate request, and the client may request the next one at any time.
+            // Keep the views pinned for JSON pages, because the client may request the next page at any later time.
             retains_views: form == JSON,
         },
         range,
@@ -298,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_is_a_range() {
+    fn prefix_parameter_is_converted_to_range_bounds() {
         let bounds = |query: &str| range(query).map(|range| (range.start, range.end)).unwrap();
         assert_eq!(bounds("prefix=ab"), (Bytes::from("ab"), Bytes::from("ac")));
         assert_eq!(bounds("prefix=a%FF%FF"), (Bytes::from_static(b"a\xff\xff"), Bytes::from("b")));

@@ -1,7 +1,7 @@
-//! Rejects an admin request whose shard number may be that of a slice. Any core's front end uses it.
+//! Rejects an admin request if its shard number might be meant as a slice number.
 //!
 //! Batch results and scan pages have slice numbers in their `shard` fields, and `/v1/shards` has shard numbers. A
-//! program of level 1 does not know the difference, so it may pass either to a route that acts on a shard.
+//! client of level 1 does not know the difference, so it may pass either to a route that acts on a shard.
 
 use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
 use krita_proto::sharding::{ShardNumber, ShardRing};
@@ -48,12 +48,12 @@ mod tests {
     }
 
     #[test]
-    fn no_number_is_ambiguous_in_a_plain_ring() {
+    fn shard_numbers_are_unambiguous_while_each_shard_owns_its_own_slice() {
         assert!(ambiguous_numbers(&ShardRing::plain(4)).is_empty());
     }
 
     #[test]
-    fn number_is_ambiguous_if_another_shard_has_keys_of_that_slice() {
+    fn shard_number_is_ambiguous_if_another_shard_owns_part_of_the_same_numbered_slice() {
         // Shard 1 has slices 1 and 2, shard 2 has slice 3, and shards 4 and 5 share slice 4.
         let ring = ShardRing::new(
             4,

@@ -1,4 +1,4 @@
-//! The routes of `/v1/snapshots`, and the `snapshot` parameter of the routes that read.
+//! The routes of `/v1/snapshots`, and the `snapshot` parameter of the read routes.
 
 use bytes::Bytes;
 use krita_net::http::{OutgoingBody, Response, StatusCode};

@@ -11,11 +11,11 @@ use super::kv::collect;
 use super::routes::{Access, Endpoint, Location, Operation};
 use crate::idempotency::{KEY_HEADER, not_for_range_deletes};
 
-/// Headers that decide whether a write is applied. Request ids are not among them: programs and gateways attach one to
-/// every request, and repeating an admin command is safe.
+/// The conditional headers, which decide whether a write is applied. The request id header is not rejected like these,
+/// because programs and gateways attach one to every request, and repeating an admin command is safe.
 const CONDITION_HEADERS: [&str; 2] = ["If-Match", "If-None-Match"];
 
-/// Longest body that is read to see whether it is a placeholder.
+/// The longest unexpected body that is read to check whether it is only a placeholder, such as `{}`.
 const PLACEHOLDER_BYTES_MAX: usize = 64;
 
 impl Operation {
@@ -63,7 +63,7 @@ pub(crate) async fn reject_body(
     ))
 }
 
-/// Whether the body is what HTTP libraries send when they have nothing to send.
+/// Whether the body is a placeholder, such as `{}` or `null`, which HTTP libraries send when they have no content.
 fn is_placeholder(body: &[u8]) -> bool {
     let text: Vec<u8> = body.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
     matches!(&text[..], b"" | b"{}" | b"null" | b"\"\"")
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_body_without_content_is_a_placeholder() {
+    fn only_blank_or_empty_json_bodies_count_as_placeholders() {
         for body in ["", "\r\n", "{}", "{ }\n", "null", "\"\""] {
             assert!(is_placeholder(body.as_bytes()), "{body}");
         }

@@ -28,7 +28,8 @@ use crate::watching::{End, PROGRESS_MS_MIN, Stage, WatchStream};
 /// The header in which an `EventSource` sends the last id when it reconnects.
 pub(super) const LAST_EVENT_ID: &str = "Last-Event-ID";
 
-/// The shortest time after which an `EventSource` reconnects to a node that could not start its stream.
+/// The minimum delay that an `EventSource` is told to wait before it reconnects, if the node could not start its
+/// stream.
 const RECONNECT_MS_MIN: u32 = 1_000;
 
 pub(super) async fn watch<R: Runtime>(
@@ -46,8 +47,8 @@ pub(super) async fn watch<R: Runtime>(
     Ok(response)
 }
 
-/// Returns the response to a retryable error, at any stage of the request, if the client is an `EventSource`. Such a
-/// client stops permanently on any status but 200, so the error becomes a stream of one event.
+/// If the client is an `EventSource` and the error is retryable, returns the error as a stream of one event with status
+/// 200. Such a client stops reconnecting permanently after any other status.
 pub(super) fn reconnect_later(request: RequestHead<'_>, error: &RestError) -> Option<Response<OutgoingBody>> {
     let RequestHead { method, uri, headers, .. } = request;
     let last_id = last_event_id(headers);
@@ -91,7 +92,7 @@ fn request(query: &Query, headers: &HeaderMap) -> Result<v1::Watch, RestError> {
             "only one of cursor, after_version, since_ms and initial may be given",
         ));
     }
-    // A client reconnects with its original URL, so the header takes precedence.
+    // `Last-Event-ID` overrides the starting point in the URL, because a client reconnects with its original URL.
     let last_id = last_event_id(headers);
     Ok(v1::Watch {
         start,
@@ -211,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_reports_its_stages_and_ends_with_the_error() {
+    fn stream_emits_progress_ready_paused_and_error_events() {
         run("", async |server| {
             for (resolved_version, unavailable_shards) in
                 [(0, vec![]), (5, vec![]), (5, vec![2]), (6, vec![])]
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn final_errors_and_other_requests_keep_their_status() {
+    fn only_retryable_watch_errors_for_an_event_source_get_status_200() {
         run("", async |server| {
             let headers = format!("token: {READER_TOKEN}\r\nlast-event-id: C\r\n");
             server.backend.respond(&Failure::new(ErrorCode::HistoryGone, "gone").to_wire());

@@ -44,8 +44,8 @@ use crate::deadline::Deadline;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 
-/// The memory limit for one scan's buffered pages. Beyond it, the pages needed last are dropped and fetched again
-/// later.
+/// The memory limit for one scan's buffered pages. If it is exceeded, the pages that will be needed last are dropped,
+/// and are fetched again later.
 const BYTES_MAX: usize = 8 << 20;
 
 /// How many page requests are in flight at once. Each page holds up to 1 MiB, or a single larger item.
@@ -72,12 +72,12 @@ pub(crate) struct ScanRange {
 /// Identifies the views that the shards pin for a scan.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ScanIdentity {
-    /// 0 means that no view is pinned.
+    /// The scan id. 0 means that no view is pinned.
     pub id: u64,
-    /// An earlier request started the scan, possibly on another node.
+    /// True if an earlier request started the scan, possibly on another node.
     pub(crate) is_resumed: bool,
-    /// True if shards that have returned all their keys keep their views, because the client may stop at any key and
-    /// resume with a cursor.
+    /// True if a shard keeps its view pinned after it has returned all its keys. This is needed if the client may stop
+    /// at any key and resume with a cursor.
     pub(crate) retains_views: bool,
 }
 
@@ -85,7 +85,7 @@ pub(crate) struct ScanIdentity {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PageSize {
     pub items_max: usize,
-    /// The total size of keys and values.
+    /// The maximum total size of the page's keys and values.
     pub bytes_max: usize,
 }
 
@@ -95,7 +95,8 @@ pub(crate) struct Page {
     pub items: Vec<v1::ScanItem>,
     /// More items may follow.
     pub more: bool,
-    /// The slices' versions that have become known since the previous page. They may describe keys of later pages.
+    /// The log indexes at which slices were read, if they became known since the previous page. They may apply to keys
+    /// of later pages.
     pub versions: Vec<v1::ShardVersion>,
 }
 
@@ -118,8 +119,8 @@ type Fetching = Pin<Box<dyn Future<Output = (u32, Result<Fetched, Failure>)>>>;
 /// The result of a request for a part's next page.
 enum Fetched {
     Page(v1::ScanReply),
-    /// The part's hash range has moved. The scan replans the part with this ring, and may keep replanning until the
-    /// deadline.
+    /// The part's hash range has moved to another shard. The scan divides the part again by this ring, and may repeat
+    /// that until the deadline.
     Moved(Arc<ShardRing>, Deadline),
 }
 
@@ -136,9 +137,10 @@ pub(crate) struct Scanner<R: Runtime> {
     fetching: FuturesUnordered<Fetching>,
     /// An item that did not fit into the previous page.
     next: Option<v1::ScanItem>,
-    /// The state of the memory budget at the last page. While memory is exhausted, one page is fetched at a time.
+    /// The state of the memory budget when the previous page was read. While memory is exhausted, only one page is
+    /// fetched at a time.
     memory: ScanMemory,
-    /// Counts the request that owns the scanner, however many pages it takes.
+    /// Counts the client's request once in the metrics, regardless of how many pages it reads.
     meter: RequestMeter,
     _slot: ScanSlot,
 }
@@ -275,7 +277,7 @@ impl<R: Runtime> Scanner<R> {
             && let Some(Fetch { shard: part, start, applied_index }) = self.merge.next_fetch()
         {
             let (gateway, caller) = (self.gateway.clone(), self.caller.clone());
-            // Older releases interpret `RESUMED` as a log index.
+            // Send `RESUMED` only if the cluster supports it, because older releases would interpret it as a log index.
             let is_resumed = applied_index == 0
                 && self.range.scan.is_resumed
                 && gateway.feature() >= Feature::ResumedScans.version();

@@ -14,14 +14,14 @@ use super::{Page, PageSize, ScanRange};
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 
-/// A running scan by queries.
+/// A running scan that reads each page with a query.
 pub(crate) struct QueryScanner<R: Runtime> {
     gateway: Rc<Gateway<R>>,
     caller: Caller,
     /// The next request.
     query: v1::Query,
     is_stale: bool,
-    /// Counts the request that owns the scanner, however many pages it takes.
+    /// Counts the client's request once in the metrics, regardless of how many pages it reads.
     meter: RequestMeter,
 }
 
@@ -41,7 +41,7 @@ impl ScanRange {
 }
 
 impl<R: Runtime> QueryScanner<R> {
-    /// Begins a scan. Its first page authorizes it.
+    /// Creates a scanner. The scan is authorized when its first page is read.
     pub(crate) fn new(gateway: &Rc<Gateway<R>>, caller: Caller, query: v1::Query) -> Self {
         let meter = gateway.meter(FrameKind::Scan, [&query.start]);
         Self { gateway: gateway.clone(), caller, query, is_stale: false, meter }
@@ -69,7 +69,7 @@ impl<R: Runtime> QueryScanner<R> {
             let reply = match reply {
                 Ok(reply) => reply,
                 Err(failure) if page.items.is_empty() => return Err(failure),
-                // If the error persists, the next page reports it.
+                // Return the items that were read so far. If the error persists, the next page reports it.
                 Err(_) => break,
             };
             bytes += reply.items.iter().map(|item| item.key.len() + item.value.len()).sum::<usize>();

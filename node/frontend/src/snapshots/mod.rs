@@ -31,10 +31,10 @@ use crate::deadline::Deadline;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 
-/// The most shard requests that one get or close has in flight.
+/// The maximum number of shard requests in flight while reading keys from a snapshot or closing it.
 const REQUESTS_AT_ONCE: usize = 16;
 
-/// A decoded token. The snapshot may have ended.
+/// A snapshot, as decoded from its token. It may already have expired or been closed.
 pub(crate) struct Snapshot {
     scan_id: u64,
     range: KeyRange,
@@ -62,7 +62,7 @@ pub(crate) async fn open<R: Runtime>(
     let range = key_range(&request.start, &request.end, &request.prefix)?;
     let (cluster, slice_count) = (cluster_id(gateway)?, gateway.slice_count()?);
     let open = v1::Moment {
-        // Any shard can coordinate.
+        // Choose a random coordinator, because any shard can coordinate a snapshot.
         shard: SliceNumber::at(gateway.runtime().random_u64(), slice_count).0,
         start: range.start.clone(),
         end: range.end.clone(),

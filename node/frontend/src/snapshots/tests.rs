@@ -6,7 +6,7 @@ use krita_proto::v1;
 use crate::testing::{ADMIN_TOKEN, READER_TOKEN, SHARD_COUNT, TestServer, key_on, run};
 
 /// Opens a snapshot in which shard 7 on node 2 had the lower half of the ring, and shard 5 on node 3 the upper half.
-/// The node's current ring is another one.
+/// This differs from the node's current ring.
 async fn open(server: &TestServer, query: &str) -> String {
     let part = |first, last, shard_number, held_by| v1::SnapshotPart {
         hash_range: Some(v1::HashRange { first, last }),
@@ -24,7 +24,7 @@ async fn open(server: &TestServer, query: &str) -> String {
 }
 
 #[test]
-fn get_reads_the_view_that_held_the_key() {
+fn snapshot_get_goes_to_the_shard_that_owned_the_key_when_the_snapshot_opened() {
     run("", async |server| {
         let token = open(&server, "prefix=shop/").await;
         let key = key_on(SHARD_COUNT);
@@ -40,7 +40,7 @@ fn get_reads_the_view_that_held_the_key() {
 }
 
 #[test]
-fn page_from_an_unpinned_view_ends_the_snapshot() {
+fn read_fails_with_snapshot_ended_if_the_view_is_no_longer_pinned() {
     run("", async |server| {
         let token = open(&server, "").await;
         server.backend.respond(&v1::ScanReply::default());
@@ -50,7 +50,7 @@ fn page_from_an_unpinned_view_ends_the_snapshot() {
 }
 
 #[test]
-fn token_grants_no_permissions() {
+fn snapshot_token_grants_no_permissions() {
     run("", async |server| {
         let token = open(&server, "").await;
         for request in ["GET /v1/kv/a?", "GET /v1/scan?", "GET /v1/count?prefix=a&"] {
@@ -72,7 +72,7 @@ fn key_outside_the_range_is_rejected() {
 }
 
 #[test]
-fn scan_is_narrowed_to_the_range() {
+fn scan_is_narrowed_to_the_range_of_the_snapshot() {
     run("", async |server| {
         let token = open(&server, "prefix=shop/").await;
         server.backend.respond(&v1::QueryReply::default());

@@ -1,4 +1,5 @@
-//! The token of a snapshot: all that a node needs to read it, so that no node stores anything for an HTTP client.
+//! The token of a snapshot. It contains all that a node needs to read the snapshot, so no node keeps state for an HTTP
+//! client.
 //!
 //! The token is base64url of a version byte, a CRC-32 and a protobuf message. It is not signed, because it grants
 //! nothing: each read is authorized by the caller's own permissions.
@@ -42,7 +43,7 @@ struct Fields {
     holders: Vec<u32>,
 }
 
-/// The token of the snapshot of `range` that `reply` describes.
+/// Encodes the token for a snapshot of `range`, from the `reply` that opened the snapshot.
 pub(super) fn encode(
     cluster: ClusterId,
     range: KeyRange,
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn views_must_cover_the_ring() {
+    fn token_is_rejected_unless_its_views_cover_the_whole_ring() {
         let valid = unseal(&token(2)).unwrap();
         for fields in [
             Fields { first_positions: vec![1, 9], ..valid.clone() },

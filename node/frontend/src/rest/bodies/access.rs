@@ -243,7 +243,8 @@ impl<'a> Identity<'a> {
     }
 }
 
-/// The bits of all permissions that a grant implies. The monitor permission exists only on all keys.
+/// Returns the bits of all permissions that a grant implies. The monitor permission is included only if the grant
+/// covers all keys.
 fn implied(prefix: &[u8], rights: Rights) -> u32 {
     let monitor = prefix.is_empty().then_some(Rights::MONITOR);
     let all = [Rights::READ, Rights::WRITE, Rights::ADMINISTER].into_iter().chain(monitor);

@@ -196,8 +196,8 @@ impl From<TransferAim> for Transfer {
 }
 
 impl<'a> Job<'a> {
-    /// Converts a job. `waiting_jobs` lists the transfers whose targets lack replicas, because `state` does not show
-    /// that.
+    /// Converts a job to its REST form. `waiting_jobs` lists the transfers whose target shards still lack replicas,
+    /// which cannot be derived from `state`.
     pub(crate) fn from_wire(state: &v1::MetaSnapshot, waiting_jobs: &[u64], job: &'a v1::MetaJob) -> Self {
         let mut transfer = TransferAim::of(job).map(Transfer::from);
         if let Some(transfer) = transfer.as_mut().filter(|_| waiting_jobs.contains(&job.job)) {

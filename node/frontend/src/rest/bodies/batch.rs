@@ -200,7 +200,7 @@ impl ConditionalKey {
     }
 }
 
-/// The source of an operation's fields, in either of its two forms.
+/// A source of an operation's fields: either the nested form `{"put": {...}}` or the flat form `{"op": "put", ...}`.
 trait Fields<'de> {
     type Error;
 
@@ -225,7 +225,8 @@ impl<'de> Fields<'de> for Map<String, Value> {
     }
 }
 
-// Not derived: an untagged enum of the two forms would report every mistake as "did not match any variant".
+// Implemented by hand, because a derived untagged enum of the two forms would report every mistake as "did not match
+// any variant".
 impl<'de> Deserialize<'de> for OperationBody {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(OperationVisitor)
@@ -262,7 +263,7 @@ impl<'de> Visitor<'de> for OperationVisitor {
 /// Reads the rest of `{"op": "put", ...}`, whose `first` field name has been read.
 fn visit_flat_form<'de, A: MapAccess<'de>>(first: String, mut map: A) -> Result<OperationBody, A::Error> {
     let (mut fields, mut next) = (Map::new(), Some(first));
-    // A `Value` would round the numbers of a patch, so its text is kept aside.
+    // Keep a patch as raw text, because parsing it into a `Value` would round its numbers.
     let mut patch_text: Option<Box<RawValue>> = None;
     while let Some(field) = next {
         if fields.contains_key(&field) {
@@ -374,7 +375,8 @@ pub(crate) enum OperationResult<'a> {
 }
 
 impl<'a> OperationResult<'a> {
-    /// The result of a get. `stale_at` is the log index of a read that no quorum confirmed, and otherwise 0.
+    /// Returns the result of a get. If no quorum confirmed the read, `stale_at` is the log index that it reflects;
+    /// otherwise it is 0.
     pub(crate) fn of_get(shard: Shard, result: &'a v1::OperationResult, stale_at: u64) -> Self {
         let version = Version(result.version);
         let stale = (stale_at != 0).then_some(Stale { stale: true, applied_index: stale_at });
@@ -414,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn add_has_both_forms() {
+    fn add_is_accepted_in_nested_and_flat_json_form() {
         let add = v1::OperationAdd { key: "a".into(), delta: -5, at_least: Some(0), ..Default::default() };
         let expected = v1::Operation { operation: Some(v1::operation::Operation::Add(add)) };
         let body = r#"{"operations": [{"add": {"key": "a", "delta": -5, "at_least": 0}},
@@ -423,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_of_a_patch_keep_its_numbers() {
+    fn patch_numbers_stay_exact_in_nested_and_flat_json_form() {
         let patch = v1::OperationPatch { key: "a".into(), patch: r#"{"n": 0.10}"#.into(), condition: None };
         let expected = v1::Operation { operation: Some(Kind::Patch(patch)) };
         let body = r#"{"operations": [{"patch": {"key": "a", "json": {"n": 0.10}}},

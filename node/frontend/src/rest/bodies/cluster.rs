@@ -215,12 +215,12 @@ struct GossipDetails<'a> {
 }
 
 impl<'a> Gossip<'a> {
-    /// The fields that every caller may see.
+    /// Converts a sighting, with only the fields that every caller may see.
     pub(crate) fn public(sighting: &'a v1::NodeSighting) -> Self {
         Self { state: &sighting.state, for_ms: sighting.for_ms, details: None }
     }
 
-    /// All fields.
+    /// Converts a sighting, with all of its fields.
     pub(crate) fn detailed(sighting: &'a v1::NodeSighting) -> Self {
         let details = GossipDetails {
             incarnation: sighting.incarnation.to_string(),

@@ -30,8 +30,8 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Field<T> {
 pub(super) enum Nulls {
     /// A null is treated like an omitted field.
     Ignore,
-    /// A null is an error. Otherwise, a program that has lost a version would make an atomic batch overwrite the key
-    /// unconditionally.
+    /// A null is an error. Otherwise, a program that sent null for a version by mistake would make an atomic batch
+    /// overwrite the key unconditionally.
     Reject,
 }
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::rest::error::RestError;
 
-/// Longer values are returned only as base64, because escapes can make text six times as long.
+/// A value longer than this is returned only as base64, because JSON escapes can make text six times as long.
 const TEXT_BYTES_MAX: usize = 1024 * 1024;
 
 /// Standard base64 with padding.
@@ -114,7 +114,7 @@ pub(super) fn decode(
     }
 }
 
-/// Like [`decode`], but returns no bytes if neither field is set.
+/// Decodes the request fields `name` and `name_base64` like [`decode`], but returns empty bytes if neither is set.
 pub(super) fn decode_or_empty(
     name: &str,
     text: Option<String>,

@@ -1,5 +1,5 @@
-//! Fields and filters in requests. Each has a text form for people and a structured form for programs, and
-//! `krita_json` checks the limits of both.
+//! JSON field paths and filters in requests. Each has a text form for people and a structured form for programs, and
+//! `krita_json` checks the limits of both forms.
 
 use std::fmt;
 
@@ -55,7 +55,7 @@ impl Where {
     }
 }
 
-// Not derived: an untagged enum buffers its input, which turns numbers into floats.
+// Implemented by hand, because a derived untagged enum buffers its input, which turns numbers into floats.
 impl<'de> Deserialize<'de> for Where {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(WhereVisitor)
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_syntax_error_has_its_column() {
+    fn filter_syntax_error_reports_its_column() {
         assert_eq!(parse(r#""a = 1 and ?""#).unwrap_err().detail().column, Some(11));
     }
 }

@@ -32,7 +32,7 @@ pub(crate) struct Item<'a> {
 }
 
 impl<'a> Item<'a> {
-    /// `value` is `None` in a scan of keys only.
+    /// Creates an item. `value` is `None` if the scan returns only keys.
     pub(crate) fn new(key: &'a [u8], value: Option<&'a [u8]>, version: u64) -> Self {
         let value = value.map(EncodedValue::new);
         Self {

@@ -251,12 +251,12 @@ mod tests {
     }
 
     #[test]
-    fn lock_token_names_the_same_owner() {
+    fn lock_token_decodes_to_the_original_lock_owner() {
         assert_eq!(owner("lock_token"), Some(OWNER));
     }
 
     #[test]
-    fn previous_lock_token_keeps_only_the_priority() {
+    fn previous_lock_token_passes_on_the_priority_but_not_the_owner_id() {
         assert_eq!(owner("previous_lock_token"), Some(v1::LockOwner { id: 0, ..OWNER }));
     }
 
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn hidden_key_and_missing_coordinator_are_not_shown() {
+    fn lock_json_omits_a_hidden_key_and_has_null_for_a_missing_coordinator() {
         let kind = v1::LockKind::ForUpdate as i32;
         let info =
             v1::LockInfo { shard: 3, kind, transaction: 255, age_ms: 7, keys: 2, ..Default::default() };

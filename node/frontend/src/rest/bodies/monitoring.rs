@@ -19,7 +19,8 @@ use super::cluster::HashRange;
 use super::encoding::EncodedKey;
 use crate::monitoring::MemberSurvey;
 
-/// The nodes need this long after the end of an interval to collect it. Until then a sum could be incomplete.
+/// The time that nodes need after the end of an interval to collect its metrics. Until then, a sum over the nodes could
+/// be incomplete.
 const COLLECTION_MS: u64 = 500;
 
 const SLOW_REQUESTS_MAX: usize = 100;
@@ -233,11 +234,11 @@ impl<'a> Activity<'a> {
             per_second,
             shard: (key.len() < KEY_BYTES_KEPT).then(|| ring.shard_of(key).0),
         };
-        // A scan of all keys is counted under its empty start key.
+        // Omit the empty key, under which scans of the whole key space are counted.
         let hot_keys = rates.into_iter().filter(|(key, _)| !key.is_empty()).take(HOT_KEYS_MAX);
         Self {
             missing_nodes: &survey.missing,
-            // Only a grant on all keys covers the empty prefix.
+            // A caller may read the empty key only if it has a grant on all keys.
             keys_hidden: !may_read(&Bytes::new()),
             slow_requests: slow.into_iter().take(SLOW_REQUESTS_MAX).map(slow_request).collect(),
             hot_keys: hot_keys.map(hot_key).collect(),

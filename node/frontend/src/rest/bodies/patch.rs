@@ -35,7 +35,7 @@ pub(super) struct BatchPatch {
 impl BatchPatch {
     pub(super) fn into_wire(self, nulls: Nulls) -> Result<v1::OperationPatch, RestError> {
         let Self { key, key_base64, json, if_absent, if_version, if_value, if_value_base64 } = self;
-        // Checked here, so that no other shard applies its part of a malformed batch.
+        // Validate the patch before the batch is split, so that no shard applies its part of a malformed batch.
         krita_json::validate_patch(json.get().as_bytes())
             .map_err(|error| RestError::invalid(error.to_string()))?;
         Ok(v1::OperationPatch {

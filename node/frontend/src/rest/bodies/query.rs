@@ -66,7 +66,8 @@ pub(crate) enum ValueFormat {
 }
 
 impl QueryBody {
-    /// Returns the request, and the format of its items' values: `None` if they have none.
+    /// Returns the native query, and the format in which to return values. The format is `None` if the query returns no
+    /// values.
     pub(crate) fn into_wire(self) -> Result<(v1::Query, Option<ValueFormat>), RestError> {
         let output = self.output()?;
         if self.limit.is_some_and(|limit| !(1..=SCAN_ITEMS_MAX).contains(&(limit as usize))) {
@@ -159,7 +160,7 @@ pub(crate) struct QueryItem<'a> {
 }
 
 impl<'a> QueryItem<'a> {
-    /// `format` is `None` in a query of keys only.
+    /// Creates an item. `format` is `None` if the query returns only keys.
     pub(crate) fn new(item: &'a v1::ScanItem, format: Option<ValueFormat>) -> Self {
         let json: Option<&RawValue> = match format {
             Some(ValueFormat::Json) if is_embeddable(&item.value) => serde_json::from_slice(&item.value).ok(),
@@ -202,7 +203,7 @@ impl<'a> RangeDeleted<'a> {
     }
 }
 
-/// Whether a value, if it is JSON, is within the limits of common parsers.
+/// Whether a JSON value's nesting depth and number lengths are within the limits of common parsers.
 fn is_embeddable(value: &[u8]) -> bool {
     let (mut depth, mut digits, mut is_in_string) = (0_usize, 0, false);
     let mut bytes = value.iter();
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn value_beyond_the_limits_of_parsers_is_returned_as_text() {
+    fn value_that_exceeds_common_json_parser_limits_is_returned_as_text() {
         let is_embedded = |value: String| {
             let item = v1::ScanItem { key: "k".into(), value: value.clone().into(), ..Default::default() };
             let text = serde_json::to_string(&QueryItem::new(&item, Some(ValueFormat::Json))).unwrap();
@@ -266,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_json_value_is_embedded() {
+    fn query_item_has_a_json_field_only_if_its_value_is_valid_json() {
         let fields = |value: &'static str, format| {
             let item =
                 v1::ScanItem { key: "k".into(), value: value.into(), version: 7, ..Default::default() };
