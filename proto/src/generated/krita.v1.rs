@@ -126,8 +126,8 @@ pub struct RequestId {
     /// or if this is 0, a request with an unknown session fails with UNKNOWN_OUTCOME and is not applied.
     #[prost(uint64, tag = "4")]
     pub register_until_ms: u64,
-    /// Only for an atomic batch over gRPC or REST: the shard of its busiest key coordinates it, as without a request id,
-    /// instead of a shard that follows from the session. Settle must then check all shards.
+    /// Only for an atomic batch over gRPC or REST: choose the coordinator by the batch's keys, as for a batch without a
+    /// request id. By default, the session determines the coordinator. If this is set, Settle must check all shards.
     #[prost(bool, tag = "5")]
     pub coordinate_by_key: bool,
 }
@@ -209,8 +209,8 @@ pub struct WriteReply {
     #[prost(message, repeated, tag = "15")]
     pub trace: ::prost::alloc::vec::Vec<TraceStep>,
 }
-/// The time that one core spent on a traced request. Each core appends its step to the reply, so the core that
-/// received the request first comes last.
+/// The time that one core spent on a traced request. Each core appends its step to the reply, so the last step is that
+/// of the core with the client's connection.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TraceStep {
     #[prost(uint32, tag = "1")]
@@ -282,7 +282,7 @@ pub struct GetReply {
 /// When a key expires.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Deadline {
-    /// In log time: milliseconds since the Unix epoch, by the clocks of most nodes.
+    /// The expiry time in log time: milliseconds since the Unix epoch, according to the clocks of a majority of nodes.
     #[prost(uint64, tag = "1")]
     pub at_ms: u64,
     /// Milliseconds that were left when the key was read.
@@ -292,10 +292,14 @@ pub struct Deadline {
     #[prost(bool, tag = "3")]
     pub lease: bool,
 }
-/// Several operations on keys of one shard, in one round trip. The writes are atomic: either all conditions hold and
-/// all writes are applied, or none is. Gets see the batch's own writes.
+/// Several operations on keys of one slice, in one round trip. If one shard owns all of the keys, either all conditions
+/// hold and all writes are applied, or none is, and gets see the batch's own writes. If a shard boundary divides the
+/// keys, the batch either runs as a transaction or fails with RANGE_MOVED; see docs/internals/wire_protocol.md. Clients
+/// split a plain batch into several of these messages, so a plain batch is not atomic, even on one shard. For atomic
+/// writes to any keys, use Transact.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Batch {
+    /// The number of the slice that contains all of the keys. It is not a shard number.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     #[prost(message, repeated, tag = "2")]
@@ -311,8 +315,8 @@ pub struct Batch {
     /// The batch must be linearizable and contain only gets; it may be empty if `lock` has ranges or is a release.
     #[prost(message, optional, tag = "6")]
     pub lock: ::core::option::Option<LockRequest>,
-    /// Set by nodes, in a batch of gets: the number of the atomic read that has locked these keys. Expiry is evaluated at
-    /// the time of its locks.
+    /// Set by nodes, in a batch of gets: the number of the atomic read that has locked these keys. Keys count as expired
+    /// only if they had expired when the locks were taken.
     #[prost(fixed64, tag = "7")]
     pub transaction: u64,
     /// With `lock`: the part of the ring to lock or release, instead of the slice `shard`. One shard must own all of it.
@@ -524,12 +528,12 @@ pub struct OperationPatch {
     #[prost(message, optional, tag = "3")]
     pub condition: ::core::option::Option<Condition>,
 }
-/// Creates a key as a lease once the key does not exist. Requests for the same key wait on the shard's leader and are
-/// granted in order. Requires read and write permission.
+/// Waits until the key does not exist, and then creates it as a lease. Requests for the same key wait on the shard's
+/// leader and are granted in order. Requires read and write permission.
 ///
 /// A lease ends when it is deleted, or when its TTL has passed since the last renewal, both in log time and on a
-/// monotonic clock. No wall clock can end it early. To release it, delete the key with `if_version`. To commit only
-/// while it is held, add a check of its version to a transaction.
+/// monotonic clock. A jump of a wall clock cannot end it early. To release it, delete the key with `if_version`. To
+/// commit only while it is held, add a check of its version to a transaction.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Acquire {
     #[prost(bytes = "bytes", tag = "1")]
@@ -547,7 +551,7 @@ pub struct Acquire {
     /// The `ticket` of the previous reply, to keep the place in the queue; 0 = join at the end.
     #[prost(uint64, tag = "5")]
     pub ticket: u64,
-    /// Use a new id after each reply.
+    /// Each request that follows a reply must have a new id.
     #[prost(message, optional, tag = "6")]
     pub request_id: ::core::option::Option<RequestId>,
     /// The timeout in addition to `wait_ms`, in milliseconds; 0 = the server's default.
@@ -615,16 +619,16 @@ pub mod watch {
     /// Where to start. If none is set, the watch starts now.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum From {
-        /// After the change or the reply that had this cursor. The range must be the same.
+        /// Start after the change or the reply that had this cursor. The range must be the same as in the earlier request.
         #[prost(string, tag = "3")]
         Cursor(::prost::alloc::string::String),
-        /// With the first change whose version is greater than this.
+        /// Start with the first change whose version is greater than this.
         #[prost(uint64, tag = "4")]
         AfterVersion(u64),
-        /// With the changes that are at most this many milliseconds old.
+        /// Start with the changes that are at most this many milliseconds old.
         #[prost(uint64, tag = "5")]
         SinceMs(u64),
-        /// With the current state of the range, as changes that are marked `initial`. Must be true.
+        /// Start with the current state of the range, as changes that are marked `initial`. Must be true.
         #[prost(bool, tag = "6")]
         Initial(bool),
     }
@@ -651,18 +655,19 @@ pub struct Change {
     pub kind: i32,
     #[prost(bytes = "bytes", tag = "2")]
     pub key: ::prost::bytes::Bytes,
-    /// For a put, unless `value_omitted`.
+    /// The new value. Set only for a put, and only if `value_omitted` is false.
     #[prost(bytes = "bytes", tag = "3")]
     pub value: ::prost::bytes::Bytes,
-    /// The value is larger than 64 KiB, and the key has changed again since.
+    /// The value is omitted because it is larger than 64 KiB and the key has changed again since.
     #[prost(bool, tag = "4")]
     pub value_omitted: bool,
     #[prost(uint64, tag = "5")]
     pub version: u64,
-    /// The same for all changes of one transaction or atomic write, which are delivered consecutively. 0 if `initial`.
+    /// An id that all changes of one transaction or atomic write share. Those changes are delivered consecutively. 0 if
+    /// `initial`.
     #[prost(fixed64, tag = "6")]
     pub transaction: u64,
-    /// No further change of this transaction is in the watched range. The `initial` changes count as one transaction.
+    /// This is the transaction's last change in the watched range. The `initial` changes count as one transaction.
     #[prost(bool, tag = "7")]
     pub ends_transaction: bool,
     /// Part of the initial state. A key that changes while that state is read can appear more than once, or as deleted.
@@ -706,7 +711,8 @@ pub struct OperationCheckRange {
 /// operations.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Transact {
-    /// The coordinator shard: the shard of one of the keys, or any shard if the transaction checks a range.
+    /// The slice that coordinates the transaction: the slice of one of the keys, or any slice if the transaction checks a
+    /// range.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     /// Each key may appear only once. Checked ranges may contain these keys.
@@ -720,7 +726,8 @@ pub struct Transact {
     /// The owner of the for-update locks that this transaction uses and releases.
     #[prost(message, optional, tag = "5")]
     pub lock_owner: ::core::option::Option<LockOwner>,
-    /// A position in the slice `shard`, whose owner coordinates. The default is the slice's first position.
+    /// A ring position in the slice `shard`. The shard that owns this position is the coordinator. The default is the
+    /// slice's first position.
     #[prost(fixed64, optional, tag = "6")]
     pub position: ::core::option::Option<u64>,
     #[prost(bool, tag = "15")]
@@ -743,7 +750,7 @@ pub struct TransactReply {
 /// Resolves a write with an unknown outcome. If the write has not been applied yet, it never will be.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Settle {
-    /// The shard of the write's session; 0 = the shard of `key`.
+    /// The slice of the write's session; 0 = the slice of `key`.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     #[prost(bytes = "bytes", tag = "2")]
@@ -756,8 +763,8 @@ pub struct Settle {
     pub age_ms: u64,
     #[prost(uint32, tag = "5")]
     pub timeout_ms: u32,
-    /// The ring position of the write's first key, or the transaction's `position`. It is needed only if the slice is
-    /// divided and `key` is not that key.
+    /// The ring position of the write's first key, or the transaction's `position`. It is needed only if a shard boundary
+    /// divides the slice and `key` is not the write's first key.
     #[prost(fixed64, optional, tag = "6")]
     pub position: ::core::option::Option<u64>,
 }
@@ -847,7 +854,7 @@ pub struct Scan {
     /// Read only from the view pinned by a snapshot (Moment). If that view is gone, fail with SNAPSHOT_ENDED.
     #[prost(bool, tag = "12")]
     pub of_moment: bool,
-    /// Omit the values whose version is not greater than this, and mark their items as `omitted`. 0 = omit none.
+    /// Omit the values whose version is at most this, and mark their items as `omitted`. 0 = omit none.
     #[prost(uint64, tag = "13")]
     pub values_since: u64,
     /// With `of_moment`: the number of the node that holds the view, which may no longer be the shard's leader.
@@ -994,10 +1001,10 @@ pub mod filter {
         /// The field exists; it may be null.
         #[prost(message, tag = "4")]
         Exists(super::JsonPath),
-        /// Holds if the list is empty.
+        /// Every filter in the list holds. True for an empty list.
         #[prost(message, tag = "5")]
         All(super::FilterList),
-        /// Does not hold if the list is empty.
+        /// At least one filter in the list holds. False for an empty list.
         #[prost(message, tag = "6")]
         Any(super::FilterList),
         #[prost(message, tag = "7")]
@@ -1047,7 +1054,7 @@ pub mod json_scalar {
     pub enum Scalar {
         #[prost(string, tag = "1")]
         Text(::prost::alloc::string::String),
-        /// In JSON syntax, so that it is exact.
+        /// A number in JSON syntax, so that it is not rounded.
         #[prost(string, tag = "2")]
         Number(::prost::alloc::string::String),
         #[prost(bool, tag = "3")]
@@ -1060,13 +1067,13 @@ pub mod json_scalar {
         Quoted(::prost::alloc::string::String),
     }
 }
-/// Deletes the next keys of a range, across all shards. Any node serves it. To delete the whole range, send the request
-/// again with the reply's `cursor` until that is empty. The deletion is not atomic: every key that existed at the start
-/// and was not written meanwhile is deleted, and others may be. A request is safe to repeat. Requires read and write
-/// permission.
+/// Deletes one page of keys from a range, across all shards. Any node serves it. To delete the whole range, send the
+/// request again with the reply's `cursor` until that is empty. The deletion is not atomic: every key that existed at
+/// the start and was not written meanwhile is deleted, but keys that were written meanwhile may or may not be deleted. A
+/// request is safe to repeat. Requires read and write permission.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteRange {
-    /// As in Query. If all three are empty, `all` must be set.
+    /// `start`, `end` and `prefix` are as in Query. If all three are empty, `all` must be set.
     #[prost(bytes = "bytes", tag = "1")]
     pub start: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "2")]
@@ -1116,7 +1123,7 @@ pub struct IndexInfo {
     pub prefix: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "3")]
     pub field: ::core::option::Option<JsonPath>,
-    /// Every shard has built it.
+    /// Every shard has built the index.
     #[prost(bool, tag = "4")]
     pub ready: bool,
     #[prost(uint32, tag = "5")]
@@ -1133,7 +1140,7 @@ pub struct IndexInfo {
     #[prost(uint32, tag = "9")]
     pub progress_per_mille: u32,
 }
-/// Checks the next keys of one shard against an index, on the shard's leader. Requires admin permission on the index's
+/// Checks one page of a shard's keys against an index, on the shard's leader. Requires admin permission on the index's
 /// prefix.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VerifyIndex {
@@ -1152,7 +1159,7 @@ pub struct VerifyIndexReply {
     /// The number of keys checked.
     #[prost(uint64, tag = "1")]
     pub keys: u64,
-    /// The number of them that the index lacks, and the first few.
+    /// The number of checked keys that are missing from the index, and the first few such keys.
     #[prost(uint64, tag = "2")]
     pub missing: u64,
     #[prost(bytes = "bytes", repeated, tag = "3")]
@@ -1170,7 +1177,7 @@ pub struct VerifyIndexReply {
 /// to each shard.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Moment {
-    /// Any shard; it coordinates the snapshot.
+    /// The slice whose owner coordinates the snapshot; any slice will do.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     /// The key range that will be read, as in Scan.
@@ -1197,11 +1204,11 @@ pub struct MomentReply {
     pub life_ms: u32,
     #[prost(message, optional, tag = "4")]
     pub served_by: ::core::option::Option<ServedBy>,
-    /// The views, in the order of the ring. Empty if shard n owned slice n, for every n.
+    /// The pinned view of each shard, in ring order. Empty if shard n owned exactly slice n, for every n.
     #[prost(message, repeated, tag = "6")]
     pub parts: ::prost::alloc::vec::Vec<SnapshotPart>,
 }
-/// One shard's view in a snapshot. It stays with that shard if the hash range moves.
+/// One shard's view in a snapshot. The view stays on that shard even if the hash range moves to another.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotPart {
     #[prost(message, optional, tag = "1")]
@@ -1224,7 +1231,8 @@ pub struct ServedBy {
     pub core: u32,
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
-    /// The shard that owns the request's part of the slice `shard`; 0 = the node is of an earlier release.
+    /// The number of the shard that served the request (the field `shard` holds the slice); 0 = the node is of an earlier
+    /// release.
     #[prost(uint32, tag = "5")]
     pub shard_number: u32,
 }
@@ -1405,7 +1413,7 @@ pub struct CompactionStatus {
     pub run_bytes_before: u64,
     #[prost(uint64, tag = "6")]
     pub run_bytes_after: u64,
-    /// The same for the log segments, including preallocated ones.
+    /// Size of the log segments, including preallocated ones, at the start and at the end.
     #[prost(uint64, tag = "7")]
     pub log_bytes_before: u64,
     #[prost(uint64, tag = "8")]
@@ -1433,7 +1441,7 @@ pub struct NodeOrderReply {
     pub compaction: ::core::option::Option<CompactionStatus>,
 }
 /// Changes the membership of a shard's Raft group, transfers its leadership, or reads its state. The shard's leader
-/// executes the command. The command names the configuration to change by its log index, so a late or duplicate
+/// executes the command. The command includes the log index of the configuration that it changes, so a late or duplicate
 /// command has no effect.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShardOrder {
@@ -1456,8 +1464,8 @@ pub mod shard_order {
     pub enum Action {
         #[prost(message, tag = "3")]
         Look(super::ShardLook),
-        /// Add this new replica as a learner. Its id contains its node, which creates it empty, and a generation higher
-        /// than that of every replica in the group.
+        /// Add this new replica as a learner. The replica id must contain a generation higher than that of every replica in
+        /// the group. The node named in the id creates the replica without data.
         #[prost(uint64, tag = "4")]
         AddLearner(u64),
         #[prost(message, tag = "5")]
@@ -1486,7 +1494,8 @@ pub struct ShardSwap {
     #[prost(uint64, tag = "2")]
     pub demote: u64,
 }
-/// Writes that only the lost replicas had are lost, even if they were acknowledged.
+/// Makes one replica the group's only member. Writes that only the other replicas had are lost, even if they were
+/// acknowledged.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShardRecovery {
     /// The replica that becomes the group's only member.
@@ -1532,7 +1541,8 @@ pub struct ShardView {
     #[prost(message, optional, tag = "11")]
     pub statistics: ::core::option::Option<ShardStatistics>,
 }
-/// What the leader of a shard measures. The leader of shard 0 splits, merges and balances shards by it.
+/// The size and load of a shard, measured by its leader. The leader of shard 0 uses them to split, merge and balance
+/// shards.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShardStatistics {
     /// The approximate size of the shard's keys, values, history and indexes, in bytes.
@@ -1746,10 +1756,11 @@ pub struct NodeStatusReply {
     /// When the node's TLS certificate or one of its CAs expires, in milliseconds since the Unix epoch; 0 = unknown.
     #[prost(uint64, tag = "20")]
     pub certificate_expires_ms: u64,
-    /// Milliseconds since the node's replica of shard 0 had a leader. 0 = it has one; 2^64 - 1 = not since the start.
+    /// Milliseconds since the node's replica of shard 0 had a leader. 0 = it has one; 2^64 - 1 = it has had none since the
+    /// node started.
     #[prost(uint64, tag = "21")]
     pub metadata_age_ms: u64,
-    /// Oldest first, for up to an hour; only if `metrics_since_ms` was set.
+    /// The node's metrics of up to the last hour, oldest first; only if `metrics_since_ms` was set.
     #[prost(message, repeated, tag = "22")]
     pub metrics: ::prost::alloc::vec::Vec<MetricsInterval>,
     /// Shards that should be split or resized, but cannot be until the setting `client_level_min` is 2. Only the leader
@@ -1759,16 +1770,17 @@ pub struct NodeStatusReply {
     /// The clients below level 2 that are connected to this node; at most 16.
     #[prost(message, repeated, tag = "31")]
     pub old_clients: ::prost::alloc::vec::Vec<OldClient>,
-    /// The connections of all such clients, including those that `old_clients` omits.
+    /// The number of connections of all clients below level 2, including those that `old_clients` omits.
     #[prost(uint32, tag = "32")]
     pub old_connections: u32,
-    /// The fewest voters that a shard with a hash range has, and how many it has if all members are healthy.
+    /// The lowest number of voters of any shard that owns a hash range, and the number of voters per shard when all
+    /// members are healthy.
     #[prost(uint32, tag = "33")]
     pub replication_factor: u32,
     #[prost(uint32, tag = "34")]
     pub replication_factor_target: u32,
 }
-/// The connections from one host of a client that knows only slices.
+/// A client that knows only slices, with the number of its connections from one host.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OldClient {
     /// From `Hello.client`; at most 64 characters.
@@ -1780,13 +1792,15 @@ pub struct OldClient {
     #[prost(uint32, tag = "3")]
     pub connections: u32,
 }
-/// What a node measured in a few seconds. The intervals of all nodes end at the same log times, so they can be added.
+/// A node's metrics for one interval of a few seconds. The intervals of all nodes end at the same log times, so they can
+/// be added.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetricsInterval {
     /// The log time at which the interval ended, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "1")]
     pub at_ms: u64,
-    /// Requests from clients that were served, and those that failed through no fault of the client.
+    /// The numbers of client reads and writes that were served, and of requests that failed through no fault of the
+    /// client.
     #[prost(uint64, tag = "2")]
     pub reads: u64,
     #[prost(uint64, tag = "3")]
@@ -2015,7 +2029,7 @@ pub struct TransferProgress {
     pub keys_copied: u64,
     #[prost(uint64, tag = "4")]
     pub bytes_copied: u64,
-    /// An estimate; at least `bytes_copied`.
+    /// The estimated total number of bytes to copy; at least `bytes_copied`.
     #[prost(uint64, tag = "5")]
     pub bytes_total: u64,
 }
@@ -2425,7 +2439,7 @@ pub mod meta_command {
 pub struct MetaFeed {
     #[prost(bytes = "bytes", tag = "1")]
     pub prefix: ::prost::bytes::Bytes,
-    /// How long its changes are retained, disk space permitting, in milliseconds.
+    /// How long the feed's changes are retained, disk space permitting, in milliseconds.
     #[prost(uint64, tag = "2")]
     pub retain_ms: u64,
 }
@@ -2785,7 +2799,7 @@ pub struct MetaRecordBackup {
 /// The complete cluster metadata, as stored in snapshots. Every list is sorted and has no duplicates.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MetaSnapshot {
-    /// 1.
+    /// The format version of this message; always 1.
     #[prost(uint32, tag = "1")]
     pub format: u32,
     #[prost(string, tag = "2")]
@@ -3129,7 +3143,7 @@ pub mod cluster_change {
         /// permission on all keys, or admin permission if the version is more than a day ahead of the cluster's time.
         #[prost(uint64, tag = "22")]
         AdvanceVersions(u64),
-        /// Creates a token as a backup has it. Fails if another token has this name. Requires admin permission on all keys.
+        /// Restores a token from a backup. Fails if another token has this name. Requires admin permission on all keys.
         #[prost(message, tag = "23")]
         RestoreToken(super::MetaToken),
         /// Records that a backup has just completed, for monitoring. Requires read permission on all keys.
@@ -3273,7 +3287,7 @@ pub struct ClusterMove {
     #[prost(uint32, tag = "3")]
     pub to_node: u32,
 }
-/// Transfers leadership of the shard to its replica on this node.
+/// Transfers leadership of the shard to its replica on the node `node`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterLead {
     #[prost(uint32, tag = "1")]
@@ -3379,7 +3393,7 @@ pub struct GossipRecord {
     /// If suspect: the UUIDs of the nodes whose own probes failed, 16 bytes each; at most 8.
     #[prost(bytes = "bytes", repeated, tag = "6")]
     pub accusers: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// If dead or left: for how long, in milliseconds.
+    /// If dead or left: how long the node has been in that state, in milliseconds.
     #[prost(uint64, tag = "7")]
     pub gone_ms: u64,
 }
@@ -3408,7 +3422,8 @@ pub struct GossipProfile {
     #[prost(fixed64, tag = "8")]
     pub boot_id: u64,
 }
-/// The frequently changing statistics of a node. The one with the higher (incarnation, sequence) wins.
+/// The frequently changing statistics of a node. Of two such messages, the one with the higher (incarnation, sequence)
+/// wins.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GossipVitals {
     #[prost(uint64, tag = "1")]
@@ -3498,7 +3513,7 @@ pub struct GossipExchangeReply {
     #[prost(bytes = "bytes", tag = "3")]
     pub next: ::prost::bytes::Bytes,
 }
-/// Before declaring a node dead, the sender checks whether the receiver cannot reach it either.
+/// Before declaring a node dead, the sender asks whether the receiver has also failed to reach that node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GossipDoubt {
     #[prost(uint64, tag = "1")]
@@ -3536,11 +3551,12 @@ pub struct RaftBurst {
     /// Free bytes on the sender's file system, including the reserve.
     #[prost(uint64, tag = "5")]
     pub free_bytes: u64,
-    /// The durable positions of the sending core's logs. Nothing that it acknowledges depends on a later batch.
+    /// The durable positions of the sending core's logs. Everything that the core acknowledges is stored at or before
+    /// these positions.
     #[prost(message, repeated, tag = "6")]
     pub logs: ::prost::alloc::vec::Vec<LogMark>,
-    /// The sender is still recording a data loss, so the receiver must keep the log positions that it has stored for
-    /// it.
+    /// The sender has lost data and has not yet recorded that durably, so the receiver must not overwrite the log
+    /// positions that it remembers for the sender.
     #[prost(bool, tag = "7")]
     pub unsettled: bool,
     /// The sender's wall clock, in milliseconds since the Unix epoch; 0 = not set.
@@ -3860,8 +3876,8 @@ pub struct MembershipQuestion {
     pub shard: u32,
     #[prost(uint64, tag = "2")]
     pub replica_id: u64,
-    /// The log index of the newest configuration that the replica knows, committed or not; 0 = the initial one, or
-    /// none.
+    /// The log index of the newest configuration that the replica knows, committed or not; 0 = it knows only the initial
+    /// configuration, or none.
     #[prost(uint64, tag = "3")]
     pub configuration_index: u64,
     /// Whether the replica is in that configuration.
@@ -3880,7 +3896,7 @@ pub struct RemovedReplica {
     pub shard: u32,
     #[prost(uint64, tag = "2")]
     pub replica_id: u64,
-    /// The log index of that configuration.
+    /// The log index of the committed configuration that no longer contains the replica.
     #[prost(uint64, tag = "3")]
     pub as_of_index: u64,
 }
@@ -3900,11 +3916,11 @@ pub struct IdentifyReply {
     /// The record is final, because every member has accepted it.
     #[prost(bool, tag = "4")]
     pub formed: bool,
-    /// The node's cores, if it can form a cluster that shards automatically; otherwise 0.
+    /// The node's number of cores, if it can form a cluster that shards automatically; otherwise 0.
     #[prost(uint32, tag = "5")]
     pub auto_shard_cores: u32,
 }
-/// Written once, when the cluster is formed.
+/// The initial members and parameters of a cluster. It is written once, when the cluster is formed.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClusterRecord {
     #[prost(string, tag = "1")]
@@ -3918,7 +3934,8 @@ pub struct ClusterRecord {
     pub shard_count: u32,
     #[prost(uint32, tag = "5")]
     pub replication_factor: u32,
-    /// The initial number of shards of a cluster that shards automatically; 0 = one shard per slice, and it does not.
+    /// The initial number of shards of a cluster that shards automatically; 0 = automatic sharding is off, and there is
+    /// one shard per slice.
     #[prost(uint32, tag = "6")]
     pub auto_shards: u32,
 }
@@ -3969,7 +3986,7 @@ pub struct TransactionId {
     /// transaction.
     #[prost(uint64, tag = "1")]
     pub deadline_ms: u64,
-    /// Random.
+    /// A random number that distinguishes this attempt.
     #[prost(fixed64, tag = "2")]
     pub number: u64,
     /// The coordinator shard.
@@ -3982,7 +3999,8 @@ pub struct TransactionId {
     #[prost(bool, tag = "5")]
     pub read_only: bool,
 }
-/// One step of two-phase commit, executed by a shard's leader. docs/internals/transactions.md describes the order of the steps.
+/// One step of two-phase commit, executed by a shard's leader. docs/internals/transactions.md describes the order of the
+/// steps.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransactionStep {
     #[prost(uint32, tag = "1")]
@@ -3997,7 +4015,8 @@ pub struct TransactionStep {
     /// The id of the owner of the for-update locks that the transaction uses and releases; 0 = none.
     #[prost(fixed64, tag = "11")]
     pub lock_owner: u64,
-    /// With `freeze`, and `prepare` with ranges: the part of the ring that the shard must own. Unset = its slice.
+    /// For `freeze`, or a `prepare` that has ranges: the part of the ring that the shard must own. Unset = the slice with
+    /// the shard's number.
     #[prost(message, optional, tag = "12")]
     pub hash_range: ::core::option::Option<HashRange>,
     #[prost(oneof = "transaction_step::Step", tags = "3, 4, 5, 7, 8, 10")]
@@ -4012,7 +4031,8 @@ pub mod transaction_step {
         /// The coordinator's decision: true = commit the prepared writes, false = abort.
         #[prost(bool, tag = "4")]
         Commit(bool),
-        /// To the coordinator: return the decision. If there is none yet, true = abort the transaction.
+        /// Asks the coordinator for its decision. If the value is true, the coordinator aborts a transaction that it has not
+        /// decided yet.
         #[prost(bool, tag = "5")]
         Settle(bool),
         /// Block writes to the shard until the transaction ends.
@@ -4021,7 +4041,7 @@ pub mod transaction_step {
         /// Makes every later version of the shard greater than this one. The transaction is ignored.
         #[prost(uint64, tag = "8")]
         AdvanceClock(u64),
-        /// Return at most this many of the shard's locks, oldest first. There is no transaction.
+        /// Return at most this many of the shard's locks, oldest first. This step does not belong to a transaction.
         #[prost(uint32, tag = "10")]
         ListLocks(u32),
     }
@@ -4036,7 +4056,7 @@ pub struct TransactionPart {
     #[prost(message, repeated, tag = "2")]
     pub ranges: ::prost::alloc::vec::Vec<OperationCheckRange>,
 }
-/// A failed condition or add is returned as an Error instead.
+/// The result of a TransactionStep. A failed condition or add is returned as an Error instead.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransactionStepReply {
     #[prost(enumeration = "TransactionState", tag = "1")]
@@ -4075,13 +4095,13 @@ pub struct RangeContent {
 pub struct ReadHistory {
     #[prost(enumeration = "HistoryMode", tag = "1")]
     pub mode: i32,
-    /// They may overlap.
+    /// The key ranges to read. They may overlap.
     #[prost(message, repeated, tag = "2")]
     pub ranges: ::prost::alloc::vec::Vec<HistoryRange>,
     /// The shards, and where to continue in each.
     #[prost(message, repeated, tag = "3")]
     pub positions: ::prost::alloc::vec::Vec<HistoryPosition>,
-    /// Every command that a leader proposes from now on must get a greater version. It never comes from a client.
+    /// Every command that a leader proposes from now on must get a greater version. This value never comes from a client.
     #[prost(uint64, tag = "4")]
     pub resolve: u64,
     /// The longest time to wait for the mode's condition, in milliseconds.
@@ -4117,7 +4137,8 @@ pub struct HistoryPosition {
     /// The part of the ring to read, which the shard must own. Unset = its slice.
     #[prost(message, optional, tag = "5")]
     pub hash_range: ::core::option::Option<HashRange>,
-    /// Set among the changes that came from another shard, which follow the others: the ring position of the key.
+    /// The ring position of the key. Set only if the position is among the changes imported from another shard, which sort
+    /// after the shard's own changes.
     #[prost(fixed64, optional, tag = "6")]
     pub imported: ::core::option::Option<u64>,
 }
@@ -4132,19 +4153,19 @@ pub struct ShardHistory {
     /// Every change before this position has been returned, and the shard will never record another one before it.
     #[prost(message, optional, tag = "1")]
     pub next: ::core::option::Option<HistoryPosition>,
-    /// Without cursors and `ends_transaction`. Every value over 64 KiB is omitted.
+    /// The changes, with `cursor` and `ends_transaction` unset. Every value over 64 KiB is omitted.
     #[prost(message, repeated, tag = "2")]
     pub changes: ::prost::alloc::vec::Vec<Change>,
     /// The page is full, and further changes may be readable.
     #[prost(bool, tag = "3")]
     pub more: bool,
-    /// Every command that is proposed from now on gets a greater version.
+    /// The shard's version clock: every command that is proposed from now on gets a greater version.
     #[prost(uint64, tag = "4")]
     pub clock: u64,
     /// The version of the shard's last command, except for those that maintain the history.
     #[prost(uint64, tag = "5")]
     pub latest: u64,
-    /// The coordinator of the prepared transaction that holds `next` back; 0 = there is none.
+    /// The coordinator of the prepared transaction that prevents `next` from advancing; 0 = there is none.
     #[prost(uint32, tag = "6")]
     pub blocking_shard: u32,
     /// If set, `next` is the requested position, and all other fields are empty.
@@ -4154,7 +4175,7 @@ pub struct ShardHistory {
 /// Reads the next part of a query from the shards that one core leads, or whose snapshot views it holds.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct QueryShards {
-    /// Without `cursor`, `items_max` and the per-shard lists of `snapshot`.
+    /// The client's query, without `cursor`, `items_max` and the per-shard lists of `snapshot`.
     #[prost(message, optional, tag = "1")]
     pub query: ::core::option::Option<Query>,
     #[prost(message, repeated, tag = "2")]
@@ -4260,12 +4281,12 @@ pub mod transfer {
         /// Propose this transfer step, which is encoded as a command of the shard's log.
         #[prost(bytes, tag = "3")]
         Command(::prost::bytes::Bytes),
-        /// To the target: delay the reply until it has taken over in the transfer with this id, or half of the timeout has
-        /// passed.
+        /// Sent to the target of the transfer with this id: delay the reply until the target has taken over the hash range,
+        /// or half of the timeout has passed.
         #[prost(uint64, tag = "4")]
         AwaitTakeOver(u64),
-        /// To the target of the transfer with this id: briefly reject new range locks and freezes, and reply once it has
-        /// none.
+        /// Sent to the target of the transfer with this id: briefly reject new range locks and freezes, and reply once the
+        /// existing ones have ended.
         #[prost(uint64, tag = "5")]
         Drain(u64),
     }
@@ -4273,7 +4294,7 @@ pub mod transfer {
 /// The shard's state after the action, confirmed by a quorum.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferReply {
-    /// What the shard owns and its transfer in progress, encoded as in its state machine.
+    /// The shard's hash range and its transfer in progress, encoded as in its state machine.
     #[prost(bytes = "bytes", tag = "1")]
     pub ownership: ::prost::bytes::Bytes,
     /// The ids of the indexes that are ready.
@@ -4285,10 +4306,10 @@ pub struct TransferReply {
     /// The free space beyond the reserve on the fullest disk that has a replica, in bytes.
     #[prost(uint64, tag = "4")]
     pub free_bytes: u64,
-    /// The shard still has commit decisions, or its leader has snapshot views.
+    /// The shard still stores commit decisions as a coordinator, or its leader still pins views for snapshots.
     #[prost(bool, tag = "5")]
     pub in_use: bool,
-    /// Set by a source.
+    /// Set only by the source shard of a transfer.
     #[prost(message, optional, tag = "6")]
     pub progress: ::core::option::Option<TransferProgress>,
 }
@@ -4481,16 +4502,17 @@ pub struct KeyBatch {
     /// Key checks and range checks are allowed only in an atomic batch.
     #[prost(bool, tag = "5")]
     pub atomic: bool,
-    /// Read for update, as in Batch. The keys may be on any shards, which are locked in ascending order. In a release,
-    /// the gets only name the shards.
+    /// Read for update, as in Batch. The keys may be on any shards, which are locked in ascending order. In a release, the
+    /// keys of the gets only select the shards to contact.
     #[prost(message, optional, tag = "6")]
     pub lock: ::core::option::Option<LockRequest>,
     /// With `atomic`: the owner of the for-update locks that the transaction uses and releases.
     #[prost(message, optional, tag = "7")]
     pub lock_owner: ::core::option::Option<LockOwner>,
     /// With `atomic`: the key whose shard coordinates the transaction. It must be a key of the request, and the same in
-    /// every retry. Name the most contended key, because the coordinator does not lock its keys. Empty = the node
-    /// chooses, and prefers an add. A request id must have `coordinate_by_key` set.
+    /// every retry. Name the most contended key, because the coordinator does not lock its keys. Empty = the node chooses,
+    /// and prefers the key of an add. If the batch has both this key and a request id, the id must have
+    /// `coordinate_by_key` set.
     #[prost(bytes = "bytes", tag = "8")]
     pub coordinator_key: ::prost::bytes::Bytes,
 }
@@ -4581,8 +4603,8 @@ pub struct KeyScanReply {
     /// range.
     #[prost(bytes = "bytes", tag = "2")]
     pub cursor: ::prost::bytes::Bytes,
-    /// The log index of every shard in the first replies; in later replies, only of the shards whose index has
-    /// changed.
+    /// The log indexes at which the shards were read. The first replies list every shard; later replies list only the
+    /// shards whose index has changed.
     #[prost(message, repeated, tag = "3")]
     pub versions: ::prost::alloc::vec::Vec<ShardVersion>,
     /// The range that this reply covered. Add it to an atomic batch to require that the range has not changed.
@@ -4610,7 +4632,7 @@ pub struct IndexDrop {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IndexChangeReply {}
-/// The range that the snapshot covers, as in KeyScan. It requires read permission.
+/// Opens a snapshot of a key range, whose fields are as in KeyScan. Requires read permission on the range.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotOpen {
     #[prost(bytes = "bytes", tag = "1")]
@@ -4635,7 +4657,7 @@ pub struct SnapshotOpenReply {
 pub struct SnapshotGet {
     #[prost(string, tag = "1")]
     pub snapshot: ::prost::alloc::string::String,
-    /// They must be in the snapshot's range.
+    /// The keys to read, which must be in the snapshot's range.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     #[prost(uint32, tag = "3")]
@@ -4651,7 +4673,8 @@ pub struct SnapshotGetReply {
 pub struct SnapshotQuery {
     #[prost(string, tag = "1")]
     pub snapshot: ::prost::alloc::string::String,
-    /// Without a filter, this is a scan. Its range is narrowed to the snapshot's. Its own `snapshot` must not be set.
+    /// The query to run; without a filter, it is a scan. Its range is narrowed to the snapshot's range. `query.snapshot`
+    /// must not be set.
     #[prost(message, optional, tag = "2")]
     pub query: ::core::option::Option<Query>,
 }
