@@ -8,7 +8,8 @@ use super::running::RUNNING;
 const HEAD: &str = "\
 # Configuration
 
-<!-- Generated from node/config/src/keys.rs by KRITA_BLESS=1 cargo test -p krita-node-config configuration_reference. -->
+<!-- Generated from node/config/src/keys.rs by
+KRITA_BLESS=1 cargo test -p krita-node-config configuration_reference. -->
 
 A node reads `krita.yaml`, then environment variables, then command-line flags; each overrides the ones before it.
 Every key below can be set in `krita.yaml` (`port: 8080`), as a variable (`KRITA_PORT=8080`) or as a flag of `kritad`

@@ -2,8 +2,8 @@
 //! `docs/internals/queries.md` describes the design.
 //!
 //! Any core serves a client's `Query`, one page at a time, and keeps nothing between pages. It sends `QueryShards` to
-//! the cores that lead the shards, and merges their parts. [`krita_node_api::range`] validates the query and encodes its
-//! cursor.
+//! the cores that lead the shards, and merges their parts. [`krita_node_api::range`] validates the query and encodes
+//! its cursor.
 //!
 //! | Module | Runs on | Job |
 //! |---|---|---|

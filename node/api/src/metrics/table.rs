@@ -216,7 +216,7 @@ metrics! {
     ShardCommit, Gauge, "krita_shard_commit_index", ["shard"], "Commit index of the shard's replica on this node. Only with detail=shards.";
     ShardApplied, Gauge, "krita_shard_applied_index", ["shard"], "Applied index of the shard's replica on this node. Only with detail=shards.";
     ShardKeys, Gauge, "krita_shard_keys", ["shard"], "Estimated number of keys in the shard. Only with detail=shards.";
-    ShardBytes, Gauge, "krita_shard_bytes", ["shard"], "Estimated size of the shard's keys, values and idempotency records on this node. Only with detail=shards.";
+    ShardBytes, Gauge, "krita_shard_bytes", ["shard"], "Estimated size of the replica's data and idempotency records. Only with detail=shards.";
     ShardLoad, Gauge, "krita_shard_requests_per_second", ["shard"],
         "Recent reads and writes per second of the shard's replica on this node. Only with detail=shards.";
 }

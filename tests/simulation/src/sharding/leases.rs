@@ -102,8 +102,8 @@ fn require_end(
         let (clock, ages) = (simulation.clone(), ages.clone());
         simulation.spawn_on(host, move |_| async move {
             let get = Request::Get(v1::Get { key: key(slice), ..Default::default() });
-            while !matches!(lane.run_within(CallKind::Read, slice, get.clone(), 300).await, Ok(Response::Get(it)) if !it.found)
-            {
+            let is_absent = |response| matches!(response, Response::Get(reply) if !reply.found);
+            while !lane.run_within(CallKind::Read, slice, get.clone(), 300).await.is_ok_and(is_absent) {
                 pause(&lane).await;
             }
             ages.borrow_mut().push(clock.now() - began);

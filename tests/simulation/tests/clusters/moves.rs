@@ -61,7 +61,7 @@ fn voter_is_not_removed_by_a_snapshot_taken_before_it_was_added() {
 
 #[test]
 fn replica_installs_a_snapshot_while_its_group_keeps_changing_leaders() {
-    seeds::all(&seeds::chosen(1..9), ("moves::a_snapshot", "KRITA_SEED"), |seed| {
+    seeds::all(&seeds::chosen(1..9), ("moves::replica_installs", "KRITA_SEED"), |seed| {
         krita_simulation::installing::run(*seed)
     });
 }

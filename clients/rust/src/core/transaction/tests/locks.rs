@@ -1,0 +1,150 @@
+//! Tests of the locks that a transaction takes after a conflict, or on hot keys.
+
+use super::*;
+
+#[test]
+fn attempt_after_a_conflict_takes_locks_and_commits_as_their_owner() {
+    let mut driver = Driver::after_conflict();
+    let first = driver.lock_request().owner.unwrap();
+    assert_eq!(first.began_ms, 0);
+    driver.respond(Ok(granted(2)));
+    driver.get("new");
+    assert_eq!(driver.lock_request().owner, Some(v1::LockOwner { began_ms: BEGAN_MS, ..first }));
+    driver.get("x");
+    driver.put("x");
+    driver.returns();
+    let (_, Request::Transact(commit)) = driver.request() else { panic!("not a commit") };
+    assert_eq!(commit.lock_owner, Some(v1::LockOwner { began_ms: BEGAN_MS, ..first }));
+    driver.succeed();
+    driver.expect(&["run", "lock new?", "commit x=5@2 new@2", "done"]);
+}
+
+#[test]
+fn later_attempt_keeps_its_priority_and_gets_a_longer_lease() {
+    let mut driver = Driver::after_conflict();
+    let first = driver.lock_request();
+    driver.respond(Ok(granted(2)));
+    driver.now = Timestamp(1_500);
+    driver.update_x();
+    driver.conflict(0);
+    driver.expect(&["run", "commit x=5@2 price@2", "release", "lock price? x"]);
+    let second = driver.lock_request();
+    assert_eq!((first.lease_ms, second.lease_ms, second.owner.unwrap().began_ms), (1_000, 4_000, BEGAN_MS));
+    assert_ne!(first.owner.unwrap().id, second.owner.unwrap().id);
+}
+
+#[test]
+fn ranges_are_locked_on_every_shard_in_ascending_order() {
+    let mut driver = Driver { ring: Ring::plain(3), ..Driver::new() };
+    driver.scan(ScanOptions::prefix("g"), &[], Source::Separate);
+    driver.put("g1");
+    driver.returns();
+    driver.conflict(1);
+    for shard in 1..=3 {
+        assert_eq!(driver.request().0, shard);
+        driver.respond(Ok(granted(0)));
+    }
+    driver.expect(&["commit g1=5 [g,h)#0", "lock [g,h)", "lock [g,h)", "lock [g,h)", "run"]);
+}
+
+#[test]
+fn range_lock_is_requested_once_per_shard_and_survives_a_split() {
+    let ring = Ring::new(64, vec![(0, 7), (1 << 63, 3)]).unwrap();
+    let mut driver = Driver { ring, ..Driver::new() };
+    driver.scan(ScanOptions::prefix("g"), &[], Source::Separate);
+    driver.put("g1");
+    driver.returns();
+    driver.conflict(1);
+    driver.respond(Ok(granted(0)));
+    let (33, Request::Batch(second)) = driver.request() else { panic!("not a lock request for slice 33") };
+    assert_eq!(second.hash_range, Some(v1::HashRange { first: 1 << 63, last: u64::MAX }));
+    driver.respond(Err(Error::new(ErrorCode::RangeMoved, "the shard has split")));
+    driver.expect(&["commit g1=5 [g,h)#0", "lock [g,h)", "lock [g,h)", "run"]);
+}
+
+#[test]
+fn locks_on_shards_outside_the_commit_are_released() {
+    let mut driver = Driver { ring: Ring::plain(64), ..Driver::new() };
+    assert_ne!(slice_of(b"x", 64), slice_of(b"price", 64));
+    driver.update_x();
+    driver.conflict(0);
+    driver.respond(Ok(granted(1)));
+    driver.respond(Ok(granted(1)));
+    driver.log.clear();
+    driver.get("x");
+    driver.put("x");
+    driver.returns();
+    driver.succeed();
+    driver.expect(&["commit x=5@2", "release", "done"]);
+    assert_eq!(driver.request().0, slice_of(b"price", 64));
+}
+
+#[test]
+fn abandoned_transaction_releases_a_lock_that_is_in_flight() {
+    let mut driver = Driver::after_conflict();
+    driver.transaction.abandon();
+    assert_eq!(driver.transaction.take_releases().len(), 1);
+}
+
+#[test]
+fn denied_shared_lock_narrows_locking_to_written_keys() {
+    let mut driver = Driver::after_conflict();
+    driver.reject(ErrorCode::PermissionDenied, 0);
+    driver.respond(Ok(granted(1)));
+    driver.update_x();
+    driver.expect(&["lock x", "run", "commit x=5@2 price@1"]);
+}
+
+#[test]
+fn transaction_backs_off_if_the_cluster_does_not_support_locks() {
+    let mut driver = Driver::after_conflict();
+    driver.respond(Ok(Response::Batch(v1::BatchReply { results: results(2), ..Default::default() })));
+    driver.update_x();
+    driver.conflict(0);
+    driver.expect(&["run", "commit x=5@2 price@2", "sleep", "run"]);
+}
+
+#[test]
+fn lock_of_a_read_for_update_is_released_if_the_function_fails() {
+    let mut driver = Driver::new();
+    driver.read("x", Intent::Update).unwrap();
+    driver.read("x", Intent::Update).unwrap();
+    driver.fails();
+    driver.expect(&["lock x", "release", "done"]);
+}
+
+#[test]
+fn recently_contended_key_is_locked_in_the_first_attempt() {
+    let mut driver = Driver::after_conflict();
+    driver.restart();
+    driver.now = Timestamp(1_500);
+    driver.update_x();
+    driver.expect(&["lock x", "commit x=5@2 price@1"]);
+    for (now, expected) in [(3_000, &["lock x"][..]), (3_500, &[])] {
+        driver.now = Timestamp(now);
+        driver.restart();
+        driver.get("x");
+        driver.expect(expected);
+    }
+}
+
+#[test]
+fn large_read_does_not_lock_hot_keys() {
+    let mut driver = Driver::after_conflict();
+    driver.restart();
+    let keys: Vec<_> =
+        (0..HOT_READ_KEYS_MAX).map(|number| number.to_string().into()).chain([bytes("x")]).collect();
+    let mut plan = driver.decide(|t, context| t.plan_get(0, &keys, Intent::Read, context)).unwrap();
+    assert_eq!(driver.decide(|t, context| t.next_lock(0, &mut plan, context)), Ok(None));
+}
+
+#[test]
+fn hot_key_that_was_only_read_is_no_longer_locked() {
+    let mut driver = Driver::after_conflict();
+    for expected in [&["lock x", "release", "done"][..], &["done"]] {
+        driver.restart();
+        driver.get("x");
+        driver.returns();
+        driver.expect(expected);
+    }
+}
