@@ -52,8 +52,8 @@ pub(crate) async fn read<F: File>(
     let found = parse(&image.bytes, path, number);
     let Some((error, offsets)) = image.unreadable else { return found };
     match found {
-        // The last frame and its copy share no block, so one unreadable block cannot hide both. The checksum chain
-        // proves that no earlier frame is missing.
+        // Accept the file if at most one block after the last parsed frame is unreadable. A frame and its copy share no
+        // block, so that block cannot hide a later frame. The checksum chain proves that no earlier frame is missing.
         Ok(Some(found)) if offsets.iter().filter(|place| **place >= found.end.0).count() <= 1 => {
             Ok(Some(ParsedFile { is_readable: offsets.is_empty(), ..found }))
         }

@@ -29,7 +29,7 @@ pub(crate) struct Sample {
     /// The total bytes of the run's keys and values.
     bytes: u64,
     points: u64,
-    /// The sampled keys that no newer run is known to hide, each with its number of points.
+    /// The sampled keys not known to be shadowed by a newer run, each with the number of sample points on it.
     live: Vec<(Box<[u8]>, u64)>,
     /// True once the sampled keys have been looked up in all newer runs that existed when the sample was set.
     is_checked: bool,

@@ -1,10 +1,12 @@
 //! Makes the Raft groups of one core follow the shard map: it creates the first replica of a shard that a split has
 //! added, and deletes the replicas of removed shards. Every core runs it.
 //!
-//! A first replica is its group's only voter, so creating it twice would create two groups. Two rules prevent that. The
-//! node records the replica durably before it runs (`replica_registry`), and never opens a recorded id again. The data
-//! directory may also have been replaced by an older copy. So the node acts only if the leader of shard 0 has confirmed
-//! that the map is no older than this process, and the map shows that the group has never changed.
+//! A first replica is its group's only voter, so creating it twice would create two groups. Two rules prevent that:
+//!
+//! 1. The node durably records a replica in `replica_registry` before it starts the replica, and never creates a
+//!    recorded id again.
+//! 2. The data directory may have been replaced by an older copy. The node therefore also needs a map that the leader
+//!    of shard 0 has confirmed since this process started, and that map must show that the group has never changed.
 
 use std::rc::Rc;
 use std::time::Duration;

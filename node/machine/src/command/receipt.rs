@@ -48,7 +48,7 @@ pub struct ReceiptId(pub [u8; ID_BYTES]);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct TokenTag(pub u32);
 
-/// The data with which a shard applies a command only once, however many times it is proposed.
+/// Deduplication data that lets a shard apply a command only once, even if it is proposed several times.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Receipt {
     /// Identifies the idempotency key.

@@ -131,7 +131,7 @@ fn large_session_is_exported_in_several_chunks() {
 }
 
 #[test]
-fn a_session_that_is_forgotten_between_its_chunks_is_closed() {
+fn session_evicted_between_two_transfer_chunks_is_marked_closed() {
     let (first, next) =
         one_large_session().export(SliceNumber(1)..=SliceNumber(1), SessionCursor::START, NOW);
     let (second, _) = one_large_session().export(SliceNumber(1)..=SliceNumber(1), next.unwrap(), NOW);

@@ -89,7 +89,7 @@ fn is_free(table: &Table<'_>, row: usize) -> bool {
     !table.rows[row].is_busy && table.rows[row].has_quorum
 }
 
-/// The shard's current voters. They equal its `holders` while no change is in progress.
+/// The shard's voters. Valid only while no membership change is in progress.
 fn voters_now(table: &Table<'_>, row: usize) -> Vec<u32> {
     table.rows[row].holders.clone()
 }

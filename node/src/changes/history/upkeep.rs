@@ -67,7 +67,7 @@ impl<R: Runtime> HistoryUpkeep<R> {
         }
     }
 
-    /// Starts the recording of a new feed without delay.
+    /// Wakes the upkeep task, so that it starts recording any new feed immediately.
     pub(crate) fn on_new_metadata(&self) {
         self.metadata_changed.notify();
     }

@@ -34,8 +34,8 @@ impl Fixture {
         job
     }
 
-    /// A shift whose target has imported a key, and has lost the import that deleted it. The source has since trimmed
-    /// its journal and sealed.
+    /// Sets up a shift whose target has imported a key, but has lost the later batch that deleted the key. The source
+    /// has since trimmed its journal and sealed the range.
     async fn sealed_shift_with_a_lost_delete(&self) -> JobNumber {
         self.fill(100).await;
         self.write(Operation::delete(moving_key(), Condition::None)).await;

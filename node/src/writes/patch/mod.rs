@@ -32,8 +32,8 @@ mod tests;
 /// The most attempts for one request. The client may then retry it.
 const ATTEMPTS_MAX: usize = 16;
 
-/// The most memory for results that one core has computed but not yet proposed. A small request can have large results,
-/// so admission control does not cover them.
+/// One core's memory limit for patched values that are computed but not yet proposed. Admission control counts only the
+/// size of a request, and a small patch can produce a large value.
 const RESULT_BYTES_MAX: u64 = 64 << 20;
 
 /// Resolves and proposes the patches of one core.
