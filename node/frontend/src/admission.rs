@@ -1,6 +1,6 @@
 //! Admission control for connections. It limits the total number of connections, and each address's connections,
 //! handshakes and invalid tokens. Each core has an [`Admission`]; the counts are shared by the node
-//! (`base::addresses`).
+//! (`krita_node_base::addresses`).
 //!
 //! Other nodes are exempt from the connection limits, so that clients cannot make a shard lose its quorum. Only the
 //! limit on handshakes also applies to nodes.

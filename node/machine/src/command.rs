@@ -68,9 +68,13 @@ pub mod patch;
 mod reader;
 pub mod receipt;
 mod regions;
+mod released;
 pub mod step;
 mod sweep;
 pub mod transfer;
+
+#[doc(hidden)]
+pub use released::*;
 
 pub use operation::{Action, Condition, Expiry, Operation, PutValue};
 pub(super) use operation::{decode_add_error, encode_add_error};

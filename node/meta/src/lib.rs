@@ -57,6 +57,7 @@ pub mod placement;
 pub mod planner;
 pub mod recovery;
 mod refusal;
+mod released;
 pub mod replicated;
 pub mod resharding;
 mod settings;
@@ -91,4 +92,6 @@ pub use types::{
 };
 pub use wire::CommandError;
 
+#[doc(hidden)]
+pub use released::*;
 pub use types::MAP_SHARDS_MAX;

@@ -1,4 +1,4 @@
-//! The time that one core writes into log entries. `base::clock` has the algorithm.
+//! The time that one core writes into log entries. `krita_node_base::clock` has the algorithm.
 
 use std::cell::Cell;
 use std::rc::Rc;

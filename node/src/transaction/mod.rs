@@ -1,4 +1,5 @@
-//! Drives cross-shard transactions on one core. `machine::transactions` has the protocol and its correctness argument.
+//! Drives cross-shard transactions on one core. `krita_node_machine::transactions` has the protocol and its correctness
+//! argument.
 //!
 //! | component | job |
 //! |---|---|

@@ -2,8 +2,8 @@
 //! whatever its front end.
 //!
 //! The configured admin token grants every permission, and a node without one allows everything. Other tokens are
-//! stored in the cluster's metadata (`meta::access`). Permissions are looked up for each request, so a change also
-//! affects open connections.
+//! stored in the cluster's metadata (`krita_node_meta::access`). Permissions are looked up for each request, so a
+//! change also affects open connections.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;

@@ -1,7 +1,7 @@
 //! The change history from which watches read. `docs/internals/watch.md` describes the design.
 //!
-//! Each shard records the changes to watched keys when it applies them (`machine::history`), and its leader knows up to
-//! which version that record is complete (`replica::history`). Every core runs these components on top:
+//! Each shard records the changes to watched keys when it applies them (`krita_node_machine::history`), and its leader
+//! knows up to which version that record is complete (`replica::history`). Every core runs these components on top:
 //!
 //! | Module | Job |
 //! |---|---|

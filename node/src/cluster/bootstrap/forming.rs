@@ -1,4 +1,4 @@
-//! The disk and network I/O of the formation protocol, whose decisions are in `identity::forming`.
+//! The disk and network I/O of the formation protocol, whose decisions are in `krita_node_meta::identity::forming`.
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! Gets a starting node into its cluster, then tells all cores to serve. Runs on core 0.
 //!
 //! The node resumes what its data directory records. An empty node joins the members in its `join` setting, or forms
-//! a cluster with its `peers` (see `identity::forming`). If a peer reports that the cluster was formed without this
-//! data directory, the node is late or was wiped, and joins instead. With `wait_for_order`, an empty node first waits
-//! for an operator's command.
+//! a cluster with its `peers` (see `krita_node_meta::identity::forming`). If a peer reports that the cluster was formed
+//! without this data directory, the node is late or was wiped, and joins instead. With `wait_for_order`, an empty node
+//! first waits for an operator's command.
 
 use std::cell::RefCell;
 use std::num::NonZeroU32;

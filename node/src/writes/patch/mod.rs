@@ -3,7 +3,7 @@
 //! Replicas never see a patch. The leader reads the value, merges the patch into it, and proposes a put that keeps the
 //! deadline, on condition that the key still has the version that it read. It proposes a rejection on the same
 //! condition, so that the session records it and no other copy of the request can succeed later. The state machine
-//! checks that condition (`machine::patches`), so the read needs no confirmation by a quorum.
+//! checks that condition (`krita_node_machine::patches`), so the read needs no confirmation by a quorum.
 //!
 //! A batch holds its keys in the lock queue until its outcome is known, and later writes of those keys wait for it. It
 //! can therefore lose a race only to an entry that was already proposed, or to expiry. It is then resolved again.
