@@ -18,7 +18,10 @@ const GLOBAL_FILES: [&str; 5] =
     ["Cargo.toml", "Cargo.lock", "clippy.toml", "rustfmt.toml", ".cargo/config.toml"];
 
 /// Documents that tests compare with the code, and the crates of those tests.
-const DOCUMENTS: [(&str, &str); 6] = [
+const DOCUMENTS: [(&str, &str); 9] = [
+    ("docs/operate/upgrades.md", "krita-node-meta"),
+    ("docs/reference/cluster_settings.md", "krita-node-meta"),
+    ("docs/reference/metrics.md", "krita-node-api"),
     ("docs/reference/configuration.md", "krita-node-config"),
     ("docs/internals/disk_format.md", "krita-engine"),
     ("docs/internals/wire_protocol.md", "krita-proto"),

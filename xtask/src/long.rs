@@ -27,9 +27,8 @@ const SIMULATIONS: [(&str, &[&str], u64); 9] = [
 
 /// `LONG_FORMS` selects the process tests that run longer if `KRITA_LONG` is set. `LONG_FORMS_TAKE` is their total
 /// duration.
-const LONG_FORMS: [&str; 5] =
-    ["grpc::", "kills::", "python::increments", "rest::rest_data", "storage_soak::"];
-const LONG_FORMS_TAKE: Duration = Duration::from_secs(25 * 60);
+const LONG_FORMS: [&str; 4] = ["grpc::", "kills::", "python::increments", "storage_soak::"];
+const LONG_FORMS_TAKE: Duration = Duration::from_secs(20 * 60);
 
 /// Runs the tests that `.config/nextest.toml` excludes, simulates a cluster of 50 nodes, builds with the minimum Rust
 /// version, and checks the Debian package. Then runs simulations until half of `minutes` has passed. The long process
@@ -43,6 +42,9 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, minutes: u64) {
     steps.run("fifty nodes", fifty_nodes.env("KRITA_LONG", "1"));
     let mut growth = cargo(root, &["test", "--quiet", "-p", "krita-simulation", "growth::resizing"]);
     steps.run("growth", growth.env("KRITA_LONG", "1"));
+    let mut rest =
+        cargo(root, &["test", "--quiet", "-p", "krita-tests", "--test", "processes", "rest::rest_data"]);
+    steps.run("random REST requests", rest.env("KRITA_LONG", "1"));
     minimum_rust::run(root, steps);
     package::lint(root, steps);
     let mut first = fresh_seed();
