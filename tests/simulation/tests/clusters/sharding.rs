@@ -5,7 +5,7 @@ use krita_tests::seeds;
 
 #[test]
 fn every_workload_stays_correct_while_shards_split_and_merge() {
-    let seeds = seeds::chosen(0..7);
+    let seeds = seeds::chosen(14..21);
     let runs = seeds::all(&seeds, ("sharding::every", "KRITA_SEED"), |seed| {
         sharding::run(*seed, seeds::one().is_some())
     });
