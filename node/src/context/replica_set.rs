@@ -4,7 +4,7 @@
 //! all dirty replicas into one log write and one burst of messages per peer.
 
 use std::cell::{Ref, RefCell, RefMut};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,6 +46,8 @@ pub(crate) struct Serving<R: Runtime> {
     pub(crate) notes: ReplicaRegistry,
     /// For each shard whose local replica was removed, the nodes that had the other replicas at that time.
     pub(crate) departed: BTreeMap<ShardNumber, Vec<u32>>,
+    /// The shards whose replica was created while the core was serving, and not found on disk.
+    pub(crate) created: BTreeSet<ShardNumber>,
 }
 
 /// The state of the node as operators and clients see it.

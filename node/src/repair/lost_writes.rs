@@ -148,7 +148,11 @@ impl<R: Runtime> LostWriteDetector<R> {
             serving.replicas.values_mut().filter(|replica| replica.log().position() == position);
         // Each peer repeats its report on every connection, but one repair per process is enough.
         for replica in of_this_log.filter(|replica| !replica.lifecycle().has_been_suspect()) {
-            self.suspects.suspect_replica(replica, Suspicion::LostWrites, &reason);
+            // The writes were lost before this process started. A sole replica that is newer has none of them, and no
+            // leader would ever clear its mark.
+            if !(serving.created.contains(&replica.shard()) && replica.group().is_alone()) {
+                self.suspects.suspect_replica(replica, Suspicion::LostWrites, &reason);
+            }
         }
     }
 }
@@ -220,6 +224,20 @@ mod tests {
             detector.check_early_reports();
             assert!(is_suspect(&context));
         });
+    }
+
+    #[test]
+    fn late_report_spares_only_a_sole_replica_that_was_created_after_the_start() {
+        for (nodes, is_created, expected) in [(1, true, false), (1, false, true), (3, true, true)] {
+            testing::run(async move |context| {
+                context.serve(nodes).await;
+                if is_created {
+                    context.replicas.serving_mut().as_mut().unwrap().created.insert(ShardNumber(1));
+                }
+                detector(&context).on_report(2, &report_of_replaced(0));
+                assert_eq!(is_suspect(&context), expected, "{nodes} nodes, created: {is_created}");
+            });
+        }
     }
 
     #[test]

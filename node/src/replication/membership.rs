@@ -199,6 +199,7 @@ impl<R: Runtime> ReplicaMembership<R> {
         tracing::info!(name: events::REPLICA_CREATED, shard = shard.0, replica = id.0, "created a new, empty replica");
         if let Some(serving) = self.replicas.serving_mut().as_mut() {
             serving.replicas.insert(shard, replica);
+            serving.created.insert(shard);
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Opens the logs of one core and restores the replicas that they contain.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -149,6 +149,7 @@ impl<R: Runtime> ReplicaOpener<R> {
             retained: ByShard::default(),
             notes,
             departed: BTreeMap::new(),
+            created: BTreeSet::new(),
         })
     }
 

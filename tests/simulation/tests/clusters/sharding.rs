@@ -3,9 +3,12 @@
 use krita_simulation::{Counts, sharding};
 use krita_tests::seeds;
 
+/// Seeds that found a bug: a late report of lost writes made the first replica of a new shard suspect.
+const REGRESSIONS: [u64; 1] = [57087];
+
 #[test]
 fn every_workload_stays_correct_while_shards_split_and_merge() {
-    let seeds = seeds::chosen(14..21);
+    let seeds = seeds::chosen((14..21).chain(REGRESSIONS));
     let runs = seeds::all(&seeds, ("sharding::every", "KRITA_SEED"), |seed| {
         sharding::run(*seed, seeds::one().is_some())
     });
