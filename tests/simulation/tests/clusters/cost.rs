@@ -25,11 +25,11 @@ struct Bound {
 /// The compiler (the start of `rustc --version`) and the architecture for which the bounds hold.
 const MEASURED_WITH: (&str, &str) = ("rustc 1.95.", "x86_64");
 
-/// Measured: 226,383, 87,322, 15,384, 15,334, 486,912, 186,662 and 92,829 instructions; 65.6, 25.5, 2.2, 2.2, 191.8,
-/// 49.9 and 18.0 allocations.
+/// Measured: 221,785, 86,517, 14,977, 15,064, 469,118, 174,389 and 92,520 instructions; 65.7, 25.6, 2.2, 2.3, 191.7,
+/// 46.9 and 18.1 allocations.
 ///
 /// Instruction counts differ slightly between machines, so their bounds have at least 3 % of headroom. The allocation
-/// bounds have half an allocation of headroom. Another seed may add 3 % to a put and 6 % to a get, and one or two
+/// bounds have about half an allocation of headroom. Another seed may add 3 % to a put and 6 % to a get, and one or two
 /// allocations.
 const BOUNDS: [Bound; 7] = [
     Bound {
@@ -60,7 +60,7 @@ const BOUNDS: [Bound; 7] = [
     Bound {
         stage: Stage { work: Work::GrpcPut, clients: 64, calls_each: 8 },
         instructions_max: 193_000.0,
-        allocations_max: 50.5,
+        allocations_max: 47.5,
     },
     Bound {
         stage: Stage { work: Work::GrpcGet, clients: 64, calls_each: 8 },
