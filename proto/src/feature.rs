@@ -88,6 +88,16 @@ features! {
     TransferFailures = 16,
     /// Forwarded `Wait` long polls do not count toward the limit on requests in flight between two nodes.
     UncountedWaits = 16,
+    /// Keys can be placed by their hash tags.
+    HashTags = 17,
+    /// A batch can contain keys of several slices of one shard.
+    ShardBatches = 17,
+    /// A core relays another node's request to the other cores of its own node.
+    NodeFanOut = 17,
+    /// Peer links that carry no Raft group are silent, and close when they are idle.
+    IdleLinks = 17,
+    /// A snapshot cuts each shard at a version, instead of freezing it.
+    SnapshotCuts = 17,
 }
 
 /// The lowest feature version that this release supports.

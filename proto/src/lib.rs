@@ -18,6 +18,7 @@ pub mod frame;
 pub mod keys;
 pub mod merge;
 pub mod paths;
+pub mod placement;
 pub mod ring;
 pub mod routing;
 pub mod settings;

@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use crate::placement::KeyPlacement;
 use crate::routing::ring_position;
 use crate::v1;
 
@@ -30,6 +31,7 @@ pub struct Ring {
     /// is 0.
     starts: Vec<(u64, u32)>,
     is_plain: bool,
+    placement: KeyPlacement,
 }
 
 /// The slice of a key, from 1 to `slice_count`.
@@ -179,7 +181,31 @@ impl Ring {
         }
         let plain = (1..=slice_count).map(|slice| (HashRange::of_slice(slice, slice_count).first, slice));
         let is_plain = starts.iter().copied().eq(plain);
-        Some(Self { slice_count, starts, is_plain })
+        Some(Self { slice_count, starts, is_plain, placement: KeyPlacement::WholeKey })
+    }
+
+    /// The same ring with another placement of keys. A new ring has [`KeyPlacement::WholeKey`].
+    #[must_use]
+    pub fn with_placement(self, placement: KeyPlacement) -> Self {
+        Self { placement, ..self }
+    }
+
+    /// How keys get their positions.
+    #[inline]
+    pub fn placement(&self) -> KeyPlacement {
+        self.placement
+    }
+
+    /// The position of a key.
+    #[inline]
+    pub fn position(&self, key: &[u8]) -> u64 {
+        self.placement.position(key)
+    }
+
+    /// The slice of a key.
+    #[inline]
+    pub fn slice_of(&self, key: &[u8]) -> u32 {
+        slice_at(self.position(key), self.slice_count)
     }
 
     /// The number of slices.
@@ -214,7 +240,7 @@ impl Ring {
 
     /// The shard that owns a key.
     pub fn shard_of(&self, key: &[u8]) -> u32 {
-        self.shard_at(ring_position(key))
+        self.shard_at(self.position(key))
     }
 
     /// A shard's range; `None` if it owns none. This takes linear time.

@@ -7,6 +7,7 @@
 use std::fmt;
 use std::ops::RangeInclusive;
 
+use crate::placement::KeyPlacement;
 use crate::ring::{HashRange, Ring, slice_at, slice_of};
 
 /// A shard's number. 0 is the meta group; data shards count from 1.
@@ -105,6 +106,30 @@ impl ShardRing {
     /// The same ring with `u32` numbers, for the logic that nodes share with clients.
     pub fn untyped(&self) -> &Ring {
         &self.0
+    }
+
+    /// The same ring with another placement of keys.
+    #[must_use]
+    pub fn with_placement(self, placement: KeyPlacement) -> Self {
+        Self(self.0.with_placement(placement))
+    }
+
+    /// How keys get their positions.
+    #[inline]
+    pub fn placement(&self) -> KeyPlacement {
+        self.0.placement()
+    }
+
+    /// The position of a key.
+    #[inline]
+    pub fn position(&self, key: &[u8]) -> u64 {
+        self.0.position(key)
+    }
+
+    /// The slice of a key.
+    #[inline]
+    pub fn slice_of(&self, key: &[u8]) -> SliceNumber {
+        SliceNumber(self.0.slice_of(key))
     }
 
     /// The number of slices.
