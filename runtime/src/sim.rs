@@ -76,7 +76,7 @@
 //!
 //! - `world`: the shared state and the event loop.
 //! - `executor`: tasks and cores. `host`: processes, clocks and crashes. `mesh`: messages between cores.
-//! - `network`: links and connections. `stream`: the socket API on top of them.
+//! - `network`: links and connections. `stream`: the socket API on top of them. `tap`: observing the traffic.
 //! - `storage`: a disk's content, and what survives a crash. `disk`: the file API on top of it.
 //! - `faults`: failed operations. `write_fault`: silently wrong writes. `rot`: corruption of stored data.
 //! - `runtime`: the implementation of the trait. [`control`]: the faults that a test requests.
@@ -95,6 +95,7 @@ mod runtime;
 mod statistics;
 mod storage;
 mod stream;
+mod tap;
 mod world;
 mod write_fault;
 
@@ -120,6 +121,7 @@ pub use runtime::SimRuntime;
 pub use statistics::Statistics;
 pub use storage::{AfterFailedSync, ReadFault};
 pub use stream::{SimHandoff, SimListener, SimStream};
+pub use tap::{Endpoint, Socket, Tap};
 pub use write_fault::WriteFault;
 
 /// Simulated time after which [`Simulation::block_on`] panics.

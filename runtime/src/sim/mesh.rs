@@ -8,6 +8,7 @@ use std::task::{Poll, Waker};
 
 use super::executor::Core;
 use super::random::Random;
+use super::tap::Endpoint;
 use super::world::World;
 use crate::{CoreId, Mesh, MeshFull};
 
@@ -74,6 +75,9 @@ impl<M: Send + 'static> Mesh<M> for SimMesh<M> {
             return Err(MeshFull(message));
         }
         world.count(|statistics| statistics.mesh_messages += 1);
+        if to != self.core {
+            world.tap(|tap| tap.on_mesh_message(Endpoint { host: target.process.host.id, core: to }));
+        }
         queue.occupied.set(queue.occupied.get() + 1);
         let earliest = world.now() + shared.random.latency(world.options.mesh_latency);
         let arrival = {

@@ -5,7 +5,7 @@
 //! the link has healed. If that takes too long the connection breaks, but only at the sender's end: as in reality,
 //! the other end does not notice.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -19,7 +19,9 @@ use super::host::Process;
 use super::options::{Latency, NetworkOptions};
 use super::random::{Random, nanoseconds};
 use super::stream::Backlog;
+use super::tap::{Endpoint, Socket, Tap};
 use super::world::World;
+use crate::CoreId;
 
 /// The network's own state.
 pub(crate) struct NetworkState {
@@ -33,6 +35,7 @@ pub(crate) struct NetworkState {
     pub(crate) connections: RefCell<BTreeMap<u64, Rc<Connection>>>,
     /// Streams that are moving from one core to another.
     pub(crate) handoffs: RefCell<BTreeMap<u64, Detached>>,
+    pub(crate) tap: RefCell<Option<Rc<dyn Tap>>>,
 }
 
 /// A stream that is on no core: one end of a connection, and the process that owns it.
@@ -79,6 +82,8 @@ pub(crate) struct Connection {
 pub(crate) struct End {
     pub(crate) host: HostId,
     pub(crate) process: u64,
+    /// The core that has the stream, or that had it last.
+    pub(crate) core: Cell<CoreId>,
     pub(crate) address: SocketAddr,
 }
 
@@ -168,6 +173,13 @@ impl Connection {
         &self.ends[side as usize]
     }
 
+    /// Describes the connection as the end at `side` sees it.
+    pub(crate) fn socket(&self, side: Side) -> Socket {
+        let endpoint = |side| Endpoint { host: self.end(side).host, core: self.end(side).core.get() };
+        let (local, remote) = (endpoint(side), endpoint(side.other()));
+        Socket { connection: self.id, is_outbound: side == Side::Client, local, remote }
+    }
+
     /// Calls `action` with the half at `side` and the opposite one.
     pub(crate) fn with<T>(&self, side: Side, action: impl FnOnce(&mut Half, &mut Half) -> T) -> T {
         let mut state = self.state.borrow_mut();
@@ -197,6 +209,7 @@ impl NetworkState {
             link_latency: RefCell::default(),
             connections: RefCell::default(),
             handoffs: RefCell::default(),
+            tap: RefCell::default(),
         }
     }
 
@@ -241,6 +254,7 @@ impl World {
 
     /// Puts bytes into the pipe that leads away from `side`, which must have space for them.
     pub(crate) fn send_bytes(self: &Rc<Self>, connection: &Rc<Connection>, side: Side, bytes: Bytes) {
+        self.tap(|tap| tap.on_write(connection.socket(side), &bytes));
         let network = &self.network;
         let reset = network.random.chance(network.options.borrow().reset_chance);
         let length = if reset { network.random.index(bytes.len() + 1) } else { bytes.len() };

@@ -156,8 +156,8 @@ impl Network for SimRuntime {
     }
 
     async fn connect(&self, address: &str, timeout: Duration) -> io::Result<SimStream> {
-        let Inner { world, process, .. } = &*self.inner;
-        Rc::clone(world).connect(Rc::clone(process), address.to_owned(), timeout).await
+        let Inner { world, core, .. } = &*self.inner;
+        Rc::clone(world).connect(Rc::clone(core), address.to_owned(), timeout).await
     }
 
     fn detach(&self, stream: SimStream) -> SimHandoff {
@@ -165,7 +165,7 @@ impl Network for SimRuntime {
     }
 
     fn attach(&self, handoff: SimHandoff) -> io::Result<SimStream> {
-        self.inner.world.attach(&self.inner.process, handoff)
+        self.inner.world.attach(&self.inner.core, handoff)
     }
 }
 

@@ -23,6 +23,12 @@ const SECTORS_PER_BLOCK: usize = BLOCK_SIZE / SECTOR_SIZE;
 
 type Block = Rc<[u8; BLOCK_SIZE]>;
 
+thread_local! {
+    /// All blocks of zeros share this one. Otherwise preallocated log segments would take most of the memory of a large
+    /// simulated cluster.
+    static ZEROS: Block = Rc::new([0; BLOCK_SIZE]);
+}
+
 /// The names and files of one disk.
 pub(crate) struct Storage {
     /// Names as processes see them.
@@ -411,7 +417,7 @@ impl Inode {
             if content.unreadable.get(&number) == Some(&ReadFault::UntilWritten) {
                 content.unreadable.remove(&number);
             }
-            let block = Rc::new(block);
+            let block = ZEROS.with(|zeros| if block == **zeros { Rc::clone(zeros) } else { Rc::new(block) });
             if content.blocks.insert(number, Rc::clone(&block)).is_none() {
                 self.used_blocks.set(self.used_blocks.get() + 1);
             }

@@ -19,7 +19,7 @@ use super::executor::{Core, WokenList};
 use super::host::{Host, Process};
 use super::network::{Connection, Detached, End, ListenerEntry, Side};
 use super::world::World;
-use crate::{Listener, Stream};
+use crate::{CoreId, Listener, Stream};
 
 /// One end of a simulated connection. Dropping it closes the connection as a kernel would.
 pub struct SimStream {
@@ -238,6 +238,7 @@ impl Drop for SimListener {
 /// An attempt to connect.
 struct Attempt {
     process: Rc<Process>,
+    core: CoreId,
     from: HostId,
     to: HostId,
     target: SocketAddr,
@@ -321,10 +322,11 @@ impl World {
     /// Connects, in at most `timeout`.
     pub(crate) async fn connect(
         self: Rc<Self>,
-        process: Rc<Process>,
+        core: Rc<Core>,
         address: String,
         timeout: Duration,
     ) -> io::Result<SimStream> {
+        let process = Rc::clone(&core.process);
         let target = self.resolve(&process.host, &address)?;
         let mut limit = std::pin::pin!(self.sleep(&process.host, timeout));
         let own = target.ip().is_loopback() || target.ip() == process.host.address;
@@ -333,6 +335,7 @@ impl World {
             from: process.host.id,
             to: to.as_ref().map_or(process.host.id, |host| host.id),
             process,
+            core: core.id,
             target,
             is_over: Cell::new(false),
             outcome: RefCell::default(),
@@ -403,9 +406,11 @@ impl World {
         let client = End {
             host: attempt.from,
             process: attempt.process.id,
+            core: Cell::new(attempt.core),
             address: SocketAddr::new(client_ip, self.take_port(attempt.from)),
         };
-        let server = End { host: attempt.to, process: entry.process, address: attempt.target };
+        let core = Cell::new(CoreId(member.core));
+        let server = End { host: attempt.to, process: entry.process, core, address: attempt.target };
         let connection = self.open_connection(client, server);
         self.trace(connection.id << 16 | u64::from(member.core));
         member.waiting.borrow_mut().push_back(Rc::clone(&connection));
@@ -442,15 +447,13 @@ impl World {
         });
     }
 
-    pub(crate) fn attach(
-        self: &Rc<Self>,
-        process: &Rc<Process>,
-        mut handoff: SimHandoff,
-    ) -> io::Result<SimStream> {
+    pub(crate) fn attach(self: &Rc<Self>, core: &Core, mut handoff: SimHandoff) -> io::Result<SimStream> {
+        let process = &core.process;
         let taken = self.network.handoffs.borrow_mut().remove(&handoff.id);
         let Detached { connection, side, process: owner } = taken.ok_or(io::ErrorKind::NotConnected)?;
         handoff.attached = true;
         assert_eq!(owner, process.id, "a stream was handed to another process");
+        connection.end(side).core.set(core.id);
         Ok(SimStream::new(self, process, connection, side))
     }
 }

@@ -209,6 +209,7 @@ impl World {
         self.events.clear();
         self.network.connections.borrow_mut().clear();
         self.network.handoffs.borrow_mut().clear();
+        self.network.tap.take();
     }
 
     fn guard_against_livelock(&self) {

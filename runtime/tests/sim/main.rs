@@ -4,3 +4,4 @@ mod cluster;
 mod disk;
 mod faults;
 mod network;
+mod tap;
