@@ -32,7 +32,7 @@
 //! - [`corrupt_log`]: a corrupt log entry that a lagging node needs.
 //! - [`watch_positions`]: cursors through pauses, full disks, transfers and restarts.
 //! - [`shutdown`]: what a clean shutdown leaves to replay.
-//! - [`cost`]: what puts and gets cost.
+//! - [`cost`]: what puts and gets cost. [`counts`]: how requests, log entries and sockets grow with the cluster.
 //! - [`corruption`]: the outcome of each kind of corruption.
 //! - `trace`: counts the events in the nodes' logs.
 
@@ -47,6 +47,7 @@ pub mod contention;
 pub mod corrupt_log;
 pub mod corruption;
 pub mod cost;
+pub mod counts;
 pub mod distant_nodes;
 pub mod expiry_watch;
 pub mod failover;

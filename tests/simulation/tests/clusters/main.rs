@@ -6,6 +6,7 @@ mod cluster;
 mod contention;
 mod corruption;
 mod cost;
+mod counts;
 mod expiry_watch;
 mod failover;
 mod gossip;
