@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use crate::simulate::Seeds;
 use crate::steps::{Steps, cargo, now};
 use crate::test::OPTIMIZED_TESTS;
-use crate::{minimum_rust, nextest, package, planted};
+use crate::{counts, minimum_rust, nextest, package, planted};
 
 /// The seeded simulations: a name, the arguments of `cargo test`, and the number of seeds that take about a minute on
 /// two cores.
@@ -30,9 +30,9 @@ const SIMULATIONS: [(&str, &[&str], u64); 9] = [
 const LONG_FORMS: [&str; 4] = ["grpc::", "kills::", "python::increments", "storage_soak::"];
 const LONG_FORMS_TAKE: Duration = Duration::from_secs(20 * 60);
 
-/// Runs the tests that `.config/nextest.toml` excludes, simulates a cluster of 50 nodes, builds with the minimum Rust
-/// version, and checks the Debian package. Then runs simulations until half of `minutes` has passed. The long process
-/// tests and the planted bugs follow, as time permits.
+/// Runs the tests that `.config/nextest.toml` excludes, simulates clusters of up to 50 nodes, builds with the minimum
+/// Rust version, and checks the Debian package. Then runs simulations until half of `minutes` has passed. The long
+/// process tests and the planted bugs follow, as time permits.
 pub(crate) fn run(root: &Path, steps: &mut Steps, minutes: u64) {
     let (began, all) = (now(), Duration::from_secs(60 * minutes));
     let left = || all.saturating_sub(began.elapsed());
@@ -40,6 +40,7 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, minutes: u64) {
     nextest::run(root, steps, &[OPTIMIZED_TESTS, omitted].concat());
     let mut fifty_nodes = cargo(root, &["test", "--quiet", "-p", "krita-simulation", "scale::shards_follow"]);
     steps.run("fifty nodes", fifty_nodes.env("KRITA_LONG", "1"));
+    steps.run("counts", &mut counts::test(root));
     let mut growth = cargo(root, &["test", "--quiet", "-p", "krita-simulation", "growth::resizing"]);
     steps.run("growth", growth.env("KRITA_LONG", "1"));
     let mut rest =

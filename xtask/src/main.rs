@@ -1,5 +1,5 @@
-//! Development tasks: `cargo xtask test`, `simulate`, `planted`, `proto`, `compare`, `curves`, `background`, `fuzz`,
-//! `production` and `package`.
+//! Development tasks: `cargo xtask test`, `simulate`, `counts`, `planted`, `proto`, `compare`, `curves`, `background`,
+//! `fuzz`, `production` and `package`.
 //!
 //! The tasks need cargo and a C compiler; `planted` also needs git. This crate uses the database's crates only through
 //! their directories and commands, so it builds without compiling them.
@@ -7,6 +7,7 @@
 mod background;
 mod changed;
 mod compare;
+mod counts;
 mod curves;
 mod fuzz;
 mod long;
@@ -47,6 +48,8 @@ enum Command {
     Compare(compare::Options),
     /// Measure how Krita scales with clients, value size, shards, data and nodes, and write charts to docs/images/.
     Curves(curves::Options),
+    /// Count requests, log entries, sockets and idle messages on simulated clusters, and print a Markdown table.
+    Counts(counts::Options),
     /// Measure reads with and without concurrent compaction and replica moves.
     Background(background::Options),
     /// Fuzz the parsers: `cargo xtask fuzz`, or `cargo xtask fuzz rest --minutes 60`.
@@ -93,6 +96,7 @@ fn main() -> ExitCode {
         Command::Proto => proto(&root()),
         Command::Compare(options) => compare::run(&root(), &options),
         Command::Curves(options) => curves::run(&root(), &options),
+        Command::Counts(options) => counts::run(&root(), &options),
         Command::Background(options) => background::run(&root(), &options),
         Command::Fuzz(options) => fuzz::run(&root(), &options),
         Command::Production(options) => production::run(&root(), &options),
