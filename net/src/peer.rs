@@ -180,6 +180,11 @@ impl<R: NetRuntime> PeerLink<R> {
         self.inner.sender.borrow().as_ref().map_or(0, FrameSender::bytes_written)
     }
 
+    /// Whether a request has been sent and still waits for its response.
+    pub fn has_pending_requests(&self) -> bool {
+        !self.inner.awaiting.borrow().is_empty()
+    }
+
     /// Sends a message that gets no answer. Returns false if it was dropped because there is no connection or its
     /// queue is full.
     pub fn send_one_way<M: FrameMessage>(&self, message: &M) -> bool {
@@ -213,6 +218,18 @@ impl<R: NetRuntime> PeerLink<R> {
         deadline: Instant,
     ) -> Result<Q::Reply, RequestError> {
         let send = |sender: &FrameSender, correlation| sender.send(Flags::NONE, correlation, request);
+        let frame = self.exchange(send, deadline).await?;
+        frame.decode().map_err(RequestError::Answer)
+    }
+
+    /// Like [`PeerLink::request`], for a `Q` that is already encoded.
+    pub async fn request_encoded<Q: RequestMessage>(
+        &self,
+        body: &[u8],
+        deadline: Instant,
+    ) -> Result<Q::Reply, RequestError> {
+        let send =
+            |sender: &FrameSender, correlation| sender.send_body(Q::KIND, Flags::NONE, correlation, body);
         let frame = self.exchange(send, deadline).await?;
         frame.decode().map_err(RequestError::Answer)
     }

@@ -94,7 +94,8 @@ features! {
     ShardBatches = 17,
     /// A core relays another node's request to the other cores of its own node.
     NodeFanOut = 17,
-    /// Peer links that carry no Raft group are silent, and close when they are idle.
+    /// Peer links that carry no Raft group are silent, and close when they are idle. A core relays a request to the
+    /// core that it names. Nothing is stored, so two nodes use this once their handshake shows that both can.
     IdleLinks = 17,
     /// A snapshot cuts each shard at a version, instead of freezing it.
     SnapshotCuts = 17,

@@ -41,9 +41,12 @@ const QUEUE_BYTES_MAX: usize = 256 << 10;
 const TICK_INTERVAL_MAX: Duration = Duration::from_millis(100);
 const TICK_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
-/// How often the view is published if only the vitals have changed, which they do constantly. Other changes are
-/// published immediately.
+/// How often the view is published if only the vitals have changed, which they do constantly under load. Other changes
+/// are published immediately.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How often an unchanged view is published again. A view that waited for a full queue can overwrite a newer one.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a stopping node announces that it is leaving.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(800);
@@ -75,6 +78,8 @@ struct Active<R: Runtime> {
     changes: BTreeMap<GossipUuid, (State, u64, Instant)>,
     /// The view must be published immediately.
     is_view_outdated: bool,
+    /// When the last view was built, and when the last one was published.
+    built_at: Instant,
     published_at: Instant,
     load: LoadMeter,
 }
@@ -140,6 +145,7 @@ impl<R: Runtime> GossipService<R> {
             started_at: now,
             changes: BTreeMap::new(),
             is_view_outdated: true,
+            built_at: now,
             published_at: now,
             load: LoadMeter { sampled_at: now, log_writes_ms: 0 },
         });
@@ -188,6 +194,8 @@ impl<R: Runtime> GossipService<R> {
     pub(super) fn update_vitals(&self, status: &v1::NodeStatusReply) {
         let now = self.runtime.now();
         let storage = status.storage.unwrap_or_default();
+        // The leader of shard 0 must be able to tell a full disk from a stalled one. Both make the health `Failing`.
+        self.peers.set_node_full(storage.full);
         self.with_active(|active| {
             let vitals = Vitals {
                 load_per_mille: active.load.sample(now, &storage),
@@ -244,8 +252,13 @@ impl<R: Runtime> GossipService<R> {
                 let link = active.link(&self.peers, &outgoing.to.address, self.runtime.now());
                 link.send_one_way(&outgoing.message.to_wire());
             }
-            let is_due = active.is_view_outdated || now.since(active.published_at) >= PUBLISH_INTERVAL;
-            is_due.then(|| Arc::new(active.take_view(self.node.identity().node_uuid, now)))
+            let is_due = active.is_view_outdated || now.since(active.built_at) >= PUBLISH_INTERVAL;
+            let view = is_due.then(|| active.take_view(self.node.identity().node_uuid, now))?;
+            if view == *self.meta.gossip_view() && now.since(active.published_at) < REPEAT_INTERVAL {
+                return None;
+            }
+            active.published_at = now;
+            Some(Arc::new(view))
         });
         if let Some(view) = view.flatten() {
             self.mesh.broadcast(|| CoreMessage::GossipView(view.clone()));
@@ -325,10 +338,10 @@ impl<R: Runtime> Active<R> {
         link
     }
 
-    /// Builds the view, which the caller must publish.
+    /// Builds the view, which the caller must publish if it has changed.
     fn take_view(&mut self, own_uuid: NodeUuid, now: Instant) -> View {
         self.is_view_outdated = false;
-        self.published_at = now;
+        self.built_at = now;
         let mut nodes = BTreeMap::new();
         let mut changes = BTreeMap::new();
         for member in self.gossip.members() {

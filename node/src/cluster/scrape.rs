@@ -155,6 +155,11 @@ impl<R: Runtime> Scraper<R> {
             sample.add(Id::PeerConnections, &[&member.node_id], totals.connections);
             sample.add(Id::PeerBurstsDropped, &[&member.node_id], totals.bursts_dropped);
         }
+        let links = self.peers.usage();
+        sample.add(Id::PeerLinks, &["kept"], links.kept);
+        sample.add(Id::PeerLinks, &["on_demand"], links.on_demand);
+        sample.add(Id::PeerKeepAlives, &[], links.keep_alives_sent);
+        sample.add(Id::PeerRequestsRelayed, &[], links.requests_relayed);
         // Only core 0 reports the start time: the cores start at slightly different times, and a change of this value
         // means a restart.
         if self.node.is_first_core() {

@@ -158,7 +158,7 @@ impl<R: Runtime> StatusReporter<R> {
         status.certificate_expires_ms = self.running.certificate_expiry().unwrap_or(0).saturating_mul(1_000);
         status.metadata_age_ms = self.metadata_age().map_or(u64::MAX, milliseconds);
         status.shards.sort_by_key(|shard| shard.shard);
-        // Every core reports the same problems with peers.
+        // Several cores can report the same problem.
         status.problems.sort();
         status.problems.dedup();
         status.state = self.state_text(&status, has_opened_all);
@@ -194,7 +194,10 @@ impl<R: Runtime> StatusReporter<R> {
             (reply.slow_requests, reply.hot_keys) = self.metrics.noteworthy();
         }
         reply.node = Some(serving.cluster.identity());
-        reply.peers = serving.cluster.others().map(|member| self.peer_status(&member)).collect();
+        // Only core 0 has a link to every member.
+        if self.node.is_first_core() {
+            reply.peers = serving.cluster.others().map(|member| self.peer_status(&member)).collect();
+        }
         let disconnected = reply.peers.iter().filter(|peer| !peer.connected);
         for peer in disconnected {
             let (node_number, problem) =

@@ -22,7 +22,6 @@ use crate::peers::Peers;
 /// How often a request checks whether its destination node has gone silent. A long poll would otherwise keep waiting on
 /// that node after an election.
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-const SILENCE_RECENT: Duration = Duration::from_secs(30);
 
 /// Sends requests from this core to any core of the cluster.
 pub(crate) struct ShardCores<R: Runtime> {
@@ -74,14 +73,11 @@ impl<R: Runtime> ShardCores<R> {
         self.replicas.serving().as_ref().is_some_and(|serving| serving.cluster.node_number == node)
     }
 
-    /// Completes if the node has recently fallen silent. Older silence is ignored, because a core that shares no shard
-    /// with the node receives no bursts from it.
+    /// Completes once the node has stopped responding.
     async fn await_silence(&self, node: u32) {
         loop {
             self.runtime.sleep(SILENCE_CHECK_INTERVAL).await;
-            let had_contact =
-                self.peers.last_contact_at(node).is_some_and(|at| self.runtime.now() < at + SILENCE_RECENT);
-            if had_contact && self.peers.is_silent(node) {
+            if self.peers.has_stopped_responding(node) {
                 return;
             }
         }

@@ -4,6 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_api::context::messages::CoreMessage;
 use krita_raft::{ReplicaId, Time};
 use krita_runtime::{Instant, Runtime};
 
@@ -44,6 +45,9 @@ impl<R: Runtime> Core<R> {
 
     /// Ticks once. Returns false if all groups are quiescent.
     pub(crate) fn tick_replicas(&self, now: Instant, is_expire_due: bool) -> bool {
+        if self.peers.is_refresh_due(now) {
+            self.refresh_links(now);
+        }
         let news = self.peers.tick(now);
         if self.clock.is_due(now) {
             self.clock.adjust(now, self.peers.clocks_ahead_ms(), || {
@@ -109,6 +113,17 @@ impl<R: Runtime> Core<R> {
             });
         }
         self.replication.snapshot_receiver.abort_shards(&orphaned);
+    }
+
+    /// Tells the links which groups this core has, and passes a new summary of core 0 to the other cores.
+    fn refresh_links(&self, now: Instant) {
+        let guard = self.replicas.serving();
+        let replicas = guard.iter().flat_map(|serving| serving.replicas.values());
+        let live = replicas.filter(|replica| !replica.lifecycle().is_removing());
+        let groups = live.map(|replica| (replica.shard(), replica.group().relations()));
+        if let Some(summary) = self.peers.refresh(now, groups) {
+            self.mesh.broadcast(|| CoreMessage::PeerSummary(summary.clone()));
+        }
     }
 
     /// Calls `report` for each replica whose group has a member on the peer's core, and passes that member. A shard is

@@ -9,6 +9,7 @@ use krita_runtime::{Runtime, TaskClass};
 
 use crate::core::Core;
 use crate::node::front_ends::{self, FrontEnds};
+use crate::node::peer_frames;
 
 /// What the operator can do about a failure to listen.
 fn advice(kind: ErrorKind) -> &'static str {
@@ -70,6 +71,7 @@ impl<R: Runtime> Core<R> {
             CoreMessage::NodeRequest { from, ticket, request } => {
                 self.on_node_request_from_core(from, ticket, *request);
             }
+            CoreMessage::PeerRequest(request) => peer_frames::serve_relayed(self, *request),
             CoreMessage::Reply { ticket, kind, body } => {
                 if let Some(responder) = self.mesh.redeem_ticket(ticket) {
                     responder.body(kind, body);
@@ -85,6 +87,7 @@ impl<R: Runtime> Core<R> {
             }
             CoreMessage::Scraped(samples) => self.cluster.scraper.on_scraped(samples),
             CoreMessage::GossipView(view) => self.cluster.gossip.set_view(view),
+            CoreMessage::PeerSummary(summary) => self.peers.set_summary(summary),
             CoreMessage::Serve(serve) => self.begin_serving(serve),
             CoreMessage::Meta(state) => {
                 // A message that waited for a full queue can arrive after a newer one.

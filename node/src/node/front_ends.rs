@@ -13,7 +13,6 @@ use krita_node_frontend::Handles;
 use krita_node_frontend::backend::{Management, MemberReply};
 use krita_node_frontend::listener::Listener;
 use krita_node_frontend::long_polls::LongPolls;
-use krita_node_meta::META_SHARD;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
@@ -23,9 +22,6 @@ use crate::requests::ask::CoreBackend;
 /// The file descriptors that one core needs regardless of its data: for its io_uring rings, its manifests, and the
 /// files being written.
 const DESCRIPTORS_PER_CORE: u64 = 16;
-
-/// Connections between a core and one core of another node: a regular and an express link in each direction.
-const DESCRIPTORS_PER_PEER_CORE: u64 = 4;
 
 /// The front ends with a core as their backend.
 pub(super) type FrontEnds<R> = Rc<Listener<R, CoreBackend<R>>>;
@@ -69,9 +65,7 @@ fn descriptors_needed<R: Runtime>(core: &Core<R>) -> u64 {
     let Some(serving) = guard.as_ref() else { return DESCRIPTORS_PER_CORE };
     let statistics = serving.logs.iter().map(|log| log.store.statistics());
     let files: u64 = statistics.map(|statistics| statistics.segments + statistics.runs).sum();
-    let cores_of = |number| core.peers.cores_of(number).unwrap_or(core.mesh.cores());
-    let peer_cores: u64 = serving.cluster.others().map(|member| u64::from(cores_of(member.number))).sum();
-    DESCRIPTORS_PER_CORE + files + peer_cores * DESCRIPTORS_PER_PEER_CORE
+    DESCRIPTORS_PER_CORE + files + core.peers.descriptors_needed()
 }
 
 impl<R: Runtime> Management for CoreBackend<R> {
@@ -100,7 +94,7 @@ impl<R: Runtime> Management for CoreBackend<R> {
     }
 
     fn member_cluster_status(&self, node_number: u32, limit: Duration) -> MemberReply<'_, v1::ClusterStatus> {
-        async move { self.peers.request(node_number, META_SHARD, &v1::ClusterStatus {}, limit).await }
+        async move { self.peers.request_any_core(node_number, &v1::ClusterStatus {}, limit).await }
             .boxed_local()
     }
 
@@ -110,7 +104,7 @@ impl<R: Runtime> Management for CoreBackend<R> {
         request: v1::NodeStatus,
         limit: Duration,
     ) -> MemberReply<'_, v1::NodeStatus> {
-        async move { self.peers.request(node_number, META_SHARD, &request, limit).await }.boxed_local()
+        async move { self.peers.request_any_core(node_number, &request, limit).await }.boxed_local()
     }
 
     fn member_command(
@@ -119,6 +113,6 @@ impl<R: Runtime> Management for CoreBackend<R> {
         command: v1::NodeOrder,
         limit: Duration,
     ) -> MemberReply<'_, v1::NodeOrder> {
-        async move { self.peers.request(node_number, META_SHARD, &command, limit).await }.boxed_local()
+        async move { self.peers.request_any_core(node_number, &command, limit).await }.boxed_local()
     }
 }

@@ -1,6 +1,8 @@
 //! Passes what other nodes send to the components of this core, and builds the reply to a hello.
 
-use krita_node_api::context::messages::NodeRequest;
+use std::rc::Rc;
+
+use krita_node_api::context::messages::{CoreMessage, NodeRequest, RequestFromPeer};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::wire;
@@ -10,10 +12,12 @@ use krita_proto::error::ErrorCode;
 use krita_proto::frame::{BODY_BYTES_MAX, Frame, FrameKind, FrameMessage, PROTOCOL_VERSION};
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
-use krita_runtime::Runtime;
+use krita_runtime::{CoreId, Runtime};
 
-use crate::peers::PeerCore;
+use crate::core::Core;
+use crate::peers::{PeerCore, relay};
 use crate::requests::ask::CoreBackend;
+use crate::requests::router::MeshSink;
 
 impl<R: Runtime> PeerHandler for CoreBackend<R> {
     fn on_peer_hello(&self, peer: &v1::NodeIdentity) {
@@ -62,6 +66,7 @@ impl<R: Runtime> PeerHandler for CoreBackend<R> {
             logs: cluster.filter(|_| peer.is_some()).map_or(0, |cluster| cluster.logs_total.into()),
             frame_bytes_max: u32::try_from(BODY_BYTES_MAX).unwrap_or(u32::MAX),
             removed: cluster.zip(uuid).is_some_and(|(cluster, uuid)| cluster.state.has_left(uuid)),
+            feature_version_max: peer.map_or(0, |_| self.node.config().feature_version_max),
         }
     }
 
@@ -100,6 +105,12 @@ impl<R: Runtime> PeerHandler for CoreBackend<R> {
         frame: Frame,
         responder: Responder,
     ) {
+        if let (Some(to), Some(node_number)) = (relay::core_of(&frame.body), node_number)
+            && to != self.runtime.core()
+            && to.0 < self.mesh.cores()
+        {
+            return relay_to_core(&self.0, to, peer, node_number, frame, responder);
+        }
         let from = || Box::new(peer.clone());
         match (frame.kind, node_number) {
             (FrameKind::Identify, _) => self.execute_on_node(NodeRequest::Identify, responder),
@@ -160,6 +171,32 @@ impl<R: Runtime> PeerHandler for CoreBackend<R> {
             }
             (kind, _) => responder.fail(&unexpected_frame(kind)),
         }
+    }
+}
+
+/// Serves another node's request that has entered this node at another core.
+pub(super) fn serve_relayed<R: Runtime>(core: &Rc<Core<R>>, request: RequestFromPeer) {
+    let RequestFromPeer { from, ticket, peer, node_number, frame } = request;
+    let responder = Responder::new(Rc::new(MeshSink { core: core.clone(), to: from }), ticket, false);
+    CoreBackend(core.clone()).on_peer_request(&peer, Some(node_number), frame, responder);
+}
+
+/// Passes a member's request to the core that it names.
+fn relay_to_core<R: Runtime>(
+    core: &Core<R>,
+    to: CoreId,
+    peer: &v1::NodeIdentity,
+    node_number: u32,
+    frame: Frame,
+    responder: Responder,
+) {
+    let Some(ticket) = core.mesh.issue_ticket(responder) else { return };
+    let request =
+        RequestFromPeer { from: core.runtime.core(), ticket, peer: peer.clone(), node_number, frame };
+    if core.mesh.try_send(to, CoreMessage::PeerRequest(Box::new(request))).is_err()
+        && let Some(responder) = core.mesh.redeem_ticket(ticket)
+    {
+        responder.fail(&Failure::overloaded(format!("{to} is overloaded")));
     }
 }
 

@@ -69,6 +69,16 @@ impl LogMemory {
         self.nodes.entry(node_number).or_insert_with(fresh).notified_boot = Some(boot_id);
     }
 
+    /// Whether the peer has been sent its old positions during this boot.
+    pub(crate) fn is_notified(&self, node_number: u32, boot_id: u64) -> bool {
+        self.nodes.get(&node_number).is_some_and(|node| node.notified_boot == Some(boot_id))
+    }
+
+    /// Whether any position of the peer's logs is known.
+    pub(crate) fn has_positions(&self, node_number: u32) -> bool {
+        self.nodes.get(&node_number).is_some_and(|node| !node.logs.is_empty())
+    }
+
     /// Encodes the file: a CRC-32, then a `krita.v1.LogMemory`.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let nodes = self.nodes.keys().filter_map(|node| self.report_for(*node)).collect();

@@ -84,7 +84,7 @@ pub(crate) fn copies<R: Runtime>(
         !follower.suspect
             && is_caught_up(follower.matched.0, status.commit.0, bytes_of)
             && peers.is_connected(node)
-            && !peers.is_silent(node)
+            && !peers.is_silent_for_shard(node, replica.shard())
             && !view.is_failing(node)
             && peers.space_of(node, replica.shard()).headroom != Headroom::Full
     };

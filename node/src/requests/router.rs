@@ -332,7 +332,8 @@ impl<R: Runtime> Core<R> {
             Err(failure) => return responder.fail(&failure),
         };
         // Try connected and live nodes first.
-        nodes.sort_by_key(|node| (!self.peers.is_connected(*node), self.peers.is_silent(*node)));
+        let peers = &self.peers;
+        nodes.sort_by_cached_key(|node| (!peers.is_connected(*node), peers.has_stopped_responding(*node)));
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "forward", async move {
             let _slot = match core.admit_forwarded(&request) {
@@ -454,7 +455,9 @@ impl<R: Runtime> Core<R> {
             self.runtime.sleep(LEADER_CHECK_INTERVAL).await;
             let guard = self.replicas.serving();
             let replica = guard.as_ref().and_then(|serving| serving.replicas.get(shard));
-            let moves = self.peers.is_silent(target)
+            let is_silent =
+                self.peers.is_silent_for_shard(target, shard) || self.peers.has_stopped_responding(target);
+            let moves = is_silent
                 && replica
                     .and_then(|replica| replica.group().leader_node())
                     .is_some_and(|leader| leader != target);

@@ -87,6 +87,9 @@ pub struct HelloReply {
     /// (n - 1) % logs % cores.
     #[prost(uint32, tag = "9")]
     pub logs: u32,
+    /// Only between nodes: the highest feature version that the node supports; 0 = less than 17.
+    #[prost(uint32, tag = "10")]
+    pub feature_version_max: u32,
 }
 /// Identifies a node. The UUID is created with the data directory, so a wiped node is a new node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3566,6 +3569,13 @@ pub struct RaftBurst {
     /// leases depend on it.
     #[prost(uint32, tag = "9")]
     pub election_timeout_ms: u32,
+    /// The longest pause until the sender's next burst to this core; 0 = well below every node's election timeout. The
+    /// receiver considers the sender silent after this time plus its own election timeout.
+    #[prost(uint32, tag = "10")]
+    pub keep_alive_ms: u32,
+    /// Only from core 0: some core of the sender's node has a full disk.
+    #[prost(bool, tag = "11")]
+    pub node_full: bool,
 }
 /// The log positions of peers, as a core stores them in a file.
 #[derive(Clone, PartialEq, ::prost::Message)]

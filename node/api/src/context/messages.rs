@@ -8,13 +8,14 @@ use krita_node_base::wire::GroupMessage;
 use krita_node_config::input::Reload;
 use krita_node_meta::MetaState;
 use krita_node_meta::identity::Identity;
-use krita_proto::frame::FrameKind;
+use krita_proto::frame::{Frame, FrameKind};
 use krita_proto::v1;
 use krita_runtime::CoreId;
 
 use crate::metrics::last_samples::LastSamples;
 use crate::request::ShardRequest;
 use crate::topology::cluster::Cluster;
+use crate::topology::peer_summary::PeerSummary;
 use crate::topology::view::View;
 
 /// One message between cores. `H` is a connection that is being handed over to the core that its client requested.
@@ -41,6 +42,8 @@ pub enum CoreMessage<H> {
         /// The request.
         request: Box<NodeRequest>,
     },
+    /// Another node's request for this core, which arrived at another core; answered by [`CoreMessage::Reply`].
+    PeerRequest(Box<RequestFromPeer>),
     /// The response to a request.
     Reply {
         /// The ticket of the request.
@@ -75,6 +78,8 @@ pub enum CoreMessage<H> {
     Scraped(LastSamples),
     /// The current gossip view.
     GossipView(Arc<View>),
+    /// What core 0 knows about the other members from its links.
+    PeerSummary(Arc<PeerSummary>),
     /// Tells the core to open its logs and start serving. It is sent once the cluster is formed and each local shard is
     /// assigned to a log.
     Serve(Arc<Serve>),
@@ -99,6 +104,17 @@ pub struct RequestFromCore {
     pub from: CoreId,
     pub ticket: u64,
     pub request: ShardRequest,
+}
+
+/// Another node's request, from the core that has the connection to the core that the request names.
+#[derive(Debug)]
+pub struct RequestFromPeer {
+    pub from: CoreId,
+    pub ticket: u64,
+    /// The sender, as identified by its hello, and its number as a member.
+    pub peer: v1::NodeIdentity,
+    pub node_number: u32,
+    pub frame: Frame,
 }
 
 /// A request that concerns no shard's data.

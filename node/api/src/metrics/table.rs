@@ -188,6 +188,11 @@ metrics! {
     PeerConnections, Counter, "krita_peer_connections_total", ["peer"], "Connections opened to the peer, summed over all cores.";
     PeerBurstsDropped, Counter, "krita_peer_bursts_dropped_total", ["peer"],
         "Batches of Raft messages dropped because the connection to the peer was down or its queue was full.";
+    PeerLinks, Gauge, "krita_peer_links", ["kind"],
+        "Connected links from this node's cores to other nodes: kept (for Raft groups) or on_demand (for requests; closed when idle).";
+    PeerKeepAlives, Counter, "krita_peer_keep_alives_total", [], "Keep-alives sent on kept links.";
+    PeerRequestsRelayed, Counter, "krita_peer_requests_relayed_total", [],
+        "Requests sent to a core of another node that had to pass them to the core that serves them.";
     CoreBusy, Counter, "krita_core_busy_seconds_total", ["core"], "Time the core's executor spent running tasks.";
     CoreTasks, Counter, "krita_core_task_polls_total", ["core"], "Task polls by the core's executor.";
     CoreResponsive, Gauge, "krita_core_responsive", ["core"],

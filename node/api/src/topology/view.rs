@@ -69,7 +69,7 @@ impl Standing {
 }
 
 /// What gossip knows about one node.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Sighting {
     pub standing: Standing,
     /// What the node reports about itself: name, number, address, zone, capacity, versions and boot id.
@@ -81,7 +81,7 @@ pub struct Sighting {
 }
 
 /// The state of the cluster, according to gossip. It is immutable, and all cores share it.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct View {
     /// When this node started to gossip; `None` if it has not yet.
     pub started_at: Option<Instant>,

@@ -101,9 +101,9 @@ impl StalledDisks {
     }
 }
 
-/// Whether this core has received a message from a node within [`DOWN_AFTER`].
+/// Whether a node's keep-alives arrive, or are less than [`DOWN_AFTER`] late.
 pub(crate) fn is_in_contact<R: Runtime>(peers: &Peers<R>, node: NodeNumber, now: Instant) -> bool {
-    peers.last_contact_at(node.0).is_some_and(|at| now < at + DOWN_AFTER)
+    peers.is_in_contact(node.0, now, DOWN_AFTER)
 }
 
 /// The commands that record which members have gone down or come back.

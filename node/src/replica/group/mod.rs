@@ -14,6 +14,7 @@ use krita_proto::v1;
 use krita_raft::{ProposeError, Raft, ReplicaId};
 use krita_runtime::Instant;
 
+use crate::peers::Relation;
 use crate::replica::group::removal::RemovalWatch;
 
 pub(crate) mod admin;
@@ -146,6 +147,18 @@ impl Group {
         nodes
     }
 
+    /// The nodes of the other members and of the leader, each with its relation to this replica. A node may repeat.
+    pub(crate) fn relations(&self) -> impl Iterator<Item = (u32, Relation)> {
+        let configuration = self.raft.configuration();
+        let leads = move |leader, voter| self.leader == Some(leader) && configuration.is_voter(voter);
+        // A leader that is leaving is not in the configuration, and a new replica has no configuration yet.
+        let ids = configuration.all_voters().chain(configuration.learners.iter().copied()).chain(self.leader);
+        ids.filter(move |id| *id != self.id).map(move |id| match leads(self.id, id) || leads(id, self.id) {
+            true => (node_of(id).0, Relation::Leadership),
+            false => (node_of(id).0, Relation::Member),
+        })
+    }
+
     /// The error for a request that needs the leader. It names the leader's node, if that is known.
     pub(crate) fn not_leader(&self) -> Failure {
         let Some(node) = self.leader_node().filter(|_| !self.is_leader()) else {
@@ -216,6 +229,19 @@ mod tests {
         group.set_epoch(7);
         let hint = group.not_leader().to_wire().hint.expect("the leader is known");
         assert_eq!((hint.node_number, hint.epoch), (3, 7));
+    }
+
+    #[test]
+    fn only_a_leader_and_its_voters_depend_on_each_other_for_failover() {
+        let mut group = follower();
+        let mut relations = |leader: Option<u32>| {
+            group.set_leader(leader.map(id), at(0));
+            group.relations().collect::<std::collections::BTreeMap<_, _>>().into_iter().collect::<Vec<_>>()
+        };
+        assert_eq!(relations(None), [(2, Relation::Member), (3, Relation::Member)]);
+        assert_eq!(relations(Some(3)), [(2, Relation::Member), (3, Relation::Leadership)]);
+        assert_eq!(relations(Some(1)), [(2, Relation::Leadership), (3, Relation::Leadership)]);
+        assert_eq!(relations(Some(4))[2], (4, Relation::Leadership), "a leader that is leaving");
     }
 
     #[test]
