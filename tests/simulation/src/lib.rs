@@ -28,6 +28,7 @@
 //! - `single_node`: scripted requests to one node, used by [`pinned_scans`] (the views of scans), [`unread`] (unread
 //!   responses), [`lost_run`] (an unreadable run), [`wrong_clock`] (a corrected clock), [`slow_reads`] (a slow disk)
 //!   and [`busy_scans`] (scans during transactions).
+//! - [`links`]: which connections nodes keep to each other, and what they send while idle.
 //! - [`isolated_reads`]: reads on a leader that has just been cut off.
 //! - [`corrupt_log`]: a corrupt log entry that a lagging node needs.
 //! - [`watch_positions`]: cursors through pauses, full disks, transfers and restarts.
@@ -60,6 +61,7 @@ pub mod installing;
 pub mod isolated_reads;
 pub mod joining;
 mod link;
+pub mod links;
 mod lists;
 pub mod lost_run;
 pub mod meta;

@@ -16,6 +16,7 @@ mod http;
 mod idempotency;
 mod joining;
 mod limits;
+mod links;
 mod load;
 mod meta;
 mod money;
