@@ -15,6 +15,9 @@ pub const CLIENT_LEVEL_SLICES: u32 = 1;
 /// The level of a client that routes by hash range, and so supports shards that end inside a slice.
 pub const CLIENT_LEVEL_HASH_RANGES: u32 = 2;
 
+/// The level of a client that also learns the cluster's [`KeyPlacement`] with the shard map.
+pub const CLIENT_LEVEL_HASH_TAGS: u32 = 3;
+
 /// Consecutive positions of the ring. It is never empty, and does not wrap around.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct HashRange {

@@ -67,7 +67,8 @@ fn worst_error(reply: &v1::KeyBatchReply) -> Option<ErrorCode> {
     errors.min_by_key(|code| is_served(*code))
 }
 
-async fn execute_batch<R: Runtime>(
+/// Executes a batch like [`batch`], without counting it in the metrics.
+pub(super) async fn execute_batch<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,
     mut request: v1::KeyBatch,

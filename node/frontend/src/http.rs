@@ -28,10 +28,10 @@ pub struct HttpFrontEnd<R: Runtime> {
 }
 
 impl<R: Runtime> HttpFrontEnd<R> {
-    pub(super) fn new(gateway: Gateway<R>) -> Self {
+    pub(super) fn new(gateway: Rc<Gateway<R>>) -> Self {
         let (runtime, memory) = (gateway.runtime().clone(), gateway.memory().clone());
         let options = options(memory.statistics().limit_bytes);
-        let server = HttpServer::new(runtime.clone(), Service(Rc::new(gateway)), options, memory);
+        let server = HttpServer::new(runtime.clone(), Service(gateway), options, memory);
         Self { runtime, server }
     }
 

@@ -37,6 +37,7 @@ mod monitoring;
 mod moves_tests;
 mod native;
 pub mod range_request;
+mod released_clients;
 mod rest;
 mod scanning;
 mod settling;

@@ -22,6 +22,7 @@ use crate::backend::{Backend, Management, PeerHandler};
 use crate::gateway::Gateway;
 use crate::http::HttpFrontEnd;
 use crate::native::NativeFrontEnd;
+use crate::released_clients::Translator;
 use crate::survey::Listers;
 
 /// How long an HTTP connection stays open if its address has too many connections, so that the client can read the
@@ -48,7 +49,8 @@ impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listen
     pub fn new(handles: &Handles<'_, R>, backend: B) -> Rc<Self> {
         let admission = Rc::new(Admission::new(handles));
         let listers = Rc::new(Listers::new(handles, backend.clone()));
-        let gateway = Gateway::new(handles, admission.clone(), listers.clone(), backend.clone());
+        let gateway = Rc::new(Gateway::new(handles, admission.clone(), listers.clone(), backend.clone()));
+        let translator = Translator::new(gateway.clone());
         Rc::new(Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
@@ -56,7 +58,7 @@ impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listen
             tls: handles.tls.cloned(),
             auditor: handles.auditor.clone(),
             metrics: handles.metrics.clone(),
-            native: NativeFrontEnd::new(handles, admission.clone(), listers, backend),
+            native: NativeFrontEnd::new(handles, admission.clone(), listers, translator, backend),
             http: Rc::new(HttpFrontEnd::new(gateway)),
             admission,
         })

@@ -33,6 +33,7 @@ use crate::executor::decode_failure;
 use crate::in_flight::{ConnectionSink, InFlight, LargeSink, LongPollSink, REQUEST_BYTES};
 use crate::long_polls::LongPolls;
 use crate::range_request::RangeRequest;
+use crate::released_clients::{ReleasedClient, Translator};
 use crate::slice_view::{Adaptation, AdaptingSink};
 use crate::survey::Listers;
 use crate::{Handles, long_polls, slice_view};
@@ -53,6 +54,7 @@ pub(super) struct NativeFrontEnd<R: Runtime, B> {
     memory: MemoryBudget,
     listers: Rc<Listers<R>>,
     long_polls: Rc<LongPolls<R>>,
+    translator: Rc<Translator<R>>,
     backend: B,
 }
 
@@ -69,6 +71,8 @@ struct Session {
     address: Option<SocketAddr>,
     /// Set if the other end is a node.
     peer: Option<Peer>,
+    /// Set if the other end is a client of an earlier release.
+    released: Option<ReleasedClient>,
     /// Set if the other end is a client that knows only slices.
     old_client: Option<Registration>,
     /// How the reply to the current frame must be translated for an old client. It is moved to the frame's responder.
@@ -106,6 +110,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         handles: &Handles<'_, R>,
         admission: Rc<Admission<R>>,
         listers: Rc<Listers<R>>,
+        translator: Rc<Translator<R>>,
         backend: B,
     ) -> Self {
         Self {
@@ -120,6 +125,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             memory: handles.memory.clone(),
             listers,
             long_polls: handles.long_polls.clone(),
+            translator,
             backend,
         }
     }
@@ -173,9 +179,20 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         let host = address.map(|address| address.ip());
         let old_client =
             is_old.then(|| self.meta.old_clients().register(&hello.client, host, sender.clone()));
+        let released = ReleasedClient::of(&hello).filter(|_| !is_node);
         let (reserved, adaptation) = (Cell::new(None), Cell::new(None));
-        let session =
-            Session { sender, in_flight, reserved, sink, caller, address, peer, old_client, adaptation };
+        let session = Session {
+            sender,
+            in_flight,
+            reserved,
+            sink,
+            caller,
+            address,
+            peer,
+            released,
+            old_client,
+            adaptation,
+        };
         self.serve_frames(receiver, session).await;
     }
 
@@ -247,6 +264,9 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         if LongPoll::has_kind(frame.kind) && session.peer.is_none() {
             return self.on_long_poll(session, &frame);
         }
+        if session.released.is_some_and(|client| self.translate(session, client, &frame)) {
+            return;
+        }
         if session.old_client.is_some()
             && slice_view::applies_to(frame.kind)
             && let Err(failure) = self.adapt(session, &mut frame)
@@ -298,6 +318,17 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             None if !is_peer => self.on_unrouted_request(session, frame),
             None => self.on_node_request(session, frame),
         }
+    }
+
+    /// Passes a released client's request to the translator if it needs one, and returns whether it did.
+    #[cold]
+    fn translate(&self, session: &Session, client: ReleasedClient, frame: &Frame) -> bool {
+        let request = self.backend.ring().and_then(|ring| client.intercept(&ring, frame.kind, &frame.body));
+        let Some(request) = request else { return false };
+        let measured = self.metrics.begin(FrontEnd::Native, frame.kind, &frame.body);
+        let responder = self.responder(session, frame, request.changes_data()).measured(measured);
+        self.translator.spawn(request, session.audited_caller(), responder);
+        true
     }
 
     /// Translates an old client's admin request from slices to shards.

@@ -1,0 +1,194 @@
+//! Serves the native clients of earlier releases, which do not know how this cluster places keys. Each core has one
+//! [`Translator`].
+//!
+//! A client below level 3 hashes whole keys, so it computes a wrong position for a key with a hash tag. A client of
+//! level 1 also assumes that one shard owns each slice. Most of their requests are still valid, because a node routes
+//! by its own map. The translator executes the others as several requests, as the REST front end would.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | [`plan`] | Divides a batch of writes into parts that one request can apply |
+//! | [`writes`] | Applies the parts at most once |
+//! | [`sessions`] | Derives the parts' request ids from the client's |
+//! | [`settling`] | Finds the outcome of such a write |
+//! | [`reads`] | Gets, scans and snapshots |
+
+mod plan;
+mod reads;
+mod sessions;
+mod settling;
+#[cfg(test)]
+mod tests;
+mod writes;
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_node_api::access::Caller;
+use krita_node_api::responder::Responder;
+use krita_proto::frame::FrameKind;
+use krita_proto::placement::{KeyPlacement, hash_tag};
+use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, CLIENT_LEVEL_HASH_TAGS, HashRange};
+use krita_proto::sharding::{ShardRing, SliceNumber};
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Kind;
+use krita_runtime::{Runtime, TaskClass};
+use prost::Message as _;
+
+use crate::batching::is_get;
+use crate::gateway::Gateway;
+use sessions::RegistrationLimits;
+
+/// The start of the name that the released `kritactl` and `kritaclient` send in their hello.
+const COMMAND_LINE_NAME: &str = "kritaclient-commands";
+
+/// What a released client assumes about the cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum ReleasedClient {
+    /// Level 1: it hashes whole keys, and addresses slices.
+    Slices,
+    /// Level 2: it hashes whole keys, and addresses hash ranges.
+    HashRanges,
+    /// A command line program of level 2. Its backups also reject a key that is not in the part of a snapshot where
+    /// they expect it, so it sees each snapshot as a single part.
+    CommandLine,
+}
+
+/// A request that the cluster cannot execute as it is.
+pub(super) enum Translated {
+    Put(v1::Put),
+    Delete(v1::Delete),
+    Writes(v1::Batch),
+    Gets(v1::Batch),
+    Settle(v1::Settle),
+    Scan(v1::Scan),
+    Snapshot(v1::Moment),
+    Query(Box<v1::Query>),
+}
+
+/// Executes [`Translated`] requests.
+pub(super) struct Translator<R: Runtime> {
+    gateway: Rc<Gateway<R>>,
+    limits: RegistrationLimits,
+}
+
+impl ReleasedClient {
+    /// Returns `None` for a current client.
+    pub(super) fn of(hello: &v1::Hello) -> Option<Self> {
+        match hello.client_level {
+            CLIENT_LEVEL_HASH_TAGS.. => None,
+            CLIENT_LEVEL_HASH_RANGES if hello.client.starts_with(COMMAND_LINE_NAME) => {
+                Some(Self::CommandLine)
+            }
+            CLIENT_LEVEL_HASH_RANGES => Some(Self::HashRanges),
+            _ => Some(Self::Slices),
+        }
+    }
+
+    /// Returns the request if it needs the translator. A malformed request is left to its usual decoder.
+    #[cold]
+    pub(super) fn intercept(self, ring: &ShardRing, kind: FrameKind, body: &Bytes) -> Option<Translated> {
+        let has_tags = ring.placement() == KeyPlacement::HashTag;
+        let misses_shards = self == Self::Slices && ring.divides_a_slice();
+        if !has_tags && !misses_shards {
+            return None;
+        }
+        let is_misrouted = |key: &[u8]| misses_shards || is_tagged(ring, key);
+        let sees_one_part = has_tags && self == Self::CommandLine;
+        let body = body.clone();
+        match kind {
+            FrameKind::Put => {
+                v1::Put::decode(body).ok().filter(|put| is_misrouted(&put.key)).map(Translated::Put)
+            }
+            FrameKind::Delete => v1::Delete::decode(body)
+                .ok()
+                .filter(|delete| is_misrouted(&delete.key))
+                .map(Translated::Delete),
+            FrameKind::Batch => {
+                let batch = v1::Batch::decode(body).ok()?;
+                let mut keys = batch.operations.iter().filter_map(v1::Operation::key);
+                let is_needed = misses_shards || keys.any(|key| is_tagged(ring, key));
+                let only_reads = batch.lock.is_some() || batch.operations.iter().all(is_get);
+                is_needed
+                    .then(|| if only_reads { Translated::Gets(batch) } else { Translated::Writes(batch) })
+            }
+            FrameKind::Settle => v1::Settle::decode(body).ok().map(Translated::Settle),
+            FrameKind::Scan => {
+                let scan = v1::Scan::decode(body).ok()?;
+                let is_divided = || part_of(ring, &scan).is_some_and(|part| ring.owner_of(part).is_none());
+                let is_needed = (misses_shards && is_divided())
+                    || (scan.of_moment && (sees_one_part || reads::tagged_key(ring, &scan).is_some()));
+                is_needed.then_some(Translated::Scan(scan))
+            }
+            FrameKind::Moment if sees_one_part => v1::Moment::decode(body).ok().map(Translated::Snapshot),
+            FrameKind::Query if sees_one_part => {
+                let query = v1::Query::decode(body).ok().filter(|query| query.snapshot.is_some())?;
+                Some(Translated::Query(Box::new(query)))
+            }
+            _ => None,
+        }
+    }
+}
+
+impl Translated {
+    pub(super) fn changes_data(&self) -> bool {
+        matches!(self, Self::Put(_) | Self::Delete(_) | Self::Writes(_))
+    }
+}
+
+impl<R: Runtime> Translator<R> {
+    pub(super) fn new(gateway: Rc<Gateway<R>>) -> Rc<Self> {
+        Rc::new(Self { gateway, limits: RegistrationLimits::default() })
+    }
+
+    /// Executes a request in a task of its own, with the caller's permissions.
+    pub(super) fn spawn(self: &Rc<Self>, request: Translated, caller: Caller, responder: Responder) {
+        let translator = self.clone();
+        let task = async move { translator.execute(request, &caller, responder).await };
+        self.gateway.runtime().spawn(TaskClass::Foreground, "translate", task);
+    }
+
+    async fn execute(&self, request: Translated, caller: &Caller, responder: Responder) {
+        let gateway = &*self.gateway;
+        let write_one = async |operation, request_id, timeout_ms| {
+            let operations = vec![v1::Operation { operation: Some(operation) }];
+            let batch = v1::Batch { operations, request_id, timeout_ms, ..Default::default() };
+            let result =
+                writes::apply(gateway, &self.limits, caller, batch).await?.results.pop().unwrap_or_default();
+            Ok(v1::WriteReply { version: result.version, existed: result.existed, ..Default::default() })
+        };
+        match request {
+            Translated::Put(v1::Put { key, value, condition, request_id, timeout_ms, .. }) => {
+                let put = Kind::Put(v1::OperationPut { key, value, condition });
+                responder.result(write_one(put, request_id, timeout_ms).await);
+            }
+            Translated::Delete(v1::Delete { key, condition, request_id, timeout_ms, .. }) => {
+                let delete = Kind::Delete(v1::OperationDelete { key, condition });
+                responder.result(write_one(delete, request_id, timeout_ms).await);
+            }
+            Translated::Writes(batch) => {
+                responder.result(writes::apply(gateway, &self.limits, caller, batch).await)
+            }
+            Translated::Gets(batch) => responder.result(reads::get(gateway, caller, batch).await),
+            Translated::Settle(settle) => responder.result(settling::settle(gateway, caller, settle).await),
+            Translated::Scan(scan) => responder.result(reads::scan(gateway, caller, scan).await),
+            Translated::Snapshot(request) => {
+                responder.result(reads::snapshot(gateway, caller, request).await)
+            }
+            Translated::Query(query) => responder.result(reads::query(gateway, caller, *query).await),
+        }
+    }
+}
+
+/// Whether a released client computes a wrong position for this key.
+fn is_tagged(ring: &ShardRing, key: &[u8]) -> bool {
+    ring.placement() == KeyPlacement::HashTag && hash_tag(key).is_some()
+}
+
+/// The part of the ring that a scan names; `None` if it is invalid.
+fn part_of(ring: &ShardRing, scan: &v1::Scan) -> Option<HashRange> {
+    match &scan.hash_range {
+        Some(range) => HashRange::from_wire(range),
+        None => SliceNumber(scan.shard).checked_range(ring.slice_count()),
+    }
+}
