@@ -8,11 +8,12 @@ import random
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
-from kritaclient import KritaClient, OutcomeUnknown, Put, UnavailableError
+from kritaclient import Delete, KritaClient, OutcomeUnknown, Put, UnavailableError
 
-ACCOUNTS = [f'account/{number:02}' for number in range(20)]
+# Every other key has a hash tag, which a released package does not know about.
+ACCOUNTS = [f'account/{number:02}' + f'{{{number}}}' * (number % 2) for number in range(20)]
 BALANCE = 100
-KEYS = [f'key/{number:03}' for number in range(100)]
+KEYS = [f'key/{number:03}' + f'{{{number % 7}}}' * (number % 2) for number in range(100)]
 
 
 def total(items):
@@ -41,14 +42,22 @@ def write_and_scan(client, number):
         client.put(KEYS[0], new)
         assert all(result.ok for result in client.batch([Put(key, new) for key in KEYS[1:]]))
         assert [(item.key, item.value) for item in snapshot.scan('key/')] == [(key, old) for key in KEYS]
+        assert snapshot.get_many(KEYS[:8]) == [old] * 8
         assert total(snapshot.scan('account/')) == BALANCE * len(ACCOUNTS)
     assert [(item.key, item.value) for item in client.scan('key/', page_items=1)] == [(key, new) for key in KEYS]
     assert [item.key for item in client.scan('key/', limit=10)] == KEYS[:10]
+    assert client.get_many(KEYS) == [new] * len(KEYS)
+    assert not any(result.ok for result in client.batch([Put(key, old, if_version=0) for key in KEYS]))
+    assert client.get_many(KEYS) == [new] * len(KEYS)
+    assert client.delete(KEYS[1])
+    assert [result.existed for result in client.batch([Delete(key) for key in KEYS])] == [
+        key != KEYS[1] for key in KEYS
+    ]
 
 
 def settle(client, number):
     """A put that probably times out. Returns whether it had to be settled."""
-    key = f'settled/{number}'
+    key = f'settled/{{{number}}}' if number % 2 else f'settled/{number}'
     try:
         client.put(key, 'v', timeout=0.002)
     except OutcomeUnknown as error:

@@ -5,7 +5,7 @@
 //! each slice appears as a shard that has the replicas of its owner. A command for a data shard is refused unless shard
 //! n owns exactly slice n for every n, because the number that the operator saw may otherwise belong to another shard.
 //!
-//! No slice is divided while these clients are connected; see [`MetaView::old_clients`].
+//! A slice that several shards share appears as the owner of its first position.
 
 use std::rc::Rc;
 
@@ -75,11 +75,13 @@ pub(super) fn adapt_request(
 
 /// Replaces the row of each replica by one row for each slice that its shard owns.
 ///
-/// A shard without a hash range gets no row, although a transfer in progress may depend on it. So the voters of such
-/// shards are added to the `needed_nodes` of every data shard's leader, which makes `may-stop` err on the safe side.
+/// A shard in which no slice starts gets no row, although it has keys or a transfer in progress depends on it. So the
+/// voters of such shards are added to the `needed_nodes` of every data shard's leader, which makes `may-stop` err on
+/// the safe side.
 pub(super) fn adapt_node_status(map: &ShardMap, status: &mut v1::NodeStatusReply) {
-    let empty = map.shards().filter(|(number, shard)| *number != META_SHARD && shard.arc_start.is_none());
-    let needed: Vec<u32> = empty.flat_map(|(_, shard)| shard.voters()).map(|voter| voter.node().0).collect();
+    let hidden =
+        map.shards().filter(|(number, _)| *number != META_SHARD && slices_of(map.ring(), *number).is_empty());
+    let needed: Vec<u32> = hidden.flat_map(|(_, shard)| shard.voters()).map(|voter| voter.node().0).collect();
     status.shards = rows_by_slice(map.ring(), &needed, std::mem::take(&mut status.shards));
 }
 
@@ -116,9 +118,21 @@ fn adapt_verify(ring: &ShardRing, body: &mut Bytes) -> Result<Option<Adaptation>
     if !slice.exists(count) {
         return Err(Failure::invalid(format!("there is no shard {slice}: shards are numbered 1 to {count}")));
     }
+    if ring.shards().any(|(shard, _)| slices_of(ring, shard).is_empty()) {
+        return Err(Failure::invalid(
+            "cannot verify all shards for this client, which sees only some: upgrade kritactl",
+        ));
+    }
     let shard = ring.shard_at(slice.range(count).first());
     *body = v1::Verify { shard: shard.0, ..verify }.encode_to_vec().into();
     Ok(Some(Adaptation::Verify { slice }))
+}
+
+/// The slices whose first position a shard owns.
+fn slices_of(ring: &ShardRing, shard: ShardNumber) -> Vec<u32> {
+    let Some(range) = ring.range_of(shard) else { return Vec::new() };
+    let starts_inside = |slice: &u32| range.contains(SliceNumber(*slice).range(ring.slice_count()).first());
+    range.slices(ring.slice_count()).filter(starts_inside).collect()
 }
 
 /// The shard on which a request acts.
@@ -155,16 +169,15 @@ fn rows_by_slice(ring: &ShardRing, needed: &[u32], replicas: Vec<v1::ShardStatus
             rows.push(replica);
             continue;
         }
-        let Some(range) = ring.range_of(ShardNumber(replica.shard)) else { continue };
+        let slices = slices_of(ring, ShardNumber(replica.shard));
         let is_leader = replica.copies_wanted > 0;
         if is_leader && !needed.is_empty() {
             replica.needed_nodes.extend(needed);
             replica.needed_nodes.sort_unstable();
             replica.needed_nodes.dedup();
         }
-        let slices = range.slices(ring.slice_count());
-        replica.keys /= slices.clone().count() as u64;
-        rows.extend(slices.map(|slice| v1::ShardStatus { shard: slice, ..replica.clone() }));
+        replica.keys /= slices.len().max(1) as u64;
+        rows.extend(slices.into_iter().map(|slice| v1::ShardStatus { shard: slice, ..replica.clone() }));
     }
     rows.sort_by_key(|row| row.shard);
     rows

@@ -78,7 +78,10 @@ async fn outcome(
     let outcome = outcome.map_err(|failure| Failure::unavailable(failure.message))?;
     let (served_by, never_registered) =
         host.with_shard(shard, |shard| (shard.served_by(), never_registered(shard, settle, sent_at)))?;
-    let condition_failed = matches!(&outcome, Outcome::ConditionFailed { operation, .. } if *operation != FailedOperation::Settled);
+    let condition_failed = match &outcome {
+        Outcome::ConditionFailed { operation, .. } => *operation != FailedOperation::Settled,
+        _ => false,
+    };
     let reply = |applied, version| {
         Ok(v1::SettleReply { applied, version, served_by: Some(served_by), condition_failed })
     };

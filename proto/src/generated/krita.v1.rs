@@ -781,6 +781,9 @@ pub struct SettleReply {
     pub version: u64,
     #[prost(message, optional, tag = "3")]
     pub served_by: ::core::option::Option<ServedBy>,
+    /// The write reached the shard before it was settled, and one of its conditions failed.
+    #[prost(bool, tag = "4")]
+    pub condition_failed: bool,
 }
 /// One result per operation, in order.
 #[derive(Clone, PartialEq, ::prost::Message)]

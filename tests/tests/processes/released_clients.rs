@@ -1,5 +1,5 @@
-//! The `kritaclient`, `kritactl` and Python package of the last release without automatic sharding, against a real
-//! cluster whose shards split and merge. They return correct results or a clear refusal, never a wrong answer.
+//! The `kritaclient`, `kritactl` and Python package of earlier releases, against a real cluster whose shards split and
+//! merge. Half of the keys have hash tags. The clients return correct results or a clear refusal, never a wrong answer.
 
 #![allow(clippy::disallowed_methods, reason = "this test runs real processes")]
 
@@ -20,7 +20,10 @@ use serde_json::{Value, json};
 
 use crate::python::with_cluster;
 
+/// The last release whose clients know only slices.
 const RELEASE: &str = "68267a6";
+/// The last release whose clients do not know hash tags.
+const RELEASE_WITHOUT_TAGS: &str = "e307288";
 const SLICES: u32 = 64;
 
 /// The keys that `kritaclient` writes.
@@ -51,6 +54,31 @@ fn released_clients_work_while_shards_split_and_merge() {
     // Two splits and a merge.
     released.work_during_transfers(3);
     released.check_rejection();
+}
+
+#[test]
+fn long_released_clients_work_on_shards_that_end_inside_slices() {
+    let Some(folder) = release::clients(RELEASE) else { return };
+    let (files, cluster) = (TestDirectory::new("released-clients"), start_cluster());
+    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
+    for shard in client.shards().expect("the cluster is available") {
+        let inside = shard.hash_range.first() + u64::MAX / u64::from(SLICES) * 21 / 2;
+        let job = wait_until("a split starts", LIMIT, || client.split_shard(shard.number, Some(inside)).ok());
+        await_transfer(&client, job.unwrap());
+    }
+    let released = Released { folder: &folder, cluster: &cluster, files: files.path() };
+    released.restore(&released.use_all_clients(|| true, || released.administer()));
+}
+
+#[test]
+fn long_released_clients_that_route_by_hash_range_work_with_hash_tags() {
+    let Some(folder) = release::clients(RELEASE_WITHOUT_TAGS) else { return };
+    let (files, cluster) = (TestDirectory::new("released-clients"), start_cluster());
+    let released = Released { folder: &folder, cluster: &cluster, files: files.path() };
+    released.during_transfers(3, |has_enough| {
+        let back_up = || drop(released.run("kritactl backup create backups").expect(0));
+        released.restore(&released.use_all_clients(has_enough, back_up));
+    });
 }
 
 #[test]
@@ -94,14 +122,16 @@ fn reshard(client: &Client, transfers: &AtomicUsize, is_over: &AtomicBool) {
                 false => client.merge_shard(shards[done % shards.len()].number, None).ok(),
             }
         };
-        let number = wait_until("a transfer starts", LIMIT, start).unwrap();
-        let ended = || {
-            client.read_cluster(true).ok()?.jobs.into_iter().find(|job| job.job == number && !is_active(job))
-        };
-        let job = wait_until("the transfer ends", LIMIT, ended).unwrap();
-        assert_eq!(job_state(&job), "done", "{job:?}");
+        await_transfer(client, wait_until("a transfer starts", LIMIT, start).unwrap());
         transfers.fetch_add(1, Ordering::Relaxed);
     }
+}
+
+fn await_transfer(client: &Client, number: u64) {
+    let ended =
+        || client.read_cluster(true).ok()?.jobs.into_iter().find(|job| job.job == number && !is_active(job));
+    let job = wait_until("the transfer ends", LIMIT, ended).unwrap();
+    assert_eq!(job_state(&job), "done", "{job:?}");
 }
 
 /// Creates a file when it is dropped.
@@ -117,19 +147,29 @@ impl Released<'_> {
     /// Runs the released clients until `transfers_min` splits and merges have happened. Returns the final listing of
     /// `cli/`.
     fn work_during_transfers(&self, transfers_min: usize) -> String {
-        let client = Client::connect(self.cluster.client_options()).expect("the cluster is available");
-        let (transfers, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
-        let expected = thread::scope(|scope| {
-            let _stop = StopOnDrop(&is_over);
-            let resharder = scope.spawn(|| reshard(&client, &transfers, &is_over));
-            let has_enough = || transfers.load(Ordering::Relaxed) >= transfers_min || resharder.is_finished();
-            let expected = self.use_all_clients(has_enough);
+        let expected = self.during_transfers(transfers_min, |has_enough| {
+            let expected = self.use_all_clients(has_enough, || self.administer());
             self.restore(&expected);
             expected
         });
-        println!("{} splits and merges", transfers.into_inner());
-        self.check_shard_list(&client);
+        self.check_shard_list(
+            &Client::connect(self.cluster.client_options()).expect("the cluster is available"),
+        );
         expected
+    }
+
+    /// Splits and merges shards during `work`, whose argument says whether `transfers_min` of them have happened.
+    fn during_transfers<T>(&self, transfers_min: usize, work: impl FnOnce(&dyn Fn() -> bool) -> T) -> T {
+        let client = Client::connect(self.cluster.client_options()).expect("the cluster is available");
+        let (transfers, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
+        let result = thread::scope(|scope| {
+            let _stop = StopOnDrop(&is_over);
+            let resharder = scope.spawn(|| reshard(&client, &transfers, &is_over));
+            let has_enough = || transfers.load(Ordering::Relaxed) >= transfers_min || resharder.is_finished();
+            work(&has_enough)
+        });
+        println!("{} splits and merges", transfers.into_inner());
+        result
     }
 
     fn command(&self, program: &Path) -> Command {
@@ -165,7 +205,7 @@ impl Released<'_> {
 
     /// Runs the commands concurrently with the Python program. Returns the listing of `cli/` that the last backup
     /// holds.
-    fn use_all_clients(&self, has_enough: impl Fn() -> bool) -> String {
+    fn use_all_clients(&self, has_enough: impl Fn() -> bool, administer: impl Fn()) -> String {
         let mut program = self.python();
         let (stop_file, log) = (self.files.join("stop"), self.files.join("python.log"));
         program.arg(root().join("tests/python/released_client.py")).arg(&stop_file);
@@ -176,7 +216,7 @@ impl Released<'_> {
             let listing = loop {
                 round += 1;
                 let listing = self.write_and_read(round);
-                self.administer();
+                administer();
                 // The second backup is incremental.
                 if (round >= 2 && has_enough()) || python.is_finished() {
                     break listing;
@@ -191,7 +231,8 @@ impl Released<'_> {
 
     /// Overwrites all keys under `cli/`, and returns their listing.
     fn write_and_read(&self, round: usize) -> String {
-        let key = |number: usize| format!("cli/{number:03}");
+        let key =
+            |number: usize| format!("cli/{number:03}{}", format!("{{{}}}", number % 5).repeat(number % 2));
         let puts = |numbers: std::ops::Range<usize>| -> String {
             let put = |number| json!({ "op": "put", "key": key(number), "value": round.to_string() });
             numbers.map(|number| format!("{}\n", put(number))).collect()

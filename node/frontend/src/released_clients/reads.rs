@@ -190,10 +190,10 @@ async fn read_shard<R: Runtime>(
     let mut nodes = cluster.voting_nodes(shard);
     // A view stays where it was pinned, also when its range or its replica moves. An unreleased one expires.
     if !scan.release {
-        let others: Vec<u32> = cluster.members().map(|member| member.node_number).collect();
+        let others: Vec<u32> = cluster.members().map(|member| member.number).collect();
         nodes.extend(others.into_iter().filter(|node| !cluster.voting_nodes(shard).contains(node)));
     }
-    let mut replies = stream::iter(nodes).map(|node| send(node)).buffer_unordered(NODES_AT_ONCE);
+    let mut replies = stream::iter(nodes).map(send).buffer_unordered(NODES_AT_ONCE);
     let mut outcome = Err(Failure::new(ErrorCode::SnapshotEnded, "the snapshot has ended; take a new one"));
     while let Some(reply) = replies.next().await {
         match reply {
