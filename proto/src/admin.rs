@@ -23,7 +23,7 @@ pub struct SettingRow {
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// Every cluster setting, ordered by number. All are integers; `docs/reference/cluster_settings.md` describes them.
-pub const SETTINGS: [SettingRow; 18] = [
+pub const SETTINGS: [SettingRow; 19] = [
     SettingRow { number: 1, name: "replication_factor", least: 1, default: 3, most: 7 },
     SettingRow { number: 2, name: "replace_after_ms", least: 1_000, default: 300_000, most: 30 * DAY_MS },
     SettingRow { number: 3, name: "meta_replace_after_ms", least: 1_000, default: 30_000, most: 30 * DAY_MS },
@@ -54,6 +54,7 @@ pub const SETTINGS: [SettingRow; 18] = [
         default: 1_000_000_000_000,
         most: 1_000_000_000_000,
     },
+    SettingRow { number: 19, name: "balance_cores", least: 0, default: 0, most: 1 },
 ];
 
 impl SettingRow {

@@ -99,6 +99,8 @@ features! {
     IdleLinks = 17,
     /// A snapshot cuts each shard at a version, instead of freezing it.
     SnapshotCuts = 17,
+    /// The setting `balance_cores`, and clusters that are formed with it.
+    CoreBalance = 17,
 }
 
 /// The lowest feature version that this release supports.

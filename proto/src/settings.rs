@@ -103,9 +103,11 @@ impl SettingRow {
                 "a shard rejects a token's new idempotency keys once that token has {value} records on it; a write \
                  takes two"
             ),
-            ("client_level_min", false) => "old clients are rejected from now on, and the setting cannot be lowered \
-                                            while a shard ends inside a slice; `kritactl status` lists connected old \
-                                            clients"
+            ("client_level_min", false) => "old clients are rejected from now on, and later splits may prevent \
+                                            lowering the setting again; `kritactl status` lists connected old clients"
+                .to_owned(),
+            ("balance_cores", false) => "the setting cannot be turned off again; with auto_shard, shards now split, \
+                                         merge and move until all cores have an equal share"
                 .to_owned(),
             ("read_fallback", false) => "when no leader is reachable, reads of all clients may return stale values \
                                          instead of failing"
@@ -279,6 +281,7 @@ mod tests {
             ("idempotency_retain_ms", 1000, &[], "a second time"),
             ("idempotency_records_max", 10, &[], "once that token has 10 records"),
             ("client_level_min", 2, &[], "old clients are rejected"),
+            ("balance_cores", 1, &[], "cannot be turned off"),
             ("read_fallback", 1, &[], "stale"),
         ] {
             let text = warnings(name, value, set);

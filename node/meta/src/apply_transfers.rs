@@ -1,23 +1,18 @@
 //! Applies the commands that split and merge shards: starting a transfer, switching the ring, and removing an emptied
 //! shard. Transfers are cancelled and finished like other jobs, in `apply_jobs`.
 
-use std::collections::BTreeSet;
-
 use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
 use krita_proto::sharding::SliceNumber;
 
 use crate::job::{JobKind, JobState};
-use crate::map::Shard;
+use crate::numbering::number_for_split;
 use crate::refusal::{Effect, Outcome, Refusal};
 use crate::settings::Setting;
 use crate::state::{MetaState, new_job};
 use crate::transfer::{
     PastTransfer, RECENT_TRANSFERS_MAX, StartTransfer, Transfer, TransferKind, TransferPhase, TransferPlan,
 };
-use crate::types::{JOBS_RUNNING_MAX, JobNumber, MAP_SHARDS_MAX, META_SHARD, ShardNumber, Version};
-
-/// The maximum number of candidates from which a split chooses the number of its new shard.
-const NUMBERS_TRIED_MAX: u32 = 64;
+use crate::types::{JOBS_RUNNING_MAX, JobNumber, META_SHARD, ShardNumber, Version};
 
 impl MetaState {
     /// The transfers that have not ended, by job number.
@@ -28,9 +23,13 @@ impl MetaState {
         })
     }
 
-    /// Whether a shard boundary may be inside a slice. That is allowed only while the cluster rejects clients that
-    /// route by slice.
+    /// Whether a shard boundary may be inside a slice.
     pub fn may_divide_slices(&self) -> bool {
+        self.rejects_old_clients() || self.settings.get(Setting::BalanceCores) == 1
+    }
+
+    /// Whether the cluster rejects clients that route by slice.
+    pub fn rejects_old_clients(&self) -> bool {
         self.settings.get(Setting::ClientLevelMin) >= u64::from(CLIENT_LEVEL_HASH_RANGES)
     }
 
@@ -50,7 +49,7 @@ impl MetaState {
                 let (_, upper) = self.divide(source, owned, position)?;
                 self.check_receiver(source, node)?;
                 let full = Refusal::Full("shard numbers, which are never reused");
-                (TransferKind::Split, self.number_for_split().ok_or(full)?, upper)
+                (TransferKind::Split, number_for_split(self).ok_or(full)?, upper)
             }
             TransferPlan::Merge { target, expected } => {
                 self.transferable_range(target, expected)?.join(owned).ok_or(not_adjacent)?;
@@ -142,9 +141,10 @@ impl MetaState {
         }
     }
 
-    /// Refuses a value of `client_level_min` that would admit clients which cannot route by the current ring.
+    /// Refuses a value of `client_level_min` that would admit clients which cannot route by the current ring. With
+    /// `balance_cores`, those clients are admitted on any ring.
     pub(super) fn check_client_level(&self, level: u64) -> Result<(), Refusal> {
-        if level >= u64::from(CLIENT_LEVEL_HASH_RANGES) {
+        if level >= u64::from(CLIENT_LEVEL_HASH_RANGES) || self.settings.get(Setting::BalanceCores) == 1 {
             return Ok(());
         }
         if self.map.ring().divides_a_slice() {
@@ -205,23 +205,6 @@ impl MetaState {
                 target.is_some_and(|owned| owned.covers(range))
             }
         }
-    }
-
-    /// The lowest unused number that puts a new shard on the cores with the fewest shards; `None` if none is left.
-    ///
-    /// A node assigns a shard to a core by the shard's number modulo the node's core count. No number is skipped until
-    /// a merge has happened.
-    fn number_for_split(&self) -> Option<ShardNumber> {
-        let core_counts: BTreeSet<u32> = self.members().map(|member| member.node.cores).collect();
-        let is_in_use = |shard: &Shard| shard.arc_start.is_some() || shard.transfer.is_some();
-        let sharing = |number: &u32| {
-            let others = self.map.shards().filter(|(_, shard)| is_in_use(shard));
-            let shared =
-                |other: u32| core_counts.iter().filter(|cores| other % *cores == number % *cores).count();
-            others.map(|(other, _)| shared(other.0)).sum::<usize>()
-        };
-        let (first, tried) = (self.map.next_number().0, core_counts.last()?.min(&NUMBERS_TRIED_MAX));
-        (first..(first + tried).min(MAP_SHARDS_MAX as u32)).min_by_key(sharing).map(ShardNumber)
     }
 
     /// The hash range of a shard. Fails unless the shard is free to take part in a transfer.

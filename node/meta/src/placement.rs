@@ -6,11 +6,15 @@
 //! leave some nodes a quarter fuller than others. A second pass therefore moves a few replicas, each to a node where it
 //! scores well, until every node is within 10% or one replica of the average.
 //!
+//! A cluster that balances its cores starts with a regular layout instead, in which every core leads one shard
+//! ([`place_on_cores`]).
+//!
 //! Every node computes the same placement from the same cluster record: the result does not depend on the order of the
 //! input, and all arithmetic is on integers.
 
 use std::collections::{BTreeMap, VecDeque};
 
+use krita_proto::routing::SHARDS_MAX;
 use krita_proto::sharding::ShardNumber;
 use twox_hash::XxHash3_64;
 
@@ -70,6 +74,45 @@ pub fn place(members: &[Candidate], shard_count: u32, replication_factor: u32) -
     table.balance_replicas();
     table.balance_leaders();
     table.into_placements(&members)
+}
+
+/// The number of shards with which a cluster starts if its members have these core counts: one per core, and at least
+/// two per node if each node holds only a part of the data. The planner wants the same number.
+pub fn shards_for_cores(cores: &[u32], replication_factor: u32) -> u32 {
+    let per_node_min = if cores.len() > replication_factor as usize { 2 } else { 1 };
+    cores.iter().fold(0, |sum: u32, cores| sum.saturating_add((*cores).max(per_node_min))).min(SHARDS_MAX)
+}
+
+/// Places [`shards_for_cores`] shards on the members 1, 2, ..., which have these core counts. A node runs shard n on
+/// core (n - 1) modulo its core count.
+///
+/// Each shard is led by the first node on which that core leads the fewest shards. Its followers are at distances from
+/// the leader that depend on the core, so that a failed node's work spreads over many others. If the nodes are equal,
+/// all cores lead equally many shards, and hold equally many replicas.
+///
+/// # Panics
+/// If there are no members, or a core count is 0. A validated cluster record has neither.
+pub fn place_on_cores(cores: &[u32], replication_factor: u32) -> Vec<ShardPlacement> {
+    let members = cores.len();
+    let followers = members.min(replication_factor as usize).saturating_sub(1);
+    // The number of leaderships, by member and core.
+    let mut led: BTreeMap<(usize, u32), u32> = BTreeMap::new();
+    let place = |shard: ShardNumber| {
+        let core_on = |member: usize| (member, (shard.0 - 1) % cores[member]);
+        let leader = (0..members).min_by_key(|member| led.get(&core_on(*member)).copied().unwrap_or(0));
+        let (leader, core) = core_on(leader.expect("a cluster has members"));
+        let count = led.entry((leader, core)).or_default();
+        let rotation = (*count as usize * cores[leader] as usize + core as usize) * followers;
+        *count += 1;
+        let follower = |at: usize| (leader + 1 + (rotation + at) % (members - 1)) % members;
+        let replica = |member: usize| {
+            let node_number = member as u32 + 1;
+            PlacedReplica { node_number, replica_id: static_replica_id(shard, node_number) }
+        };
+        let holders = std::iter::once(leader).chain((0..followers).map(follower));
+        ShardPlacement { shard, replicas: holders.map(replica).collect() }
+    };
+    (1..=shards_for_cores(cores, replication_factor)).map(ShardNumber).map(place).collect()
 }
 
 /// A placement in progress. Members and shards are identified by their zero-based positions in sorted order.
@@ -271,6 +314,17 @@ mod tests {
             })
             .collect();
         assert_eq!(text, GOLDEN);
+    }
+
+    #[test]
+    fn placement_on_cores_is_stable_across_releases() {
+        let text: Vec<String> = place_on_cores(&[2; 4], 3)
+            .iter()
+            .map(|placement| {
+                placement.replicas.iter().map(|replica| replica.node_number.to_string()).collect()
+            })
+            .collect();
+        assert_eq!(text, ["123", "142", "234", "213", "341", "324", "412", "431"]);
     }
 
     const GOLDEN: [&str; 4] = ["231", "423", "543", "152"];

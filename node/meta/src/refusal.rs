@@ -176,7 +176,7 @@ pub enum Refusal {
         job: JobNumber,
     },
     /// The split would divide a slice, which clients of level 1 could not route.
-    #[error("cannot split shard {0} inside a slice: upgrade all clients, then set client_level_min to 2")]
+    #[error("cannot split shard {0} at this position: turn on the cluster setting balance_cores first")]
     InsideSlice(ShardNumber),
     /// The change does not fit the shard's configuration.
     #[error("shard {shard}: {what}")]

@@ -49,11 +49,13 @@ pub enum Setting {
     IdempotencyRetainMs,
     /// A shard rejects a token's new idempotency keys once the token has this many records on it.
     IdempotencyRecordsMax,
+    /// 1: a shard boundary may be anywhere, and automatic sharding gives all cores an equal share. It stays 1.
+    BalanceCores,
 }
 
 impl Setting {
     /// All settings, ordered by number.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::ReplicationFactor,
         Self::ReplaceAfterMs,
         Self::MetaReplaceAfterMs,
@@ -72,6 +74,7 @@ impl Setting {
         Self::ReplicationFactorMin,
         Self::IdempotencyRetainMs,
         Self::IdempotencyRecordsMax,
+        Self::BalanceCores,
     ];
 
     /// The setting's number in commands and snapshots. It never changes.
@@ -95,6 +98,7 @@ impl Setting {
             Self::ReplicationFactorMin => 16,
             Self::IdempotencyRetainMs => 17,
             Self::IdempotencyRecordsMax => 18,
+            Self::BalanceCores => 19,
         }
     }
 
@@ -126,6 +130,7 @@ impl Setting {
             | Self::ReplicationFactorMin
             | Self::IdempotencyRetainMs
             | Self::IdempotencyRecordsMax => Feature::Sharding.version(),
+            Self::BalanceCores => Feature::CoreBalance.version(),
         }
     }
 
@@ -165,7 +170,7 @@ impl Setting {
                 "1 splits and merges shards automatically; a cluster that is formed without `shards` starts with 1"
             }
             Self::ClientLevelMin => {
-                "2 allows shards to split inside a slice, and rejects clients that do not support this"
+                "2 rejects the clients of releases without automatic sharding; a new cluster does not need it"
             }
             Self::ShardBytesMax => "The size at which a shard is split automatically",
             Self::ShardLoadMax => "The requests per second at which a shard is split automatically",
@@ -175,6 +180,9 @@ impl Setting {
             Self::IdempotencyRetainMs => "How long an idempotency key and its response are remembered",
             Self::IdempotencyRecordsMax => {
                 "The idempotency records of a token on a shard from which its new keys are rejected; a write takes two"
+            }
+            Self::BalanceCores => {
+                "1 makes `auto_shard` use all cores evenly; a cluster that is formed without `shards` starts with 1"
             }
         }
     }

@@ -9,6 +9,7 @@ use krita_raft::ReplicaId;
 use crate::access::{AccessRole, Token};
 use crate::command::Command;
 use crate::feeds::{Feed, Feeds};
+use crate::grid::Grid;
 use crate::identity::{ClusterId, ClusterRecord, NodeUuid};
 use crate::indexes::IndexCatalog;
 use crate::job::{Job, JobKind, JobState};
@@ -72,15 +73,20 @@ impl MetaState {
     pub fn formed(record: &ClusterRecord, placements: &[ShardPlacement]) -> Self {
         // The founders of a cluster that shards automatically have declared that they support this feature version.
         let feature = if record.auto_shards.is_some() { Feature::Sharding.version() } else { FEATURE_MIN };
-        let members: BTreeMap<NodeNumber, Member> = record
+        let feature = if record.balances_cores() { Feature::CoreBalance.version() } else { feature };
+        let mut members: BTreeMap<NodeNumber, Member> = record
             .members
             .iter()
             .map(|member| (NodeNumber(member.number), first_member(member, feature)))
             .collect();
+        for (member, cores) in members.values_mut().zip(&record.founder_cores) {
+            member.node.cores = *cores;
+        }
         let mut shards = vec![first_meta_shard(members.keys().copied())];
         let data_shards = record.founding_shards();
         assert_eq!(placements.len(), data_shards as usize, "every shard of the record has a placement");
-        shards.extend(placements.iter().map(|placement| first_shard(placement, record)));
+        let grid = record.balances_cores().then(|| Grid::new(data_shards, record.shard_count));
+        shards.extend(placements.iter().map(|placement| first_shard(placement, record, grid.as_ref())));
         let map = ShardMap::new(1, record.shard_count, shards.into_iter().map(Some).collect())
             .expect("equal arcs and a static placement are a map");
         let mut settings = Settings::default();
@@ -92,6 +98,9 @@ impl MetaState {
         }
         if record.auto_shards.is_some() {
             settings.set.insert(Setting::AutoShard, (1, Version(0)));
+        }
+        if record.balances_cores() {
+            settings.set.insert(Setting::BalanceCores, (1, Version(0)));
         }
         Self {
             cluster_name: record.cluster_name.clone(),
@@ -209,6 +218,11 @@ impl MetaState {
         }
         if setting == Setting::ClientLevelMin {
             self.check_client_level(value)?;
+        }
+        if setting == Setting::BalanceCores && value < self.settings.get(setting) {
+            return Err(Refusal::Invalid(
+                "cannot turn balance_cores off: turn auto_shard off to keep the current shards",
+            ));
         }
         self.settings.set.insert(setting, (value, at));
         Ok(Effect::Changed)
@@ -470,7 +484,7 @@ fn first_meta_shard(members: impl Iterator<Item = NodeNumber> + Clone) -> Shard 
     Shard::new(None, replicas, preferred_leader)
 }
 
-fn first_shard(placement: &ShardPlacement, record: &ClusterRecord) -> Shard {
+fn first_shard(placement: &ShardPlacement, record: &ClusterRecord, grid: Option<&Grid>) -> Shard {
     let id = |replica_id: u64| ReplicaId(replica_id);
     let mut replicas: Vec<Replica> = placement
         .replicas
@@ -479,6 +493,9 @@ fn first_shard(placement: &ShardPlacement, record: &ClusterRecord) -> Shard {
         .collect();
     let preferred_leader = replicas[0].id;
     replicas.sort_unstable();
+    if let Some(grid) = grid {
+        return Shard::new(Some(grid.start(placement.shard.0 as usize - 1)), replicas, preferred_leader);
+    }
     // The product cannot overflow: the first factor is below SHARDS_MAX, and the second is at most SHARDS_MAX.
     let slices_before = (placement.shard.0 - 1) * record.shard_count / record.founding_shards();
     Shard::new(

@@ -4,7 +4,7 @@
 
 use crate::identity::{ClusterId, ClusterRecord, Member as RecordMember, NodeUuid};
 use crate::member::NodeDescription;
-use crate::placement::{Candidate, place};
+use crate::placement::{Candidate, place, place_on_cores, shards_for_cores};
 use crate::state::MetaState;
 use crate::{
     Command, FEATURE_MAX, JobNumber, JobState, Join, MemberState, NodeNumber, Outcome, Setting, ShardNumber,
@@ -63,6 +63,7 @@ pub fn record(nodes: u32, shards: u32, replication_factor: u32) -> ClusterRecord
         members: (1..=nodes).map(member).collect(),
         shard_count: shards,
         auto_shards: None,
+        founder_cores: Vec::new(),
         replication_factor: replication_factor.min(nodes),
     }
 }
@@ -76,6 +77,23 @@ pub fn formed(nodes: u32, shards: u32, replication_factor: u32) -> MetaState {
         .map(|member| Candidate { node_number: member.number, node_uuid: member.node_uuid.0 })
         .collect();
     MetaState::formed(&record, &place(&candidates, shards, record.replication_factor))
+}
+
+/// The record of a cluster that balances its cores, with one member for each core count.
+pub fn record_with_cores(cores: &[u32], replication_factor: u32) -> ClusterRecord {
+    let mut record = record(cores.len() as u32, 64, replication_factor);
+    // A valid record lists its members in the order of their addresses.
+    for member in &mut record.members {
+        member.address = format!("node{:04}:7400", member.number);
+    }
+    let auto_shards = Some(shards_for_cores(cores, record.replication_factor));
+    ClusterRecord { auto_shards, founder_cores: cores.to_vec(), ..record }
+}
+
+/// The state of a newly formed cluster that balances its cores.
+pub fn formed_with_cores(cores: &[u32], replication_factor: u32) -> MetaState {
+    let record = record_with_cores(cores, replication_factor);
+    MetaState::formed(&record, &place_on_cores(cores, record.replication_factor))
 }
 
 pub fn description(number: u32) -> NodeDescription {

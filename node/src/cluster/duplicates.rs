@@ -208,6 +208,7 @@ mod tests {
             members: Vec::new(),
             shard_count: 1,
             auto_shards: None,
+            founder_cores: Vec::new(),
             replication_factor: 1,
         };
         let own = record("bank", 1);

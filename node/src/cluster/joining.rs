@@ -124,6 +124,7 @@ mod tests {
             shard_count: 8,
             replication_factor: 2,
             auto_shards: 0,
+            founder_cores: Vec::new(),
         };
         let state = formed(3, 8, 3).encode();
         let good = v1::JoinReply { node_number: 3, reason: String::new(), record: Some(record), state };

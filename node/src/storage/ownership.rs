@@ -70,6 +70,15 @@ pub(crate) struct Ownership {
     pub(crate) shard_logs: Vec<Option<u16>>,
 }
 
+/// The number of shards with which the cluster started, and how a new node assigns them to its logs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum FoundingShards {
+    /// As in [`Ownership::new`].
+    Spread(u32),
+    /// Each in its [`default_log`], for which the cluster's initial placement was made.
+    InDefaultLogs(u32),
+}
+
 /// The move of one shard from one log to another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Handoff {
@@ -203,10 +212,11 @@ pub(crate) async fn mark_created<R: Runtime>(runtime: &R, marker: &Path) -> Resu
 pub(crate) async fn prepare<R: Runtime>(
     runtime: &R,
     config: &Config,
-    founding_shards: u32,
+    founding: FoundingShards,
     has_replica: &[bool],
     cores: u16,
 ) -> Result<Ownership, NodeFailure> {
+    let (FoundingShards::Spread(founding_shards) | FoundingShards::InDefaultLogs(founding_shards)) = founding;
     let path = config.data_directory.join(OWNERSHIP_FILE);
     let bad = |what: &dyn std::fmt::Display| NodeFailure(format!("{}: {what}", path.display()));
     let decode = |_: &Path, file: io::Result<&[u8]>| match file {
@@ -217,7 +227,11 @@ pub(crate) async fn prepare<R: Runtime>(
         Some(found) => found.repair(runtime).await.map_err(|error| bad(&error))?,
         None => {
             refuse_orphan_logs(runtime, config, OWNERSHIP_FILE).await?;
-            let ownership = Ownership::new(has_replica, cores);
+            let ownership = match founding {
+                FoundingShards::Spread(_) => Ownership::new(has_replica, cores),
+                // Shards that are all treated alike are assigned to the logs in turn.
+                FoundingShards::InDefaultLogs(_) => Ownership::new(&vec![true; has_replica.len()], cores),
+            };
             save(runtime, &path, &ownership).await?;
             ownership
         }
@@ -653,7 +667,7 @@ mod tests {
                 disk.files().into_iter().filter(|path| path.starts_with("/data/log-001")).collect()
             };
             runtime.create_directory(&config.data_directory).await.expect("the disk works");
-            prepare(&runtime, &config, 2, &held, 1).await.expect("a new node");
+            prepare(&runtime, &config, FoundingShards::Spread(2), &held, 1).await.expect("a new node");
             fill(&runtime, &config, 0, &[1, 2]).await;
             let older = disk.read("/data/ownership").expect("the file exists");
 
@@ -662,12 +676,16 @@ mod tests {
             runtime.remove_file(&marker(&config, 1)).await.expect("the marker exists");
             disk.set_capacity(Some(disk.used_bytes() + (64 << 10)));
             for cores in [1, 2, 2] {
-                let ownership = prepare(&runtime, &config, 2, &held, cores).await.expect("the node starts");
+                let ownership = prepare(&runtime, &config, FoundingShards::Spread(2), &held, cores)
+                    .await
+                    .expect("the node starts");
                 assert_eq!((ownership.logs_total, second()), (1, Vec::new()), "on {cores} cores");
             }
 
             disk.set_capacity(None);
-            let ownership = prepare(&runtime, &config, 2, &held, 2).await.expect("the disk has space");
+            let ownership = prepare(&runtime, &config, FoundingShards::Spread(2), &held, 2)
+                .await
+                .expect("the disk has space");
             assert_eq!((ownership.logs_total, &ownership.shard_logs[..]), (2, &[Some(0), Some(1)][..]));
             let opened = krita_engine::open(runtime.clone(), log_options(&config, 1, 2)).await;
             let (store, shards) = opened.expect("the new log opens");
@@ -682,8 +700,20 @@ mod tests {
             twin_files::replace(&runtime, Path::new("/data/ownership"), &older)
                 .await
                 .expect("the disk has space");
-            prepare(&runtime, &config, 2, &held, 1).await.expect("the node starts");
+            prepare(&runtime, &config, FoundingShards::Spread(2), &held, 1).await.expect("the node starts");
             assert_eq!(second(), files);
+        });
+    }
+
+    #[test]
+    fn founder_of_a_cluster_that_balances_cores_uses_the_default_logs() {
+        let simulation = Simulation::new(1, SimulationOptions::default());
+        simulation.block_on(simulation.add_host("a"), async move |runtime| {
+            let (config, held) = (config(), [true, false, true, true]);
+            runtime.create_directory(&config.data_directory).await.expect("the disk works");
+            let ownership = prepare(&runtime, &config, FoundingShards::InDefaultLogs(4), &held, 2).await;
+            let expected = [1, 2, 3, 4].map(|shard| Some(default_log(ShardNumber(shard), 2)));
+            assert_eq!(ownership.expect("a new node").shard_logs, expected);
         });
     }
 
@@ -693,10 +723,12 @@ mod tests {
         simulation.block_on(simulation.add_host("a"), async move |runtime| {
             let (config, held) = (config(), [true, true]);
             runtime.create_directory(&config.data_directory).await.expect("the disk works");
-            prepare(&runtime, &config, 1, &held[..1], 1).await.expect("a new node");
+            prepare(&runtime, &config, FoundingShards::Spread(1), &held[..1], 1).await.expect("a new node");
             fill(&runtime, &config, 0, &[1, 2]).await;
             for cores in [1, 3, 3] {
-                let ownership = prepare(&runtime, &config, 1, &held, cores).await.expect("the node starts");
+                let ownership = prepare(&runtime, &config, FoundingShards::Spread(1), &held, cores)
+                    .await
+                    .expect("the node starts");
                 assert_eq!((ownership.logs_total, ownership.shard_logs[1]), (cores, Some(0)));
             }
         });

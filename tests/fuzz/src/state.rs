@@ -283,6 +283,7 @@ fn formed() -> MetaState {
         members: (1..=3).map(member).collect(),
         shard_count: 4,
         auto_shards: None,
+        founder_cores: Vec::new(),
         replication_factor: 3,
     };
     let candidate = |member: &Member| Candidate { node_number: member.number, node_uuid: member.node_uuid.0 };

@@ -55,14 +55,14 @@ impl<'a> Advisories<'a> {
         if !self.splits_waiting.is_empty() {
             writeln!(
                 out,
-                "{} cannot split further: upgrade all clients, then run `kritactl cluster set client_level_min 2`",
+                "{} cannot split further: run `kritactl cluster set balance_cores 1`",
                 listed(&self.splits_waiting)
             )?;
         }
         if self.old_connections > 0 {
             writeln!(
                 out,
-                "connections of old clients, which client_level_min 2 rejects: {}",
+                "connections of old clients, which are faster once they are upgraded: {}",
                 self.old_connections
             )?;
         }
@@ -141,7 +141,7 @@ mod tests {
             ..healthy
         });
         for part in
-            ["is 3, below its target of 5", "shard 4 cannot split", "rejects: 3", "at 10.0.0.7: 2 to n1"]
+            ["is 3, below its target of 5", "shard 4 cannot split", "upgraded: 3", "at 10.0.0.7: 2 to n1"]
         {
             assert!(text.contains(part), "{text}");
         }

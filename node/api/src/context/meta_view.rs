@@ -20,8 +20,7 @@ pub struct MetaView {
     /// group's leader.
     observed: RefCell<Rc<Observed>>,
     splits_waiting: RefCell<Vec<ShardNumber>>,
-    /// The clients that know only slices. They are disconnected before a shard map that they cannot use becomes
-    /// visible.
+    /// The clients that know only slices. They are disconnected before a state that rejects them becomes visible.
     old_clients: Rc<OldClients>,
 }
 
@@ -76,7 +75,7 @@ impl MetaView {
         update(Rc::make_mut(&mut self.observed.borrow_mut()));
     }
 
-    /// The shards whose split or resize is blocked until `client_level_min` is 2, according to the planner's last run.
+    /// The shards whose split or resize is blocked because no slice may be divided, as of the planner's last run.
     pub fn splits_waiting(&self) -> Vec<ShardNumber> {
         self.splits_waiting.borrow().clone()
     }

@@ -1,8 +1,7 @@
 //! Tracks one core's native connections from clients of level 1, which know only slices.
 //!
-//! Such a client cannot route to a shard that ends inside a slice. The metadata allows such a shard only after the
-//! setting `client_level_min` has risen. The core closes these connections as soon as it sees the higher setting, so
-//! they are gone before any slice is divided in its shard map.
+//! Such a client cannot route to a shard that ends inside a slice. The core closes these connections as soon as it sees
+//! that the setting `client_level_min` has risen. With `balance_cores`, slices can be divided while they stay open.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -70,7 +69,7 @@ impl OldClients {
     /// Applies the setting `client_level_min`. If it has risen, closes the connection of every old client with an
     /// error.
     pub(super) fn follow(&self, state: &MetaState) {
-        self.are_rejected.set(state.may_divide_slices());
+        self.are_rejected.set(state.rejects_old_clients());
         let Err(failure) = self.admit() else { return };
         for Connection { name, address, sender } in self.connections.take().into_values() {
             tracing::warn!(peer = ?address, client = name, "closing a connection: {}", failure.message);

@@ -61,6 +61,7 @@ impl TestContext {
             members: (1..=nodes).map(member).collect(),
             shard_count: 2,
             auto_shards: None,
+            founder_cores: Vec::new(),
             replication_factor: nodes.into(),
         };
         let genesis = Arc::new(MetaState::formed(&record, &cluster::placements(&record)));

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use krita_node_meta as meta;
 use krita_node_meta::identity::{ClusterRecord, Identity, Member, NodeUuid};
-use krita_node_meta::placement::{Candidate, PlacedReplica, ShardPlacement, place};
+use krita_node_meta::placement::{Candidate, PlacedReplica, ShardPlacement, place, place_on_cores};
 use krita_node_meta::{JobKind, META_SHARD, MemberState, MetaState, NodeNumber, Role, ShardNumber};
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
@@ -216,6 +216,9 @@ pub fn default_log(shard: ShardNumber, logs_total: u16) -> u16 {
 
 /// The initial placement of every data shard. All nodes compute the same result.
 pub fn placements(record: &ClusterRecord) -> Vec<ShardPlacement> {
+    if record.balances_cores() {
+        return place_on_cores(&record.founder_cores, record.replication_factor);
+    }
     let candidates: Vec<Candidate> = record
         .members
         .iter()

@@ -71,7 +71,7 @@ pub(crate) async fn move_replica<R: Runtime>(
     let state = state(gateway, call).await?;
     let number = |named: Option<String>| named.map_or(Ok(0), |named| number_of(&state, &named));
     let (from_node, to_node) = (number(from)?, number(to)?);
-    shard_numbers::check(&*gateway.ring()?, call, ShardNumber(shard))?;
+    shard_numbers::check(gateway, call, ShardNumber(shard))?;
     dry_run::execute(gateway, call, Action::Move(v1::ClusterMove { shard, from_node, to_node })).await
 }
 
@@ -84,7 +84,7 @@ pub(crate) async fn transfer_leader<R: Runtime>(
     let shard = call.number()?;
     let TransferLeaderBody { to } = parse(call, body).await?;
     let node = number_of(&state(gateway, call).await?, &to)?;
-    shard_numbers::check(&*gateway.ring()?, call, ShardNumber(shard))?;
+    shard_numbers::check(gateway, call, ShardNumber(shard))?;
     dry_run::execute(gateway, call, Action::Lead(v1::ClusterLead { shard, node })).await
 }
 

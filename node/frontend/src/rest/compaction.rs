@@ -111,7 +111,7 @@ async fn serve<R: Runtime>(
         return Err(not_found(format!("there is no shard {shard}; see /v1/shards")));
     }
     if let Some(shard) = request.shard {
-        shard_numbers::check(&*gateway.ring()?, call, ShardNumber(shard))?;
+        shard_numbers::check(gateway, call, ShardNumber(shard))?;
     }
     // Run the request in a separate task, so that it is audited even if the client disconnects.
     let (task, caller, name, described) = (gateway.clone(), call.caller.clone(), node.clone(), described());

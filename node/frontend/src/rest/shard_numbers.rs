@@ -2,32 +2,42 @@
 //!
 //! Batch results and scan pages have slice numbers in their `shard` fields, and `/v1/shards` has shard numbers. A
 //! client of level 1 does not know the difference, so it may pass either to a route that acts on a shard.
+//! A cluster with `balance_cores` assumes no such clients: there, the number is always a shard's.
 
+use krita_node_meta::Setting;
 use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
 use krita_proto::sharding::{ShardNumber, ShardRing};
+use krita_runtime::Runtime;
 
 use super::Call;
 use super::error::RestError;
 use super::routes::{Kind, Location, Parameter};
+use crate::gateway::Gateway;
 
 pub(super) const CLIENT_LEVEL: Parameter = Parameter {
     name: "client_level",
     location: Location::Query,
     is_required: false,
     kind: Kind::Number { min: 1, max: CLIENT_LEVEL_HASH_RANGES },
-    description: "2 confirms that the shard number is from /v1/shards, and not a slice number from a batch or a scan. \
-                  Required if the slice with that number belongs to another shard.",
+    description: "2 confirms that the shard number is from /v1/shards, and not from a batch or a scan. A cluster with \
+                  the setting balance_cores never requires it.",
 };
 
 /// Fails if the number is ambiguous, unless the request confirms that it names a shard.
-pub(super) fn check(ring: &ShardRing, call: &Call<'_>, shard: ShardNumber) -> Result<(), RestError> {
+pub(super) fn check<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    shard: ShardNumber,
+) -> Result<(), RestError> {
     let level = call.query.number(CLIENT_LEVEL.name, 1, CLIENT_LEVEL_HASH_RANGES)?;
-    if level == Some(CLIENT_LEVEL_HASH_RANGES) || !is_ambiguous(ring, shard) {
+    let is_confirmed =
+        level == Some(CLIENT_LEVEL_HASH_RANGES) || gateway.meta().setting(Setting::BalanceCores) == 1;
+    if is_confirmed || !is_ambiguous(&*gateway.ring()?, shard) {
         return Ok(());
     }
     Err(RestError::invalid(format!(
-        "cannot act on shard {shard}: batches and scans report slice {shard} under that number, and another shard \
-         stores it; take the number from /v1/shards, and pass client_level=2"
+        "cannot act on shard {shard}: batches and scans use that number for keys that another shard stores; \
+         take the number from /v1/shards, and pass client_level=2"
     )))
 }
 

@@ -28,6 +28,7 @@ use std::num::NonZeroU32;
 use krita_proto::v1;
 
 use crate::identity::{ClusterId, ClusterRecord, ClusterState, Identity, MEMBERS_MAX, Member, NodeUuid};
+use crate::placement::shards_for_cores;
 
 /// The part of the configuration that forming uses.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -43,6 +44,8 @@ pub struct FormingOptions {
     /// This node's core count; set only if the node supports automatic sharding and is configured to use it. The
     /// cluster shards automatically only if all nodes set this.
     pub auto_shard_cores: Option<NonZeroU32>,
+    /// Whether this node supports the setting `balance_cores`. An automatic cluster starts with it if all nodes do.
+    pub balances_cores: bool,
     /// The configured replication factor. It is capped at the number of nodes.
     pub replication_factor: u32,
 }
@@ -136,6 +139,7 @@ struct IdentifiedPeer {
     record: Option<ClusterRecord>,
     formed: bool,
     auto_shard_cores: Option<NonZeroU32>,
+    balances_cores: bool,
 }
 
 impl Forming {
@@ -274,6 +278,7 @@ impl Forming {
             record: self.stored.as_ref().map(|state| (&state.record).into()),
             formed: self.formed().is_some(),
             auto_shard_cores: self.options.auto_shard_cores.map_or(0, NonZeroU32::get),
+            balances_cores: self.options.balances_cores,
         }
     }
 
@@ -354,12 +359,15 @@ impl Forming {
         let members: Vec<Member> =
             (1..).zip(&self.peers).map(|(number, address)| self.member(number, address)).collect();
         let replication_factor = self.replication_factor();
+        let founder_cores = self.founder_cores();
+        let by_cores = founder_cores.as_ref().map(|cores| shards_for_cores(cores, replication_factor));
         let record = ClusterRecord {
             cluster_name: self.options.cluster_name.clone(),
             cluster_id,
             members,
             shard_count: self.options.shard_count,
-            auto_shards: self.auto_shards(),
+            auto_shards: by_cores.or_else(|| self.auto_shards()),
+            founder_cores: founder_cores.unwrap_or_default(),
             replication_factor,
         };
         // In a cluster of one node, the record is final at once, because no other node must accept it.
@@ -375,6 +383,21 @@ impl Forming {
         let mut nodes = others.chain([self.options.auto_shard_cores]);
         let cores = nodes.try_fold(0, |sum: u32, cores| Some(sum.saturating_add(cores?.get())))?;
         Some(cores.min(self.options.shard_count))
+    }
+
+    /// The core counts of the peers, if every node can shard automatically and balance its cores.
+    fn founder_cores(&self) -> Option<Vec<u32>> {
+        let cores = |address: &String| {
+            let (cores, balances) = match self.seen.get(address) {
+                Some(PeerStatus::Node(node)) => (node.auto_shard_cores, node.balances_cores),
+                // Only this node is not among the identified peers.
+                Some(PeerStatus::Unavailable(_)) | None => {
+                    (self.options.auto_shard_cores, self.options.balances_cores)
+                }
+            };
+            Some(cores.filter(|_| balances)?.get().min(u16::MAX.into()))
+        };
+        self.peers.iter().map(cores).collect()
     }
 
     fn member(&self, number: u32, address: &str) -> Member {
@@ -439,7 +462,9 @@ impl Forming {
                 options.shard_count, options.replication_factor
             ));
         }
-        if record.auto_shards.is_some() && self.options.auto_shard_cores.is_none() {
+        if (record.auto_shards.is_some() && options.auto_shard_cores.is_none())
+            || (record.balances_cores() && !options.balances_cores)
+        {
             return Err(
                 "cannot shard automatically: it sets shards, or a lower feature_version_max".to_owned()
             );
@@ -499,6 +524,7 @@ impl Forming {
             initial_peers: reply.initial_peers.clone(),
             formed: reply.formed && record.is_some(),
             auto_shard_cores: NonZeroU32::new(reply.auto_shard_cores),
+            balances_cores: reply.balances_cores,
             record,
         })
     }

@@ -31,6 +31,8 @@ use krita_proto::v1;
 use krita_runtime::{Disk, Rng};
 use prost::Message;
 
+use crate::placement::shards_for_cores;
+
 pub mod forming;
 
 /// The file with the node's name and UUID.
@@ -61,6 +63,9 @@ pub enum FormatMark {
 
 /// The first byte of the cluster file's body on a node that joined an existing cluster.
 const JOINED: u8 = 2;
+
+/// The encoded `auto_shards` of a record with `founder_cores`. Releases that would ignore those cores reject it.
+const SHARDS_BY_CORES: u32 = u32::MAX;
 
 const HEADER_BYTES: usize = 20;
 const FILE_BYTES_MAX: usize = 1024 * 1024;
@@ -188,9 +193,11 @@ pub struct ClusterRecord {
     pub members: Vec<Member>,
     /// The number of slices.
     pub shard_count: u32,
-    /// The initial number of shards, if the cluster was formed to shard automatically; at most one per slice. `None`:
-    /// the cluster started with one shard per slice.
+    /// The initial number of shards, if the cluster was formed to shard automatically. With `founder_cores`, it is
+    /// [`shards_for_cores`], and otherwise at most one per slice. `None`: the cluster started with one shard per slice.
     pub auto_shards: Option<u32>,
+    /// The number of cores of each member, if the cluster started with the setting `balance_cores`; otherwise empty.
+    pub founder_cores: Vec<u32>,
     /// Replicas of each shard; at most the number of members.
     pub replication_factor: u32,
 }
@@ -199,6 +206,11 @@ impl ClusterRecord {
     /// The number of data shards with which the cluster started. They are numbered from 1.
     pub fn founding_shards(&self) -> u32 {
         self.auto_shards.unwrap_or(self.shard_count)
+    }
+
+    /// Whether the cluster started with the setting `balance_cores`.
+    pub fn balances_cores(&self) -> bool {
+        !self.founder_cores.is_empty()
     }
 
     /// The member whose data directory this is.
@@ -230,7 +242,12 @@ impl From<&ClusterRecord> for v1::ClusterRecord {
             members: record.members.iter().map(v1::Member::from).collect(),
             shard_count: record.shard_count,
             replication_factor: record.replication_factor,
-            auto_shards: record.auto_shards.unwrap_or(0),
+            auto_shards: if record.balances_cores() {
+                SHARDS_BY_CORES
+            } else {
+                record.auto_shards.unwrap_or(0)
+            },
+            founder_cores: record.founder_cores.clone(),
         }
     }
 }
@@ -279,9 +296,7 @@ impl TryFrom<&v1::ClusterRecord> for ClusterRecord {
         if message.shard_count == 0 || message.shard_count > krita_proto::routing::SHARDS_MAX {
             return Err(InvalidRecord("number of shards out of range"));
         }
-        if message.auto_shards > message.shard_count {
-            return Err(InvalidRecord("more shards than slices"));
-        }
+        let auto_shards = decode_auto_shards(message)?;
         let factor = message.replication_factor;
         if factor == 0 || factor as usize > members.len() {
             return Err(InvalidRecord("replication factor out of range"));
@@ -291,9 +306,24 @@ impl TryFrom<&v1::ClusterRecord> for ClusterRecord {
             cluster_id,
             members,
             shard_count: message.shard_count,
-            auto_shards: (message.auto_shards != 0).then_some(message.auto_shards),
+            auto_shards,
+            founder_cores: message.founder_cores.clone(),
             replication_factor: factor,
         })
+    }
+}
+
+fn decode_auto_shards(message: &v1::ClusterRecord) -> Result<Option<u32>, InvalidRecord> {
+    let cores = &message.founder_cores;
+    if cores.is_empty() && message.auto_shards <= message.shard_count {
+        return Ok((message.auto_shards != 0).then_some(message.auto_shards));
+    }
+    let is_valid = message.auto_shards == SHARDS_BY_CORES
+        && cores.len() == message.members.len()
+        && cores.iter().all(|cores| (1..=u32::from(u16::MAX)).contains(cores));
+    match is_valid {
+        true => Ok(Some(shards_for_cores(cores, message.replication_factor))),
+        false => Err(InvalidRecord("initial numbers of shards or cores out of range")),
     }
 }
 

@@ -128,6 +128,7 @@ fn state() -> ClusterState {
         members: (1..=3).map(member).collect(),
         shard_count: 64,
         auto_shards: None,
+        founder_cores: Vec::new(),
         replication_factor: 3,
     };
     ClusterState { record, formed: false }

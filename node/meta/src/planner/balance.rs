@@ -111,7 +111,8 @@ fn partners(table: &mut Table<'_>, of: u32, key: impl Fn(&Table<'_>, u32) -> Opt
     keyed.into_iter().map(|(_, at)| at).collect()
 }
 
-/// Moves one replica from `from` to `to`. Of the replicas that can move, it chooses the one that scores best on `to`.
+/// Moves one replica from `from` to `to`. Of the replicas that can move, it chooses the one that evens out the cores
+/// best, and then the one that scores best on `to`.
 fn move_one(table: &mut Table<'_>, from: u32, to: u32) -> bool {
     let sizes = 1..=size_max(table, from, to);
     match movable(table, (from, to), &sizes, None) {
@@ -168,7 +169,8 @@ fn movable(
             continue;
         }
         candidates += 1;
-        let key = (score(shard.seed, node.seed, node.weight), row);
+        let crowding = table.core_replicas(row, to) - table.core_replicas(row, from);
+        let key = ((crowding, score(shard.seed, node.seed, node.weight)), row);
         if best.is_none_or(|best| key < best) {
             best = Some(key);
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use krita_proto::ring::HashRange;
 
+use crate::grid::Grid;
 use crate::planner::Input;
 use crate::planner::quota::SCALE;
 use crate::planner::statistics::{NO_SKEW, Statistics};
@@ -19,13 +20,15 @@ pub(super) struct Footprint {
     pub(super) load: i64,
 }
 
-/// The footprints of the shards that will own a range.
-pub(super) fn footprints(input: &Input<'_>) -> BTreeMap<ShardNumber, Footprint> {
+/// The footprints of the shards that will own a range. If the shards are aligned to a grid, their sizes ignore their
+/// widths, so that no shift of a boundary moves a replica.
+pub(super) fn footprints(input: &Input<'_>, grid: Option<&Grid>) -> BTreeMap<ShardNumber, Footprint> {
     let ranges = final_ranges(input.state);
     let weights = |(number, range): (&ShardNumber, &HashRange)| {
         let known = input.observed.statistics.get(*number, *range);
-        let skews = known.map_or([NO_SKEW; 2], |known| [known.byte_skew, known.load_skew]);
-        skews.map(|skew| range.width() * u128::from(skew))
+        let [byte_skew, load_skew] = known.map_or([NO_SKEW; 2], |known| [known.byte_skew, known.load_skew]);
+        let width = if grid.is_some() { 1 } else { range.width() };
+        [width * u128::from(byte_skew), range.width() * u128::from(load_skew)]
     };
     let is_weighted = Statistics::are_needed(input.state);
     let weights: Vec<[u128; 2]> =
@@ -40,7 +43,8 @@ pub(super) fn footprints(input: &Input<'_>) -> BTreeMap<ShardNumber, Footprint> 
     ranges.into_iter().zip(weights).map(footprint).collect()
 }
 
-fn final_ranges(state: &MetaState) -> BTreeMap<ShardNumber, HashRange> {
+/// The range that each shard will own once the running transfers have completed.
+pub(super) fn final_ranges(state: &MetaState) -> BTreeMap<ShardNumber, HashRange> {
     let mut ranges: BTreeMap<ShardNumber, HashRange> = state.map().ring().shards().collect();
     for (_, transfer) in state.transfers().filter(|(_, transfer)| transfer.phase == TransferPhase::Copying) {
         let Transfer { source, target, range, .. } = transfer;

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::MemberState;
-use crate::planner::leader_load;
 use crate::planner::quota::{SCALE, divide};
-use crate::planner::table::{Table, band};
+use crate::planner::table::{Node, Table, band};
+use crate::planner::{core_leaders, leader_load};
 
 /// How many pairs of shards are tried to even out the cores of one node.
 const CORE_SWAPS_TRIED_MAX: usize = 4096;
@@ -35,9 +35,20 @@ pub(super) fn move_off_leaving_nodes(table: &mut Table<'_>) {
     }
 }
 
-/// Evens out leaderships over nodes, then over the cores of each node, then by load.
+/// Evens out the numbers of leaderships, and then their load.
 pub(super) fn balance(table: &mut Table<'_>) {
     set_shares(table);
+    match table.balances_cores {
+        true => core_leaders::balance(table),
+        false => balance_nodes(table),
+    }
+    if table.is_weighted && table.has_statistics {
+        leader_load::balance(table);
+    }
+}
+
+/// Evens out leaderships over nodes, and then over the cores of each node.
+fn balance_nodes(table: &mut Table<'_>) {
     let mut is_stuck = vec![false; table.nodes.len()];
     let operations_max = table.operations + OPERATIONS_MAX;
     while let Some((at, is_above)) = most_unbalanced(table, &is_stuck) {
@@ -54,15 +65,13 @@ pub(super) fn balance(table: &mut Table<'_>) {
         }
     }
     balance_cores(table);
-    if table.is_weighted && table.has_statistics {
-        leader_load::balance(table);
-    }
 }
 
-/// Computes each node's share of leaderships by weight, capped at the number of its replicas.
+/// Computes each node's share of leaderships by its weight or its cores, capped at the number of its replicas.
 fn set_shares(table: &mut Table<'_>) {
+    let weight = |node: &Node| if table.balances_cores { node.cores } else { u64::from(node.weight) };
     let weights: Vec<u64> = (0..table.nodes.len() as u32)
-        .map(|at| if can_lead(table, at) { u64::from(table.nodes[at as usize].weight) } else { 0 })
+        .map(|at| if can_lead(table, at) { weight(&table.nodes[at as usize]) } else { 0 })
         .collect();
     let limits: Vec<u64> = table.nodes.iter().map(|node| node.replicas * SCALE).collect();
     let shares = divide(table.owner_count() * SCALE, &weights, &limits);

@@ -20,6 +20,10 @@
 //! ([`quota`]). If shards differ, a replica is weighted by its size ([`statistics`]), and range boundaries shift if
 //! replica moves are too coarse.
 //!
+//! With `balance_cores` and `auto_shard`, the unit of balance is the core. Shards are kept equally wide and count as
+//! equal, each node's replicas are spread over its cores ([`core_replicas`]), and so are the leaderships of the whole
+//! cluster ([`core_leaders`]). Each of these stages keeps what the earlier ones have achieved, so none oscillates.
+//!
 //! A step never leaves a shard with fewer live voters than a majority, and never starts a second change of a shard. The
 //! state machine checks both again when it applies the command, because the plan may be stale by then.
 //!
@@ -27,6 +31,8 @@
 
 pub mod admission;
 mod balance;
+mod core_leaders;
+mod core_replicas;
 pub mod factor;
 mod footprint;
 mod leader_load;
@@ -169,7 +175,7 @@ pub enum Finding {
         /// The number of such nodes.
         nodes: u64,
     },
-    /// A shard should be divided inside a slice, which `client_level_min` does not allow.
+    /// A shard should be divided inside a slice, which neither `balance_cores` nor `client_level_min` allows.
     WaitsForClientLevel {
         /// The shard.
         shard: ShardNumber,
@@ -217,7 +223,10 @@ pub fn plan(input: &Input<'_>) -> Plan {
     let balances = input.state.settings().get(Setting::Balance) == 1 && table.has_statistics;
     if balances && !is_resharding && !table.is_limit_reached() {
         balance::balance(&mut table);
-        shift::shift(&mut table);
+        match table.grid.is_some() {
+            true => core_replicas::spread(&mut table),
+            false => shift::shift(&mut table),
+        }
     }
     if !table.is_limit_reached() {
         leaders::balance(&mut table);

@@ -188,7 +188,8 @@ fn crowded_zone(table: &Table<'_>, row: usize) -> Option<usize> {
 /// Chooses the node for a new replica of the shard, which replaces the one on `leaves` or is an additional one.
 ///
 /// It prefers the best-scoring node that stays within its share, then the best-scoring one that stays within its
-/// bounds, then the one that exceeds them least. Nodes in crowded zones come last.
+/// bounds, then the one that exceeds them least. Nodes in crowded zones come last. If the planner balances cores, an
+/// emptier core takes precedence over the score.
 fn choose(table: &mut Table<'_>, row: usize, leaves: Option<u32>) -> Option<u32> {
     best(table, row, |table, to| table.fits(row, leaves, to)).or_else(|| {
         // No zone has capacity. Two replicas in one zone are better than a missing replica.
@@ -203,7 +204,7 @@ fn choose_outside(table: &mut Table<'_>, row: usize, from: u32) -> Option<u32> {
 
 fn best(table: &mut Table<'_>, row: usize, may: impl Fn(&Table<'_>, u32) -> bool) -> Option<u32> {
     let shard_seed = table.rows[row].seed;
-    let mut best: Option<((u8, i64, u64, u32), u32)> = None;
+    let mut best: Option<((u8, i64, i64, u64), u32)> = None;
     for to in 0..table.nodes.len() as u32 {
         let node = &table.nodes[to as usize];
         let after = node.surplus() + table.rows[row].footprint.size;
@@ -212,7 +213,7 @@ fn best(table: &mut Table<'_>, row: usize, may: impl Fn(&Table<'_>, u32) -> bool
             continue;
         }
         let above = if tier == 2 { after } else { 0 };
-        let key = (tier, above, score(shard_seed, node.seed, node.weight), to);
+        let key = (tier, above, table.core_replicas(row, to), score(shard_seed, node.seed, node.weight));
         // `may` is evaluated last, because it is the most expensive check.
         if best.is_none_or(|(best_key, _)| key < best_key) && may(table, to) {
             best = Some((key, to));

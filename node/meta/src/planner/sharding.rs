@@ -4,7 +4,11 @@
 //! cores. Neighbours merge only if the cluster has more shards than cores and the result stays below a quarter of both
 //! limits. So no merge produces a reason to split, and no split produces halves that qualify for a merge.
 //!
+//! With `balance_cores`, [`alignment`] replaces the rules for the number of shards.
+//!
 //! The load test follows CockroachDB's load-based splitting (`pkg/kv/kvserver/split/finder.go`).
+
+mod alignment;
 
 use std::cmp::Reverse;
 
@@ -12,6 +16,8 @@ use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::SliceNumber;
 
+use self::alignment::Alignment;
+pub(super) use self::alignment::target_grid;
 use crate::planner::statistics::{SAMPLES_MAX, ShardStatistics};
 use crate::planner::table::Table;
 use crate::planner::{Finding, factor};
@@ -32,7 +38,7 @@ const TRANSFERS_MAX: usize = 8;
 /// A shard is not split because of its size if the average shard's hash range is this many times as wide as its own.
 const NARROWEST_DIVISOR: u128 = 16;
 
-/// The most shards that one plan reports as waiting for `client_level_min`.
+/// The most shards that one plan reports as waiting for permission to divide a slice.
 const WAITING_MAX: usize = 16;
 
 /// The minimum number of shards that a cluster should have: one per core. If each node holds only part of the data,
@@ -53,12 +59,17 @@ pub(super) fn split_and_merge(table: &mut Table<'_>) -> bool {
     }
     let (owners, running) = (owners(table), table.state.transfers().count());
     let limit = (table.nodes.len() / NODES_PER_TRANSFER).clamp(TRANSFERS_MIN, TRANSFERS_MAX);
-    let (steps_before, wanted) = (table.steps.len(), shards_wanted(table.state));
+    let (steps_before, grid) = (table.steps.len(), table.grid.clone());
+    let wanted = grid.as_ref().map_or_else(|| shards_wanted(table.state), |grid| grid.cells());
     let mut policy = Policy { count: owners.len(), wanted, slots: limit.saturating_sub(running), table };
     policy.split_large(&owners);
     policy.split_overloaded(&owners);
-    policy.split_widest(&owners);
-    policy.merge_small(&owners);
+    if let Some(grid) = &grid {
+        Alignment::new(policy.table, grid, &owners).plan(&mut policy);
+    } else {
+        policy.split_widest(&owners);
+        policy.merge_small(&owners);
+    }
     policy.table.steps.len() > steps_before || (policy.count < wanted && running > 0)
 }
 
@@ -91,7 +102,7 @@ pub(super) fn portion(figure: u64, part: HashRange, range: HashRange) -> u64 {
     (u128::from(figure) * part.width() / range.width()) as u64
 }
 
-/// Reports that a shard could be divided if `client_level_min` were 2.
+/// Reports that a shard could be divided if a boundary were allowed inside a slice.
 pub(super) fn report_waiting(table: &mut Table<'_>, row: usize) {
     let finding = Finding::WaitsForClientLevel { shard: table.shard_number(row) };
     let waiting = table.findings.iter().filter_map(Finding::waiting_shard);
@@ -102,7 +113,7 @@ pub(super) fn report_waiting(table: &mut Table<'_>, row: usize) {
 
 struct Policy<'t, 'a> {
     table: &'t mut Table<'a>,
-    /// The number of shards after the running and the planned transfers. `wanted` is the result of [`shards_wanted`].
+    /// The number of shards after the running and the planned transfers. `wanted` is the number that it should be.
     count: usize,
     wanted: usize,
     /// How many more transfers may start.

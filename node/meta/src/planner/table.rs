@@ -2,13 +2,15 @@
 //! and how full each node will be.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use krita_raft::ReplicaId;
 
+use crate::grid::Grid;
 use crate::planner::footprint::{Footprint, footprints};
 use crate::planner::quota::{Holder, SCALE, shares, zone_replicas_max};
 use crate::planner::statistics::{ShardStatistics, Statistics};
-use crate::planner::{Finding, Input, NodeView, Step, changes_running, factor, score};
+use crate::planner::{Finding, Input, NodeView, Step, changes_running, factor, score, sharding};
 use crate::{
     Enters, JobKind, META_SHARD, MemberState, MetaState, NodeNumber, Reason, Role, Setting, Shard,
     ShardNumber, StartChange, StartTransfer, TransferCause, TransferPlan, TransferReason, node_of,
@@ -43,6 +45,8 @@ pub(super) struct Node {
     stored: i64,
     /// The number of the node's replicas. Like `leaders`, this counts only shards that will own a range.
     pub(super) replicas: u64,
+    /// The same for each core. Empty unless the planner balances cores.
+    pub(super) core_replicas: Vec<i64>,
     /// Its share of leaderships, times SCALE.
     pub(super) leader_share: i64,
     pub(super) leaders: u64,
@@ -114,6 +118,10 @@ pub(super) struct Table<'a> {
     zone_nodes: Vec<u64>,
     /// True if balancing weighs shards by their statistics, and false if all shards count as equal.
     pub(super) is_weighted: bool,
+    /// True if `balance_cores` and `auto_shard` are on.
+    pub(super) balances_cores: bool,
+    /// The grid to which the shards are aligned, if any. There is none unless `balances_cores`.
+    pub(super) grid: Option<Rc<Grid>>,
     /// True unless the plan needs statistics and some measurable shard has none.
     pub(super) has_statistics: bool,
     /// True if some shard that owns a range lacks a replica, or has one on a node that is down or leaving.
@@ -149,6 +157,8 @@ impl<'a> Table<'a> {
         }
         let moves_max = settings.get(Setting::MovesMax) as usize;
         let steps_left = input.steps_max.saturating_sub(steps_before);
+        let balances_cores =
+            settings.get(Setting::BalanceCores) == 1 && settings.get(Setting::AutoShard) == 1;
         let mut table = Self {
             input,
             state,
@@ -159,6 +169,8 @@ impl<'a> Table<'a> {
             floor: factor::is_floating(settings).then_some(floor),
             zone_nodes,
             is_weighted: Statistics::are_needed(state),
+            balances_cores,
+            grid: balances_cores.then(|| sharding::target_grid(input)).flatten().map(Rc::new),
             has_statistics: true,
             has_pending_repairs: false,
             transfer_bytes: state.transfers().filter_map(|(job, _)| Some(state.job(job)?.total)).sum(),
@@ -171,6 +183,7 @@ impl<'a> Table<'a> {
             moves_per_node_max: settings.get(Setting::MovesPerNodeMax),
         };
         table.add_shard_rows();
+        table.count_core_replicas();
         table.set_shares();
         table.check_shards();
         table
@@ -179,7 +192,7 @@ impl<'a> Table<'a> {
     fn add_shard_rows(&mut self) {
         let position: BTreeMap<NodeNumber, u32> =
             (0..).zip(&self.nodes).map(|(at, node)| (node.number, at)).collect();
-        let footprints = footprints(self.input);
+        let footprints = footprints(self.input, self.grid.as_deref());
         for (number, shard) in self.state.map().shards().skip(1) {
             let footprint = footprints.get(&number).copied().unwrap_or_default();
             let count = u64::from(footprint.range.is_some());
@@ -228,6 +241,19 @@ impl<'a> Table<'a> {
                 is_busy,
                 has_quorum,
             });
+        }
+    }
+
+    fn count_core_replicas(&mut self) {
+        if !self.balances_cores {
+            return;
+        }
+        for at in 0..self.nodes.len() {
+            let mut counts = vec![0; self.nodes[at].cores.max(1) as usize];
+            for row in self.held[at].iter().map(|row| *row as usize) {
+                counts[self.assigned_core(row, at as u32)] += self.rows[row].count() as i64;
+            }
+            self.nodes[at].core_replicas = counts;
         }
     }
 
@@ -289,6 +315,12 @@ impl<'a> Table<'a> {
         self.nodes[at as usize].moves >= self.moves_per_node_max
     }
 
+    /// Whether the limits of the plan and of a node allow this many more moves to or from that node.
+    pub(super) fn has_room_for_moves(&self, at: u32, moves: usize) -> bool {
+        self.steps_left.min(self.changes_left) >= moves
+            && self.nodes[at as usize].moves + moves as u64 <= self.moves_per_node_max
+    }
+
     /// Whether the plan has reached its limit of steps or of leader changes.
     pub(super) fn is_leader_limit_reached(&self) -> bool {
         self.leader_steps_left == 0 || self.steps_left == 0
@@ -314,7 +346,37 @@ impl<'a> Table<'a> {
 
     /// The core that runs a shard's replica on a node, if that is known.
     pub(super) fn core_of(&self, row: usize, at: u32) -> Option<u16> {
+        match self.balances_cores {
+            true => u16::try_from(self.assigned_core(row, at)).ok(),
+            false => self.reported_core(row, at),
+        }
+    }
+
+    /// The core that runs or would run a shard's replica on a node. If the node has not reported it, this is the core
+    /// that follows from the shard's number. It is always below the node's core count.
+    pub(super) fn assigned_core(&self, row: usize, at: u32) -> usize {
+        let core = self.reported_core(row, at).map_or(u64::from(self.shard_number(row).0 - 1), u64::from);
+        (core % self.nodes[at as usize].cores.max(1)) as usize
+    }
+
+    fn reported_core(&self, row: usize, at: u32) -> Option<u16> {
         (self.input.core_of?)(self.shard_number(row), self.nodes[at as usize].number)
+    }
+
+    /// The number of replicas on a shard's core of a node; 0 unless the planner balances cores.
+    pub(super) fn core_replicas(&self, row: usize, at: u32) -> i64 {
+        if self.balances_cores {
+            self.nodes[at as usize].core_replicas[self.assigned_core(row, at)]
+        } else {
+            0
+        }
+    }
+
+    fn add_core_replicas(&mut self, row: usize, at: u32, change: i64) {
+        if self.balances_cores {
+            let core = self.assigned_core(row, at);
+            self.nodes[at as usize].core_replicas[core] += change;
+        }
     }
 
     /// Whether a shard's replicas, leadership or range may move for a reason other than repair.
@@ -324,8 +386,13 @@ impl<'a> Table<'a> {
     }
 
     /// How far a node's data may be from its share. If shards count as equal, the tolerance is at least one replica.
+    /// On a grid it is less than one replica, because all cores must be able to hold equally many.
     pub(super) fn data_band(&self, share: i64) -> i64 {
-        if self.is_weighted { share / 20 } else { band(share) }
+        match (self.grid.is_some(), self.is_weighted) {
+            (true, _) => (share / 20).min(SCALE as i64 - 1),
+            (false, true) => share / 20,
+            (false, false) => band(share),
+        }
     }
 
     /// How many of a shard's replicas are on nodes where they may stay.
@@ -386,11 +453,13 @@ impl<'a> Table<'a> {
         if let Some(at) = leaves {
             self.nodes[at as usize].replicas -= count;
             self.nodes[at as usize].stored -= size;
+            self.add_core_replicas(row, at, -(count as i64));
             self.rows[row].holders.retain(|holder| *holder != at);
         }
         if let Some(at) = enters {
             self.nodes[at as usize].replicas += count;
             self.nodes[at as usize].stored += size;
+            self.add_core_replicas(row, at, count as i64);
             self.rows[row].holders.push(at);
         }
         let leader = self.rows[row].leader;
@@ -525,6 +594,7 @@ fn nodes(input: &Input<'_>) -> Vec<Node> {
             share: 0,
             stored: 0,
             replicas: 0,
+            core_replicas: Vec::new(),
             leader_share: 0,
             leaders: 0,
             moves: 0,

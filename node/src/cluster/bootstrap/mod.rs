@@ -34,7 +34,7 @@ use crate::cluster::links::NodeLinks;
 use crate::cluster::promise::Promises;
 use crate::context::{Handles, ReplicaSet};
 use crate::peers::Peers;
-use crate::storage::ownership;
+use crate::storage::ownership::{self, FoundingShards};
 
 mod commands;
 mod forming;
@@ -177,6 +177,7 @@ impl<R: Runtime> Bootstrap<R> {
             initial_peers: peers,
             shard_count: config.shards.unwrap_or(SLICES_DEFAULT),
             auto_shard_cores: NonZeroU32::new(self.mesh.cores().into()).filter(|_| shards_automatically),
+            balances_cores: config.feature_version_max >= Feature::CoreBalance.version(),
             replication_factor: config.replication_factor,
         };
         if stored.is_none() {
@@ -292,8 +293,11 @@ impl<R: Runtime> Bootstrap<R> {
         let has_replica: Vec<bool> =
             (1..=last_shard).map(|shard| noted.held(ShardNumber(shard)).is_some()).collect();
         let cores = self.mesh.cores();
-        let ownership =
-            ownership::prepare(&self.runtime, config, record.founding_shards(), &has_replica, cores).await?;
+        let first_shards = match record.balances_cores() {
+            true => FoundingShards::InDefaultLogs(record.founding_shards()),
+            false => FoundingShards::Spread(record.founding_shards()),
+        };
+        let ownership = ownership::prepare(&self.runtime, config, first_shards, &has_replica, cores).await?;
         let shard_logs: Vec<Option<u16>> =
             std::iter::once(Some(META_LOG)).chain(ownership.shard_logs).collect();
         let log_of = |shard: ShardNumber| shard_logs.get(shard.0 as usize).copied().flatten();

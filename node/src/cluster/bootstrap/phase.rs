@@ -88,6 +88,7 @@ impl Phase {
                 record: Some((&joined.record).into()),
                 formed: true,
                 auto_shard_cores: 0,
+                balances_cores: false,
             }),
         }
     }
@@ -108,6 +109,7 @@ mod tests {
             initial_peers: Vec::new(),
             shard_count: 8,
             auto_shard_cores: None,
+            balances_cores: false,
             replication_factor: 3,
         };
         let identity = Identity { node_id: "n4".to_owned(), node_uuid: uuid(4) };

@@ -55,7 +55,11 @@ fn transfer_text(state: &MetaState, start: &StartTransfer) -> String {
         state.map().ring().shard_count(),
         shards_wanted(state)
     );
+    let balances_cores = state.settings().get(Setting::BalanceCores) == 1;
     let why = match cause {
+        TransferCause::Cores | TransferCause::Idle | TransferCause::Balance if balances_cores => {
+            format!("the {} shards do not divide evenly among the cores", state.map().ring().shard_count())
+        }
         TransferCause::Operator => "an operator requested it".to_owned(),
         TransferCause::Size => above(Setting::ShardBytesMax),
         TransferCause::Load => above(Setting::ShardLoadMax),

@@ -224,7 +224,7 @@ fn finding_text(finding: &Finding) -> String {
             format!("{nodes} nodes are unbalanced, and no single move would improve that")
         }
         Finding::WaitsForClientLevel { shard } => {
-            format!("a split of shard {shard} waits for client_level_min to be set to 2")
+            format!("a split of shard {shard} waits for the setting balance_cores")
         }
         Finding::NoSpaceForTransfer { shard } => {
             format!("a split or merge of shard {shard} waits for disk space")

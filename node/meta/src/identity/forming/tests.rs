@@ -15,6 +15,7 @@ fn options(node: usize, nodes: usize) -> FormingOptions {
         initial_peers: (0..nodes).rev().map(address).collect(),
         shard_count: 64,
         auto_shard_cores: None,
+        balances_cores: false,
         replication_factor: 3,
     }
 }
@@ -323,6 +324,7 @@ fn proposer_of_a_partly_formed_cluster_rejects_a_new_shard_count() {
         members: (0..3).map(member).collect(),
         shard_count: 6,
         auto_shards: None,
+        founder_cores: Vec::new(),
         replication_factor: 3,
     };
     let start = |node, formed| {
@@ -470,4 +472,34 @@ fn auto_sharded_cluster_starts_with_one_shard_per_core_up_to_the_slice_count() {
 fn automatic_sharding_requires_all_founders_to_offer_it() {
     assert_eq!(auto_shards_with([0, 2, 2]), None);
     assert_eq!(auto_shards_with([2, 2, 0]), None);
+}
+
+#[test]
+fn cluster_balances_its_cores_only_if_all_founders_support_that() {
+    let form = |supports: [bool; 3]| {
+        let mut world = World::new(3);
+        for (at, balances_cores) in supports.into_iter().enumerate() {
+            let auto_shard_cores = NonZeroU32::new(47 + at as u32);
+            let options = FormingOptions { auto_shard_cores, balances_cores, ..options(at, 3) };
+            world.nodes[at].process =
+                Some(Forming::new(options, identity(at, 0), None).expect("valid options"));
+        }
+        world.settle();
+        assert!(world.all_formed());
+        (world.finals[0].auto_shards, world.finals[0].founder_cores.clone())
+    };
+    assert_eq!(form([true; 3]), (Some(144), vec![47, 48, 49]));
+    assert_eq!(form([false, true, true]), (Some(64), Vec::new()));
+    assert_eq!(form([true, true, false]), (Some(64), Vec::new()));
+}
+
+#[test]
+fn record_with_cores_is_validated_and_cannot_be_misread_by_earlier_releases() {
+    let record = crate::testing::record_with_cores(&[1, 1, 1], 3);
+    let message = v1::ClusterRecord::from(&record);
+    assert_eq!(ClusterRecord::try_from(&message), Ok(record));
+    assert!(message.auto_shards > message.shard_count, "earlier releases reject this");
+    for founder_cores in [vec![], vec![1, 1], vec![1, 0, 1], vec![1, 1 << 16, 1]] {
+        assert!(ClusterRecord::try_from(&v1::ClusterRecord { founder_cores, ..message.clone() }).is_err());
+    }
 }

@@ -1,5 +1,7 @@
 //! Automatic splits, merges and shifts, and the balance of unequal shards.
 
+mod cores;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use krita_proto::ring::HashRange;
@@ -35,6 +37,8 @@ struct Model {
     /// The causes of the transfers since the last `settle` began.
     causes: Vec<TransferCause>,
     findings: Vec<Finding>,
+    /// The most operations that a plan has taken.
+    operations_max: u64,
 }
 
 impl Model {
@@ -47,8 +51,17 @@ impl Model {
         raise_feature(&mut cluster.state);
         cluster.set(Setting::AutoShard, 1);
         let (keys, causes, findings) = Default::default();
-        let mut model =
-            Self { cluster, cores, dice: Dice::new(1), bytes: 0, load: 0, keys, causes, findings };
+        let mut model = Self {
+            cluster,
+            cores,
+            dice: Dice::new(1),
+            bytes: 0,
+            load: 0,
+            keys,
+            causes,
+            findings,
+            operations_max: 0,
+        };
         (1..=nodes).for_each(|node| model.describe(node));
         model.settle();
         model
@@ -83,7 +96,7 @@ impl Model {
         while quiet < QUIET_TICKS {
             let is_quiet = self.tick().is_empty() && self.cluster.state.transfers().count() == 0;
             (quiet, ticks) = (if is_quiet { quiet + 1 } else { 0 }, ticks + 1);
-            assert!(ticks < 1_000, "it does not settle: {:?}", self.causes);
+            assert!(ticks < 3_000, "it does not settle: {:?}", self.causes);
         }
         assert_eq!(self.cluster.state.fault(), None);
     }
@@ -101,6 +114,7 @@ impl Model {
         assert!(self.cluster.state.transfers().count() <= 8);
         self.cluster.complete(&mut Settled::default());
         self.findings = plan.findings;
+        self.operations_max = self.operations_max.max(plan.operations);
         plan.steps
     }
 
