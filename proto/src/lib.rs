@@ -5,7 +5,7 @@
 //! three. `cargo xtask proto` regenerates `generated/`.
 //!
 //! Logic that both clients and nodes need is also defined here: [`batch`], [`keys`], [`merge`], [`paths`],
-//! [`settings`], [`text`] and [`yaml`].
+//! [`pinning`], [`settings`], [`text`] and [`yaml`].
 
 pub mod admin;
 pub mod batch;
@@ -18,6 +18,7 @@ pub mod frame;
 pub mod keys;
 pub mod merge;
 pub mod paths;
+pub mod pinning;
 pub mod placement;
 pub mod ring;
 pub mod routing;

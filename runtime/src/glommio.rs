@@ -40,6 +40,7 @@ use ::glommio::{Latency, Shares, TaskQueueHandle};
 use crate::{CoreId, CoreStatistics, Instant, Rng, Runtime, Spawn, TaskClass, WallTime};
 
 pub use disk::{GlommioBuffer, GlommioFile};
+pub use helper::unpin_thread;
 pub use mesh::GlommioMesh;
 pub use network::{GlommioHandoff, GlommioListener, GlommioStream};
 pub use preflight::{Preflight, PreflightError, preflight};

@@ -122,8 +122,9 @@ impl Cluster {
     /// If it does not become healthy in time.
     pub fn start_on(network: &Network, nodes: u16, shards: u32) -> Self {
         let shards = shards.to_string();
-        let mut cluster =
-            Self::set_up(TestDirectory::new("network"), nodes, nodes, &[("KRITA_SHARDS", &shards)], &[]);
+        // The nodes cannot tell from their addresses that they share a machine.
+        let settings = [("KRITA_SHARDS", &*shards), ("KRITA_PIN_CPUS", "off")];
+        let mut cluster = Self::set_up(TestDirectory::new("network"), nodes, nodes, &settings, &[]);
         cluster.hosts = (1..=nodes).map(|node| (network.address(node), network.namespace(node))).collect();
         let hosts: Vec<String> = cluster.hosts.iter().map(|(address, _)| address.clone()).collect();
         let set = certificates::generate(&hosts).expect("certificates can be made");

@@ -6,6 +6,7 @@
 //! - [`output`] prints text, tables, JSON, YAML and raw bytes. [`print`] and [`health`] format specific results.
 //! - [`note`] writes messages to stderr. [`progress`] and [`confirm`] interact with a terminal.
 //! - `certificates` parses certificates, and `save` writes them and their keys. `kritad init` uses both.
+//! - `pinning` decides on which CPUs the cores of a node run, for `kritad` and `kritactl doctor`.
 //! - [`paths`] rejects URLs in path arguments, and `suggestions` corrects the tips for an unknown command.
 //! - [`documents`] generates completions and man pages. [`parsers`] exposes the file parsers for fuzzing.
 //!
@@ -30,6 +31,8 @@ pub mod note;
 pub mod output;
 pub mod parsers;
 pub mod paths;
+#[cfg(feature = "control")]
+pub mod pinning;
 pub mod print;
 pub mod profile;
 pub mod progress;

@@ -108,6 +108,9 @@ pub struct NodeArguments {
     /// Disable TLS, and require no token unless one is configured or admin.token exists. Only for tests on one machine.
     #[arg(long)]
     pub insecure: bool,
+    /// Pin each core's thread to a CPU: auto, on, off, or a list of CPUs such as 2-7,10.
+    #[arg(long, value_name = "CPUS")]
+    pub pin_cpus: Option<String>,
     /// Override any setting of krita.yaml. Can be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub set: Vec<String>,
@@ -184,6 +187,7 @@ impl NodeArguments {
             ("port", &port),
             ("tls_cert_path", &self.tls_cert_path),
             ("token", &self.token),
+            ("pin_cpus", &self.pin_cpus),
         ];
         let given = named.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value.clone()?)));
         let mut keys: Vec<(String, String)> = given.collect();

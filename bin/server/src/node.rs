@@ -3,18 +3,18 @@
 use std::fs::{self, OpenOptions};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc;
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
+use krita_cli::pinning::{Machine, NodeSettings};
 use krita_node::config::Config;
 use krita_node::{
     Addresses, Build, CoreMessage, NodeInput, Reload, StopSignal, claim_directory, run_core, run_first_core,
 };
 use krita_runtime::glommio::{
     GlommioHandoff, GlommioMesh, GlommioRuntime, NodeOptions, Preflight, Signal, Signals, preflight, signals,
-    start,
+    start, unpin_thread,
 };
 use krita_runtime::{CoreId, Disk, Runtime, Spawn, TaskClass};
 use kritaclient::Profile;
@@ -48,9 +48,19 @@ pub fn run(arguments: &NodeArguments, build: Build) -> Result<(), Failure> {
         tracing::warn!("{warning}");
     }
     verified.iter().for_each(VerifiedSet::log_defects);
-    let options = NodeOptions { cores: cores(&config), ..NodeOptions::default() };
+    let pinning = Machine::detect()
+        .decide(NodeSettings {
+            pinning: &config.pin_cpus,
+            cores: cores(&config).into(),
+            address: &config.advertised_address,
+            members: &[&config.peers[..], &config.join[..]].concat(),
+        })
+        .map_err(Failure::new)?;
+    let options =
+        NodeOptions { cores: cores(&config), cpus: pinning.cpus().to_vec(), ..NodeOptions::default() };
     let machine = preflight(&options).map_err(|error| Failure::new(error.to_string()))?;
     announce(build, &config, &options, &machine);
+    tracing::info!("{pinning}");
     let random = || {
         getrandom::u64().map_err(|error| {
             Failure::new(format!("cannot get random numbers from the operating system: {error}"))
@@ -104,9 +114,10 @@ pub(crate) fn cores(config: &Config) -> u16 {
     config.cores.unwrap_or_else(available_cores)
 }
 
-/// The cores that this process may run on.
+/// The cores that this process may run on. The first result is kept, because a pinned thread would see only one.
 pub(crate) fn available_cores() -> u16 {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    static CORES: OnceLock<usize> = OnceLock::new();
+    let cores = *CORES.get_or_init(|| std::thread::available_parallelism().map_or(1, usize::from));
     u16::try_from(cores).unwrap_or(u16::MAX).min(1024)
 }
 
@@ -202,6 +213,7 @@ async fn handle_signals(signals: Signals, trigger: ReloadTrigger, stop: StopSign
 fn begin_stop(stop: &StopSignal) {
     stop.stop();
     let watch = || {
+        unpin_thread();
         // The sender stays alive and never sends, so the receive can only time out.
         let (_sender, receiver) = mpsc::channel::<()>();
         let _timed_out = receiver.recv_timeout(STOP_TIMEOUT);

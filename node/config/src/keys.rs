@@ -7,6 +7,7 @@ use krita_node_base::auth::TokenDigest;
 use krita_node_meta::identity::MEMBERS_MAX;
 use krita_node_meta::{FEATURE_MAX, FEATURE_MIN};
 use krita_proto::paths::check_local;
+use krita_proto::pinning::Pinning;
 use krita_proto::routing::{NAME_BYTES_MAX, TIMEOUT_MS_MAX};
 use krita_proto::settings::parse_bytes;
 
@@ -51,6 +52,8 @@ pub enum Kind {
     Addresses,
     /// A list of web origins.
     Origins,
+    /// `auto`, `on`, `off`, or a list of CPUs.
+    Pinning,
     /// `true` or `false`.
     Boolean,
     /// A whole number.
@@ -105,7 +108,7 @@ const fn integer(min: u64, max: u64, unit: &'static str) -> Kind {
 
 /// Every key, in the order of the documentation.
 #[rustfmt::skip]
-pub const KEYS: [Key; 46] = [
+pub const KEYS: [Key; 47] = [
     key("cluster_name", Kind::Name, None,
         "Name of the cluster. Nodes and clients that use a different name are rejected."),
     key("node_id", Kind::Name, None,
@@ -148,9 +151,12 @@ pub const KEYS: [Key; 46] = [
         "Origins of the web pages that may call the REST API (CORS), such as https://shop.example or \
          capacitor://localhost. Empty: none. In a variable or flag, separate the origins with commas."),
     key("cores", Kind::IntegerOrAuto { min: 1, max: 1024, unit: "cores" }, Some("auto"),
-        "Number of CPU cores to use. auto: all cores available to the process."),
+        "Number of CPU cores to use. auto: all cores available to the process, or as many as pin_cpus lists."),
+    key("pin_cpus", Kind::Pinning, Some("auto"),
+        "Pin each core's thread to one CPU. auto: only if the node seems to have its CPUs to itself. on: always, on \
+         CPUs that the node chooses. A list names the CPU of each core."),
     key("shards", Kind::IntegerOrAuto { min: 1, max: 4096, unit: "shards" }, Some("auto"),
-        "Number of shards in a new cluster. auto: one per core of the cluster, at most 64, which then split and merge \
+        "Number of shards in a new cluster. auto: one per core of the cluster, which then split and merge \
          automatically. It must be the same on all initial peers, and has no effect after the cluster is formed."),
     key("replication_factor", integer(1, 7, "replicas"), Some("3"),
         "Number of replicas per shard in a new cluster, at most one per node. It must be the same on every node. \
@@ -253,6 +259,7 @@ impl Key {
             Kind::IpOrAuto => "auto, or an IP address".to_owned(),
             Kind::Addresses => format!("list of at most {MEMBERS_MAX} host:port addresses"),
             Kind::Origins => format!("list of at most {ORIGINS_MAX} origins"),
+            Kind::Pinning => Pinning::FORM.to_owned(),
             Kind::Boolean => "true or false".to_owned(),
             Kind::Integer { min, max, unit } => format!("{min} to {max} ({unit})"),
             Kind::IntegerOrAuto { min, max, unit } => format!("auto, or {min} to {max} ({unit})"),
@@ -279,6 +286,7 @@ impl Key {
             | Kind::Digest
             | Kind::AddressOrAuto
             | Kind::IpOrAuto
+            | Kind::Pinning
             | Kind::Boolean
             | Kind::Integer { .. }
             | Kind::IntegerOrAuto { .. } => self.form(),
@@ -321,6 +329,7 @@ impl Key {
                 }
                 list.len() <= ORIGINS_MAX
             }
+            Kind::Pinning => Pinning::parse(text).is_some(),
             Kind::Boolean => matches!(text, "true" | "false"),
             Kind::Integer { min, max, .. } => within(text.parse().ok(), min, max),
             Kind::IntegerOrAuto { min, max, .. } => text == "auto" || within(text.parse().ok(), min, max),

@@ -21,6 +21,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use krita_proto::pinning::Pinning;
 use krita_proto::settings::parse_bytes;
 
 pub use document::text_of;
@@ -74,6 +75,8 @@ pub struct Config {
     pub cors_origins: Vec<String>,
     /// The number of cores to use; `None` = all that are available.
     pub cores: Option<u16>,
+    /// Whether the cores are pinned to CPUs. If it lists CPUs, `cores` is their number.
+    pub pin_cpus: Pinning,
     /// The number of data shards of a new cluster; `None` = the cluster shards automatically.
     pub shards: Option<u32>,
     /// The replication factor of a new cluster.
@@ -297,8 +300,18 @@ impl Values<'_> {
         }
     }
 
+    fn pinning(&self) -> Pinning {
+        Pinning::parse(self.text("pin_cpus")).expect("the table has checked it")
+    }
+
+    /// The number of cores, if `cores` gives it or `pin_cpus` lists their CPUs.
+    fn configured_cores(&self) -> Option<u16> {
+        let given = self.optional("cores").map(|cores| cores.parse().expect("the table has checked it"));
+        given.or_else(|| u16::try_from(self.pinning().listed()?).ok())
+    }
+
     fn reserve(&self, segment_bytes: u64) -> u64 {
-        let cores = self.optional("cores").map_or(u64::from(self.cores), |_| self.number("cores"));
+        let cores = u64::from(self.configured_cores().unwrap_or(self.cores));
         let given = self.optional("disk_reserve_bytes").map(|_| self.bytes("disk_reserve_bytes"));
         given.unwrap_or_else(|| krita_engine::reserve_bytes_for(cores, segment_bytes))
     }
@@ -328,6 +341,7 @@ fn assemble(values: &Values<'_>, errors: &mut Errors<'_>, warnings: &mut Vec<Str
     let (bind_address, bind_address_ipv6) = bind(values, &advertised_address, port);
     let insecure = values.boolean("insecure");
     check_election(values, errors);
+    check_pinning(values, errors);
     let token_digest = token(values, insecure, errors);
     let segment_bytes = values.bytes("segment_bytes");
     if !segment_bytes.is_multiple_of(1024 * 1024) {
@@ -355,7 +369,8 @@ fn assemble(values: &Values<'_>, errors: &mut Errors<'_>, warnings: &mut Vec<Str
         tls_cert_path: (!insecure).then(|| values.path("tls_cert_path")),
         token_digest,
         insecure,
-        cores: values.optional("cores").map(|cores| cores.parse().expect("the table has checked it")),
+        cores: values.configured_cores(),
+        pin_cpus: values.pinning(),
         shards: values.optional("shards").map(|_| values.number_u32("shards")),
         replication_factor: values.number_u32("replication_factor"),
         election_timeout: values.milliseconds("election_timeout_ms"),
@@ -518,6 +533,17 @@ fn bind(values: &Values<'_>, advertised_address: &str, port: u16) -> (SocketAddr
             let every = |host: IpAddr| SocketAddr::new(host, port);
             (every(Ipv4Addr::UNSPECIFIED.into()), Some(every(Ipv6Addr::UNSPECIFIED.into())))
         }
+    }
+}
+
+fn check_pinning(values: &Values<'_>, errors: &mut Errors<'_>) {
+    if let Some((listed, cores)) = values.pinning().listed().zip(values.configured_cores())
+        && listed != usize::from(cores)
+    {
+        let text = format!(
+            "pin_cpus lists {listed} CPUs, but cores is {cores}: list one for each core, or set cores to auto"
+        );
+        errors.report(&["pin_cpus", "cores"], text);
     }
 }
 

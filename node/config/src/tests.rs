@@ -341,6 +341,18 @@ fn budgets_default_to_shares_of_the_machine_memory() {
 }
 
 #[test]
+fn list_of_cpus_determines_the_number_of_cores() {
+    let pinning = |lines: &str| {
+        let config = accepted(lines);
+        (config.pin_cpus, config.cores)
+    };
+    assert_eq!([pinning(""), pinning("pin_cpus: off")], [(Pinning::Auto, None), (Pinning::Off, None)]);
+    assert_eq!(pinning("pin_cpus: 4-5,1"), (Pinning::Cpus(vec![4, 5, 1]), Some(3)));
+    refused("pin_cpus: 4-5\ncores: 3", &["pin_cpus lists 2 CPUs, but cores is 3"]);
+    refused("pin_cpus: 1,1", &["pin_cpus", "distinct CPU numbers"]);
+}
+
+#[test]
 fn default_disk_reserve_has_one_segment_per_core() {
     let reserve = |lines: &str| accepted(lines).disk_reserve_bytes >> 20;
     assert_eq!((reserve(""), reserve("cores: 2"), reserve("segment_bytes: 128MiB")), (512, 256, 1024));

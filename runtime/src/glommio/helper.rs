@@ -81,8 +81,9 @@ pub(crate) fn record_affinity() {
     });
 }
 
-/// Restores the process's CPU affinity. A thread spawned by a pinned executor would otherwise compete for its CPU.
-pub(crate) fn unpin_thread() {
+/// Gives the calling thread the process's CPU affinity. Every thread that a core starts must call this, or it would
+/// compete for the CPU of that core.
+pub fn unpin_thread() {
     if let Some(set) = PROCESSORS.get() {
         // SAFETY: the kernel reads the set within its size. It rejects an empty or outdated set, and the thread's
         // affinity is then unchanged.
@@ -92,9 +93,16 @@ pub(crate) fn unpin_thread() {
     }
 }
 
-/// The CPUs that this process may use, by number.
-pub(crate) fn processors() -> Vec<usize> {
-    let Some(set) = PROCESSORS.get() else { return Vec::new() };
-    // SAFETY: `CPU_ISSET` reads the bit of a processor below the size of the set.
-    (0..libc::CPU_SETSIZE as usize).filter(|processor| unsafe { libc::CPU_ISSET(*processor, set) }).collect()
+/// Restricts the calling thread to one CPU.
+pub(crate) fn pin_thread(cpu: usize) -> io::Result<()> {
+    if cpu >= 8 * size_of::<libc::cpu_set_t>() {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+    // SAFETY: all zeroes is a valid `cpu_set_t`, the CPU's bit is within it, and the kernel reads it within its size.
+    let result = unsafe {
+        let mut set: libc::cpu_set_t = std::mem::zeroed();
+        libc::CPU_SET(cpu, &mut set);
+        libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &set)
+    };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

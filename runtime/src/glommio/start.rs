@@ -23,17 +23,15 @@ use crate::CoreId;
 pub struct NodeOptions {
     /// The number of executors to start, each on its own thread; at least 1.
     pub cores: u16,
-    /// Pin core N to the Nth CPU that the process may use. Use this only on a dedicated machine: if other processes are
-    /// busy, a pinned executor waits for its CPU even while another CPU is free.
-    pub pin: bool,
+    /// Core n is pinned to the CPU at index n, if there is one. Use this only on a dedicated machine: if other
+    /// processes are busy, a pinned executor waits for its CPU even while another CPU is free.
+    pub cpus: Vec<usize>,
     /// Entries in each core's submission rings. With 1,000 connections, 1,024 entries were 1.5 times as fast as 128.
     pub ring_depth: u32,
     /// Bytes of registered I/O memory per core. Once it is used up, direct I/O uses ordinary memory.
     pub io_memory: usize,
     /// The capacity of a core's mesh queue, in messages.
     pub mesh_queue_length: usize,
-    /// How long an idle core spins before it parks; zero saves power. This applies only if cores are pinned.
-    pub spin_before_park: Duration,
     /// I/O is polled after this long even if the run queue is never empty. Values below one millisecond count as one
     /// millisecond, since the executor would make no progress with them on some machines.
     pub preempt_after: Duration,
@@ -45,11 +43,10 @@ impl Default for NodeOptions {
     fn default() -> Self {
         Self {
             cores: 1,
-            pin: false,
+            cpus: Vec::new(),
             ring_depth: 1024,
             io_memory: 64 << 10,
             mesh_queue_length: 4096,
-            spin_before_park: Duration::ZERO,
             preempt_after: Duration::from_millis(10),
             thread_name: "krita".into(),
         }
@@ -123,7 +120,6 @@ where
     let node = new_node(options.cores);
     let first = |source| StartError { core: CoreId(0), source };
     watchdog::start(&node.beats).map_err(first)?;
-    let processors = if options.pin { helper::processors() } else { Vec::new() };
     let (starts_sender, starts) = flume::unbounded();
     let (ends_sender, ends) = flume::unbounded();
     let mut threads = Vec::new();
@@ -131,12 +127,10 @@ where
     for (core, mesh) in (0..options.cores).map(CoreId).zip(meshes) {
         let (main, core_node) = (main.clone(), Arc::clone(&node));
         let (starts, ends) = (starts_sender.clone(), ends_sender.clone());
-        let placement = placement_of(core, &processors);
         let core_options = options.clone();
         let name = format!("{}-{}", options.thread_name, core.0);
         let thread = thread::Builder::new().name(name).spawn(move || {
-            let end =
-                run_core(core, &core_options, placement, &core_node, &starts, |runtime| main(runtime, mesh));
+            let end = run_core(core, &core_options, &core_node, &starts, |runtime| main(runtime, mesh));
             core_node.beats[usize::from(core.0)].end();
             // The node handle may have been dropped.
             let _ = ends.send((core, end));
@@ -165,24 +159,15 @@ fn abandon(node: &NodeState, core: CoreId, source: io::Error) -> StartError {
     StartError { core, source }
 }
 
-fn placement_of(core: CoreId, processors: &[usize]) -> Placement {
-    if processors.is_empty() {
-        Placement::Unbound
-    } else {
-        Placement::Fixed(processors[usize::from(core.0) % processors.len()])
-    }
-}
-
 /// Runs one core on its thread, from beginning to end.
 fn run_core<Fut: Future<Output = ()> + 'static>(
     core: CoreId,
     options: &NodeOptions,
-    placement: Placement,
     node: &Arc<NodeState>,
     starts: &flume::Sender<Result<(), (CoreId, io::Error)>>,
     main: impl FnOnce(GlommioRuntime) -> Fut,
 ) -> End {
-    let (executor, alarm) = match new_executor(options, placement) {
+    let (executor, alarm) = match new_executor(options, options.cpus.get(usize::from(core.0)).copied()) {
         Ok(created) => created,
         Err(error) => {
             let _ = starts.send(Err((core, error)));
@@ -214,16 +199,26 @@ fn run_core<Fut: Future<Output = ()> + 'static>(
 /// minimum, a wake-up is wasted only if the thread is descheduled at exactly that point, and the next wake-up succeeds.
 const PREEMPT_AFTER_MIN: Duration = Duration::from_millis(1);
 
-fn new_executor(options: &NodeOptions, placement: Placement) -> io::Result<(LocalExecutor, Alarm)> {
+/// Creates the calling thread's executor, and pins the thread to `cpu`. Glommio's own placement is not used, because it
+/// needs to parse the machine's topology, and a node must start even where that fails.
+fn new_executor(options: &NodeOptions, cpu: Option<usize>) -> io::Result<(LocalExecutor, Alarm)> {
+    // Move to the CPU, so that the rings are allocated on its NUMA node. Do not stay pinned yet, because the executor
+    // starts a thread for blocking calls, which would inherit the affinity.
+    if cpu.is_some_and(|cpu| helper::pin_thread(cpu).is_ok()) {
+        helper::unpin_thread();
+    }
     let ring_depth = usize::try_from(options.ring_depth).map_err(io::Error::other)?;
-    let executor = LocalExecutorBuilder::new(placement)
+    let executor = LocalExecutorBuilder::new(Placement::Unbound)
         .ring_depth(ring_depth)
         .io_memory(options.io_memory)
-        .spin_before_park(options.spin_before_park)
         .preempt_timer(options.preempt_after.max(PREEMPT_AFTER_MIN))
-        // These threads must not share the executor's single CPU.
         .blocking_thread_pool_placement(PoolPlacement::Unbound(1))
         .make()?;
+    if let Some(cpu) = cpu
+        && let Err(error) = helper::pin_thread(cpu)
+    {
+        tracing::warn!(cpu, %error, "cannot pin a core to its CPU; it runs unpinned");
+    }
     Ok((executor, Alarm::new()?))
 }
 
@@ -263,7 +258,7 @@ where
     helper::record_affinity();
     let core = CoreId(0);
     let failed = |source| StartError { core, source };
-    let (executor, alarm) = new_executor(&options, Placement::Unbound).map_err(failed)?;
+    let (executor, alarm) = new_executor(&options, None).map_err(failed)?;
     let node = new_node(1);
     watchdog::start(&node.beats).map_err(failed)?;
     let _end = EndOnDrop(Arc::clone(&node.beats[0]));

@@ -468,9 +468,18 @@ fn invalid_cluster_changes_are_rejected(world: &World) {
 fn doctor_runs_every_check(world: &World) {
     let doctor = healthy(&mut world.command("kritactl", &["doctor", "-o", "yaml"]));
     let checks: Vec<Value> = serde_saphyr::from_str(&doctor.text()).expect("YAML");
-    for name in
-        ["kernel", "io_uring", "memlock", "open files", "disk", "clock", "certificates", "token", "peer"]
-    {
+    for name in [
+        "kernel",
+        "io_uring",
+        "memlock",
+        "open files",
+        "disk",
+        "clock",
+        "certificates",
+        "token",
+        "pinning",
+        "peer",
+    ] {
         let found: Vec<&Value> = checks.iter().filter(|check| check["check"] == name).collect();
         assert!(!found.is_empty(), "doctor looks at {name}");
     }

@@ -41,6 +41,7 @@ mod metrics;
 mod network;
 mod package;
 mod partial_results;
+mod pinning;
 mod python;
 mod released;
 mod released_clients;

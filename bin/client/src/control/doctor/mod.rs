@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use krita_engine::reserve_bytes_for;
 use krita_proto::paths::check_local;
+use krita_proto::pinning::Pinning;
 use krita_proto::settings::parse_bytes;
 use kritaclient::node_file::NodeFile;
 use serde_json::json;
@@ -20,6 +21,7 @@ use serde_json::json;
 use crate::connection::ConnectionArguments;
 use crate::failure::Failure;
 use crate::output::{Printer, Style};
+use crate::pinning::{Machine, NodeSettings};
 use crate::profile;
 
 /// The result of a check.
@@ -136,7 +138,9 @@ impl Subject {
             };
         };
         let bytes = |key: &str| node.text(key).and_then(|text| parse_bytes(text.trim()));
-        let cores = node.text("cores").and_then(|cores| cores.parse().ok()).unwrap_or(available);
+        let listed = || Some(Pinning::parse(&node.text("pin_cpus")?)?.listed()? as u64);
+        let cores =
+            node.text("cores").and_then(|cores| cores.parse().ok()).or_else(listed).unwrap_or(available);
         let segment_bytes = bytes("segment_bytes").unwrap_or(SEGMENT_BYTES);
         let reserve_bytes = bytes("disk_reserve_bytes");
         let own = if node.is_insecure() { None } else { node.path("tls_cert_path") };
@@ -208,6 +212,9 @@ pub(super) fn run(
     for check in machine::checks(&subject).into_iter().chain(certificates::checks(&subject, &known)) {
         show(check, print)?;
     }
+    if let Some(node) = node.as_ref().filter(|_| cfg!(target_os = "linux")) {
+        show(pinning(node, subject.cores), print)?;
+    }
     for check in peers::checks(&known, own.as_deref()) {
         show(check, print)?;
     }
@@ -226,6 +233,33 @@ fn configuration(found: Option<&Path>) -> Check {
             "no krita.yaml in the current directory or the profile: checking the default settings",
             "specify the file with --config, or a profile with --profile",
         ),
+    }
+}
+
+/// Reports where the node's cores would run if it were started like this command.
+fn pinning(node: &NodeFile, cores: u64) -> Check {
+    let text = node.text("pin_cpus").unwrap_or_else(|| "auto".to_owned());
+    let Some(pinning) = Pinning::parse(&text) else {
+        return Check::bad(
+            "pinning",
+            format!("pin_cpus is {text:?}"),
+            format!("set it to {}", Pinning::FORM),
+        );
+    };
+    let (peers, port) =
+        (node.nodes(), format!(":{}", node.text("port").unwrap_or_else(|| "8080".to_owned())));
+    let address = node.text("advertised_address").filter(|address| address != "auto");
+    let address =
+        address.or_else(|| peers.iter().find(|peer| peer.ends_with(&port)).cloned()).unwrap_or_default();
+    let (members, cores) = ([peers, node.join()].concat(), usize::try_from(cores).unwrap_or(usize::MAX));
+    match Machine::detect().decide(NodeSettings {
+        pinning: &pinning,
+        cores,
+        address: &address,
+        members: &members,
+    }) {
+        Ok(decision) => Check::good("pinning", decision.to_string()),
+        Err(reason) => Check::bad("pinning", reason, ""),
     }
 }
 
