@@ -1,20 +1,21 @@
-//! Clusters of one-core nodes with automatic sharding and default settings. There are no faults unless a scenario says
-//! so. Each public function is a scenario, and panics if a call fails or a write is lost.
+//! Clusters with automatic sharding and default settings. Nodes have one core and no faults, unless a scenario says
+//! otherwise. Each public function is a scenario, and panics if a call fails or a write is lost.
 //!
 //! - [`grow_and_shrink`]: nodes join and leave, and the number of shards follows. `costs` measures an operation on all
 //!   shards at each size.
+//! - [`cores_stay_even`]: a node joins a cluster whose nodes have several cores.
 //! - [`pauses`]: how long calls wait during a split and a merge.
 //! - [`replication_factor_floats`]: two of five nodes are lost permanently.
 
 mod costs;
 mod world;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use krita_node::meta::Setting;
 use krita_proto::admin::node_of_replica;
-use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 
@@ -45,8 +46,8 @@ const SHORT_REST: Duration = Duration::from_secs(3);
 /// The maximum relative difference between a node's share of the data and the mean.
 const IMBALANCE_MAX: f64 = 0.1;
 
-/// Up to this many nodes, the cluster can be balanced without dividing a slice.
-const WHOLE_SLICE_NODES_MAX: usize = 8;
+/// The highest share of the ring that one core may lead, relative to the mean.
+const BUSIEST_CORE_MAX: f64 = 1.15;
 
 /// Runs a scenario, and prints the nodes' logs, filtered by `RUST_LOG`, if `KRITA_SEED` is set.
 pub fn logged<T>(scenario: impl FnOnce() -> T) -> T {
@@ -74,9 +75,6 @@ pub struct Size {
 pub fn grow_and_shrink(seed: u64, nodes: usize, report: impl Fn(&Size)) {
     let world = World::form(seed);
     world.fill(COLD_KEYS);
-    if nodes > WHOLE_SLICE_NODES_MAX {
-        world.set(Setting::ClientLevelMin, CLIENT_LEVEL_HASH_RANGES.into());
-    }
     report(&resize(&world, FOUNDERS, || {}));
     report(&resize(&world, nodes, || (FOUNDERS..nodes).for_each(|_| world.add_node())));
     let decommission = || {
@@ -104,6 +102,34 @@ fn resize(world: &World, nodes: usize, change: impl FnOnce()) -> Size {
     world.check_cold_keys(COLD_KEYS);
     let (took, longest_call) = (settled - began, load.longest(began, world.now()));
     Size { nodes, shards, imbalance: imbalance(&state), took, longest_call, costs: costs::measure(world) }
+}
+
+/// Adds a fourth node to three founders of five cores each. Both sizes need shards that end inside slices.
+pub fn cores_stay_even(seed: u64) {
+    const CORES: u16 = 5;
+    const KEYS: usize = COLD_KEYS / 10;
+    let world = World::form_with_cores(seed, CORES);
+    world.fill(KEYS);
+    let await_even = |nodes: usize| {
+        let cores = nodes * usize::from(CORES);
+        world.await_rest(&format!("{cores} even cores"), CHANGED_WITHIN, SHORT_REST, |state| {
+            owners(state).len() == cores && busiest_core(&world, state) * cores as f64 <= BUSIEST_CORE_MAX
+        })
+    };
+    assert_eq!(await_even(FOUNDERS).0.jobs_numbered, 0, "a new cluster needs no moves");
+    world.add_node();
+    await_even(FOUNDERS + 1);
+    world.check_cold_keys(KEYS);
+}
+
+/// The largest share of the ring that one core leads; 1 while a shard has no leader.
+fn busiest_core(world: &World, state: &v1::MetaSnapshot) -> f64 {
+    let (leaders, mut shares) = (world.leaders(), BTreeMap::<(usize, u32), f64>::new());
+    for (shard, range) in owners(state) {
+        let Some(core) = leaders.get(&shard) else { return 1.0 };
+        *shares.entry(*core).or_default() += range.share();
+    }
+    shares.into_values().fold(0.0, f64::max)
 }
 
 fn has_replicas(state: &v1::MetaSnapshot, count: usize) -> bool {

@@ -1,6 +1,7 @@
 //! The nodes of a scenario, and one client whose calls run the simulation until they return.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
 use kritaclient::{Error, RetryPolicy};
 
-use crate::client::{ClientOptions, Lane, Shared};
+use crate::client::{ClientOptions, Lane, Shared, node_status};
 use crate::cluster::CLUSTER_NAME;
 use crate::growth::{Load, Pace};
 use crate::plan::healthy_network;
@@ -41,6 +42,8 @@ const COLD_VALUE_BYTES: usize = 500;
 pub(super) struct World {
     pub(super) simulation: Simulation,
     pub(super) client: HostId,
+    /// The number of cores of each node.
+    cores: u16,
     /// The nodes' hosts, in the order of the numbers in the node IDs, which start at 1.
     hosts: RefCell<Vec<HostId>>,
     /// The client's lane. `None` while a call uses it.
@@ -50,8 +53,12 @@ pub(super) struct World {
 }
 
 impl World {
-    /// Starts the founders.
+    /// Starts the founders, with one core each.
     pub(super) fn form(seed: u64) -> Self {
+        Self::form_with_cores(seed, 1)
+    }
+
+    pub(super) fn form_with_cores(seed: u64, cores: u16) -> Self {
         // A lost packet delays its connection for up to 400 ms, which would hide the pauses that are measured.
         let network = NetworkOptions { loss_chance: 0.0, ..healthy_network() };
         let simulation = Simulation::new(seed, SimulationOptions { network, ..SimulationOptions::default() });
@@ -59,6 +66,7 @@ impl World {
         let world = Self {
             simulation,
             client,
+            cores,
             hosts: RefCell::default(),
             lane: RefCell::new(None),
             keys_tried: Cell::new(0),
@@ -80,7 +88,13 @@ impl World {
         ));
         let host = self.simulation.add_host(&format!("node{number}"));
         self.hosts.borrow_mut().push(host);
-        process::start_infallible(&self.simulation, host, 1, config, self.simulation.random().next());
+        process::start_infallible(
+            &self.simulation,
+            host,
+            self.cores,
+            config,
+            self.simulation.random().next(),
+        );
     }
 
     pub(super) fn kill(&self, member: &v1::MetaMember) {
@@ -144,6 +158,22 @@ impl World {
             Response::ClusterRead(reply) => reply.state.expect("a reply has the state"),
             other => panic!("unexpected response: {other:?}"),
         }
+    }
+
+    /// The node and the core of each shard's leader, from the nodes that respond.
+    pub(super) fn leaders(&self) -> BTreeMap<u32, (usize, u32)> {
+        let nodes = self.hosts.borrow().len();
+        self.simulation.block_on(self.client, move |runtime| async move {
+            let mut leaders = BTreeMap::new();
+            for node in 1..=nodes {
+                let status =
+                    node_status(&runtime, CLUSTER_NAME, &address(node), &mut None, CALL_TIMEOUT).await;
+                let led =
+                    status.into_iter().flat_map(|status| status.shards).filter(|it| it.role == "leader");
+                leaders.extend(led.map(|replica| (replica.shard, (node, replica.core))));
+            }
+            leaders
+        })
     }
 
     /// Waits until the state meets a condition and no job has run for `rest`. Returns the state, and the start of that

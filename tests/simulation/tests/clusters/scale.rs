@@ -31,6 +31,13 @@ fn shards_follow_the_nodes_and_stay_balanced() {
 }
 
 #[test]
+fn cores_are_even_after_forming_and_after_a_node_joins() {
+    for seed in seeds::chosen(1..2) {
+        scale::logged(|| scale::cores_stay_even(seed));
+    }
+}
+
+#[test]
 fn split_or_merge_briefly_delays_only_calls_in_the_moved_range() {
     for seed in seeds::chosen(1..2) {
         let [calm, split, merge] = scale::logged(|| scale::pauses(seed));

@@ -90,12 +90,9 @@ fn cores_stay_even_when_nodes_join_and_leave() {
 #[test]
 fn boundaries_return_to_slices_whenever_those_meet_the_tolerance() {
     let mut model = new_cluster(3, 1);
-    for (nodes, shards, divides) in
-        [(5, 10, false), (10, 20, true), (16, 32, false), (13, 26, true), (3, 3, false)]
-    {
+    for (nodes, shards, divides) in [(5, 10, false), (10, 20, true), (16, 32, false), (3, 3, false)] {
         resize(&mut model, nodes, shards);
-        // A grid inside slices is approached only as far as needed, so it may leave every slice whole.
-        assert!(divides || !divides_a_slice(&model), "{nodes} nodes");
+        assert_eq!(divides_a_slice(&model), divides, "{nodes} nodes");
     }
 }
 
