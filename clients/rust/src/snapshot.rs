@@ -222,8 +222,9 @@ impl Snapshot {
 
     /// Like [`Snapshot::page_in`], for one slice.
     pub async fn page(&self, slice: u32, start: Bytes, values_since: u64) -> Result<SnapshotPage> {
-        let range =
-            self.range_of_slice(slice).ok_or_else(|| Error::invalid(format!("there is no slice {slice}")))?;
+        let range = self
+            .range_of_slice(slice)
+            .ok_or_else(|| Error::invalid(format!("the ring has no part {slice}")))?;
         self.page_in(range, start, values_since).await
     }
 

@@ -20,7 +20,7 @@ pub fn was_settled() -> Failure {
 
 /// Returns the error for a batch, or any retry of it, whose idempotency record holds [`FailedOperation::Divided`].
 pub fn was_divided() -> Failure {
-    let message = "the batch's slice is divided between shards: send each write alone";
+    let message = "the batch's keys are on several shards: send each write alone";
     Failure {
         operation: FailedOperation::Divided.encode().into(),
         ..Failure::new(ErrorCode::RangeMoved, message)

@@ -138,7 +138,7 @@ impl<'a> Plan<'a> {
 
 fn needs_idempotency_key() -> Failure {
     Failure::invalid(format!(
-        "cannot apply these writes under one request id: their slice is divided between shards, which allows only puts \
+        "cannot apply these writes under one request id: they are on several shards, which allows only puts \
          and adds without return_value, of at most {TRANSACTION_BYTES_MAX} bytes. This attempt was not applied: send \
          only them with an Idempotency-Key, or in an atomic batch with a new request id"
     ))

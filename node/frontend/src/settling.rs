@@ -51,8 +51,8 @@ pub(super) async fn settle<R: Runtime>(
         return gateway.execute_within(caller, &request, limit).await.map_err(|failure| {
             match failure.code == ErrorCode::RangeMoved {
                 true => Failure::invalid(
-                    "cannot settle by the slice alone: it is divided between shards; set key to the first key that \
-                     the request wrote in this slice",
+                    "cannot settle without a key: the request may have written to several shards; set key to the \
+                     first key that it wrote in this part of the ring",
                 ),
                 false => failure,
             }

@@ -450,7 +450,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
     ) -> list[Result]:
         """Runs several operations in one round trip. Returns one result per operation, in order.
 
-        By default the operations are grouped by slice and shard, and only each group is atomic. If one fails, all
+        By default the operations are grouped by their keys' hashes, and only each group is atomic. If one fails, all
         operations of its group get the error. Nothing is raised: check :attr:`Result.error`, or call
         :meth:`Result.check`. Keys must be unique.
 
@@ -520,7 +520,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
     async def split_shard(self, shard: int, *, position: int | None = None) -> int:
         """Starts a job that splits a shard, and returns the job's number. It requires admin permission on all keys.
 
-        :param position: the first ring position of the new shard. By default the range is halved at a slice boundary.
+        :param position: the first ring position of the new shard. By default the range is roughly halved.
         """
         return await self._run(self._handle.split_shard(shard, position))
 

@@ -301,10 +301,10 @@ class Scan(Iterator[Item]):
 
     @property
     def versions(self) -> dict[int, ShardVersion]:
-        """The log position at which each slice is being read, by slice number.
+        """The log position at which each fixed part of the hash ring is being read, by its number.
 
         Each shard keeps a snapshot for the scan, within time and memory limits. If it drops the snapshot or splits,
-        the scan continues from a newer one: the entries of its slices then have ``is_newer`` set, and apply from the
+        the scan continues from a newer one: the entries of its parts then have ``is_newer`` set, and apply from the
         key ``start``.
         Pages are prefetched, so an entry may describe items that have not been returned yet.
         """

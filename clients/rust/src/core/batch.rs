@@ -103,7 +103,7 @@ fn atomic_group(shard: u32, part: &Part<&impl Plannable>) -> Result<Group> {
     }
     if !group.fits(GroupLimit::ATOMIC) {
         return Err(Error::invalid(format!(
-            "the batch has {} operations and {} bytes on slice {shard}; the limit is {} operations and {} bytes",
+            "the batch has {} operations and {} bytes in group {shard}; the limit is {} operations and {} bytes",
             group.operations.len(),
             group.bytes,
             GroupLimit::ATOMIC.operations,

@@ -59,7 +59,7 @@ impl Route {
         let position = position.unwrap_or(range.first());
         match range.contains(position) {
             true => Ok((Self::at(ring, position), position)),
-            false => Err(Failure::invalid(format!("the position must be in slice {slice}"))),
+            false => Err(Failure::invalid(format!("the position must be in part {slice} of the ring"))),
         }
     }
 

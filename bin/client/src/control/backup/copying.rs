@@ -93,8 +93,8 @@ impl<M: PageSource> Copying<'_, M> {
                 let place =
                     slice_of(&item.key, self.versions.slice_count()).checked_sub(*self.slices.start());
                 let slice = place.and_then(|place| slices.get_mut(place as usize));
-                let slice =
-                    slice.ok_or_else(|| cannot_copy(&item.key, "the node returned it for another slice"))?;
+                let slice = slice
+                    .ok_or_else(|| cannot_copy(&item.key, "the node returned it for another hash range"))?;
                 if let ItemOutcome::NeedsValue(key) = slice.take(item)? {
                     if since == 0 {
                         return Err(cannot_copy(&key, "the node omitted its value"));

@@ -325,7 +325,7 @@ impl BackupRun {
             workers.into_iter().try_for_each(|worker| worker.join().expect("a worker does not panic"))
         });
         if let count @ 1.. = rolled_back.into_inner() {
-            let unit = if versions.has_shard_per_slice() { "shards" } else { "slices" };
+            let unit = if versions.has_shard_per_slice() { "shards" } else { "hash ranges" };
             note::say(format_args!(
                 "warning: {count} of {slice_count} {unit} have lost changes that the previous backup contains, \
                  as after a disk rollback or `shard recover`; this backup holds their current data"

@@ -369,7 +369,7 @@ pub(crate) enum OperationResult<'a> {
     },
     // A write or a check in an atomic batch.
     Committed {
-        /// Slice of the key; 0 for a range check, which covers all slices.
+        /// The fixed part of the ring that contains the key, not a shard number; 0 for a range check.
         shard: u32,
     },
 }

@@ -14,7 +14,7 @@ pub(crate) struct Cluster<'a> {
     log_time_ms: u64,
     /// How many entries /v1/shards has.
     shards: u32,
-    /// The number of slices, which the hash formula needs. It never changes.
+    /// The number of equal parts of the ring, which the hash formula needs. It never changes.
     slices: u32,
     members: Vec<ClusterMember<'a>>,
 }

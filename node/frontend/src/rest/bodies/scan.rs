@@ -49,7 +49,7 @@ pub(crate) struct StreamEnd {
 #[derive(Serialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub(crate) struct ShardVersion {
-    /// The slice whose items, in this page and later pages, this entry describes.
+    /// The fixed part of the ring whose items, in this page and later pages, this entry describes.
     #[schemars(range(min = 1))]
     shard: u32,
     /// Index of the last entry in the shard's log that the items reflect.
