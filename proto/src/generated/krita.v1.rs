@@ -1769,7 +1769,7 @@ pub struct NodeStatusReply {
     /// The node's metrics of up to the last hour, oldest first; only if `metrics_since_ms` was set.
     #[prost(message, repeated, tag = "22")]
     pub metrics: ::prost::alloc::vec::Vec<MetricsInterval>,
-    /// Shards that should be split or resized, but cannot be until the setting `client_level_min` is 2. Only the leader
+    /// Shards that should be split or resized, but cannot be until the setting `balance_cores` is on. Only the leader
     /// of shard 0 sets this; at most 16.
     #[prost(uint32, repeated, tag = "30")]
     pub splits_waiting: ::prost::alloc::vec::Vec<u32>,
@@ -3932,6 +3932,9 @@ pub struct IdentifyReply {
     /// The node's number of cores, if it can form a cluster that shards automatically; otherwise 0.
     #[prost(uint32, tag = "5")]
     pub auto_shard_cores: u32,
+    /// The node can form a cluster that starts with the setting `balance_cores`.
+    #[prost(bool, tag = "7")]
+    pub balances_cores: bool,
 }
 /// The initial members and parameters of a cluster. It is written once, when the cluster is formed.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3948,9 +3951,12 @@ pub struct ClusterRecord {
     #[prost(uint32, tag = "5")]
     pub replication_factor: u32,
     /// The initial number of shards of a cluster that shards automatically; 0 = automatic sharding is off, and there is
-    /// one shard per slice.
+    /// one shard per slice. With `founder_cores` it is 2^32 - 1, so that releases without that field reject the record.
     #[prost(uint32, tag = "6")]
     pub auto_shards: u32,
+    /// The number of cores of each member, if the cluster starts with the setting `balance_cores`; otherwise empty.
+    #[prost(uint32, repeated, tag = "8")]
+    pub founder_cores: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Form {

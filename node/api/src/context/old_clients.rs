@@ -1,6 +1,6 @@
 //! Tracks one core's native connections from clients of level 1, which know only slices.
 //!
-//! Such a client cannot route to a shard that ends inside a slice. The core closes these connections as soon as it sees
+//! Such a client is served slowly where a shard ends inside a slice. The core closes these connections when it sees
 //! that the setting `client_level_min` has risen. With `balance_cores`, slices can be divided while they stay open.
 
 use std::cell::{Cell, RefCell};
