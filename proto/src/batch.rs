@@ -1,11 +1,44 @@
-//! Splits a batch by shard. Native clients do this themselves, and a node does it for REST and gRPC clients.
+//! Splits a batch into parts, and bundles the parts of each shard into requests. Native clients do this themselves, and
+//! a node does it for REST and gRPC clients.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::routing::shard_of;
+use crate::routing::{BATCH_OPERATIONS_MAX, BATCH_PARTS_MAX, ENTRY_BYTES_MAX, shard_of};
 use crate::v1;
+
+/// The value of `Batch.shard` if the keys may be in several slices. Requires
+/// [`Feature::ShardBatches`](crate::feature::Feature::ShardBatches).
+pub const ANY_SLICE: u32 = 0;
+
+/// An upper bound on the bytes that a part adds to a request or a log entry, besides its operations.
+pub const PART_OVERHEAD_BYTES: usize = 96;
+
+/// The size of a part or a request.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Size {
+    /// The number of operations.
+    pub operations: usize,
+    /// An upper bound on their size in a request and in a log entry.
+    pub bytes: usize,
+}
+
+impl Size {
+    /// The largest request whose parts fit in one log entry.
+    pub const MAX: Self = Self { operations: BATCH_OPERATIONS_MAX, bytes: ENTRY_BYTES_MAX - 4 * 1024 };
+
+    fn with_part(self, part: Self) -> Self {
+        Self {
+            operations: self.operations + part.operations,
+            bytes: self.bytes + part.bytes + PART_OVERHEAD_BYTES,
+        }
+    }
+
+    fn is_within(self, limit: Self) -> bool {
+        self.operations <= limit.operations && self.bytes <= limit.bytes
+    }
+}
 
 /// The operations of a batch that belong to one shard, in their original order.
 #[derive(Clone, PartialEq, Debug)]
@@ -32,6 +65,70 @@ pub fn split_by_shard<T>(
     parts
 }
 
+/// Combines the parts of each shard into bundles of at most `limit`, each of which is sent as one request. `describe`
+/// returns a part's shard and its size. A part that has no single shard, or exceeds the limit, gets its own bundle.
+/// The bundles are in the order of their first parts, and each keeps the order of its parts.
+pub fn bundle<P>(parts: Vec<P>, limit: Size, describe: impl Fn(&P) -> (Option<u32>, Size)) -> Vec<Vec<P>> {
+    let mut bundles: Vec<Vec<P>> = Vec::new();
+    // For each shard, the index and the size of its last bundle.
+    let mut open: BTreeMap<u32, (usize, Size)> = BTreeMap::new();
+    for part in parts {
+        let (shard, size) = describe(&part);
+        let Some(shard) = shard else {
+            bundles.push(vec![part]);
+            continue;
+        };
+        match open.get_mut(&shard) {
+            Some((index, total))
+                if total.with_part(size).is_within(limit) && bundles[*index].len() < BATCH_PARTS_MAX =>
+            {
+                *total = total.with_part(size);
+                bundles[*index].push(part);
+            }
+            Some(_) | None => {
+                open.insert(shard, (bundles.len(), Size::default().with_part(size)));
+                bundles.push(vec![part]);
+            }
+        }
+    }
+    bundles
+}
+
+impl v1::Batch {
+    /// Appends a part with these operations, and returns it.
+    pub fn push_part(&mut self, operations: impl IntoIterator<Item = v1::Operation>) -> &mut v1::BatchPart {
+        let before = self.operations.len();
+        self.operations.extend(operations);
+        let operations = u32::try_from(self.operations.len() - before).unwrap_or(u32::MAX);
+        self.parts.push(v1::BatchPart { operations, ..Default::default() });
+        self.parts.last_mut().expect("a part has just been added")
+    }
+}
+
+impl v1::BatchReply {
+    /// Takes the reply to each part of a batch, given their numbers of operations. Returns `None` if the reply does not
+    /// match those parts.
+    pub fn take_parts(&mut self, lengths: &[usize]) -> Option<Vec<v1::BatchPartReply>> {
+        if self.parts.is_empty() {
+            if self.results.len() != lengths.iter().sum::<usize>() {
+                return None;
+            }
+            let mut results = std::mem::take(&mut self.results).into_iter();
+            let part = |length: &usize| v1::BatchPartReply {
+                results: results.by_ref().take(*length).collect(),
+                ..Default::default()
+            };
+            return Some(lengths.iter().map(part).collect());
+        }
+        let matches = self.parts.len() == lengths.len()
+            && self.parts.iter().zip(lengths).all(|(part, length)| {
+                (part.error.is_some() || part.results.len() == *length)
+                    && part.omitted.iter().all(|position| (*position as usize) < *length)
+            });
+        matches.then(|| std::mem::take(&mut self.parts))
+    }
+}
+
 impl v1::Operation {
     /// Returns the operation's key, or `None` for a range check or an unknown operation.
     pub fn key(&self) -> Option<&Bytes> {
@@ -56,6 +153,41 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn parts_of_one_shard_share_a_bundle_up_to_the_limit() {
+        let parts =
+            vec![(Some(1), 2), (Some(2), 9), (None, 1), (None, 1), (Some(1), 3), (Some(2), 1), (Some(1), 1)];
+        let limit = Size { operations: 5, ..Size::MAX };
+        let bundles = bundle(parts, limit, |&(shard, operations)| (shard, Size { operations, bytes: 0 }));
+        let lengths: Vec<Vec<usize>> =
+            bundles.iter().map(|parts| parts.iter().map(|(_, operations)| *operations).collect()).collect();
+        assert_eq!(lengths, [vec![2, 3], vec![9], vec![1], vec![1], vec![1], vec![1]]);
+    }
+
+    #[test]
+    fn bundle_is_limited_by_its_bytes_and_its_number_of_parts() {
+        let lengths = |parts: usize, bytes| {
+            let bundles = bundle(vec![(); parts], Size::MAX, |_| (Some(1), Size { operations: 1, bytes }));
+            bundles.iter().map(Vec::len).collect::<Vec<_>>()
+        };
+        assert_eq!(lengths(BATCH_PARTS_MAX + 1, 1), [BATCH_PARTS_MAX, 1]);
+        assert_eq!(lengths(3, Size::MAX.bytes / 3), [2, 1]);
+    }
+
+    #[test]
+    fn both_forms_of_a_reply_are_divided_by_part_unless_they_do_not_match() {
+        let results = |count| vec![v1::OperationResult::default(); count];
+        let part = |count| v1::BatchPartReply { results: results(count), ..Default::default() };
+        let failed = v1::BatchPartReply { error: Some(v1::Error::default()), ..Default::default() };
+        let take =
+            |results, parts| v1::BatchReply { results, parts, ..Default::default() }.take_parts(&[1, 2]);
+        assert_eq!(take(results(3), Vec::new()), Some(vec![part(1), part(2)]));
+        assert_eq!(take(Vec::new(), vec![part(1), failed.clone()]), Some(vec![part(1), failed]));
+        assert_eq!(take(results(2), Vec::new()), None);
+        assert_eq!(take(Vec::new(), vec![part(1), part(1)]), None);
+        assert_eq!(take(Vec::new(), vec![v1::BatchPartReply { omitted: vec![1], ..part(1) }, part(2)]), None);
+    }
 
     proptest! {
         #[test]

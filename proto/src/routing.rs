@@ -22,6 +22,9 @@ pub const ENTRY_BYTES_MAX: usize = VALUE_BYTES_MAX + 64 * 1024;
 /// The maximum number of operations in a batch.
 pub const BATCH_OPERATIONS_MAX: usize = 10_000;
 
+/// The maximum number of parts in a batch.
+pub const BATCH_PARTS_MAX: usize = 1_024;
+
 /// The maximum size of the keys and values in a cross-shard transaction, which stay in memory until it ends.
 pub const TRANSACTION_BYTES_MAX: usize = 1024 * 1024;
 

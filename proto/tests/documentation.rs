@@ -87,6 +87,7 @@ fn documented_limits_match_the_code() {
         ("VALUE_BYTES_MAX", routing::VALUE_BYTES_MAX),
         ("ENTRY_BYTES_MAX", routing::ENTRY_BYTES_MAX),
         ("BATCH_OPERATIONS_MAX", routing::BATCH_OPERATIONS_MAX),
+        ("BATCH_PARTS_MAX", routing::BATCH_PARTS_MAX),
         ("TRANSACTION_BYTES_MAX", routing::TRANSACTION_BYTES_MAX),
         ("TRANSACTION_RANGES_MAX", routing::TRANSACTION_RANGES_MAX),
         ("TRANSACTION_RANGE_KEYS_MAX", routing::TRANSACTION_RANGE_KEYS_MAX),

@@ -84,7 +84,7 @@ kinds! {
     Get = 14, Request;
     /// The reply to `Get` and `Wait`.
     GetReply = 15, Reply;
-    /// Runs several operations on keys of one slice.
+    /// Runs several operations on keys of one shard.
     Batch = 16, Request;
     /// The reply to `Batch`.
     BatchReply = 17, Reply;

@@ -295,14 +295,15 @@ pub struct Deadline {
     #[prost(bool, tag = "3")]
     pub lease: bool,
 }
-/// Several operations on keys of one slice, in one round trip. If one shard owns all of the keys, either all conditions
+/// Several operations on keys of one shard, in one round trip. If one shard owns all of the keys, either all conditions
 /// hold and all writes are applied, or none is, and gets see the batch's own writes. If a shard boundary divides the
-/// keys, the batch either runs as a transaction or fails with RANGE_MOVED; see docs/internals/wire_protocol.md. Clients
-/// split a plain batch into several of these messages, so a plain batch is not atomic, even on one shard. For atomic
-/// writes to any keys, use Transact.
+/// keys, the batch either runs as a transaction or fails with RANGE_MOVED; see docs/internals/wire_protocol.md. With
+/// `parts`, each part succeeds or fails alone. Clients split a plain batch into several messages or parts, so a plain
+/// batch is not atomic, even on one shard. For atomic writes to any keys, use Transact.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Batch {
-    /// The number of the slice that contains all of the keys. It is not a shard number.
+    /// The number of the slice that contains all of the keys. It is not a shard number. From feature version 17, 0 = the
+    /// keys may be in several slices.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     #[prost(message, repeated, tag = "2")]
@@ -325,8 +326,31 @@ pub struct Batch {
     /// With `lock`: the part of the ring to lock or release, instead of the slice `shard`. One shard must own all of it.
     #[prost(message, optional, tag = "8")]
     pub hash_range: ::core::option::Option<HashRange>,
+    /// Divides `operations` into at most 1,024 consecutive parts, each of which is executed like a batch of its own. Their
+    /// writes share one log entry. `shard` must be 0, and `request_id`, `lock` and `transaction` must not be set.
+    /// Requires feature version 17.
+    #[prost(message, repeated, tag = "9")]
+    pub parts: ::prost::alloc::vec::Vec<BatchPart>,
+    /// With `parts`: about the most bytes of values in the reply; 0 = as many as fit. If the values exceed the limit,
+    /// the reply omits some of them, or a batch of gets fails with INVALID_ARGUMENT.
+    #[prost(uint32, tag = "10")]
+    pub value_bytes_max: u32,
     #[prost(bool, tag = "15")]
     pub trace: bool,
+}
+/// Consecutive operations of a batch that succeed or fail together.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BatchPart {
+    /// The number of operations; at least 1.
+    #[prost(uint32, tag = "1")]
+    pub operations: u32,
+    /// As in a batch that has only these operations. A retry may send the part alone, or together with other parts.
+    #[prost(message, optional, tag = "2")]
+    pub request_id: ::core::option::Option<RequestId>,
+    /// Set by nodes, in a batch with an idempotency key: the 16-byte id under which the part's outcome is recorded.
+    /// Empty = the id of the batch's receipt.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub receipt_id: ::prost::bytes::Bytes,
 }
 /// Identifies the holder of for-update locks: one attempt of a client's transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -804,8 +828,25 @@ pub struct BatchReply {
     /// With `Batch.lock`: whether the request waited for another holder.
     #[prost(bool, tag = "6")]
     pub waited: bool,
+    /// With `Batch.parts`: one reply per part, instead of `results`. If this is empty, all parts have succeeded, and
+    /// `results` has their results.
+    #[prost(message, repeated, tag = "7")]
+    pub parts: ::prost::alloc::vec::Vec<BatchPartReply>,
     #[prost(message, repeated, tag = "15")]
     pub trace: ::prost::alloc::vec::Vec<TraceStep>,
+}
+/// The outcome of one part of a batch.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BatchPartReply {
+    /// One result per operation of the part, unless `error` is set.
+    #[prost(message, repeated, tag = "1")]
+    pub results: ::prost::alloc::vec::Vec<OperationResult>,
+    /// The error that the part would have had as a batch of its own. Its `operation` is a position in the part.
+    #[prost(message, optional, tag = "2")]
+    pub error: ::core::option::Option<Error>,
+    /// The positions in the part of the gets whose values did not fit in the reply. The part's writes were applied.
+    #[prost(uint32, repeated, tag = "3")]
+    pub omitted: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OperationResult {
@@ -1609,6 +1650,9 @@ pub struct ClusterStatusReply {
     /// The shards that own no hash range: the target of a split before it takes over, or a shard that was merged.
     #[prost(message, repeated, tag = "9")]
     pub empty_shards: ::prost::alloc::vec::Vec<ShardPlace>,
+    /// The cluster's feature version, as far as this node knows. 0 = the node's release does not report it.
+    #[prost(uint32, tag = "12")]
+    pub feature_version: u32,
 }
 /// The gossip state of one node, as seen by the responding node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
