@@ -64,6 +64,7 @@ pub mod digest;
 pub mod history;
 pub mod index;
 mod operation;
+pub mod parts;
 pub mod patch;
 mod reader;
 pub mod receipt;
@@ -213,6 +214,9 @@ pub enum CommandError {
     /// A patch step has positions that are out of range or unsorted, or an unknown reason.
     #[error("the description of a batch's patches is invalid")]
     InvalidPatchStep,
+    /// The parts of a batch exceed a limit, do not match the command's operations, or repeat a receipt.
+    #[error("the description of a batch's parts is invalid")]
+    InvalidParts,
     /// A transfer step exceeds a limit, or does not match its command's operations.
     #[error("the transfer step is invalid")]
     InvalidTransferStep,
@@ -286,6 +290,7 @@ impl CommandError {
             | Self::InvalidSweep
             | Self::InvalidIndexStep
             | Self::InvalidPatchStep
+            | Self::InvalidParts
             | Self::InvalidTransferStep
             | Self::InvalidReceipt
             | Self::InvalidHashRange

@@ -10,7 +10,8 @@
 //! expire, see [`expiry`]. For splits and merges, see [`ownership`]. For idempotency keys, see [`receipts`].
 //!
 //! One command is atomic: all conditions are checked against the state before it, then all of its operations apply
-//! or none. No key occurs twice in a command, so operations cannot see one another.
+//! or none. No key occurs twice in a command, so operations cannot see one another. The exception is a command with the
+//! [parts](command::parts) of a batch, in which each part is atomic.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::{ByteReader, Change, Deadline};
@@ -40,6 +41,7 @@ pub mod history;
 pub mod indexes;
 pub mod lease_clock;
 pub mod ownership;
+mod parts;
 mod patches;
 pub mod ranks;
 pub mod receipts;
@@ -81,7 +83,7 @@ pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
 
 /// The machine's read access to the storage index. The machine reads keys in the order of a command's operations, and
 /// only for operations for which [`needs_version`] is true. All other operations are blind writes. A sweep reads each
-/// of its keys.
+/// of its keys. After a part of a batch has failed, the machine continues with the keys of the next part.
 pub trait KeyVersions {
     /// The key's version, `None` if it is absent.
     fn version(&self, key: &[u8]) -> Option<u64>;
@@ -216,6 +218,8 @@ pub enum Outcome {
     /// The shard does not own one of the command's keys, or its scope. Nothing was applied, and the session does not
     /// record this outcome.
     NotOwner,
+    /// The outcome of each part of a batch, in order.
+    Parts(Vec<Outcome>),
 }
 
 impl Outcome {

@@ -64,6 +64,7 @@ impl Machine {
             Step::Expire(sweep) => self.sweep(sweep, versions),
             &Step::CheckpointLeases { after, elapsed_ms } => self.checkpoint_leases(after, elapsed_ms),
             Step::Patch(step) => self.apply_patch_step(step, command, versions),
+            Step::Parts(parts) => self.apply_parts(index, parts, command, versions),
             &Step::Refuse { operation, current_version } => {
                 self.refuse(command, Outcome::ConditionFailed { operation, current_version }).alone()
             }

@@ -14,6 +14,7 @@ use crate::sessions::{
 };
 
 mod adds;
+mod parts;
 mod patches;
 
 /// A minimal model of the storage index.

@@ -125,6 +125,12 @@ impl WriteCommand {
         Some((receipt, RecordKey::new(self.scope?.first(), receipt.id)))
     }
 
+    /// Whether the records that the command reads are those of receipts, and not those of a sweep or an import.
+    #[inline]
+    pub fn reads_receipts(&self) -> bool {
+        self.receipt.is_some() || matches!(self.step(), Some(Step::Parts(_)))
+    }
+
     /// The keys of the idempotency records that the command reads when it is applied, in ascending order. The command
     /// changes no other records.
     #[inline]
@@ -134,6 +140,9 @@ impl WriteCommand {
         }
         if let Some(Step::Receipt(ReceiptStep::Sweep(keys))) = self.step() {
             return keys.clone();
+        }
+        if let Some(Step::Parts(parts)) = self.step() {
+            return parts.record_keys();
         }
         if let Some(TransferAction::Import(import)) = self.transfer().map(|step| &step.action) {
             return import.records.iter().map(Record::key).collect();

@@ -8,7 +8,8 @@
 //!               11 = decide above a version, 12 = advance the clock; since feature version 11:
 //!               13 = refuse an add; since feature version 12: 20 = expire (see `sweep`); 30 to 35: see `history`;
 //!               40 to 45: see `index`; 60 and 61: see `patch`; since feature version 15: 70 to 80: see `transfer`;
-//!               90 and 91: see `receipt`; since feature version 16: 21 = checkpoint leases; 82: see `transfer`
+//!               90 and 91: see `receipt`; since feature version 16: 21 = checkpoint leases; 82: see `transfer`;
+//!               since feature version 17: 62: see `parts`
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
 //!  prepare, commit, abort, decide, settle, freeze, prepare with ranges:
@@ -45,6 +46,7 @@ use krita_proto::sharding::ShardNumber;
 
 use super::history::{self, HistoryStep};
 use super::index::{self, IndexStep};
+use super::parts::{self, Parts};
 use super::patch::{self, PatchStep};
 use super::receipt::{self, ReceiptStep};
 use super::transfer::{self, TransferStep};
@@ -264,6 +266,8 @@ pub enum Step {
     Index(IndexStep),
     /// Completes a batch with merge patches. Belongs to no transaction.
     Patch(PatchStep),
+    /// Applies several parts of a batch, each of which succeeds or fails alone. Belongs to no transaction.
+    Parts(Parts),
     /// Moves a hash range between shards. Belongs to no transaction.
     Transfer(TransferStep),
     /// Claims an idempotency key, or deletes idempotency records. Belongs to no transaction.
@@ -287,6 +291,7 @@ impl Step {
             | Self::Expire(_)
             | Self::CheckpointLeases { .. }
             | Self::Patch(_)
+            | Self::Parts(_)
             | Self::Transfer(_)
             | Self::Receipt(_)
             | Self::PrepareRanges { .. } => 0,
@@ -298,6 +303,7 @@ impl Step {
         match self {
             Self::Expire(sweep) => sweep.check(),
             Self::Patch(step) => step.check(),
+            Self::Parts(parts) => parts.check(operations),
             Self::Receipt(step) => step.check(),
             Self::Transfer(step) => step.check(operations),
             Self::AdvanceClock(0) => Err(CommandError::StepVersion(0)),
@@ -322,6 +328,7 @@ impl Step {
         let fields_bytes = match self {
             Self::AdvanceClock(_) => 0,
             Self::Patch(step) => step.fields_bytes(),
+            Self::Parts(parts) => parts.fields_bytes(),
             Self::Receipt(step) => step.fields_bytes(),
             Self::Transfer(step) => step.fields_bytes(),
             Self::Expire(sweep) => sweep.encoded_bytes(),
@@ -356,6 +363,7 @@ impl Step {
                 out.put_u32_le(*elapsed_ms);
             }
             Self::Patch(step) => step.encode(out),
+            Self::Parts(parts) => parts.encode(out),
             Self::Receipt(step) => step.encode(out),
             Self::Transfer(step) => step.encode(out),
             Self::AdvanceClock(version) => put_versioned(out, ADVANCE_CLOCK, *version),
@@ -426,6 +434,7 @@ impl Step {
                 after: reader.u64("number of checkpoints")?,
                 elapsed_ms: reader.u32("elapsed time")?,
             },
+            parts::STEP => Self::Parts(Parts::decode(reader)?),
             _ if patch::STEPS.contains(&step) => Self::Patch(PatchStep::decode(step, reader)?),
             _ if transfer::STEPS.contains(&step) => Self::Transfer(TransferStep::decode(step, reader)?),
             _ if receipt::STEPS.contains(&step) => Self::Receipt(ReceiptStep::decode(step, reader)?),

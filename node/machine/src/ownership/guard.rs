@@ -80,6 +80,8 @@ impl Machine {
                 | Step::CheckpointLeases { .. }
                 | Step::Receipt(_),
             ) => owns_scope,
+            // Each part is checked when it is applied.
+            Some(Step::Parts(_)) => true,
             // These steps need no check: a locked range cannot move, and decisions stay with their coordinator.
             Some(Step::Finish { .. } | Step::Settle(_) | Step::Forget(_) | Step::Transfer(_)) => true,
         };

@@ -80,9 +80,11 @@ pub(crate) fn append(changes: &mut Changes, index: u64, range: HashRange) {
     if !named.is_empty() {
         named.extend(records_in(range, changes).into_iter().map(|key| (HISTORY, key)));
     }
-    // An entry stores at most one idempotency record.
-    let record = changes.iter().find_map(stored_record).filter(|key| range.contains(key.position()));
-    named.extend(record.map(|key| (RECEIPTS, Bytes::copy_from_slice(key.as_bytes()))));
+    // Each part of a batch can store an idempotency record, whose chunks are consecutive changes.
+    let mut records: Vec<RecordKey> = changes.iter().filter_map(stored_record).collect();
+    records.dedup();
+    records.retain(|key| range.contains(key.position()));
+    named.extend(records.iter().map(|key| (RECEIPTS, Bytes::copy_from_slice(key.as_bytes()))));
     changes.extend((0..).zip(named).map(|(ordinal, (space, key))| {
         let mut item = Vec::with_capacity(POSITION_BYTES + 1 + key.len());
         item.put_slice(&JournalPosition { index, ordinal }.key());

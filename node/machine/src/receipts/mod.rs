@@ -144,6 +144,7 @@ fn is_final(command: &WriteCommand, outcome: &Outcome) -> bool {
         | Outcome::Settled(_)
         | Outcome::Over
         | Outcome::NoRoom
+        | Outcome::Parts(_)
         | Outcome::NotOwner => false,
     }
 }

@@ -11,11 +11,13 @@ use krita_proto::sharding::ShardNumber;
 
 use super::*;
 use crate::FailedOperation;
+use crate::command::parts::{Part, Parts};
 use crate::command::receipt::{Receipt, ReceiptId};
 use crate::command::step::{Step, TransactionId};
 use crate::command::transfer::{Outgoing, TransferId};
 use crate::command::{CommandError, Condition, PutValue, RequestId};
-use crate::spaces::RECEIPTS;
+use crate::ownership::journal::{Journaled, parse_item};
+use crate::spaces::{JOURNAL, RECEIPTS};
 
 const START_MS: u64 = 1_800_000_000_000;
 const RETAIN_MS: u64 = 1_000;
@@ -246,6 +248,39 @@ fn record_in_a_transferred_range_is_swept_only_after_the_source_releases_it() {
     shard.transfer(TransferAction::Release);
     shard.sweep(receipt(1, 1));
     assert_eq!(shard.machine.ledger().records(), 0);
+}
+
+/// A command with one add on each of the keys "a" and "b". The parts have the same receipt at different anchors.
+fn two_parts(shard: &Shard) -> WriteCommand {
+    let (request, receipt) = (RequestId::default(), Some(receipt(1, 1)));
+    let parts =
+        [ANCHOR, ANCHOR - 1].map(|anchor| Part { operations: 1, anchor, request, receipt, patches: None });
+    shard.command([add("a", 1), add("b", 2)].concat(), Step::Parts(Parts(parts.to_vec())))
+}
+
+#[test]
+fn each_part_of_a_batch_has_the_record_that_it_would_have_alone() {
+    let mut shard = Shard::default();
+    let first = shard.apply(two_parts(&shard));
+    assert_eq!((shard.apply(two_parts(&shard)), shard.machine.ledger().records()), (first.clone(), 2));
+    let Outcome::Parts(outcomes) = first else { panic!("{first:?}") };
+    assert_eq!(shard.write(receipt(1, 1), add("a", 1)), outcomes[0]);
+    assert_eq!(shard.stored.keys[&b"a"[..]].1, "1");
+}
+
+#[test]
+fn journal_names_the_record_of_every_part() {
+    let mut shard = Shard::default();
+    let range = HashRange::new(0, ANCHOR).unwrap();
+    shard.transfer(TransferAction::Offer(Outgoing { range, target: ShardNumber(2) }));
+    let (index, command) = (shard.machine.applied_index() + 1, two_parts(&shard));
+    let changes = shard.machine.apply(index, &command, &shard.stored).changes;
+    let named = changes.iter().filter_map(|change| {
+        let Change::Insert { space: JOURNAL, key, .. } = change else { return None };
+        Some(parse_item(key)?.1)
+    });
+    let record = |anchor| Journaled::IdempotencyRecord(RecordKey::new(anchor, receipt(1, 1).id));
+    assert_eq!(named.collect::<Vec<_>>(), [record(ANCHOR), record(ANCHOR - 1)]);
 }
 
 #[test]

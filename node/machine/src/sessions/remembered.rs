@@ -148,6 +148,7 @@ impl Remembered {
             | Outcome::Settled(_)
             | Outcome::Over
             | Outcome::NotOwner
+            | Outcome::Parts(_)
             | Outcome::NoRoom => {
                 unreachable!("a refusal is never the outcome of an admitted command")
             }
