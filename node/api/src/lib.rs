@@ -7,6 +7,7 @@
 //! | [`metrics`] | A core's counters and histograms |
 //! | [`request`] | Requests to one shard, decoded and validated |
 //! | [`responder`] | Delivers exactly one response for each request |
+//! | [`part_replies`] | Combines the responses to the parts of a batch |
 //! | [`rejection`] | The errors for commands that a shard did not apply |
 //! | [`readiness`] | The result of a readiness check |
 //! | [`topology`] | The members, the shard map and the gossip view, as one node sees them |
@@ -23,6 +24,7 @@ pub mod access;
 pub mod context;
 pub mod metrics;
 pub mod operation;
+pub mod part_replies;
 pub mod range;
 pub mod readiness;
 pub mod rejection;

@@ -122,7 +122,7 @@ pub fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
             Failure::overloaded("conflict with other transactions on the same keys; nothing was applied")
         }
         Outcome::NotOwner => Failure::not_owner(),
-        Outcome::Prepared { .. } | Outcome::Finished | Outcome::Settled(_) => {
+        Outcome::Prepared { .. } | Outcome::Finished | Outcome::Settled(_) | Outcome::Parts(_) => {
             Failure::new(ErrorCode::Internal, "unexpected outcome for this kind of request")
         }
     };

@@ -77,6 +77,8 @@ pub struct Responder {
     /// The slice number that replaces the shard number in the reply's `served_by.shard`. [`SliceNumber::NONE`] leaves
     /// the field unchanged.
     slice: SliceNumber,
+    /// The most bytes of values that the caller accepts; 0 = no limit.
+    value_bytes_max: u32,
 }
 
 impl Responder {
@@ -89,6 +91,7 @@ impl Responder {
             deadline: None,
             measured: None,
             slice: SliceNumber::NONE,
+            value_bytes_max: 0,
         }
     }
 
@@ -107,6 +110,18 @@ impl Responder {
     pub fn for_slice(mut self, slice: SliceNumber) -> Self {
         self.slice = slice;
         self
+    }
+
+    /// Limits the bytes of values in the response; 0 = no limit. [`Self::reserve_space`] enforces the limit.
+    #[must_use]
+    pub fn with_value_bytes_max(mut self, bytes: u32) -> Self {
+        self.value_bytes_max = bytes;
+        self
+    }
+
+    /// The most bytes of values that the caller accepts.
+    pub fn value_bytes_max(&self) -> usize {
+        if self.value_bytes_max == 0 { usize::MAX } else { self.value_bytes_max as usize }
     }
 
     /// When the caller stops waiting for the response, if that is known.
@@ -164,6 +179,11 @@ impl Responder {
     /// Reserves buffer space for a response of `bytes`. Waits while unread responses fill the budgets, but not beyond
     /// the request's deadline.
     pub async fn reserve_space<R: Runtime>(&self, runtime: &R, bytes: u64) -> Result<(), Failure> {
+        if bytes > self.value_bytes_max() as u64 {
+            return Err(Failure::invalid(
+                "the values read by the batch exceed its value_bytes_max: get fewer keys",
+            ));
+        }
         if let Some((sink, (budget, memory))) =
             self.sink.as_ref().and_then(|sink| Some((sink, sink.budgets()?)))
         {

@@ -103,6 +103,7 @@ impl<R: Runtime> StatusReporter<R> {
             log_time_ms: self.clock.now_ms(),
             sightings: self.sightings(&cluster),
             ranges,
+            feature_version: cluster.state.feature,
             empty_shards: empty.map(|(number, _)| place_of(number)).collect(),
         })
     }

@@ -48,6 +48,7 @@ use crate::storage::open::ReplicaOpener;
 use crate::transaction::TransactionService;
 use crate::transaction::snapshot_views::ViewFinder;
 use crate::transfer::{TransferDriver, Transfers};
+use crate::writes::batch_parts::PartExecutor;
 use crate::writes::divided_batches::DividedBatches;
 use crate::writes::idempotency::IdempotencyRecords;
 use crate::writes::patch::Patcher;
@@ -81,9 +82,10 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) query_service: Rc<QueryService<R>>,
     pub(crate) range_deleter: RangeDeleter<R>,
     pub(crate) sweeper: Rc<Sweeper<R>>,
-    pub(crate) patcher: Patcher<R>,
+    pub(crate) patcher: Rc<Patcher<R>>,
     pub(crate) idempotency: Rc<IdempotencyRecords<R>>,
     pub(crate) divided_batches: DividedBatches<R>,
+    pub(crate) part_executor: PartExecutor<R>,
     pub(crate) view_finder: ViewFinder<R>,
     pub(crate) indexer: Rc<Indexer<R>>,
     pub(crate) transfers: Rc<Transfers<R>>,
@@ -178,9 +180,10 @@ impl<R: Runtime> Core<R> {
         let replication = Replication::new(&handles, opener.clone());
         let repair = Repair::new(&handles, &replication.suspects);
         let sweeper = Rc::new(Sweeper::new(&handles));
-        let patcher = Patcher::new(&handles);
+        let patcher = Rc::new(Patcher::new(&handles));
         let idempotency = Rc::new(IdempotencyRecords::new(&handles, replication.disk_space.clone()));
         let divided_batches = DividedBatches::new(&handles, idempotency.clone());
+        let part_executor = PartExecutor::new(&handles, memory.clone(), patcher.clone(), idempotency.clone());
         let view_finder = ViewFinder::new(&handles);
         let indexer = Rc::new(Indexer::new(&handles, replication.disk_space.clone()));
         let transfers = Rc::new(Transfers::new(&handles, replication.disk_space.clone()));
@@ -225,6 +228,7 @@ impl<R: Runtime> Core<R> {
             patcher,
             idempotency,
             divided_batches,
+            part_executor,
             view_finder,
             indexer,
             transfers,

@@ -60,6 +60,7 @@ pub(crate) mod load;
 mod log_writes;
 pub(crate) mod owned;
 pub(crate) mod pages;
+pub(crate) mod parts;
 pub(crate) mod patch;
 pub(crate) mod proposals;
 pub(crate) mod proposer;

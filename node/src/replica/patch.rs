@@ -8,6 +8,7 @@ use krita_node_machine::Outcome;
 use krita_node_machine::command::Operation;
 use krita_node_machine::command::patch::PatchStep;
 use krita_node_machine::command::step::Step;
+use krita_proto::ring::HashRange;
 use krita_runtime::Instant;
 
 use crate::replica::proposals::{ReplyShape, Stamp, Waiter};
@@ -46,8 +47,10 @@ impl Proposer<'_> {
     ) -> oneshot::Receiver<Retry> {
         let (retry, receiver) = oneshot::channel();
         let waiter = Waiter::Patch(Box::new(PatchWaiter { responder, shape: ReplyShape::of(write), retry }));
-        // The digest covers the patches and not their results, which differ between attempts.
-        self.propose_step_for(waiter, stamp, write.request(), operations, Step::Patch(step), deadline);
+        // The digest covers the patches and not their results, which differ between attempts. The scope names
+        // the anchor, because a rejection has only the key of the failed patch, which may be in another slice.
+        let request = write.request().within(HashRange::at(write.anchor()));
+        self.propose_step_for(waiter, stamp, request, operations, Step::Patch(step), deadline);
         receiver
     }
 }

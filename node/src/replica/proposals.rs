@@ -19,6 +19,7 @@ use krita_node_meta as meta;
 use krita_raft::{Index, Term};
 use krita_runtime::Instant;
 
+use crate::replica::parts::PartsWaiter;
 use crate::replica::patch::PatchWaiter;
 
 /// How long a deposed leader waits for its successor to commit: a few heartbeats, and less than a client's timeout.
@@ -66,6 +67,8 @@ pub(crate) enum Waiter {
     Write { responder: Responder, shape: ReplyShape },
     /// The sender of a batch with patches.
     Patch(Box<PatchWaiter>),
+    /// The sender of a batch whose parts share the entry.
+    Parts(Box<PartsWaiter>),
     /// A task of this core that has proposed a step.
     Step(oneshot::Sender<Result<Outcome, Failure>>),
     /// A task of this core that has proposed a command of the meta group.
@@ -77,6 +80,7 @@ impl Waiter {
         match self {
             Self::Write { responder, .. } => responder.fail(&failure),
             Self::Patch(waiter) => waiter.responder.fail(&failure),
+            Self::Parts(waiter) => waiter.fail(&failure),
             // The waiting task may have ended.
             Self::Step(sender) => drop(sender.send(Err(failure))),
             Self::Meta(sender) => drop(sender.send(Err(failure))),

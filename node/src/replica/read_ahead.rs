@@ -140,7 +140,8 @@ impl ReadAhead {
         }
         let mut records = Vec::new();
         for key in command.record_keys() {
-            let in_memory = || command.receipt().and_then(|_| record_in_memory(store, shard, key));
+            let in_memory =
+                || if command.reads_receipts() { record_in_memory(store, shard, key) } else { None };
             records.extend(self.records.get(&key).cloned().or_else(in_memory)?);
         }
         Some(KeyState { versions, counters, touched: Vec::new(), records, next_version: Cell::new(0) })
@@ -185,7 +186,7 @@ impl ReadAhead {
                 }
             }
             for key in command.record_keys() {
-                if is_alone || command.receipt().is_none() || record_in_memory(store, shard, key).is_none() {
+                if is_alone || !command.reads_receipts() || record_in_memory(store, shard, key).is_none() {
                     bytes += SLOT_BYTES;
                     records.insert(key);
                 }
@@ -283,9 +284,12 @@ impl Wanted {
 
 impl KeyVersions for KeyState<'_> {
     fn version(&self, key: &[u8]) -> Option<u64> {
-        let (expected, stored) = self.versions[self.next_version.replace(self.next_version.get() + 1)];
-        assert_eq!(expected, key, "the machine asks in the order of the operations");
-        stored.map(|(version, _)| version)
+        // The machine skips the remaining keys of a batch's part that has failed.
+        let next = self.next_version.get();
+        let skipped = self.versions[next..].iter().position(|(expected, _)| *expected == key);
+        let position = next + skipped.expect("the machine asks in the order of the operations");
+        self.next_version.set(position + 1);
+        self.versions[position].1.map(|(version, _)| version)
     }
 
     fn deadline(&self, key: &[u8]) -> Deadline {

@@ -293,6 +293,7 @@ pub(crate) fn complete_batch<R: Runtime>(
         responder.message(&v1::BatchReply {
             lock_owner: None,
             waited: false,
+            parts: Vec::new(),
             results,
             served_by: Some(served_by),
             stale: confirmed.is_stale(),

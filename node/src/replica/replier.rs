@@ -70,6 +70,11 @@ impl<R: Runtime> Replier<'_, R> {
                     self.reply_to_write(responder, shape, &outcome, Basis::Applied);
                 }
             }
+            (Some(EntryOutcome::Write(Outcome::Parts(outcomes))), Waiter::Parts(waiter)) => {
+                waiter.finish(&outcomes, milestones, |responder, shape, outcome| {
+                    self.reply_to_write(responder, shape, outcome, Basis::Applied);
+                });
+            }
             // The waiting task may have ended.
             (Some(EntryOutcome::Write(outcome)), Waiter::Step(sender)) => drop(sender.send(Ok(outcome))),
             (Some(EntryOutcome::Meta(outcome)), Waiter::Meta(sender)) => drop(sender.send(Ok(outcome))),

@@ -1,6 +1,7 @@
 //! Routes a request to its shard, which may be on this core, on another core, or on another node.
 
 pub(crate) mod ask;
+mod batch_parts;
 mod divided_batches;
 mod fallback;
 mod node_requests;

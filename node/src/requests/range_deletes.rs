@@ -40,6 +40,10 @@ impl<R: Runtime> Requests for Rc<Core<R>> {
         self.replicas.serving_ring()
     }
 
+    fn feature(&self) -> u32 {
+        self.meta.feature()
+    }
+
     async fn query(&self, request: v1::Query) -> Result<v1::QueryReply, Failure> {
         self.ask(&Caller::Node, &request).await
     }

@@ -109,6 +109,9 @@ impl<R: Runtime> Core<R> {
         if request.slice != request.shard.plain_slice() && request.slice != SliceNumber::NONE {
             responder = responder.for_slice(request.slice);
         }
+        if let Some(parts) = &request.parts {
+            responder = responder.with_value_bytes_max(parts.value_bytes_max());
+        }
         let now = self.runtime.now();
         let deadline = now + request.timeout;
         let responder = responder.until(deadline);
@@ -157,6 +160,9 @@ impl<R: Runtime> Core<R> {
                 Some(node) => self.forward(node, request, responder),
                 None => responder.fail(&failure),
             };
+        }
+        if request.parts.is_some() {
+            return super::batch_parts::serve(self, request, deadline, responder);
         }
         if request.spans_shards {
             return super::divided_batches::serve(self, request, deadline, responder);

@@ -78,7 +78,7 @@ impl<R: Runtime> Core<R> {
     /// Whether the write may have to wait for a lock. The gets of a batch count too: if they had to wait for a lock
     /// after its writes were applied, they would see a later state. A new leader does not know all locks yet.
     #[inline]
-    fn must_queue(&self, replica: &Replica<R>, write: &Write) -> bool {
+    pub(super) fn must_queue(&self, replica: &Replica<R>, write: &Write) -> bool {
         let is_contended =
             |machine| self.transactions.locks.is_contended(replica.shard(), machine, &write.operations);
         replica.machine().data().is_some_and(is_contended)
@@ -136,7 +136,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Waits for the write's keys, and resolves its conditions on values. The guard holds the keys until it is dropped.
-    async fn wait_and_resolve(
+    pub(super) async fn wait_and_resolve(
         &self,
         shard: ShardNumber,
         write: &mut Write,

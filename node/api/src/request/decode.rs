@@ -20,6 +20,7 @@ use krita_proto::v1;
 use prost::Message as _;
 
 use super::{Action, Condition, KeyOperation, Route, Scan, Settle, ShardOperation, ShardRequest, Write};
+use crate::request::parts::Parts;
 use crate::request::receipt::{self, receipt_of};
 use crate::request::{KeyOperationExt as _, expiry, index, lock, long_poll, transaction, transfer};
 
@@ -59,11 +60,12 @@ impl ShardRequest {
             }
             _ => return None,
         };
-        Some(decoded.map(|Checked { route, operation, timeout_ms, consistency, is_traced }| Self {
+        Some(decoded.map(|Checked { route, operation, parts, timeout_ms, consistency, is_traced }| Self {
             shard: route.shard,
             slice: route.slice,
             spans_shards: route.spans_shards,
             operation,
+            parts,
             kind,
             body: body.clone(),
             forwarded,
@@ -101,6 +103,7 @@ impl ShardRequest {
 pub struct Checked {
     route: Route,
     operation: ShardOperation,
+    parts: Option<Box<Parts>>,
     timeout_ms: u32,
     consistency: v1::Consistency,
     is_traced: bool,
@@ -112,7 +115,8 @@ impl Checked {
     }
 
     pub fn new(route: Route, operation: ShardOperation, timeout_ms: u32) -> Self {
-        Self { route, operation, timeout_ms, consistency: v1::Consistency::Linearizable, is_traced: false }
+        let consistency = v1::Consistency::Linearizable;
+        Self { route, operation, parts: None, timeout_ms, consistency, is_traced: false }
     }
 }
 
@@ -155,10 +159,11 @@ fn decode_get(body: &Bytes, ring: &ShardRing) -> Decoded {
 
 fn decode_batch(body: &Bytes, ring: &ShardRing) -> Decoded {
     let mut batch = v1::Batch::decode(body.clone()).map_err(malformed)?;
+    let receipt = receipt_of(body);
+    let parts = Parts::take(&mut batch, receipt.as_ref())?;
     if let Some(lock) = batch.lock.take() {
         return lock::decode(batch, lock, ring);
     }
-    let receipt = receipt_of(body);
     if let Some(receipt) = receipt.filter(|_| batch.operations.is_empty()) {
         return Ok(receipt::claim(receipt, ring, batch.timeout_ms));
     }
@@ -194,7 +199,12 @@ fn decode_batch(body: &Bytes, ring: &ShardRing) -> Decoded {
     }
     let route = Route::of_batch(ring, SliceNumber(batch.shard), &write)?;
     let operation = ShardOperation::Write(write);
-    Ok(Checked { consistency, is_traced: batch.trace, ..Checked::new(route, operation, batch.timeout_ms) })
+    Ok(Checked {
+        parts,
+        consistency,
+        is_traced: batch.trace,
+        ..Checked::new(route, operation, batch.timeout_ms)
+    })
 }
 
 pub fn batch_operation(wire: v1::Operation) -> Result<KeyOperation, Failure> {

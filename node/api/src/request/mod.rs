@@ -8,6 +8,7 @@ pub mod index;
 mod key_operation;
 pub mod lock;
 pub mod long_poll;
+pub mod parts;
 pub mod receipt;
 mod route;
 mod tenant;
@@ -31,6 +32,7 @@ pub use crate::request::condition::Condition;
 use crate::request::index::IndexRequest;
 use crate::request::lock::LockRequest;
 use crate::request::long_poll::Round;
+use crate::request::parts::Parts;
 use crate::request::transaction::{StepRequest, Transaction};
 use crate::request::transfer::TransferRequest;
 use krita_node_base::failure::Failure;
@@ -53,6 +55,8 @@ pub struct ShardRequest {
     /// True if the request is a batch whose keys belong to several shards. `shard` is then the owner of its anchor.
     pub spans_shards: bool,
     pub operation: ShardOperation,
+    /// Set if `operation` is a batch whose parts succeed or fail independently.
+    pub parts: Option<Box<Parts>>,
     pub kind: FrameKind,
     pub body: Bytes,
     /// True if another node forwarded the request. It is then not forwarded again.
@@ -126,6 +130,10 @@ const LARGE_BYTES: usize = 1 << 20;
 impl Write {
     pub fn has_patches(&self) -> bool {
         self.operations.iter().any(|operation| operation.action.is_patch())
+    }
+
+    pub fn patch_count(&self) -> usize {
+        self.operations.iter().filter(|operation| operation.action.is_patch()).count()
     }
 
     pub fn is_large(&self) -> bool {

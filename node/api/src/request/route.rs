@@ -68,12 +68,16 @@ impl Route {
         ring.owner_of(part).map(|_| Self::at(ring, part.first())).ok_or_else(|| Failure::range_moved(part))
     }
 
-    /// Routes a batch to the owner of its anchor. Fails unless all of its keys are in `slice`.
+    /// Routes a batch to the owner of its anchor. Fails unless all of its keys are in `slice`, or that is
+    /// [`SliceNumber::NONE`].
     pub(super) fn of_batch(ring: &ShardRing, slice: SliceNumber, batch: &Write) -> Result<Self, Failure> {
-        check_slice(ring, slice)?;
+        let is_of_one_slice = slice != SliceNumber::NONE;
+        if is_of_one_slice {
+            check_slice(ring, slice)?;
+        }
         let mut route = Self::at(ring, batch.anchor());
         for of_key in batch.operations.iter().map(|operation| Self::of_key(ring, &operation.key)) {
-            if of_key.slice != slice {
+            if is_of_one_slice && of_key.slice != slice {
                 return Err(Failure::invalid(format!("a key in the batch does not belong to shard {slice}")));
             }
             route.spans_shards |= of_key.shard != route.shard;

@@ -265,6 +265,7 @@ fn local_request(
         slice: SliceNumber::NONE,
         spans_shards: false,
         operation,
+        parts: None,
         kind,
         body: Bytes::new(),
         forwarded: true,

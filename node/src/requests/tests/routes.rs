@@ -49,6 +49,16 @@ fn batch_that_spans_two_slices_is_rejected_even_within_one_shard() {
 }
 
 #[test]
+fn batch_that_names_no_slice_is_routed_by_its_first_written_key() {
+    let decoded = |operations| {
+        let request = decode(&v1::Batch { operations, ..Default::default() }).unwrap();
+        (request.shard.0, request.slice.0, request.spans_shards)
+    };
+    assert_eq!(decoded(vec![get(1), put(3), put(5)]), (7, 2, false));
+    assert_eq!(decoded(vec![put(8), put(1)]), (5, 4, true));
+}
+
+#[test]
 fn batch_in_a_divided_slice_is_routed_by_its_first_written_key() {
     let request =
         decode(&v1::Batch { shard: 3, operations: vec![get(5), put(6)], ..Default::default() }).unwrap();

@@ -1,5 +1,6 @@
-//! Executes a batch whose keys belong to several shards, on the leader of its anchor's shard. That happens only in a
-//! slice that a shard boundary divides. Each core has one [`DividedBatches`].
+//! Executes a batch whose keys belong to several shards, on the leader of its anchor's shard. That happens in a slice
+//! that a shard boundary divides, and to a batch of several slices whose sender has not learned of a split. Each core
+//! has one [`DividedBatches`].
 //!
 //! A retry gets the outcome of its earlier copy. A new batch of puts and adds runs as a transaction with the same
 //! request id or receipt, because its sender may have no other ids with which to send the parts separately. Any other
@@ -129,7 +130,8 @@ impl<R: Runtime> DividedBatches<R> {
     }
 
     fn owns(&self, shard: ShardNumber, range: HashRange) -> bool {
-        self.replicas.inspect(shard, |replica| replica.source().owned.owns(range)) == Some(true)
+        // A plain shard must not claim the keys of other slices, because its state machine would accept them.
+        self.replicas.inspect(shard, |replica| replica.source().owned.current().owns(range)) == Some(true)
     }
 
     /// The outcome of an earlier copy of the batch.

@@ -103,6 +103,15 @@ fn cross_shard_batch_without_an_id_fails_with_range_moved() {
 }
 
 #[test]
+fn plain_shard_does_not_claim_the_keys_of_another_slice() {
+    crate::expiry::tests::run(async |fixture| {
+        let router = FakeRouter::default();
+        let failure = execute(&fixture, &router, batch([delete(1), delete(3)], None)).await.unwrap_err();
+        assert_eq!((failure.code, router.redispatched.take().len()), (ErrorCode::RangeMoved, 0));
+    });
+}
+
+#[test]
 fn shard_ownership_takes_precedence_over_the_map() {
     run(async |fixture| {
         let router = FakeRouter::default();

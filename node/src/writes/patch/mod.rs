@@ -14,7 +14,7 @@ use krita_node_api::context::MetaView;
 use krita_node_api::metrics::{CoreMetrics, count};
 use krita_node_api::request::Write;
 use krita_node_api::responder::Responder;
-use krita_node_base::budget::Budget;
+use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_proto::feature::Feature;
@@ -102,12 +102,10 @@ impl<R: Runtime> Patcher<R> {
         deadline: Instant,
         responder: Responder,
     ) -> Option<Retry> {
-        let patches = write.operations.iter().filter(|operation| operation.action.is_patch()).count();
-        let memory = self.results.take(patches.saturating_mul(PATCH_BYTES_MAX).min(ENTRY_BYTES_MAX) as u64);
-        let memory = timeout(&self.runtime, deadline.since(self.runtime.now()), memory).await;
+        let memory = self.reserve(write.patch_count(), deadline).await;
         let resolved = match memory {
-            Ok(_) => self.resolve(shard, write, deadline).await,
-            Err(_) => Err(Failure::deadline()),
+            Some(_) => self.resolve(shard, write, deadline).await,
+            None => Err(Failure::deadline()),
         };
         let resolved = match resolved {
             Ok(resolved) => resolved,
@@ -124,7 +122,14 @@ impl<R: Runtime> Patcher<R> {
         retry?.await.ok()
     }
 
-    async fn resolve(
+    /// Reserves memory for the results of this many patches in one log entry. Returns `None` at the deadline.
+    pub(crate) async fn reserve(&self, patches: usize, deadline: Instant) -> Option<Share> {
+        let memory = self.results.take(patches.saturating_mul(PATCH_BYTES_MAX).min(ENTRY_BYTES_MAX) as u64);
+        timeout(&self.runtime, deadline.since(self.runtime.now()), memory).await.ok()
+    }
+
+    /// Merges the patches into the current values. The caller holds the keys, and has reserved memory.
+    pub(crate) async fn resolve(
         &self,
         shard: ShardNumber,
         write: &Write,

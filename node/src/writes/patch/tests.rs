@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use krita_node_api::request::{Action, KeyOperation, ShardOperation};
-use krita_node_base::budget::Share;
 use krita_node_machine::command::Expiry;
 use krita_node_meta::MetaState;
 use krita_proto::error::ErrorCode;

@@ -19,8 +19,9 @@ use krita_node_api::range::delete::{CURSOR_TAG, RangeDelete};
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::{Quota, QuotaExceeded, QuotaLimits};
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
-use krita_proto::routing::{SCAN_ITEMS_MAX, ring_position};
+use krita_proto::routing::SCAN_ITEMS_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
@@ -40,6 +41,9 @@ pub(crate) trait Requests {
     /// Which shard owns which hash range, as far as the core knows.
     fn ring(&self) -> Arc<ShardRing>;
 
+    /// The cluster's feature version.
+    fn feature(&self) -> u32;
+
     async fn query(&self, request: v1::Query) -> Result<v1::QueryReply, Failure>;
 
     async fn scan(&self, request: v1::Scan) -> Result<v1::ScanReply, Failure>;
@@ -54,10 +58,11 @@ pub(crate) struct RangeDeleter<R: Runtime> {
     in_progress: Quota,
 }
 
-/// Keys of one slice and one shard, ascending, each with the version that it had when it was listed.
+/// Keys of one shard, ascending, each with the version that it had when it was listed.
 struct Batch {
+    /// The slice of all keys, or [`SliceNumber::NONE`] if they may be in several.
     slice: SliceNumber,
-    /// The shard's part of the slice.
+    /// The shard's part of the slice, or else its whole hash range.
     part: HashRange,
     keys: Vec<(Bytes, u64)>,
 }
@@ -94,7 +99,7 @@ impl<R: Runtime> RangeDeleter<R> {
         // deadline.
         let start_by = listed_at + deadline.since(listed_at) / 2;
         let keys = page.items.len();
-        let batches = into_batches(page.items, &requests.ring());
+        let batches = into_batches(page.items, &requests.ring(), requests.feature());
         let at_once = (KEYS_AT_ONCE * batches.len() / keys.max(1)).clamp(1, BATCHES_AT_ONCE_MAX);
         let deletes = batches.into_iter().map(async |batch| match self.runtime.now() <= start_by {
             true => self.delete_batch(requests, batch, deadline).await,
@@ -222,17 +227,21 @@ impl Batch {
     }
 }
 
-/// Groups ascending keys by slice and shard. The groups' batches alternate, so that all shards work in parallel.
-fn into_batches(items: Vec<v1::ScanItem>, ring: &ShardRing) -> Vec<Batch> {
+/// Groups ascending keys by shard, and also by slice if the feature version requires that. The groups' batches
+/// alternate, so that all shards work in parallel.
+fn into_batches(items: Vec<v1::ScanItem>, ring: &ShardRing, feature: u32) -> Vec<Batch> {
+    let is_by_slice = feature < Feature::ShardBatches.version() || ring.is_plain();
     let (mut batches, mut open) = (Vec::new(), BTreeMap::<(SliceNumber, ShardNumber), Vec<_>>::new());
     let batch = |(slice, shard): (SliceNumber, ShardNumber), keys| {
-        let mut parts = ring.parts(slice.range(ring.slice_count()));
-        let (_, part) = parts.find(|(owner, _)| *owner == shard).expect("the shard owns a key of the slice");
+        let mut parts = ring.parts(slice.checked_range(ring.slice_count()).unwrap_or(HashRange::ALL));
+        let (_, part) = parts.find(|(owner, _)| *owner == shard).expect("the shard owns a key of the group");
         Batch { slice, part, keys }
     };
     for item in items {
-        let position = ring_position(&item.key);
-        let group = (SliceNumber::at(position, ring.slice_count()), ring.shard_at(position));
+        let position = ring.position(&item.key);
+        let slice =
+            if is_by_slice { SliceNumber::at(position, ring.slice_count()) } else { SliceNumber::NONE };
+        let group = (slice, ring.shard_at(position));
         let keys = open.entry(group).or_default();
         keys.push((item.key, item.version));
         if keys.len() == BATCH_KEYS_MAX {

@@ -118,6 +118,10 @@ impl Requests for FakeCluster {
         Arc::new(ShardRing::plain(SHARDS))
     }
 
+    fn feature(&self) -> u32 {
+        Feature::ShardBatches.version()
+    }
+
     async fn query(&self, query: v1::Query) -> Result<v1::QueryReply, Failure> {
         let start = if query.cursor.is_empty() { query.start } else { query.cursor.into() };
         let mut items = self.items(&start, &query.end);
@@ -158,13 +162,17 @@ impl Requests for FakeCluster {
 }
 
 #[test]
-fn no_batch_spans_the_shards_of_a_divided_slice() {
+fn no_batch_spans_shards_and_batches_span_slices_once_the_cluster_allows_it() {
     let ring = ShardRing::new(2, vec![(0, ShardNumber(1)), (1 << 62, ShardNumber(3))]).unwrap();
-    let items = (0..100).map(|number| v1::ScanItem { key: key(number), ..Default::default() });
-    let batches = into_batches(items.collect(), &ring);
-    assert_eq!(batches.iter().map(|batch| batch.slice.0).collect::<Vec<_>>(), [1, 1, 2]);
-    for Batch { part, keys, .. } in batches {
-        assert!(ring.owner_of(part).is_some() && keys.iter().all(|(key, _)| part.contains_key(key)));
+    let newest = Feature::ShardBatches.version();
+    for (feature, slices) in [(newest - 1, vec![1, 1, 2]), (newest, vec![0, 0])] {
+        let items = (0..100).map(|number| v1::ScanItem { key: key(number), ..Default::default() });
+        let batches = into_batches(items.collect(), &ring, feature);
+        assert_eq!(batches.iter().map(|batch| batch.slice.0).collect::<Vec<_>>(), slices);
+        for Batch { part, keys, .. } in batches {
+            assert!(ring.owner_of(part).is_some());
+            assert!(keys.iter().all(|(key, _)| part.contains(ring.position(key))));
+        }
     }
 }
 
