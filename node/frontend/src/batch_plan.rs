@@ -1,7 +1,7 @@
-//! Divides a non-atomic REST or gRPC batch into requests that one shard can execute. This module does no I/O;
-//! `batching` sends the requests.
+//! Divides a non-atomic REST or gRPC batch into parts, each of which succeeds or fails alone. This module does no
+//! I/O; `batch_sender` sends the parts.
 //!
-//! A shard records a request id or a receipt once per slice, so the writes of a slice stay in one request, even if a
+//! A shard records a request id or a receipt once per slice, so the writes of a slice stay in one part, even if a
 //! shard boundary divides them. Gets record nothing, so they can be sent separately. If the shard that owns the anchor
 //! cannot execute the writes together, and the batch has an idempotency key, that shard records the batch as divided.
 //! Each write is then sent alone, with its own receipt.
@@ -30,7 +30,7 @@ pub(super) enum Identity {
     IdempotencyKey,
 }
 
-/// One request of a plan.
+/// Operations that one shard executes atomically.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Part {
     pub(super) slice: SliceNumber,

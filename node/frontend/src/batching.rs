@@ -1,13 +1,11 @@
 //! Executes a gRPC or REST batch over any keys. An atomic batch is one transaction, and a batch with `lock` is a read
 //! for update (`locking`). Any other batch is split by slice (`batch_plan`), and each part succeeds or fails alone.
 //! Slices never change, so a retry groups the same writes under the same request id, even if shards have split or
-//! merged since.
+//! merged since. `batch_sender` sends the parts of each shard in one request.
 
-use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{self, Stream, StreamExt as _};
 use krita_node_api::access::Caller;
 use krita_node_api::access::events::of_batch;
 use krita_node_api::metrics::is_served;
@@ -23,21 +21,19 @@ use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation as Kind;
-use krita_runtime::{Clock, Runtime};
+use krita_runtime::Runtime;
 use prost::Message as _;
 
 use crate::batch_audit::AuditedBatch;
-use crate::batch_plan::{Identity, Next, Plan, Record};
-use crate::deadline::Deadline;
+use crate::batch_plan::{Identity, Next, Plan};
+use crate::batch_sender::{PartReply, Sender};
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 use crate::settling::{atomic_id, session_slice};
 use crate::{batch_plan, idempotency, locking};
 
-/// The maximum number of parts in flight. The limit is lower for a batch with gets, because each response may be as
-/// large as a log entry.
+/// The maximum number of requests that one batch has in flight.
 pub(super) const PARTS_AT_ONCE: usize = 64;
-const PARTS_WITH_GETS_AT_ONCE: usize = 8;
 
 /// Executes a batch. `limit` is the transport's timeout for the whole batch; the request's `timeout_ms` also applies.
 ///
@@ -214,9 +210,8 @@ async fn execute_by_slice<R: Runtime>(
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
     let v1::KeyBatch { ref operations, request_id, timeout_ms, consistency, .. } = request;
-    let at_once = if operations.iter().any(is_get) { PARTS_WITH_GETS_AT_ONCE } else { PARTS_AT_ONCE };
     let deadline = gateway.deadline(timeout_ms, limit);
-    let ring = gateway.ring()?;
+    let mut ring = gateway.ring()?;
     let mut audited = AuditedBatch::new(gateway.auditor(), caller, operations);
     let outcomes = &mut audited.outcomes;
     let claimed = idempotency::claim_batch(gateway, caller, operations, request_id, deadline).await;
@@ -228,61 +223,45 @@ async fn execute_by_slice<R: Runtime>(
         None if request_id.is_some_and(|id| id.session != 0) => Identity::RequestId,
         None => Identity::None,
     };
-    let falls_back = gateway.backend().reads_fall_back();
-    let send = |record: Record, batch: v1::Batch, left| async move {
-        if batch.consistency != consistency {
-            gateway.count_fallback_read();
-        }
-        let caller = match record {
-            Record::None | Record::OfBatch => caller.clone(),
-            Record::OfWrite => idempotency::for_one_write(caller, key_of(&batch.operations[0])),
-        };
-        gateway.execute_part(&caller, &batch, Some(left), Scope::Part).await
+    let sender = Sender {
+        clock: gateway.runtime(),
+        deadline,
+        batch: &request,
+        caller,
+        feature: gateway.feature(),
+        falls_back: gateway.backend().reads_fall_back(),
+        send: |caller: Caller, batch: v1::Batch, left: Duration| async move {
+            if batch.consistency != consistency {
+                gateway.count_fallback_read();
+            }
+            gateway.execute_part(&caller, &batch, Some(left), Scope::Part).await
+        },
     };
     let plan = Plan::new(operations, identity);
     let mut parts = plan.parts(&ring);
     while !parts.is_empty() {
-        let batches = std::mem::take(&mut parts).into_iter().map(|part| {
-            let batch = batch_for(&request, &part);
-            (part, batch)
-        });
-        let mut results =
-            Box::pin(send_parts(gateway.runtime(), deadline, Parts { batches, at_once, falls_back }, &send));
-        let mut moved = Vec::new();
-        while let Some((part, result)) = results.next().await {
-            match result {
-                Ok(reply) => outcomes.insert_reply(part.slice, &part.positions, reply),
-                Err(failure) if failure.code == ErrorCode::RangeMoved => {
-                    match plan.after_move(&part, &failure) {
-                        Next::Send(replacements) => parts.extend(replacements),
-                        Next::Refit => moved.push((part, failure)),
-                        Next::Fail(failure) => outcomes.fail_part(&part, failure),
-                    }
-                }
-                Err(failure) => outcomes.fail_part(&part, failure),
-            }
-        }
+        let (round, mut moved) = (std::mem::take(&mut parts), Vec::new());
+        let finish = |part: batch_plan::Part, result: Result<PartReply, Failure>| match result {
+            Ok(reply) => outcomes.insert_part(&part, reply),
+            Err(failure) if failure.code == ErrorCode::RangeMoved => match plan.after_move(&part, &failure) {
+                Next::Send(replacements) => parts.extend(replacements),
+                Next::Refit => moved.push((part, failure)),
+                Next::Fail(failure) => outcomes.fail_part(&part, failure),
+            },
+            Err(failure) => outcomes.fail_part(&part, failure),
+        };
+        sender.send_all(&ring, round, finish).await;
         let Some((_, failure)) = moved.first() else { continue };
-        let ring = gateway.ring_after(failure.clone(), deadline).await;
+        let newer = gateway.ring_after(failure.clone(), deadline).await;
         for (part, _) in moved {
-            match &ring {
-                Ok(ring) => parts.extend(plan.fit(ring, part)),
+            match &newer {
+                Ok(newer) => parts.extend(plan.fit(newer, part)),
                 Err(failure) => outcomes.fail_part(&part, failure.clone()),
             }
         }
+        ring = newer.unwrap_or(ring);
     }
     Ok(audited.into_reply())
-}
-
-fn batch_for(request: &v1::KeyBatch, part: &batch_plan::Part) -> v1::Batch {
-    v1::Batch {
-        shard: part.slice.0,
-        operations: part.positions.iter().map(|position| request.operations[*position].clone()).collect(),
-        request_id: request.request_id.filter(|_| part.record == Record::OfBatch),
-        timeout_ms: request.timeout_ms,
-        consistency: request.consistency,
-        ..Default::default()
-    }
 }
 
 /// Divides a hash range by shard, in ring order, and assigns each operation at `positions` to the part that contains
@@ -310,49 +289,6 @@ pub(super) fn divide(
 /// The key of an operation in a validated batch that is not atomic.
 pub(super) fn key_of(operation: &v1::Operation) -> &[u8] {
     operation.key().expect("only an atomic batch passes validation with an operation that has no key")
-}
-
-/// The batches to send to the shards, and the options for sending them.
-struct Parts<I> {
-    /// Each batch with the part of the plan that it executes.
-    batches: I,
-    /// The maximum number of batches in flight at once.
-    at_once: usize,
-    /// The cluster's setting `read_fallback`.
-    falls_back: bool,
-}
-
-/// Yields the responses as they arrive, each with its part. A part that has not started by the deadline fails without
-/// being sent.
-fn send_parts<C: Clock, F: Future<Output = Result<v1::BatchReply, Failure>>>(
-    clock: &C,
-    deadline: Deadline,
-    parts: Parts<impl Iterator<Item = (batch_plan::Part, v1::Batch)>>,
-    send: &impl Fn(Record, v1::Batch, Duration) -> F,
-) -> impl Stream<Item = (batch_plan::Part, Result<v1::BatchReply, Failure>)> {
-    let Parts { batches, at_once, falls_back } = parts;
-    let results = batches.map(move |(part, mut batch)| async move {
-        if !deadline.has_time_to_search(clock) && may_fall_back(&batch, falls_back) {
-            // No time is left to wait for leaders, so the remaining shards are read from any replica.
-            batch.consistency = v1::Consistency::Any as i32;
-        }
-        let result = match deadline.left(clock) {
-            Ok(left) => send(part.record, batch, left).await,
-            Err(failure) => Err(failure),
-        };
-        (part, result)
-    });
-    stream::iter(results).buffer_unordered(at_once)
-}
-
-/// Whether the batch has only reads that any replica may serve if no leader is found.
-fn may_fall_back(batch: &v1::Batch, by_default: bool) -> bool {
-    let may = match v1::Consistency::try_from(batch.consistency) {
-        Ok(v1::Consistency::Available) => true,
-        Ok(v1::Consistency::Linearizable) => by_default,
-        Ok(v1::Consistency::Any) | Err(_) => false,
-    };
-    may && batch.operations.iter().all(is_get)
 }
 
 pub(super) fn is_get(operation: &v1::Operation) -> bool {
@@ -429,13 +365,20 @@ impl Outcomes {
         for (position, result) in positions.iter().zip(reply.results) {
             let bytes = self.bytes + result.encoded_len();
             let outcome = if bytes > ENTRY_BYTES_MAX && result.value.len() > COUNTER_BYTES_MAX {
-                let message = "the batch's values exceed the response size limit; get this key separately";
-                Outcome::Error(Failure::invalid(message).to_wire())
+                Outcome::Error(value_does_not_fit().to_wire())
             } else {
                 self.bytes = bytes;
                 Outcome::Result(result)
             };
             self.outcomes[*position] = v1::KeyOutcome { shard: slice.0, outcome: Some(outcome), stale_at };
+        }
+    }
+
+    /// Stores the results of a part, and an error for each value that the shard has omitted.
+    fn insert_part(&mut self, part: &batch_plan::Part, PartReply { reply, omitted }: PartReply) {
+        self.insert_reply(part.slice, &part.positions, reply);
+        for index in omitted {
+            self.insert_error(part.slice, &[part.positions[index as usize]], &value_does_not_fit());
         }
     }
 
@@ -460,13 +403,14 @@ impl Outcomes {
     }
 }
 
+fn value_does_not_fit() -> Failure {
+    Failure::invalid("the batch's values exceed the response size limit; get this key separately")
+}
+
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-
     use krita_proto::error::ErrorCode;
     use krita_proto::ring::slice_of;
-    use krita_runtime::sim::{Simulation, SimulationOptions};
 
     use super::*;
     use crate::testing::{READER_TOKEN, SHARD_COUNT, key_on, run};
@@ -613,64 +557,5 @@ mod tests {
             outcomes.into_reply().outcomes.iter().map(is_result).collect::<Vec<_>>(),
             [true, true, false]
         );
-    }
-
-    #[test]
-    fn only_read_only_batches_may_fall_back_to_any_replica() {
-        let get = Kind::Get(v1::OperationGet { key: "a".into(), shared: false });
-        let delete = Kind::Delete(v1::OperationDelete { key: "b".into(), condition: None });
-        let may = |kinds: &[&Kind], consistency: v1::Consistency, by_default| {
-            let operations = kinds.iter().map(|&kind| v1::Operation { operation: Some(kind.clone()) });
-            let (operations, consistency) = (operations.collect(), consistency as i32);
-            may_fall_back(&v1::Batch { operations, consistency, ..Default::default() }, by_default)
-        };
-        assert!(may(&[&get], v1::Consistency::Available, false));
-        assert!(may(&[&get], v1::Consistency::Linearizable, true));
-        assert!(!may(&[&get], v1::Consistency::Linearizable, false));
-        assert!(!may(&[&get, &delete], v1::Consistency::Linearizable, true));
-    }
-
-    /// Sends a batch to 64 shards that have no leader, eight at a time, with a one-second deadline. A read that may
-    /// fall back succeeds after three quarters of its timeout, and any other request times out. Returns how many parts
-    /// were sent, and how many succeeded.
-    fn send_without_leaders(consistency: v1::Consistency) -> (usize, usize) {
-        let simulation = Simulation::new(1, SimulationOptions::default());
-        let host = simulation.add_host("node");
-        simulation.block_on(host, async move |runtime| {
-            let sent = Cell::new(0);
-            let send = |_: Record, batch: v1::Batch, left: Duration| {
-                sent.set(sent.get() + 1);
-                let (waits, result) = match v1::Consistency::try_from(batch.consistency) {
-                    Ok(v1::Consistency::Any) => (Duration::ZERO, Ok(v1::BatchReply::default())),
-                    Ok(v1::Consistency::Available) => (left * 3 / 4, Ok(v1::BatchReply::default())),
-                    Ok(v1::Consistency::Linearizable) | Err(_) => {
-                        (left, Err(Failure::unavailable("no leader")))
-                    }
-                };
-                let waited = runtime.sleep(waits);
-                async move {
-                    waited.await;
-                    result
-                }
-            };
-            let consistency = consistency as i32;
-            let part = |slice| batch_plan::Part { slice, positions: Vec::new(), record: Record::None };
-            let batches = (1..=64).map(|shard| {
-                (part(SliceNumber(shard)), v1::Batch { shard, consistency, ..Default::default() })
-            });
-            let began = runtime.now();
-            let deadline = Deadline::within(&runtime, Duration::from_secs(1));
-            let parts = Parts { batches, at_once: 8, falls_back: false };
-            let results: Vec<_> = send_parts(&runtime, deadline, parts, &send).collect().await;
-            let took = runtime.now().since(began);
-            assert!(results.len() == 64 && took < Duration::from_millis(1_100), "{took:?}");
-            (sent.get(), results.iter().filter(|(_, result)| result.is_ok()).count())
-        })
-    }
-
-    #[test]
-    fn all_parts_of_a_batch_share_one_deadline() {
-        assert_eq!(send_without_leaders(v1::Consistency::Linearizable), (8, 0));
-        assert_eq!(send_without_leaders(v1::Consistency::Available), (64, 64));
     }
 }

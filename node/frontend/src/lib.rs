@@ -16,6 +16,7 @@ mod admission;
 pub mod backend;
 mod batch_audit;
 mod batch_plan;
+mod batch_sender;
 mod batching;
 #[cfg(test)]
 mod counting_tests;

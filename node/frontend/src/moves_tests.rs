@@ -85,6 +85,24 @@ fn batch_keeps_one_part_per_slice_after_a_merge() {
     });
 }
 
+#[test]
+fn failed_condition_in_a_bundle_fails_only_its_slice_and_names_its_position_in_the_batch() {
+    run("", async |server| {
+        server.load_newest_metadata();
+        server.backend.set_ring(one_shard());
+        let done = v1::BatchPartReply { results: written(1).results, ..Default::default() };
+        let error = Some(Failure::new(ErrorCode::ConditionFailed, "").to_wire());
+        let parts = vec![v1::BatchPartReply { error, ..Default::default() }, done];
+        server.backend.respond(&v1::BatchReply { parts, ..Default::default() });
+        let request = v1::KeyBatch { operations: vec![put(key_on(2)), put(key_on(1))], ..Default::default() };
+        let outcomes = batch(&server.gateway(), &server.admin(), request, None).await.unwrap().outcomes;
+        assert_eq!(server.backend.shards(), [9]);
+        assert_eq!((outcomes[0].shard, outcomes[1].shard), (2, 1));
+        assert!(matches!(outcomes[0].outcome, Some(Outcome::Result(_))));
+        assert!(matches!(&outcomes[1].outcome, Some(Outcome::Error(error)) if error.operation == 1));
+    });
+}
+
 /// Sends a batch of two puts in one slice, and meanwhile splits the slice between the two keys. Returns whether each
 /// put succeeded.
 async fn batch_in_divided_slice(server: &TestServer, request_id: Option<v1::RequestId>) -> Vec<bool> {

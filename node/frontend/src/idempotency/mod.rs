@@ -116,14 +116,18 @@ pub(super) async fn claim_batch<R: Runtime>(
     Ok(caller.with_idempotency(Idempotency::Claimed(receipt)))
 }
 
-/// Returns the caller for one write of a claimed batch whose writes are sent separately. The write's receipt is derived
-/// from `key`. Receipts are stored, so the derivation must never change.
+/// Returns the caller for one write of a claimed batch whose writes are applied separately.
 pub(super) fn for_one_write(caller: &Caller, key: &[u8]) -> Caller {
+    caller.with_idempotency(Idempotency::Claimed(receipt_of_write(caller, key)))
+}
+
+/// Derives the receipt of such a write from its key. Receipts are stored, so the derivation must never change.
+pub(super) fn receipt_of_write(caller: &Caller, key: &[u8]) -> Receipt {
     let Some(Idempotency::Claimed(receipt)) = caller.idempotency() else {
         unreachable!("a batch is claimed before its parts are sent")
     };
     let id = hash_to_id(&[&receipt.id.0[..], &receipt.digest.to_le_bytes(), key].concat());
-    caller.with_idempotency(Idempotency::Claimed(Receipt { id, ..*receipt }))
+    Receipt { id, ..*receipt }
 }
 
 /// The error for a range delete with an idempotency key.

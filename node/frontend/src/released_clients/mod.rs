@@ -105,7 +105,8 @@ impl ReleasedClient {
                 .filter(|delete| is_misrouted(&delete.key))
                 .map(Translated::Delete),
             FrameKind::Batch => {
-                let batch = v1::Batch::decode(body).ok()?;
+                // No released client sends parts, and the translator would lose their request ids.
+                let batch = v1::Batch::decode(body).ok().filter(|batch| batch.parts.is_empty())?;
                 let mut keys = batch.operations.iter().filter_map(v1::Operation::key);
                 let is_needed = misses_shards || keys.any(|key| is_tagged(ring, key));
                 let only_reads = batch.lock.is_some() || batch.operations.iter().all(is_get);
