@@ -300,9 +300,9 @@ impl Client {
         unknown(format!("{write}; cannot settle it yet: {reason}"))
     }
 
-    /// Runs several operations, grouped by slice and shard and sent in parallel. Each group is applied atomically, but
-    /// the batch as a whole is not: use [`Client::transact`] for that. Returns one result per operation, in order. If a
-    /// group fails, each of its operations gets the error. Keys must be unique.
+    /// Runs several operations, with one request per shard. They are grouped by slice and shard. Each group is applied
+    /// atomically, but the batch as a whole is not: use [`Client::transact`] for that. Returns one result per
+    /// operation, in order. If a group fails, each of its operations gets the error. Keys must be unique.
     pub async fn batch(&self, operations: Vec<Operation>) -> Vec<Result<OperationOutcome>> {
         let results = self.grouped(&operations, plan_atomic, ReadOptions::default()).await;
         operations
@@ -330,8 +330,8 @@ impl Client {
         self.put_in_chunks(&puts).await
     }
 
-    /// Reads many keys in chunks. Each chunk is read atomically, but different chunks may be read at different times.
-    /// Returns one result per key, in order. Keys must be unique.
+    /// Reads many keys in chunks. Different keys may be read at different times. Returns one result per key, in order.
+    /// Keys must be unique.
     pub async fn get_many(&self, keys: Vec<Bytes>) -> Vec<Result<Option<Entry>>> {
         self.get_many_with(keys, ReadOptions::default()).await
     }

@@ -2,10 +2,11 @@
 //! that runs each call.
 
 mod any_node;
+pub(crate) mod bundles;
 pub(crate) mod map;
+mod parallel;
 pub(crate) mod routing;
 
-use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -14,10 +15,11 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+pub(crate) use self::parallel::in_parallel;
 use self::routing::{OnMismatch, Recipient, connection_timed_out};
 use crate::core::Timestamp;
 use crate::core::call::{Attempt, Call, CallKind, Next, Retry};
-use crate::core::message::{Request, Response};
+use crate::core::message::{Request, Response, ServerError};
 use crate::core::retry::{RetryBudget, milliseconds};
 use crate::core::routing::{is_divided, position_of, session_for, shard_for};
 use crate::core::session::{SessionScope, Sessions, Ticket};
@@ -276,7 +278,7 @@ impl Cluster {
         let sent_at = self.clocks();
         self.reconnect_after_suspend(sent_at);
         let cluster_id = self.id();
-        let call = match request.wait_ms() {
+        let mut call = match request.wait_ms() {
             0 => call,
             wait_ms => call.with_wait(wait_ms, sent_at.monotonic),
         };
@@ -284,16 +286,32 @@ impl Cluster {
             CallKind::Read => None,
             CallKind::Write { .. } => Some(self.begin_write(slice, &request, &call).await?),
         };
-        match (self.run_attempts(call, slice, &mut request, &mut ticket).await, &ticket) {
+        let ended = self.run_attempts(&mut call, slice, &mut request, &mut ticket).await;
+        ended.map_err(|error| {
+            self.record_unresolved(error, slice, &request, ticket.as_ref(), sent_at, &cluster_id)
+        })
+    }
+
+    /// Records a write whose outcome is unknown, and adds its id to the error. Returns any other error unchanged.
+    fn record_unresolved(
+        &self,
+        error: Error,
+        slice: u32,
+        request: &Request,
+        ticket: Option<&OpenTicket<'_>>,
+        sent_at: Clocks,
+        cluster_id: &Option<Bytes>,
+    ) -> Error {
+        match (error, ticket) {
             // Record the write only if the cluster is still the same. A re-created cluster could not resolve it.
-            (Err(Error::UnknownOutcome(detail)), Some(open)) if self.id() == cluster_id => {
+            (Error::UnknownOutcome(detail), Some(open)) if self.id() == *cluster_id => {
                 let mut state = self.state();
                 let id = state.sessions.request_id(&open.ticket);
                 state.sessions.leave(&open.ticket);
-                let write = UnresolvedWrite { slice, position: position_of(&request), id, sent_at };
-                Err(Error::UnknownOutcome(state.unresolved.add(detail, write)))
+                let write = UnresolvedWrite { slice, position: position_of(request), id, sent_at };
+                Error::UnknownOutcome(state.unresolved.add(detail, write))
             }
-            (ended, _) => ended,
+            (error, _) => error,
         }
     }
 
@@ -310,7 +328,7 @@ impl Cluster {
 
     async fn run_attempts<'a>(
         &'a self,
-        mut call: Call,
+        call: &mut Call,
         slice: u32,
         request: &mut Request,
         ticket: &mut Option<OpenTicket<'a>>,
@@ -333,7 +351,7 @@ impl Cluster {
                 let half = call.deadline().since(now) / 2;
                 attempt_ms = attempt_ms.min(half.max(FIRST_REPLICA_MS_MIN));
             }
-            let target = self.prepare(&call, slice, avoid, ticket.as_ref(), request, now);
+            let target = self.prepare(call, slice, avoid, ticket.as_ref(), request, now);
             let Some(mut target) = target else { return Err(call.abort(now)) };
             request.set_timeout_ms(server_timeout_ms(attempt_ms));
             request.set_wait_ms(call.wait_ms(now));
@@ -368,20 +386,33 @@ impl Cluster {
                 }
                 Err(attempt) => {
                     self.record_failure(&target, &attempt);
-                    let retry = self.after_failure(&mut call, attempt).await?;
-                    call.check_route(|| self.ring().is_some_and(|ring| is_divided(&ring, slice, request)))?;
+                    let retry = self.prepare_retry(call, attempt, slice, request, ticket).await?;
                     avoid = retry.avoid.then_some(preferred);
-                    if let Some(log_time_ms) = retry.new_session_at_ms
-                        && let Some(refused) = ticket.take()
-                    {
-                        let now = self.now();
-                        self.state().sessions.refused(&refused.ticket, log_time_ms, now);
-                        drop(refused);
-                        *ticket = Some(self.begin_write(slice, request, &call).await?);
-                    }
                 }
             }
         }
+    }
+
+    /// Fails if a failed attempt ends the call. Otherwise waits for the backoff, and opens a new session if necessary.
+    async fn prepare_retry<'a>(
+        &'a self,
+        call: &mut Call,
+        attempt: Attempt,
+        slice: u32,
+        request: &Request,
+        ticket: &mut Option<OpenTicket<'a>>,
+    ) -> Result<Retry> {
+        let retry = self.after_failure(call, attempt).await?;
+        call.check_route(|| self.ring().is_some_and(|ring| is_divided(&ring, slice, request)))?;
+        if let Some(log_time_ms) = retry.new_session_at_ms
+            && let Some(refused) = ticket.take()
+        {
+            let now = self.now();
+            self.state().sessions.refused(&refused.ticket, log_time_ms, now);
+            drop(refused);
+            *ticket = Some(self.begin_write(slice, request, call).await?);
+        }
+        Ok(retry)
     }
 
     /// Discards a "not applied" response that arrives too long after `sent`, for example after a suspend. The write's
@@ -503,24 +534,28 @@ impl Cluster {
         }
     }
 
-    fn record_failure(&self, target: &Target, attempt: &Attempt) {
+    /// Learns the log time and the leader from a server's error.
+    fn record_refusal(&self, error: &ServerError) {
         let now = self.now();
         let mut state = self.state();
+        if error.message.log_time_ms != 0 {
+            state.sessions.learn_log_time(error.message.log_time_ms, now);
+        }
+        if let (Some(topology), Some(hint)) = (&mut state.topology, &error.message.hint)
+            && topology.hint(hint)
+        {
+            self.refresh_requested.notify_one();
+        }
+    }
+
+    fn record_failure(&self, target: &Target, attempt: &Attempt) {
         match attempt {
-            Attempt::Refused(error) => {
-                if error.message.log_time_ms != 0 {
-                    state.sessions.learn_log_time(error.message.log_time_ms, now);
-                }
-                if let (Some(topology), Some(hint)) = (&mut state.topology, &error.message.hint)
-                    && topology.hint(hint)
-                {
-                    self.refresh_requested.notify_one();
-                }
-            }
+            Attempt::Refused(error) => self.record_refusal(error),
             // The node may be reachable again immediately, so only the next attempt avoids it.
             Attempt::Lost(_) => {}
             Attempt::NotSent(_) | Attempt::TimedOut => {
-                if let Some(topology) = &mut state.topology {
+                let now = self.now();
+                if let Some(topology) = &mut self.state().topology {
                     topology.failed(target.node_number, now);
                 }
             }
@@ -649,34 +684,4 @@ pub(crate) fn more_actionable(first: Option<Error>, second: Error) -> Error {
         Some(first) if weight(&first) >= weight(&second) => first,
         Some(_) | None => second,
     }
-}
-
-/// Runs `run` on each item, at most `limit` concurrently. Returns the results in the order of `work`.
-pub(crate) async fn in_parallel<W, R, F>(
-    work: Vec<W>,
-    limit: usize,
-    run: impl Fn(Arc<Cluster>, W) -> F,
-    cluster: &Arc<Cluster>,
-) -> Vec<R>
-where
-    R: Send + 'static,
-    F: Future<Output = R> + Send + 'static,
-{
-    let mut results: Vec<Option<R>> = work.iter().map(|_| None).collect();
-    let mut tasks = tokio::task::JoinSet::new();
-    let mut work = work.into_iter().enumerate();
-    loop {
-        while tasks.len() < limit
-            && let Some((position, item)) = work.next()
-        {
-            let future = run(cluster.clone(), item);
-            tasks.spawn(async move { (position, future.await) });
-        }
-        match tasks.join_next().await {
-            None => break,
-            Some(Ok((position, result))) => results[position] = Some(result),
-            Some(Err(failure)) => std::panic::resume_unwind(failure.into_panic()),
-        }
-    }
-    results.into_iter().flatten().collect()
 }

@@ -1,6 +1,7 @@
 //! The async client against fake nodes: routing, failover, request ids, unknown outcomes, batches and scans.
 #![allow(clippy::disallowed_methods, missing_docs, reason = "the tests use real clocks and sockets")]
 
+mod bundles;
 mod fake;
 mod locks;
 mod querying;

@@ -1,15 +1,19 @@
-//! Sends the groups of operations that make up a batch. Splits a group again if its keys now belong to several shards.
+//! Sends the groups of operations that make up a batch, in one request per shard. Splits a group again if its keys now
+//! belong to several shards.
 
 use std::collections::BTreeMap;
 
+use futures_util::future::join_all;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 
 use super::{Client, REQUESTS_IN_FLIGHT_MAX};
+use crate::cluster::bundles::PartCall;
 use crate::cluster::{in_parallel, unexpected};
-use crate::core::batch::{Group, Plan, at_once};
+use crate::core::batch::{Bundle, Group, Plan, bundles, bundles_at_once};
 use crate::core::call::{Call, CallKind};
 use crate::core::message::{Request, Response};
+use crate::core::topology::Topology;
 use crate::error::{Error, Result};
 use crate::types::{Consistency, ReadOptions};
 
@@ -32,18 +36,18 @@ impl Client {
         options: ReadOptions,
     ) -> Vec<Result<Outcome>> {
         let mut call = self.call(CallKind::Read, options.timeout);
-        let ring = match self.cluster.with_topology(&mut call, |topology| topology.ring().clone()).await {
-            Ok(ring) => ring,
+        let read = |topology: &Topology| (topology.ring().clone(), topology.feature_version());
+        let (ring, feature) = match self.cluster.with_topology(&mut call, read).await {
+            Ok(known) => known,
             Err(error) => return operations.iter().map(|_| Err(error.clone())).collect(),
         };
         let Plan { groups, refused } = plan(operations, ring.slice_count());
-        let groups: Vec<Group> =
-            groups.into_iter().flat_map(|group| group.divide(&ring).unwrap_or_else(|| vec![group])).collect();
+        let bundles = bundles(groups, &ring, feature);
         let client = options.timeout.map_or_else(|| self.clone(), |timeout| self.with_timeout(timeout));
         let consistency = options.consistency;
-        let send = move |_, group| client.clone().send_group(group, consistency);
-        let at_once = at_once(&groups).min(REQUESTS_IN_FLIGHT_MAX);
-        let sent = in_parallel(groups, at_once, send, &self.cluster).await;
+        let send = move |_, bundle| client.clone().send_bundle(bundle, consistency);
+        let at_once = bundles_at_once(&bundles).min(REQUESTS_IN_FLIGHT_MAX);
+        let sent = in_parallel(bundles, at_once, send, &self.cluster).await;
         let mut results: BTreeMap<usize, Result<Outcome>> =
             refused.into_iter().map(|(position, error)| (position, Err(error))).collect();
         results.extend(sent.into_iter().flatten());
@@ -62,9 +66,20 @@ impl Client {
         let (cluster, consistency) = (&self.cluster, consistency.to_wire());
         let request =
             v1::Batch { shard: slice, operations: operations.to_vec(), consistency, ..v1::Batch::default() };
-        let response = match cluster.run(call, kind, slice, Request::Batch(request)).await {
+        let response = cluster.run(call, kind, slice, Request::Batch(request)).await;
+        self.outcomes(response, slice, operations).await
+    }
+
+    /// Converts the response to these operations.
+    async fn outcomes(
+        &self,
+        response: Result<Response>,
+        slice: u32,
+        operations: &[v1::Operation],
+    ) -> Result<Vec<Outcome>> {
+        let response = match response {
             Err(error) if operations.iter().any(is_patch) => {
-                Err(cluster.explain_rejection(slice, error).await)
+                Err(self.cluster.explain_rejection(slice, error).await)
             }
             response => response,
         };
@@ -77,13 +92,39 @@ impl Client {
         }
     }
 
-    /// Sends a group, and returns one result per operation with its position in the caller's list. The retries
+    /// Sends a bundle, and returns one result per operation with its position in the caller's list.
+    async fn send_bundle(self, bundle: Bundle, consistency: Consistency) -> Vec<(usize, Result<Outcome>)> {
+        if bundle.groups().len() == 1 {
+            return self.send_group(bundle.into_groups().remove(0), consistency, None).await;
+        }
+        let call = self.call(bundle.kind(), None);
+        let parts = match self.cluster.run_bundle(call, &bundle, consistency.to_wire()).await {
+            Ok(parts) => parts,
+            Err(error) => {
+                let positions = bundle.into_groups().into_iter().flat_map(|group| group.positions);
+                return positions.map(|position| (position, Err(error.clone()))).collect();
+            }
+        };
+        let mut sends = Vec::with_capacity(parts.len());
+        for (group, part) in bundle.into_groups().into_iter().zip(parts) {
+            sends.push(self.send_group(group, consistency, Some(part)));
+        }
+        let sent = join_all(sends).await;
+        sent.into_iter().flatten().collect()
+    }
+
+    /// Like [`Client::send_bundle`], for one group. `part` is its call if it has been sent in a bundle. The retries
     /// terminate, because a group is replaced only by smaller groups.
-    async fn send_group(self, group: Group, consistency: Consistency) -> Vec<(usize, Result<Outcome>)> {
+    async fn send_group<'a>(
+        &'a self,
+        group: Group,
+        consistency: Consistency,
+        mut part: Option<PartCall<'a>>,
+    ) -> Vec<(usize, Result<Outcome>)> {
         let mut results = Vec::with_capacity(group.positions.len());
         let mut waiting = vec![group];
         while let Some(group) = waiting.pop() {
-            match self.send_once(&group, consistency).await {
+            match self.send_once(&group, consistency, part.take()).await {
                 Sent::Again(groups) => waiting.extend(groups),
                 Sent::Done(Ok(outcomes)) => {
                     results.extend(group.positions.into_iter().zip(outcomes.into_iter().map(Ok)));
@@ -98,11 +139,18 @@ impl Client {
         results
     }
 
-    async fn send_once(&self, group: &Group, consistency: Consistency) -> Sent {
-        let kind =
-            if group.has_writes { CallKind::Write { condition_is_remembered: true } } else { CallKind::Read };
-        let call = (self.call(kind, None), kind);
-        let error = match self.send_batch(call, group.shard, &group.operations, consistency).await {
+    async fn send_once<'a>(
+        &'a self,
+        group: &Group,
+        consistency: Consistency,
+        part: Option<PartCall<'a>>,
+    ) -> Sent {
+        let (kind, alone) = (group.kind(), || Request::Batch(group.to_request(consistency.to_wire())));
+        let response = match part {
+            Some(part) => self.cluster.finish_part(part, group.shard, alone).await,
+            None => self.cluster.run(self.call(kind, None), kind, group.shard, alone()).await,
+        };
+        let error = match self.outcomes(response, group.shard, &group.operations).await {
             Ok(outcomes) => return Sent::Done(Ok(outcomes)),
             Err(error) => error,
         };

@@ -1,20 +1,26 @@
 //! Splits operations into one group per slice, preserving their order. If shards share a slice, each gets a group.
+//! [`bundles`] then combines the groups of each shard into one request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use krita_proto::batch::{Part, split_by_shard};
+use krita_proto::batch::{ANY_SLICE, Part, split_by_shard};
 use krita_proto::ring::{HashRange, Ring};
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 
+use crate::core::call::CallKind;
 use crate::core::message::{check_key, check_value, condition_to_wire};
 use crate::error::{Error, Result};
 use crate::expiry::{ExpiringPut, Record, Touch, ttl_ms};
 use crate::types::{
     Add, Added, BatchOperation, BatchOutcome, Entry, Operation, OperationOutcome, Patch, Written,
 };
+
+mod bundle;
+
+pub use self::bundle::{Bundle, PartResult, bundles, bundles_at_once};
 
 /// An upper bound on the encoded size of an operation, excluding its key and value.
 const OPERATION_OVERHEAD_BYTES: usize = 64;
@@ -45,10 +51,10 @@ impl GroupLimit {
     pub const PIECE: Self = Self::CHUNK;
 }
 
-/// Operations on one slice that are sent as one request.
+/// Operations that succeed or fail together. They are on one slice, unless [`bundles`] has joined several chunks.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Group {
-    /// The slice.
+    /// The slice of the first operation.
     pub shard: u32,
     /// The index of each operation in the caller's list.
     pub positions: Vec<usize>,
@@ -60,6 +66,8 @@ pub struct Group {
     pub has_value_conditions: bool,
     /// The group is a chunk: the caller does not rely on its atomicity, so it may be split.
     is_chunk: bool,
+    /// The group is a chunk of writes whose keys may be in several slices.
+    spans_slices: bool,
     bytes: usize,
 }
 
@@ -157,8 +165,11 @@ pub fn plan_pieces<O: Plannable>(operations: &[O], slice_count: u32) -> Plan {
 /// Returns how many chunks to have in flight. They share the bandwidth, and each must finish within the caller's
 /// timeout.
 pub fn at_once(groups: &[Group]) -> usize {
-    let mut chunks: Vec<usize> =
-        groups.iter().filter(|group| group.is_chunk).map(|group| group.bytes).collect();
+    chunks_at_once(groups.iter().filter(|group| group.is_chunk).map(|group| group.bytes).collect())
+}
+
+/// Like [`at_once`], given the size of each chunk.
+fn chunks_at_once(mut chunks: Vec<usize>) -> usize {
     chunks.sort_unstable_by(|one, other| other.cmp(one));
     let mut sum = 0;
     let fits = chunks.iter().skip(1).take_while(|bytes| {
@@ -177,6 +188,7 @@ impl Group {
             has_writes: false,
             has_value_conditions: false,
             is_chunk: false,
+            spans_slices: false,
             bytes: 0,
         }
     }
@@ -185,16 +197,33 @@ impl Group {
         Self { is_chunk: true, ..Self::new(shard) }
     }
 
+    /// The kind of the call that sends the group.
+    pub fn kind(&self) -> CallKind {
+        if self.has_writes { CallKind::Write { condition_is_remembered: true } } else { CallKind::Read }
+    }
+
+    /// Returns the request that sends the group alone, without a request id.
+    pub fn to_request(&self, consistency: i32) -> v1::Batch {
+        let shard = if self.spans_slices { ANY_SLICE } else { self.shard };
+        v1::Batch { shard, operations: self.operations.clone(), consistency, ..v1::Batch::default() }
+    }
+
     /// Splits the group into one per shard. Returns `None` if one shard owns all of its keys.
     pub fn divide(&self, ring: &Ring) -> Option<Vec<Self>> {
-        let slice_count = ring.slice_count();
-        if self.shard > slice_count || ring.owner_of(HashRange::of_slice(self.shard, slice_count)).is_some() {
+        let (slice_count, Self { is_chunk, spans_slices, .. }) = (ring.slice_count(), self);
+        if self.shard > slice_count
+            || (!spans_slices && ring.owner_of(HashRange::of_slice(self.shard, slice_count)).is_some())
+        {
             return None;
         }
         let mut groups = BTreeMap::new();
         for (position, operation) in self.positions.iter().zip(&self.operations) {
-            let group = groups.entry(ring.shard_of(operation.key()?));
-            let group = group.or_insert_with(|| Self { is_chunk: self.is_chunk, ..Self::new(self.shard) });
+            let key = operation.key()?;
+            let group = groups.entry(ring.shard_of(key)).or_insert_with(|| Self {
+                is_chunk: *is_chunk,
+                spans_slices: *spans_slices,
+                ..Self::new(ring.slice_of(key))
+            });
             group.push(*position, operation.operation.clone()?);
         }
         (groups.len() > 1).then(|| groups.into_values().collect())

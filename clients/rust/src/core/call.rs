@@ -105,7 +105,7 @@ pub struct Retry {
 }
 
 /// The retry state of one call.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Call {
     kind: CallKind,
     policy: RetryPolicy,
@@ -124,6 +124,8 @@ pub struct Call {
     is_ambiguous: bool,
     /// The last attempt may have reached a shard that does not own its keys.
     is_misrouted: bool,
+    /// The last attempt could not be retried, for lack of time or retries.
+    is_exhausted: bool,
     last: Option<Error>,
     /// Appended to the error of a request that waited for a lock.
     contention_advice: Option<&'static str>,
@@ -146,6 +148,7 @@ impl Call {
             refusals: 0,
             is_ambiguous: false,
             is_misrouted: false,
+            is_exhausted: false,
             last: None,
             contention_advice: None,
         }
@@ -166,6 +169,18 @@ impl Call {
     pub fn with_wait(mut self, wait_ms: u32, now: Timestamp) -> Self {
         (self.wait_until, self.deadline) = (now.after(wait_ms.into()), self.deadline.after(wait_ms.into()));
         self
+    }
+
+    /// Returns the state in which one group of a [bundle](crate::core::batch::Bundle) continues alone, after the
+    /// attempts of this call. `kind` is that of the group.
+    #[must_use]
+    pub fn for_part(&self, kind: CallKind) -> Self {
+        Self { kind, is_ambiguous: self.is_ambiguous && kind != CallKind::Read, ..self.clone() }
+    }
+
+    /// Whether the call has failed because its time or its retries were used up.
+    pub fn is_exhausted(&self) -> bool {
+        self.is_exhausted
     }
 
     /// Returns how much of a long poll's wait is left, in milliseconds.
@@ -477,10 +492,10 @@ impl Call {
         pause_ms
     }
 
-    fn retry(&self, retry: Retry, now: Timestamp) -> Next {
-        let is_over = now.after(retry.pause_ms) >= self.deadline
+    fn retry(&mut self, retry: Retry, now: Timestamp) -> Next {
+        self.is_exhausted = now.after(retry.pause_ms) >= self.deadline
             || self.pauses + self.brief_pauses > self.policy.retries_max;
-        if is_over { Next::Fail(self.abort(now)) } else { Next::Retry(retry) }
+        if self.is_exhausted { Next::Fail(self.abort(now)) } else { Next::Retry(retry) }
     }
 }
 
@@ -494,6 +509,17 @@ mod tests {
 
     fn refused(code: ErrorCode) -> Attempt {
         Attempt::Refused(ServerError::new(v1::Error { code: code as u32, ..Default::default() }))
+    }
+
+    #[test]
+    fn only_the_writes_of_a_bundle_inherit_its_unknown_outcome() {
+        let mut bundle = Call::new(WRITE, RetryPolicy::default(), Timestamp(0), 1_000);
+        assert!(matches!(bundle.failed(Attempt::TimedOut, Timestamp(10), 0), Next::Retry(_)));
+        let code = |kind| bundle.for_part(kind).abort(Timestamp(1_000)).code();
+        assert_eq!(
+            (code(WRITE), code(CallKind::Read)),
+            (ErrorCode::UnknownOutcome, ErrorCode::DeadlineExceeded)
+        );
     }
 
     fn session_refused() -> Attempt {

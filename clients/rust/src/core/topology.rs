@@ -91,6 +91,8 @@ pub struct Topology {
     epoch: u64,
     /// The highest epoch seen in a hint or a status. Each new epoch in a hint triggers one refresh.
     epoch_hinted: u64,
+    /// The highest feature version that a node has reported.
+    feature_version: u32,
     members: BTreeMap<u32, String>,
     ring: Arc<Ring>,
     /// The placement of each shard of `ring`, by shard number.
@@ -137,6 +139,7 @@ impl Topology {
             cluster_id: status.cluster_id.clone(),
             epoch: 0,
             epoch_hinted: 0,
+            feature_version: 0,
             members: BTreeMap::new(),
             ring: Arc::new(Ring::plain(1)),
             places: BTreeMap::new(),
@@ -157,6 +160,7 @@ impl Topology {
         let starts = shards.iter().map(|shard| (shard.hash_range.first(), shard.number)).collect();
         let ring = Ring::new(status.shards.len() as u32, starts).filter(|_| !status.members.is_empty());
         let ring = ring.ok_or(unusable(status))?;
+        self.feature_version = self.feature_version.max(status.feature_version);
         if status.epoch < self.epoch {
             return Ok(());
         }
@@ -182,6 +186,11 @@ impl Topology {
     /// The cluster's id. A re-created cluster has the same name but a new id.
     pub fn cluster_id(&self) -> &Bytes {
         &self.cluster_id
+    }
+
+    /// The cluster's feature version, or a lower one if the map is old. 0 if the nodes do not report it.
+    pub fn feature_version(&self) -> u32 {
+        self.feature_version
     }
 
     /// The slices, and the shards with their hash ranges.

@@ -46,6 +46,8 @@ pub(crate) struct World {
     pub(crate) ring: Option<Ring>,
     /// Replaces `ring` after the next data request.
     pub(crate) next_ring: Option<Ring>,
+    /// The feature version that the nodes report.
+    pub(crate) feature_version: u32,
     pub(crate) cluster_id: Bytes,
     /// The nodes' addresses, starting with node 1.
     pub(crate) addresses: Vec<String>,
@@ -62,6 +64,7 @@ pub(crate) struct World {
     pub(crate) applied: u64,
     pub(crate) data: BTreeMap<Bytes, (Bytes, u64)>,
     answers: BTreeMap<(u64, u64), v1::WriteReply>,
+    batch_results: BTreeMap<(u64, u64), Vec<v1::OperationResult>>,
     /// The number of accepted connections, and the number of future connections to close immediately.
     pub(crate) connections: u32,
     pub(crate) connections_refused: u32,
@@ -347,6 +350,33 @@ impl World {
     }
 
     fn batch(&mut self, batch: &v1::Batch, correlation: u64, out: &mut BytesMut) {
+        if batch.parts.is_empty() {
+            return match self.execute(batch) {
+                Ok(results) => send(out, correlation, &v1::BatchReply { results, ..Default::default() }),
+                Err(error) => send(out, correlation, &*error),
+            };
+        }
+        // The owner of the first key serves the request.
+        let ring = self.ring.clone().expect("only a shard with several slices gets parts");
+        let owner = |operation: &v1::Operation| ring.shard_of(operation.key().unwrap());
+        let (mut rest, mut parts) = (batch.operations.iter().cloned(), Vec::new());
+        for v1::BatchPart { operations, request_id, .. } in &batch.parts {
+            let operations: Vec<_> = rest.by_ref().take(*operations as usize).collect();
+            let result = match operations.iter().all(|other| owner(other) == owner(&batch.operations[0])) {
+                true => {
+                    self.execute(&v1::Batch { operations, request_id: *request_id, ..Default::default() })
+                }
+                false => Err(Box::new(refusal(ErrorCode::NotLeader))),
+            };
+            parts.push(match result {
+                Ok(results) => v1::BatchPartReply { results, ..Default::default() },
+                Err(error) => v1::BatchPartReply { error: Some(*error), ..Default::default() },
+            });
+        }
+        send(out, correlation, &v1::BatchReply { parts, ..Default::default() });
+    }
+
+    fn execute(&mut self, batch: &v1::Batch) -> Result<Vec<v1::OperationResult>, Box<v1::Error>> {
         use v1::operation::Operation as Wire;
         let keys = batch.operations.iter().map(|operation| match operation.operation.as_ref().unwrap() {
             Wire::Put(put) => (&put.key, put.condition.is_some()),
@@ -361,20 +391,26 @@ impl World {
         });
         let keys: Vec<_> = keys.collect();
         if self.gets_max.is_some_and(|most| keys.len() > most) {
-            return send(out, correlation, &refusal(ErrorCode::InvalidArgument));
+            return Err(Box::new(refusal(ErrorCode::InvalidArgument)));
         }
         let distinct: BTreeSet<_> = keys.iter().map(|(key, _)| *key).collect();
         assert_eq!(distinct.len(), keys.len());
-        assert!(keys.iter().all(|(key, _)| slice_of(key, self.shard_count) == batch.shard));
+        let spans_slices = batch.shard == 0 && self.feature_version != 0;
+        assert!(spans_slices || keys.iter().all(|(key, _)| slice_of(key, self.shard_count) == batch.shard));
         let owner = |key: &&Bytes| self.ring.as_ref().map(|ring| ring.shard_of(key));
         if distinct.iter().map(owner).collect::<BTreeSet<_>>().len() > 1 {
-            return send(out, correlation, &refusal(ErrorCode::RangeMoved));
+            return Err(Box::new(refusal(ErrorCode::RangeMoved)));
+        }
+        if let Some(first) =
+            batch.request_id.and_then(|id| self.batch_results.get(&(id.session, id.sequence)))
+        {
+            return Ok(first.clone());
         }
         // Every condition in these tests fails.
         if let Some(operation) = keys.iter().position(|(_, has_condition)| *has_condition) {
             let operation = operation as u32;
             let error = v1::Error { operation, current_version: 9, ..refusal(ErrorCode::ConditionFailed) };
-            return send(out, correlation, &error);
+            return Err(Box::new(error));
         }
         let mut results = Vec::new();
         for operation in &batch.operations {
@@ -409,8 +445,9 @@ impl World {
         if let Some(id) = batch.request_id {
             let answer = v1::WriteReply { version: self.applied, ..Default::default() };
             self.answers.insert((id.session, id.sequence), answer);
+            self.batch_results.insert((id.session, id.sequence), results.clone());
         }
-        send(out, correlation, &v1::BatchReply { results, ..Default::default() });
+        Ok(results)
     }
 
     fn scan(&mut self, scan: &v1::Scan, correlation: u64, out: &mut BytesMut) {
@@ -457,6 +494,7 @@ impl World {
         v1::ClusterStatusReply {
             cluster_id: self.cluster_id.clone(),
             epoch: 1,
+            feature_version: self.feature_version,
             members: members.collect(),
             shards: (1..=self.shard_count).map(place).collect(),
             ranges: ranges.collect(),

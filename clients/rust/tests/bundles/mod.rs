@@ -1,0 +1,100 @@
+//! Batches on shards that own many slices: their cost, and their retries.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_proto::feature::FEATURE_MAX;
+use krita_proto::ring::Ring;
+use kritaclient::{Client, Condition, Error, ErrorCode, Operation};
+
+use crate::fake::{Fake, Fault};
+
+const SLICES: u32 = 64;
+
+/// A ring of shards that own equal numbers of slices.
+fn ring(shards: u32) -> Option<Ring> {
+    Ring::new(SLICES, (0..shards).map(|index| (u64::from(index * 16 / shards) << 60, index + 1)).collect())
+}
+
+fn keys() -> Vec<Bytes> {
+    (0..100).map(|number| format!("k{number}").into()).collect()
+}
+
+fn pairs() -> Vec<(Bytes, Bytes)> {
+    keys().into_iter().map(|key| (key.clone(), key)).collect()
+}
+
+fn puts() -> Vec<Operation> {
+    pairs().into_iter().map(|(key, value)| Operation::put(key, value)).collect()
+}
+
+/// Returns a cluster, and a client that has fetched its shard map.
+async fn start(shards: u32, feature_version: u32) -> (Fake, Client) {
+    let cluster = Fake::start(1, SLICES).await;
+    cluster.world().ring = ring(shards);
+    cluster.world().feature_version = feature_version;
+    let client = cluster.client().await;
+    client.cluster_status().await.unwrap();
+    (cluster, client)
+}
+
+#[tokio::test]
+async fn batch_costs_one_request_per_shard_unless_the_cluster_is_older() {
+    for (feature_version, requests) in [(FEATURE_MAX, 4..=4), (0, 40..=64)] {
+        let (cluster, client) = start(4, feature_version).await;
+        let take_requests = || std::mem::take(&mut cluster.world().requests).len();
+        assert!(client.put_many(pairs()).await.iter().all(Result::is_ok));
+        assert!(requests.contains(&take_requests()));
+        let values = client.get_many(keys()).await.into_iter().map(|entry| entry.unwrap().unwrap().value);
+        assert_eq!(values.collect::<Vec<_>>(), keys());
+        assert!(requests.contains(&take_requests()));
+        assert!(client.batch(puts()).await.iter().all(Result::is_ok));
+        assert!(requests.contains(&take_requests()));
+    }
+}
+
+#[tokio::test]
+async fn failed_condition_fails_only_the_operations_of_its_slice() {
+    let (cluster, client) = start(1, FEATURE_MAX).await;
+    let (ring, keys, mut operations) = (ring(1).unwrap(), keys(), puts());
+    operations[7] = Operation::Delete { key: keys[7].clone(), condition: Condition::IfVersion(1) };
+    for (key, result) in keys.iter().zip(client.batch(operations).await) {
+        match ring.slice_of(key) == ring.slice_of(&keys[7]) {
+            true => assert!(matches!(result, Err(Error::ConditionFailed { operation: 7, .. })), "{result:?}"),
+            false => assert!(result.is_ok(), "{result:?}"),
+        }
+    }
+    assert_eq!(cluster.world().requests.len(), 1);
+}
+
+#[tokio::test]
+async fn writes_are_applied_once_if_the_response_is_lost_and_the_shard_splits() {
+    for fault in [Fault::Close, Fault::ApplyAndClose] {
+        for is_chunk in [false, true] {
+            let (cluster, client) = start(1, FEATURE_MAX).await;
+            cluster.world().faults.push_back(fault.clone());
+            cluster.world().next_ring = ring(2);
+            let succeeded = match is_chunk {
+                true => client.put_many(pairs()).await.iter().all(Result::is_ok),
+                false => client.batch(puts()).await.iter().all(Result::is_ok),
+            };
+            assert_eq!((succeeded, cluster.world().applied), (true, 100), "{fault:?}, {is_chunk}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn each_group_of_a_bundle_with_an_unknown_outcome_can_be_resolved() {
+    let (cluster, client) = start(1, FEATURE_MAX).await;
+    cluster.world().faults.push_back(Fault::ApplyAndClose);
+    cluster.world().always = Some(Fault::Close);
+    let mut operations = puts();
+    operations.truncate(5);
+    let results = client.with_timeout(Duration::from_millis(300)).batch(operations).await;
+    cluster.world().always = None;
+    for result in results {
+        let error = result.unwrap_err();
+        assert_eq!(error.code(), ErrorCode::UnknownOutcome);
+        assert!(client.resolve(&error).await.unwrap().is_some());
+    }
+}
