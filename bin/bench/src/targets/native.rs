@@ -1,6 +1,7 @@
 //! The driver for Krita's native protocol, on the servers' own runtime. Like a client library, it sends each request to
 //! the core that leads its shard. The thread's workers share the connections.
 
+mod batches;
 mod slice_scan;
 mod transaction;
 
@@ -339,26 +340,6 @@ impl Native {
         self.topology.borrow().slice_of(key)
     }
 
-    /// Groups `items` by slice and shard, and calls `send` for all groups concurrently. Waits for all calls, even if
-    /// one fails, and returns each result with the positions of its items.
-    async fn by_shard<I: Clone, A, F: Future<Output = Result<A, Problem>>>(
-        &self,
-        items: &[I],
-        key: impl Fn(&I) -> &[u8],
-        send: impl Fn(u32, Vec<I>) -> F,
-    ) -> Result<Vec<(Vec<usize>, A)>, Problem> {
-        let ring = self.ring();
-        let mut parts: BTreeMap<(u32, u32), Vec<usize>> = BTreeMap::new();
-        for (position, item) in items.iter().enumerate() {
-            parts.entry((self.slice_of(key(item)), ring.shard_of(key(item)))).or_default().push(position);
-        }
-        let calls = parts.iter().map(|((slice, _), positions)| {
-            send(*slice, positions.iter().map(|position| items[*position].clone()).collect())
-        });
-        let results = join_all(calls).await;
-        parts.into_values().zip(results).map(|(positions, result)| Ok((positions, result?))).collect()
-    }
-
     async fn scan(&self, worker: u32, start: Bytes, items: u32) -> Result<Reply, Problem> {
         let ring = self.ring();
         let shards = ring.shard_count() as u32;
@@ -412,62 +393,6 @@ impl Native {
             Ok(_) => Err(Problem::unexpected_response()),
             Err(error) => Err(problem(&error)),
         }
-    }
-
-    async fn get_many(&self, worker: u32, keys: &[Bytes]) -> Result<Reply, Problem> {
-        let parts = self.by_shard(
-            keys,
-            |key| key,
-            |slice, keys| async move {
-                let get =
-                    |key| operation(v1::operation::Operation::Get(v1::OperationGet { key, shared: false }));
-                let operations = keys.into_iter().map(get).collect();
-                let batch = v1::Batch {
-                    shard: slice,
-                    operations,
-                    request_id: None,
-                    timeout_ms: timeout_ms(),
-                    ..Default::default()
-                };
-                match self.read(worker, slice, Wire::Batch(batch)).await? {
-                    Ok(Response::Batch(reply)) => Ok(reply.results),
-                    Ok(_) => Err(Problem::unexpected_response()),
-                    Err(error) => Err(problem(&error)),
-                }
-            },
-        );
-        let mut values = vec![None; keys.len()];
-        for (positions, results) in parts.await? {
-            for (position, result) in positions.into_iter().zip(results) {
-                values[position] = result.existed.then_some(result.value);
-            }
-        }
-        Ok(Reply::Values(values))
-    }
-
-    async fn put_many(&self, worker: u32, pairs: &[(Bytes, Bytes)]) -> Result<Reply, Problem> {
-        let parts = self.by_shard(
-            pairs,
-            |(key, _)| key,
-            |slice, pairs| async move {
-                let put = |(key, value)| {
-                    operation(v1::operation::Operation::Put(v1::OperationPut { key, value, condition: None }))
-                };
-                let operations = pairs.into_iter().map(put).collect();
-                let batch = v1::Batch {
-                    shard: slice,
-                    operations,
-                    request_id: None,
-                    timeout_ms: timeout_ms(),
-                    ..Default::default()
-                };
-                match self.write(worker, slice, Wire::Batch(batch)).await? {
-                    Ok(_) => Ok(()),
-                    Err(error) => Err(problem(&error)),
-                }
-            },
-        );
-        parts.await.map(|_| Reply::Done)
     }
 }
 

@@ -112,8 +112,8 @@ pub(super) fn settled(client: &Client, error: Error) -> Result<u64, Failure> {
 /// Resolves the unknown outcomes of the writes in one batch, as [`settled`] does for a single write.
 pub(crate) struct OutcomeResolver<'c> {
     client: &'c Client,
-    /// Caches the results by error message. The operations on one slice are one write, so they share a message and a
-    /// result.
+    /// Caches the results by error message. The operations of one group or chunk are one write, so they share a
+    /// message and a result.
     known: BTreeMap<String, Option<Option<u64>>>,
     /// True once resolving an outcome has failed. The remaining outcomes are then skipped, because each would time out
     /// too.

@@ -16,7 +16,7 @@ use super::manifest::{Manifest, ShardCopy, path_of};
 use super::merged::Merged;
 use super::metadata::{Counts, Metadata, Plan};
 use super::{REQUEST_TIMEOUT, SHARDS_AT_ONCE};
-use crate::chunks::{self, CHUNK_BYTES, CHUNK_KEYS};
+use crate::chunks::{self, ChunkWriter};
 use crate::connection::{OnTimeout, Target};
 use crate::control::changes;
 use crate::failure::Failure;
@@ -191,11 +191,13 @@ fn put_all(
     let (next, done, expired) = (AtomicUsize::new(0), AtomicU64::new(0), AtomicU64::new(0));
     let now_ms = client.cluster_status()?.log_time_ms;
     let work = || -> Result<(), Failure> {
+        let at = |more| progress.at(done.fetch_add(more, Ordering::Relaxed) + more);
+        // A chunk continues across slices, so that small slices share their requests.
+        let mut writer = ChunkWriter::new(client, on_timeout, at);
         while let Some(shard) = manifest.shards.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let at = |more| progress.at(done.fetch_add(more, Ordering::Relaxed) + more);
-            expired.fetch_add(put_shard(backup, shard, client, on_timeout, now_ms, at)?, Ordering::Relaxed);
+            expired.fetch_add(put_shard(backup, shard, &mut writer, now_ms)?, Ordering::Relaxed);
         }
-        Ok(())
+        Ok(writer.flush()?)
     };
     let ended: Result<(), Failure> = thread::scope(|scope| {
         let workers: Vec<_> = (0..SHARDS_AT_ONCE).map(|_| scope.spawn(work)).collect();
@@ -230,36 +232,21 @@ fn interrupted(failure: Failure, done: u64, mode: Mode) -> Failure {
 fn put_shard(
     backup: &Path,
     shard: &ShardCopy,
-    client: &Client,
-    on_timeout: OnTimeout,
+    writer: &mut ChunkWriter<'_, impl Fn(u64)>,
     now_ms: u64,
-    at: impl Fn(u64),
 ) -> Result<u64, Failure> {
     let parts = shard.parts.iter().map(|part| (path_of(backup, part), part)).collect();
     let mut keys = Merged::new(parts, true)?;
     let mut expired = 0;
-    loop {
-        let (mut chunk, mut bytes) = (Vec::new(), 0);
-        while chunk.len() < CHUNK_KEYS
-            && bytes < CHUNK_BYTES
-            && let Some(record) = keys.next_before(None)?
-        {
-            // Skip an expired key, because writing it would remove a newer key of the same name.
-            if (1..=now_ms).contains(&record.deadline_ms) {
-                expired += 1;
-                continue;
-            }
-            let value = record.value.unwrap_or_default();
-            bytes += record.key.len() + value.len();
-            chunk.push((record.key, value, chunks::expiry_at(record.deadline_ms)));
+    while let Some(record) = keys.next_before(None)? {
+        // Skip an expired key, because writing it would remove a newer key of the same name.
+        if (1..=now_ms).contains(&record.deadline_ms) {
+            expired += 1;
+            continue;
         }
-        if chunk.is_empty() {
-            return Ok(expired);
-        }
-        let count = chunk.len() as u64;
-        chunks::put(client, chunk, on_timeout)?;
-        at(count);
+        writer.push(record.key, record.value.unwrap_or_default(), chunks::expiry_at(record.deadline_ms))?;
     }
+    Ok(expired)
 }
 
 #[cfg(test)]
