@@ -27,6 +27,8 @@ use kritaclient::{Error, ErrorCode};
 
 use super::link::Link;
 
+mod bundles;
+
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(600);
 const SUSPICION_MS: u64 = 500;
@@ -274,20 +276,33 @@ impl Lane {
                 }
                 Err(attempt) => {
                     self.record_failure(&target, &attempt);
-                    let retry = self.after_failure(call, attempt).await?;
-                    call.check_route(|| is_divided(&self.known_ring(), slice, request))?;
+                    let retry = self.prepare_retry(call, attempt, slice, request, ticket).await?;
                     avoid = retry.avoid.then_some(target.node_number);
-                    if let Some(log_time_ms) = retry.new_session_at_ms
-                        && let Some(refused) = ticket.take()
-                    {
-                        let now = self.now();
-                        self.shared.borrow_mut().sessions.refused(&refused, log_time_ms, now);
-                        self.shared.borrow_mut().sessions.end(&refused);
-                        *ticket = Some(self.begin_write(slice, request, call).await?);
-                    }
                 }
             }
         }
+    }
+
+    /// Fails if a failed attempt ends the call. Otherwise waits for the backoff, and opens a new session if necessary.
+    async fn prepare_retry(
+        &mut self,
+        call: &mut Call,
+        attempt: Attempt,
+        slice: u32,
+        request: &Request,
+        ticket: &mut Option<Ticket>,
+    ) -> Result<Retry, Error> {
+        let retry = self.after_failure(call, attempt).await?;
+        call.check_route(|| is_divided(&self.known_ring(), slice, request))?;
+        if let Some(log_time_ms) = retry.new_session_at_ms
+            && let Some(refused) = ticket.take()
+        {
+            let now = self.now();
+            self.shared.borrow_mut().sessions.refused(&refused, log_time_ms, now);
+            self.shared.borrow_mut().sessions.end(&refused);
+            *ticket = Some(self.begin_write(slice, request, call).await?);
+        }
+        Ok(retry)
     }
 
     async fn begin_write(&self, slice: u32, request: &Request, call: &Call) -> Result<Ticket, Error> {

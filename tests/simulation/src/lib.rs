@@ -516,6 +516,7 @@ impl Run {
             conditions_failed: counts.refused.get(),
             unavailable: counts.unavailable.get(),
             unknown: counts.unknown.get(),
+            bundles: counts.bundles.get(),
             samples: self.observed.borrow().samples,
             events: world.events,
             polls: world.polls,

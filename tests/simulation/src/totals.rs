@@ -104,6 +104,8 @@ counts! {
     unavailable,
     /// Calls with an unknown outcome.
     unknown,
+    /// Batches with keys of several slices in one request.
+    bundles,
     /// Status responses that the observer received.
     samples,
     /// Events of the simulation.

@@ -17,6 +17,8 @@ use super::money;
 use krita_tests::data::{self, Keys};
 use krita_tests::history::{Action, Condition, OperationId, Outcome, Recorder, escape};
 
+mod bundles;
+
 /// What all clients of a run share.
 pub(crate) struct Scene {
     pub(crate) simulation: Simulation,
@@ -42,6 +44,8 @@ pub(crate) struct Counts {
     pub(crate) refused: Cell<u64>,
     pub(crate) unavailable: Cell<u64>,
     pub(crate) unknown: Cell<u64>,
+    /// The requests with keys of several slices that have succeeded at least in part.
+    pub(crate) bundles: Cell<u64>,
     pub(crate) increments: RefCell<std::collections::BTreeMap<Bytes, (u64, u64)>>,
 }
 
@@ -168,6 +172,9 @@ impl Worker {
         let scene = self.scene.clone();
         let key = scene.keys.plain[self.lane.random.index(scene.keys.plain.len())].clone();
         match self.lane.random.below(100) {
+            12..32 if self.lane.ring().is_some_and(|ring| !ring.is_plain()) => {
+                self.batch_of_several_slices().await
+            }
             0..22 => drop(self.get(&key).await),
             22..44 => drop(self.put(&key, WriteCondition::None).await),
             44..49 => drop(self.delete(&key, WriteCondition::None).await),

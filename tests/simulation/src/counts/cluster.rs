@@ -236,10 +236,16 @@ impl Cluster {
     /// # Panics
     /// Unless the status is 200 or 204.
     pub(super) fn rest(&self, key: &str, target: &str, body: &str) -> String {
+        self.rest_with_headers(key, target, "", body)
+    }
+
+    /// Like [`Self::rest`], with further header lines, each of which ends with CRLF.
+    pub(super) fn rest_with_headers(&self, key: &str, target: &str, headers: &str, body: &str) -> String {
         let address = address(self.leader_of(key).host);
         let content_type = if body.is_empty() { "" } else { "content-type: application/json\r\n" };
         let request = format!(
-            "{target} HTTP/1.1\r\nhost: node\r\nconnection: close\r\n{content_type}content-length: {}\r\n\r\n{body}",
+            "{target} HTTP/1.1\r\nhost: node\r\nconnection: close\r\n{headers}{content_type}\
+             content-length: {}\r\n\r\n{body}",
             body.len()
         );
         let response = self.simulation.block_on(self.rest_client, |runtime| async move {

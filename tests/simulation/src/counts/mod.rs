@@ -7,7 +7,9 @@
 //! - [`measure`]: the scenario. [`Table`]: the results of several sizes, and their targets.
 //! - `cluster`: the nodes, and the clients' access to them. `traffic`: defines and counts messages and requests.
 //! - `operations`: scans, queries, batches and transactions. `watches`: open polls. `snapshots`: the delay of puts.
+//! - [`batches`]: every kind of batch, in a scenario of its own.
 
+pub mod batches;
 mod cluster;
 mod operations;
 mod snapshots;

@@ -81,7 +81,7 @@ pub(super) fn query_from_every_core(cluster: &Cluster) {
 }
 
 /// The median of three runs. One run may also fetch the shard map, or meet a rare kind of background request.
-fn requests_of<T>(cluster: &Cluster, prefix: &str, mut operation: impl FnMut() -> T) -> usize {
+pub(super) fn requests_of<T>(cluster: &Cluster, prefix: &str, mut operation: impl FnMut() -> T) -> usize {
     let mut counts = [(); 3].map(|()| {
         cluster.traffic.reset();
         operation();
@@ -92,7 +92,7 @@ fn requests_of<T>(cluster: &Cluster, prefix: &str, mut operation: impl FnMut() -
     counts[1]
 }
 
-fn entries_of(cluster: &Cluster, operation: impl FnOnce()) -> u64 {
+pub(super) fn entries_of(cluster: &Cluster, operation: impl FnOnce()) -> u64 {
     let before = cluster.log_entries();
     operation();
     cluster.simulation.run_for(ENTRIES_AFTERMATH);

@@ -42,6 +42,7 @@ fn with_bank(mut run: Run) -> Result<Counts, String> {
     run.bank = Some(bank.clone());
     let (report, mut counts) = (run.finish()?, Counts::default());
     counts.add("faults", report.faults);
+    counts.add("batches that span slices", report.bundles);
     counts.add("bank transfers", bank.transfers());
     Ok(counts)
 }
@@ -50,6 +51,7 @@ fn with_hot_keys(mut run: Run) -> Result<Counts, String> {
     run.market = Some(Rc::new(Market::new(run.cluster.plan.shards)));
     let (report, mut counts) = (run.finish()?, Counts::default());
     counts.add("faults", report.faults);
+    counts.add("batches that span slices", report.bundles);
     counts.add("runs with hot keys", 1);
     Ok(counts)
 }

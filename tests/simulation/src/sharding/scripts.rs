@@ -103,6 +103,63 @@ pub fn batch_is_applied_once_in_a_divided_slice() {
     });
 }
 
+/// A REST batch with a request id or an idempotency key is applied once, and a retry returns the same response, whether
+/// its two slices are sent in one request or in two. A failed condition fails only its own slice.
+pub fn batch_is_applied_once_however_its_slices_are_bundled() {
+    run(async |node| {
+        call!(node, Moment -> Moment, v1::Moment { shard: 1, ..Default::default() });
+        let add = |quarter| json_operation("add", quarter, r#","delta":1,"return_value":true"#);
+        let batches = [
+            (format!("{},{}", add(1), add(4)), 200),
+            (format!("{},{},{}", add(1), json_operation("patch", 3, r#","json":{"a":1}"#), add(4)), 200),
+            (
+                format!(
+                    "{},{},{}",
+                    add(1),
+                    json_operation("put", 3, r#","value":"0","if_value":"x""#),
+                    add(4)
+                ),
+                207,
+            ),
+        ];
+        let (mut sent, mut session) = (Vec::new(), 0);
+        for round in 0..3 {
+            match round {
+                1 => merge(node, 2, 1, 1).await,
+                2 => {
+                    change(node, Change::Split(v1::ClusterSplit { shard: 1, position: None })).await;
+                    await_shards(node, 2).await;
+                }
+                _ => {}
+            }
+            for (operations, status) in &batches {
+                session += 1;
+                for header in [id_header(node, session).await, format!("idempotency-key: {session}")] {
+                    let response = post_batch(node, &header, operations).await;
+                    assert_eq!(response.0, *status, "round {round}: {operations}: {response:?}");
+                    sent.push((header, operations, response));
+                }
+            }
+            for (header, operations, first) in &sent {
+                assert_eq!(&post_batch(node, header, operations).await, first, "round {round}: {header}");
+            }
+            if round == 1 {
+                // A node of an earlier release retries the first batch of this round with one request per slice.
+                let add =
+                    v1::OperationAdd { key: key_in(4), delta: 1, return_value: true, ..Default::default() };
+                let retry = batch(&[Operation::Add(add)], new_id(node, 4).await);
+                assert_eq!(call!(node, Batch -> Batch, retry).results[0].value, "5");
+            }
+        }
+        for (quarter, sum) in [(1, "18"), (4, "12")] {
+            assert_eq!(
+                call!(node, Get -> Get, v1::Get { key: key_in(quarter), ..Default::default() }).value,
+                sum
+            );
+        }
+    });
+}
+
 /// Every kind of REST batch with an idempotency key is applied once, and a retry returns the same response. That holds
 /// whether its slice is divided at the first attempt or at a retry.
 pub fn keyed_batch_is_applied_once_in_a_divided_slice() {

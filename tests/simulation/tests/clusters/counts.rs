@@ -28,6 +28,17 @@ fn clusters_meet_the_scaling_targets() {
 }
 
 #[test]
+fn every_kind_of_batch_costs_one_request_and_one_log_entry_per_shard() {
+    for counts::batches::Cost { name, requests, entries } in scale::logged(|| counts::batches::measure(1)) {
+        // The claim of an idempotency key is one more write.
+        let claims = u8::from(name.contains("idempotency"));
+        let expected = if name.contains("get") { 0 } else { 3 + u64::from(claims) };
+        assert_eq!(entries, expected, "{name}");
+        assert!(requests <= 3 + usize::from(claims), "{name}: {requests} requests");
+    }
+}
+
+#[test]
 fn size_is_parsed_as_nodes_and_cores() {
     assert_eq!("50x16".parse(), Ok(Size { nodes: 50, cores: 16 }));
     for wrong in ["", "3", "3x", "0x1", "3x0", "3x1025", "3x1x1", "3 x 1"] {

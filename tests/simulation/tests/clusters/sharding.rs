@@ -15,7 +15,9 @@ fn every_workload_stays_correct_while_shards_split_and_merge() {
     let total: Counts = runs.into_iter().sum();
     println!("{} seeds: {total}", seeds.len());
     if seeds.len() >= 7 {
-        for event in ["splits", "merges", "bank transfers", "changes", "keys that a query had to return"] {
+        let of_workloads =
+            ["bank transfers", "batches that span slices", "changes", "keys that a query had to return"];
+        for event in ["splits", "merges"].into_iter().chain(of_workloads) {
             assert!(total.get(event) > 0, "the seeds had no {event}");
         }
     }
@@ -34,6 +36,11 @@ fn snapshot_and_scan_survive_a_merge() {
 #[test]
 fn batch_is_applied_once_in_a_divided_slice() {
     sharding::scripts::batch_is_applied_once_in_a_divided_slice();
+}
+
+#[test]
+fn batch_is_applied_once_however_its_slices_are_bundled() {
+    sharding::scripts::batch_is_applied_once_however_its_slices_are_bundled();
 }
 
 #[test]
