@@ -90,6 +90,8 @@ features! {
     UncountedWaits = 16,
     /// Keys can be placed by their hash tags.
     HashTags = 17,
+    /// A core reads the change history of all shards of another node through one long poll.
+    HistoryRelay = 17,
     /// A batch can contain keys of several slices of one shard, and parts that share one log entry.
     ShardBatches = 17,
     /// A core relays another node's request to the other cores of its own node.

@@ -9,21 +9,30 @@ use krita_node_api::access::Caller;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_base::failure::Failure;
 use krita_proto::feature::Feature;
+use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
+use crate::changes::history::relay::{LocalCores, RelayClient, RelayLink, RelayService};
 use crate::changes::history::{HistoryClient, HistoryService, HistoryUpkeep, Host};
 use crate::changes::watch::Hub;
 use crate::context::Handles;
-use crate::context::fan_out::Destination;
+use crate::context::fan_out::{Destination, Topology};
 use crate::core::Core;
 use crate::core::shard_cores::ShardCores;
 
 pub(crate) struct HistoryComponents<R: Runtime> {
-    pub(crate) hub: Rc<Hub<R, HistoryClient<ShardCores<R>>>>,
+    pub(crate) hub: Rc<Hub<R, HistoryClient<HistoryHost<R>>>>,
     pub(crate) service: Rc<HistoryService<R>>,
+    pub(crate) relay: Rc<RelayService<R, Rc<ShardCores<R>>>>,
     pub(crate) upkeep: Rc<HistoryUpkeep<R>>,
+}
+
+/// Sends the requests of this core's readers, directly or through the relay.
+pub(crate) struct HistoryHost<R: Runtime> {
+    cores: Rc<ShardCores<R>>,
+    relay: Rc<RelayClient<R, Rc<ShardCores<R>>>>,
 }
 
 impl<R: Runtime> HistoryComponents<R> {
@@ -31,20 +40,59 @@ impl<R: Runtime> HistoryComponents<R> {
     pub(super) fn prepare(handles: &Handles<'_, R>) -> impl FnOnce(Weak<Core<R>>) -> Self + use<R> {
         let (service, upkeep) = (Rc::new(HistoryService::new(handles)), Rc::new(HistoryUpkeep::new(handles)));
         let (runtime, metrics) = (handles.runtime.clone(), handles.metrics.clone());
-        let host = ShardCores::prepare(handles);
-        move |core| Self { hub: Hub::new(runtime, HistoryClient::new(host(core)), metrics), service, upkeep }
+        let cores = ShardCores::prepare(handles);
+        move |core| {
+            let cores = Rc::new(cores(core));
+            let relay = RelayService::new(runtime.clone(), cores.clone());
+            let host = HistoryHost { relay: RelayClient::new(runtime.clone(), cores.clone()), cores };
+            Self { hub: Hub::new(runtime, HistoryClient::new(host), metrics), service, relay, upkeep }
+        }
     }
 }
 
-impl<R: Runtime> Host for ShardCores<R> {
+impl<R: Runtime> RelayLink for Rc<ShardCores<R>> {
+    async fn poll(
+        &self,
+        node: u32,
+        core: u16,
+        request: v1::RelayHistory,
+        limit: Duration,
+    ) -> Result<v1::RelayHistoryReply, Failure> {
+        self.request_core(node, core, request, limit).await
+    }
+}
+
+impl<R: Runtime> LocalCores for Rc<ShardCores<R>> {
+    async fn read(&self, request: v1::ReadHistory, limit: Duration) -> Result<v1::ReadHistoryReply, Failure> {
+        let node = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?.node_number;
+        send_directly(self, node, request, limit).await
+    }
+}
+
+impl<R: Runtime> Topology for HistoryHost<R> {
+    /// Prefers this node if this core leads the shard. Clients send a watch of one key or one tag to that core.
+    fn voters(&self, shard: ShardNumber) -> Vec<u32> {
+        let mut voters = self.cores.voters(shard);
+        if self.cores.replicas.inspect(shard, |replica| replica.is_leader()) == Some(true) {
+            voters.sort_by_key(|node| !self.cores.is_local(*node));
+        }
+        voters
+    }
+
+    fn core_of(&self, node: u32, shard: ShardNumber) -> u16 {
+        self.cores.core_of(node, shard)
+    }
+}
+
+impl<R: Runtime> Host for HistoryHost<R> {
     type Runtime = R;
 
     fn runtime(&self) -> &R {
-        &self.runtime
+        &self.cores.runtime
     }
 
     fn ring(&self) -> Arc<ShardRing> {
-        self.replicas.serving_ring()
+        self.cores.replicas.serving_ring()
     }
 
     async fn send(
@@ -53,25 +101,43 @@ impl<R: Runtime> Host for ShardCores<R> {
         request: v1::ReadHistory,
         limit: Duration,
     ) -> Result<v1::ReadHistoryReply, Failure> {
-        if self.meta.feature() < Feature::Watch.version() {
+        let feature = self.cores.meta.feature();
+        if feature < Feature::Watch.version() {
             return Err(Failure::needs_upgrade("watches"));
         }
-        let shard = request.positions.first().map_or(0, |position| position.shard);
-        self.request(
-            Destination { node, shard: ShardNumber(shard) },
-            request,
-            NodeRequest::ReadHistory,
-            limit,
-        )
-        .await
+        // A watch of one key or one tag has nothing to fan out, and should not depend on a further core.
+        let is_one_position = |position: &v1::HistoryPosition| {
+            position
+                .hash_range
+                .as_ref()
+                .and_then(HashRange::from_wire)
+                .is_some_and(|it| it.first() == it.last())
+        };
+        let may_relay =
+            feature >= Feature::HistoryRelay.version() && !request.positions.iter().all(is_one_position);
+        match self.cores.relay_core(node).filter(|_| may_relay) {
+            Some(core) => self.relay.read(node, core, request, limit).await,
+            None => send_directly(&self.cores, node, request, limit).await,
+        }
     }
 
     async fn get(&self, key: Bytes) -> Result<v1::GetReply, Failure> {
-        let core = self.core()?;
+        let core = self.cores.core()?;
         let reply = core.ask(&Caller::Node, &v1::Get { key, ..Default::default() }).await?;
         match reply.stale {
             true => Err(Failure::unavailable("no leader confirmed the read")),
             false => Ok(reply),
         }
     }
+}
+
+/// Sends a request to the node's core that owns its first shard.
+async fn send_directly<R: Runtime>(
+    cores: &ShardCores<R>,
+    node: u32,
+    request: v1::ReadHistory,
+    limit: Duration,
+) -> Result<v1::ReadHistoryReply, Failure> {
+    let shard = ShardNumber(request.positions.first().map_or(0, |position| position.shard));
+    cores.request(Destination { node, shard }, request, NodeRequest::ReadHistory, limit).await
 }

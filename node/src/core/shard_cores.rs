@@ -57,9 +57,32 @@ impl<R: Runtime> ShardCores<R> {
             let (core, to) = (self.core()?, CoreId(self.core_of(node, shard)));
             return core.ask_core(to, local(Box::new(request)), limit).await;
         }
-        match select(pin!(self.peers.request(node, shard, &request, limit)), pin!(self.await_silence(node)))
-            .await
-        {
+        self.await_response(node, self.peers.request(node, shard, &request, limit)).await
+    }
+
+    /// The core of another node that relays this core's requests. `None` unless that node has several cores.
+    pub(super) fn relay_core(&self, node: u32) -> Option<u16> {
+        let cores = self.peers.cores_of(node).filter(|cores| *cores > 1 && !self.is_local(node))?;
+        Some(self.runtime.core().0 % cores)
+    }
+
+    /// Sends a request to a core of another node.
+    pub(super) async fn request_core<Q: RequestMessage>(
+        &self,
+        node: u32,
+        core: u16,
+        request: Q,
+        limit: Duration,
+    ) -> Result<Q::Reply, Failure> {
+        self.await_response(node, self.peers.request_core(node, Some(core), &request, limit)).await
+    }
+
+    async fn await_response<T>(
+        &self,
+        node: u32,
+        response: impl Future<Output = Result<T, RequestError>>,
+    ) -> Result<T, Failure> {
+        match select(pin!(response), pin!(self.await_silence(node))).await {
             Either::Left((Ok(reply), _)) => Ok(reply),
             Either::Left((Err(RequestError::Refused(error)), _)) => Err(Failure::from_wire(*error)),
             Either::Left((Err(error), _)) => {
@@ -69,7 +92,7 @@ impl<R: Runtime> ShardCores<R> {
         }
     }
 
-    fn is_local(&self, node: u32) -> bool {
+    pub(super) fn is_local(&self, node: u32) -> bool {
         self.replicas.serving().as_ref().is_some_and(|serving| serving.cluster.node_number == node)
     }
 

@@ -140,6 +140,11 @@ impl<R: Runtime> PeerHandler for CoreBackend<R> {
                     self.history.service.on_request(read, responder)
                 });
             }
+            (FrameKind::RelayHistory, Some(node)) => {
+                decode_then(frame, responder, |poll, responder| {
+                    self.history.relay.on_poll(node, poll, responder)
+                });
+            }
             (FrameKind::QueryShards, Some(_)) => {
                 decode_then(frame, responder, |query, responder| {
                     self.query_service.on_request(query, responder)

@@ -46,6 +46,11 @@ impl Directories {
         self.get(node_number)?.core_of(shard)
     }
 
+    /// How many cores a node has, if it is known.
+    pub(super) fn cores_of(&self, node_number: u32) -> Option<u16> {
+        self.get(node_number).map(|directory| directory.cores)
+    }
+
     /// The core at which `own_core` enters a node if it needs no particular one. This spreads the links of a node's
     /// cores evenly over the cores of the other. A node that lacks the core serves the connection on any other.
     pub(super) fn entry(&self, node_number: u32, own_core: u16) -> PeerCore {

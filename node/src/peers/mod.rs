@@ -240,6 +240,11 @@ impl<R: Runtime> Peers<R> {
         self.state.borrow().directories.core_of(node_number, shard)
     }
 
+    /// How many cores another node has, if it is known.
+    pub(crate) fn cores_of(&self, node_number: u32) -> Option<u16> {
+        self.state.borrow().directories.cores_of(node_number)
+    }
+
     fn is_first_core(&self) -> bool {
         self.runtime.core() == CoreId(0)
     }

@@ -33,7 +33,17 @@ impl<R: Runtime> Peers<R> {
         request: &Q,
         limit: Duration,
     ) -> Result<Q::Reply, RequestError> {
-        let core = self.core_of_shard(node_number, shard);
+        self.request_core(node_number, self.core_of_shard(node_number, shard), request, limit).await
+    }
+
+    /// Sends a request to a core of another node, and waits for the response. `None` means any core.
+    pub(crate) async fn request_core<Q: RequestMessage>(
+        &self,
+        node_number: u32,
+        core: Option<u16>,
+        request: &Q,
+        limit: Duration,
+    ) -> Result<Q::Reply, RequestError> {
         let Route { link, relay_to } = self.route(node_number, core, request.encoded_len())?;
         let deadline = self.runtime.now() + limit;
         match relay_to {

@@ -220,6 +220,10 @@ kinds! {
     Transfer = 90, Request;
     /// The reply to `Transfer`.
     TransferReply = 91, Reply;
+    /// Carries reads of the change history to the cores of one node, and waits for their results.
+    RelayHistory = 104, Request;
+    /// The reply to `RelayHistory`.
+    RelayHistoryReply = 105, Reply;
 }
 
 impl std::fmt::Display for FrameKind {
@@ -290,6 +294,7 @@ requests! {
     ListLocks => ListLocksReply,
     TransactionStep => TransactionStepReply,
     ReadHistory => ReadHistoryReply,
+    RelayHistory => RelayHistoryReply,
     Query => QueryReply,
     DeleteRange => DeleteRangeReply,
     ListIndexes => ListIndexesReply,

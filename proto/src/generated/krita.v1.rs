@@ -4174,6 +4174,43 @@ pub struct ReadHistory {
     #[prost(uint32, tag = "6")]
     pub page_bytes_max: u32,
 }
+/// A long poll that carries ReadHistory requests to any cores of one node, and returns the results that are ready. A
+/// read keeps running when its poll ends, and a later poll of the same session returns its result. Since feature
+/// version 17.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RelayHistory {
+    /// Chosen at random by the sender. All polls of a session go to the same core.
+    #[prost(fixed64, tag = "1")]
+    pub session: u64,
+    /// The reads to start; at most 256. Empty = only wait for results, which fails if none is outstanding.
+    #[prost(message, repeated, tag = "2")]
+    pub reads: ::prost::alloc::vec::Vec<RelayedRead>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RelayedRead {
+    /// Unique within the session.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// It runs on the core that owns its first shard.
+    #[prost(message, optional, tag = "2")]
+    pub request: ::core::option::Option<ReadHistory>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RelayHistoryReply {
+    /// Each result is returned once. Empty if a newer poll has replaced this one, or no read is left.
+    #[prost(message, repeated, tag = "1")]
+    pub results: ::prost::alloc::vec::Vec<RelayedResult>,
+}
+/// Has either `reply` or `error`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RelayedResult {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    #[prost(message, optional, tag = "2")]
+    pub reply: ::core::option::Option<ReadHistoryReply>,
+    #[prost(message, optional, tag = "3")]
+    pub error: ::core::option::Option<Error>,
+}
 /// The changes to a range of keys whose versions are greater than `after`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HistoryRange {

@@ -227,6 +227,12 @@ pub fn node_examples() -> Vec<Vec<u8>> {
     let join = v1::Join { join: Some(join), ..Default::default() };
     let fetch = v1::FetchValue { shard: 1, key: "here".into(), version: 2 };
     let begin = v1::SnapshotBegin { shard: 1, from: 2, to: 1, term: 2, ..Default::default() };
+    let read = v1::ReadHistory {
+        mode: v1::HistoryMode::Fetch.into(),
+        positions: vec![v1::HistoryPosition { shard: 1, version: 1, ..Default::default() }],
+        ..Default::default()
+    };
+    let relayed = v1::RelayedRead { number: 1, request: Some(read.clone()) };
     vec![
         request(FrameKind::Identify, &v1::Identify::default()),
         request(FrameKind::Form, &v1::Form::default()),
@@ -234,14 +240,8 @@ pub fn node_examples() -> Vec<Vec<u8>> {
         request(FrameKind::FetchValue, &fetch),
         request(FrameKind::CompareHashes, &v1::CompareHashes::default()),
         request(FrameKind::AskMembership, &v1::AskMembership::default()),
-        request(
-            FrameKind::ReadHistory,
-            &v1::ReadHistory {
-                mode: v1::HistoryMode::Fetch.into(),
-                positions: vec![v1::HistoryPosition { shard: 1, version: 1, ..Default::default() }],
-                ..Default::default()
-            },
-        ),
+        request(FrameKind::ReadHistory, &read),
+        request(FrameKind::RelayHistory, &v1::RelayHistory { session: 1, reads: vec![relayed] }),
         request(FrameKind::SnapshotBegin, &begin),
         request(FrameKind::RaftBurst, &v1::RaftBurst { boot_id: 2, ..Default::default() }),
     ]

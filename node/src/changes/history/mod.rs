@@ -10,7 +10,8 @@
 //! | `reader` | Polls the shards for one reader |
 //! | `merge` | Orders the changes of several shards |
 //! | `router` | Finds the leaders, and batches requests by their cores |
-//! | `service` | Answers those requests for the shards that this core leads |
+//! | `relay` | Carries the requests for all cores of another node in one long poll |
+//! | `service` | Answers the requests for the shards that this core leads |
 //! | `page` | Reads changes from a shard's store |
 //! | `export` | Reads the records of a hash range that moves to another shard |
 //! | `upkeep` | Drops old changes, stops idle recordings and records feeds |
@@ -24,6 +25,7 @@ pub(crate) mod manual_transfer;
 mod merge;
 mod page;
 mod reader;
+pub(crate) mod relay;
 mod router;
 mod service;
 mod space;

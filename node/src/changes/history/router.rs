@@ -11,7 +11,7 @@ use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
-use crate::changes::history::service::CONFIRM_TIMEOUT;
+use crate::changes::history::service::{CONFIRM_TIMEOUT, WAIT_MAX};
 use crate::context::fan_out::{self, Batch, Destination, LeaderCache, Topology};
 
 /// The time allowed for a response, in addition to the request's wait time and the confirmation of leadership.
@@ -70,7 +70,7 @@ impl<H: Host> Router<H> {
         request: v1::ReadHistory,
     ) -> Vec<ShardResult> {
         let Batch { node, positions } = batch;
-        let limit = Duration::from_millis(request.wait_ms.into()) + CONFIRM_TIMEOUT + RESPONSE_TIMEOUT;
+        let limit = time_limit(&request);
         let reply =
             self.host.send(node, v1::ReadHistory { positions: positions.clone(), ..request }, limit).await;
         let shards =
@@ -86,4 +86,9 @@ impl<H: Host> Router<H> {
         });
         results.collect()
     }
+}
+
+/// The time allowed for the response to a request.
+pub(super) fn time_limit(request: &v1::ReadHistory) -> Duration {
+    WAIT_MAX.min(Duration::from_millis(request.wait_ms.into())) + CONFIRM_TIMEOUT + RESPONSE_TIMEOUT
 }
