@@ -23,7 +23,7 @@ pub struct SettingRow {
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// Every cluster setting, ordered by number. All are integers; `docs/reference/cluster_settings.md` describes them.
-pub const SETTINGS: [SettingRow; 19] = [
+pub const SETTINGS: [SettingRow; 20] = [
     SettingRow { number: 1, name: "replication_factor", least: 1, default: 3, most: 7 },
     SettingRow { number: 2, name: "replace_after_ms", least: 1_000, default: 300_000, most: 30 * DAY_MS },
     SettingRow { number: 3, name: "meta_replace_after_ms", least: 1_000, default: 30_000, most: 30 * DAY_MS },
@@ -55,7 +55,12 @@ pub const SETTINGS: [SettingRow; 19] = [
         most: 1_000_000_000_000,
     },
     SettingRow { number: 19, name: "balance_cores", least: 0, default: 0, most: 1 },
+    SettingRow { number: HASH_TAGS, name: "hash_tags", least: 0, default: 0, most: 1 },
 ];
+
+/// The number of the setting `hash_tags`. Unlike the others, it describes how the cluster stores its keys, so a backup
+/// does not carry it to another cluster.
+pub const HASH_TAGS: u32 = 20;
 
 impl SettingRow {
     /// The setting with this name.

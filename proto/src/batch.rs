@@ -49,16 +49,24 @@ pub struct Part<T> {
     pub operations: Vec<T>,
 }
 
-/// Groups `operations` by the shard of the key that `key` returns for each.
+/// Groups `operations` by the slice of the key that `key` returns for each. It ignores hash tags: use [`split_by`].
 pub fn split_by_shard<T>(
     operations: impl IntoIterator<Item = T>,
     shard_count: u32,
     key: impl Fn(&T) -> &[u8],
 ) -> BTreeMap<u32, Part<T>> {
+    split_by(operations, |operation| shard_of(key(operation), shard_count))
+}
+
+/// Groups `operations` by the number that `group_of` returns for each.
+pub fn split_by<T>(
+    operations: impl IntoIterator<Item = T>,
+    group_of: impl Fn(&T) -> u32,
+) -> BTreeMap<u32, Part<T>> {
     let mut parts = BTreeMap::new();
     for (position, operation) in operations.into_iter().enumerate() {
         let empty = || Part { positions: Vec::new(), operations: Vec::new() };
-        let part = parts.entry(shard_of(key(&operation), shard_count)).or_insert_with(empty);
+        let part = parts.entry(group_of(&operation)).or_insert_with(empty);
         part.positions.push(position);
         part.operations.push(operation);
     }

@@ -88,7 +88,7 @@ features! {
     TransferFailures = 16,
     /// Forwarded `Wait` long polls do not count toward the limit on requests in flight between two nodes.
     UncountedWaits = 16,
-    /// Keys can be placed by their hash tags.
+    /// Keys can be placed by their hash tags, and a shard stores its placement.
     HashTags = 17,
     /// A core reads the change history of all shards of another node through one long poll.
     HistoryRelay = 17,

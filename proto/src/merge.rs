@@ -408,6 +408,7 @@ fn size(item: &v1::ScanItem) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use crate::routing::ring_position;
     use proptest::prelude::*;
 
     use super::*;
@@ -501,7 +502,7 @@ mod tests {
                     continue;
                 }
                 let mut part = keys.clone();
-                part.retain(|key, _| merge.hash_range(fetch.shard).contains_key(key));
+                part.retain(|key, _| merge.hash_range(fetch.shard).contains(ring_position(key)));
                 merge.page(fetch.shard, page_of(&part, &fetch, 8)).unwrap();
             }
         }

@@ -3,12 +3,14 @@
 //! A key's **hash tag** is the text between its first `{` and the next `}`, unless that text is empty. This is the rule
 //! of Redis Cluster. Keys with the same tag have the same position, and so are always on the same shard.
 
+use memchr::memchr;
+
 use crate::keys::prefix_end;
-use crate::ring::HashRange;
+use crate::ring::{HashRange, slice_at};
 use crate::routing::ring_position;
 
 /// The part of a key that determines its position. All nodes and clients of a cluster use the same placement.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum KeyPlacement {
     /// The whole key. Braces have no meaning.
     WholeKey,
@@ -16,7 +18,34 @@ pub enum KeyPlacement {
     HashTag,
 }
 
+/// The keys whose positions are in a hash range.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PlacedRange {
+    /// The positions.
+    pub range: HashRange,
+    /// How keys get their positions.
+    pub placement: KeyPlacement,
+}
+
+impl PlacedRange {
+    /// Whether the key's position is in the range.
+    #[inline]
+    pub fn contains_key(self, key: &[u8]) -> bool {
+        self.range.contains(self.placement.position(key))
+    }
+}
+
 impl KeyPlacement {
+    /// Decodes a message's field `hash_tags`.
+    pub fn from_wire(hash_tags: bool) -> Self {
+        if hash_tags { Self::HashTag } else { Self::WholeKey }
+    }
+
+    /// Whether keys are placed by their hash tags. This is the value of a message's field `hash_tags`.
+    pub fn uses_tags(self) -> bool {
+        self == Self::HashTag
+    }
+
     /// The position of a key on the ring.
     #[inline]
     pub fn position(self, key: &[u8]) -> u64 {
@@ -24,6 +53,32 @@ impl KeyPlacement {
             Self::WholeKey => ring_position(key),
             Self::HashTag => ring_position(hash_tag(key).unwrap_or(key)),
         }
+    }
+
+    /// The slice of a key, from 1 to `slice_count`.
+    #[inline]
+    pub fn slice_of(self, key: &[u8], slice_count: u32) -> u32 {
+        slice_at(self.position(key), slice_count)
+    }
+
+    /// The keys in a hash range.
+    #[inline]
+    pub fn keys_in(self, range: HashRange) -> PlacedRange {
+        PlacedRange { range, placement: self }
+    }
+
+    /// The position that the other placement gives to a key; `None` if the key has no hash tag, so that both agree. A
+    /// request with this position comes from a sender that is on the other side of the change to hash tags.
+    pub fn other_position(self, key: &[u8]) -> Option<u64> {
+        hash_tag(key).map(|_| Self::from_wire(!self.uses_tags()).position(key))
+    }
+
+    /// Whether the sender of a read from `start` up to `end` has narrowed it to `part` by the other placement. The read
+    /// would then miss keys.
+    pub fn is_misdirected(self, part: HashRange, start: &[u8], end: &[u8]) -> bool {
+        part.width() == 1
+            && common_hash_tag(start, end).is_some()
+            && self.other_position(start) == Some(part.first())
     }
 
     /// The positions that the keys from `start` up to `end` can have: one if the range is inside a hash tag, and
@@ -43,6 +98,11 @@ pub fn hash_tag(key: &[u8]) -> Option<&[u8]> {
     Some(&key[open + 1..close])
 }
 
+/// A key up to the closing brace of its hash tag.
+pub fn through_hash_tag(key: &[u8]) -> Option<&[u8]> {
+    braces(key).map(|(_, close)| &key[..=close])
+}
+
 /// The hash tag of every possible key from `start` up to `end`; `None` if the range can contain a key without that tag.
 pub fn common_hash_tag<'a>(start: &'a [u8], end: &[u8]) -> Option<&'a [u8]> {
     let (open, close) = braces(start)?;
@@ -52,8 +112,8 @@ pub fn common_hash_tag<'a>(start: &'a [u8], end: &[u8]) -> Option<&'a [u8]> {
 /// The indexes of the braces around a key's hash tag.
 #[inline]
 fn braces(key: &[u8]) -> Option<(usize, usize)> {
-    let open = key.iter().position(|byte| *byte == b'{')?;
-    let length = key[open + 1..].iter().position(|byte| *byte == b'}')?;
+    let open = memchr(b'{', key)?;
+    let length = memchr(b'}', &key[open + 1..])?;
     (length > 0).then_some((open, open + 1 + length))
 }
 
@@ -89,6 +149,19 @@ mod tests {
         assert_eq!([positions(b"order/{ann}"), positions(b"order/{ann}/2026")], [of_ann; 2]);
         assert_eq!([positions(b"order/{ann"), positions(b"order/{}/"), positions(b"")], [HashRange::ALL; 3]);
         assert_eq!(KeyPlacement::WholeKey.positions(b"{ann}/", b"{ann}0"), HashRange::ALL);
+    }
+
+    #[test]
+    fn read_that_was_narrowed_by_the_other_placement_is_misdirected() {
+        let (tags, whole) = (KeyPlacement::HashTag, KeyPlacement::WholeKey);
+        for (key, is_tagged) in [(&b"a/{b}"[..], true), (b"a/b", false)] {
+            let end = [key, b"\0"].concat();
+            let by = |sender: KeyPlacement| HashRange::at(sender.position(key));
+            assert_eq!(tags.is_misdirected(by(whole), key, &end), is_tagged);
+            assert_eq!(whole.is_misdirected(by(tags), key, &end), is_tagged);
+            assert!(!tags.is_misdirected(by(tags), key, &end) && !whole.is_misdirected(by(whole), key, &end));
+            assert!(!tags.is_misdirected(HashRange::ALL, key, &end));
+        }
     }
 
     proptest! {

@@ -37,7 +37,7 @@ pub struct Ring {
     placement: KeyPlacement,
 }
 
-/// The slice of a key, from 1 to `slice_count`.
+/// The slice of a key, from 1 to `slice_count`. It ignores hash tags: use [`Ring::slice_of`].
 pub fn slice_of(key: &[u8], slice_count: u32) -> u32 {
     slice_at(ring_position(key), slice_count)
 }
@@ -63,7 +63,7 @@ impl HashRange {
         Self { first: position, last: position }
     }
 
-    /// The position of a key.
+    /// The position of a key. It ignores hash tags: use [`Ring::position`].
     pub fn of_key(key: &[u8]) -> Self {
         Self::at(ring_position(key))
     }
@@ -111,7 +111,7 @@ impl HashRange {
         (self.first..=self.last).contains(&position)
     }
 
-    /// Whether the range contains a key's position.
+    /// Whether the range contains a key's position. It ignores hash tags: use [`KeyPlacement::keys_in`].
     pub fn contains_key(self, key: &[u8]) -> bool {
         self.contains(ring_position(key))
     }

@@ -67,7 +67,8 @@ pub const CHANGE_VALUE_BYTES_MAX: usize = 64 * 1024;
 // proposes the entry. So only the longest key together with the longest value must fit.
 const _: () = assert!(KEY_BYTES_MAX + VALUE_BYTES_MAX + 1024 < ENTRY_BYTES_MAX);
 
-/// The position of a key on the 64-bit ring.
+/// Hashes bytes to a position on the 64-bit ring. It ignores hash tags: for the position of a key, use
+/// [`Ring::position`](crate::ring::Ring::position).
 pub fn ring_position(key: &[u8]) -> u64 {
     XxHash3_64::oneshot(key)
 }

@@ -109,6 +109,9 @@ impl SettingRow {
             ("balance_cores", false) => "the setting cannot be turned off again; with auto_shard, shards now split, \
                                          merge and move until all cores have an equal share"
                 .to_owned(),
+            ("hash_tags", false) => "keys that contain a {tag} are placed by that tag from now on, and hash_tags \
+                                     cannot be turned off again"
+                .to_owned(),
             ("read_fallback", false) => "when no leader is reachable, reads of all clients may return stale values \
                                          instead of failing"
                 .to_owned(),
@@ -283,6 +286,7 @@ mod tests {
             ("client_level_min", 2, &[], "old clients are rejected"),
             ("balance_cores", 1, &[], "cannot be turned off"),
             ("read_fallback", 1, &[], "stale"),
+            ("hash_tags", 1, &[], "cannot be turned off"),
         ] {
             let text = warnings(name, value, set);
             assert!(text.contains(part), "{name} {value}: {text}");

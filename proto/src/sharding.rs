@@ -8,7 +8,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use crate::placement::KeyPlacement;
-use crate::ring::{HashRange, Ring, slice_at, slice_of};
+use crate::ring::{HashRange, Ring, slice_at};
 
 /// A shard's number. 0 is the meta group; data shards count from 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -38,12 +38,6 @@ impl SliceNumber {
     #[inline]
     pub fn at(position: u64, slice_count: u32) -> Self {
         Self(slice_at(position, slice_count))
-    }
-
-    /// The slice of a key. `slice_count` must not be zero.
-    #[inline]
-    pub fn of_key(key: &[u8], slice_count: u32) -> Self {
-        Self(slice_of(key, slice_count))
     }
 
     /// All slices, in the order of the ring.

@@ -23,7 +23,8 @@ pub struct Hello {
     /// Only between nodes: the positions of the receiver's logs that the sender last saw.
     #[prost(message, optional, tag = "7")]
     pub remembered: ::core::option::Option<RememberedLogs>,
-    /// 2 = the client follows hash ranges; 0 or 1 = it knows only slices. The setting `client_level_min` can require 2.
+    /// 3 = the client follows hash ranges and hash tags; 2 = only hash ranges; 0 or 1 = it knows only slices. The setting
+    /// `client_level_min` can require 2.
     #[prost(uint32, tag = "8")]
     pub client_level: u32,
 }
@@ -1254,6 +1255,9 @@ pub struct MomentReply {
     /// The pinned view of each shard, in ring order. Empty if shard n owned exactly slice n, for every n.
     #[prost(message, repeated, tag = "6")]
     pub parts: ::prost::alloc::vec::Vec<SnapshotPart>,
+    /// The snapshot's keys are placed by their hash tags. It can differ from the cluster's current state.
+    #[prost(bool, tag = "10")]
+    pub hash_tags: bool,
 }
 /// One shard's view in a snapshot. The view stays on that shard even if the hash range moves to another.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1601,6 +1605,32 @@ pub struct ShardStatistics {
     /// The ring positions of a sample of recently requested keys; at most 64.
     #[prost(fixed64, repeated, tag = "3")]
     pub sampled_positions: ::prost::alloc::vec::Vec<u64>,
+    /// Only with hash tags, and only once the leader has sampled a shard that is larger than `shard_bytes_max`.
+    #[prost(message, optional, tag = "4")]
+    pub byte_sample: ::core::option::Option<ByteSample>,
+}
+/// How a shard's bytes are distributed over its hash range.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ByteSample {
+    /// Each position stands for an equal share of the bytes. Empty if no sampled key has a hash tag, so that the bytes are
+    /// spread evenly.
+    #[prost(fixed64, repeated, tag = "1")]
+    pub positions: ::prost::alloc::vec::Vec<u64>,
+}
+/// A hash tag whose keys alone exceed a limit of one shard. A split cannot divide them.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OversizedTag {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// One of the tag's keys, up to the tag's closing brace. Empty unless the caller may read all keys.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key_prefix: ::prost::bytes::Bytes,
+    /// The estimated size of the tag's keys and values if it exceeds `shard_bytes_max`, otherwise 0.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// The estimated rate of requests for the tag's keys if it exceeds `shard_load_max`, otherwise 0.
+    #[prost(uint64, tag = "4")]
+    pub requests_per_second: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShardMember {
@@ -1653,6 +1683,9 @@ pub struct ClusterStatusReply {
     /// The cluster's feature version, as far as this node knows. 0 = the node's release does not report it.
     #[prost(uint32, tag = "12")]
     pub feature_version: u32,
+    /// A key that contains a hash tag is placed by that tag. It never changes back to false.
+    #[prost(bool, tag = "10")]
+    pub hash_tags: bool,
 }
 /// The gossip state of one node, as seen by the responding node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1829,6 +1862,12 @@ pub struct NodeStatusReply {
     pub replication_factor: u32,
     #[prost(uint32, tag = "34")]
     pub replication_factor_target: u32,
+    /// The hash tags that have outgrown the shards that this node leads.
+    #[prost(message, repeated, tag = "40")]
+    pub oversized_tags: ::prost::alloc::vec::Vec<OversizedTag>,
+    /// As `ClusterStatusReply.hash_tags`.
+    #[prost(bool, tag = "41")]
+    pub hash_tags: bool,
 }
 /// A client that knows only slices, with the number of its connections from one host.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2420,7 +2459,7 @@ pub struct MetaCommand {
     pub feature: u32,
     #[prost(
         oneof = "meta_command::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 30"
     )]
     pub command: ::core::option::Option<meta_command::Command>,
 }
@@ -2482,6 +2521,8 @@ pub mod meta_command {
         SwitchRing(super::MetaSwitchRing),
         #[prost(message, tag = "27")]
         RemoveShard(super::MetaRemoveShard),
+        #[prost(message, tag = "30")]
+        SetTagPhase(super::MetaSetTagPhase),
     }
 }
 /// A key prefix whose changes are recorded whether or not it is watched.
@@ -2705,6 +2746,19 @@ pub struct MetaRemoveShard {
     #[prost(uint64, tag = "2")]
     pub expected: u64,
 }
+/// Starts, advances or ends an attempt to turn on hash tags. Since feature version 17.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaSetTagPhase {
+    /// 0 = off, 1 = checking, 2 = fencing, 3 = on.
+    #[prost(uint32, tag = "1")]
+    pub phase: u32,
+    /// The attempt in progress; 0 = none.
+    #[prost(uint64, tag = "2")]
+    pub attempt: u64,
+    /// The leader's log time.
+    #[prost(uint64, tag = "3")]
+    pub at_ms: u64,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaReplica {
     #[prost(fixed64, tag = "1")]
@@ -2901,6 +2955,14 @@ pub struct MetaSnapshot {
     /// The last transfers that changed the ring, oldest first.
     #[prost(message, repeated, tag = "22")]
     pub recent_transfers: ::prost::alloc::vec::Vec<MetaPastTransfer>,
+    /// The attempt to turn on hash tags that is in progress; 0 = none. Its `hash_tags_fencing` phase follows the check.
+    #[prost(uint64, tag = "30")]
+    pub hash_tags_attempt: u64,
+    #[prost(bool, tag = "31")]
+    pub hash_tags_fencing: bool,
+    /// The log time at which hash tags were turned on; 0 if they are off, or have always been on.
+    #[prost(uint64, tag = "32")]
+    pub hash_tags_since_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaMember {
@@ -3377,6 +3439,10 @@ pub struct ClusterChangeReply {
     /// A token's new secret. It is returned only once and is not stored.
     #[prost(string, tag = "8")]
     pub secret: ::prost::alloc::string::String,
+    /// Not empty if the change continues in the background: what it is waiting for. Repeat the request to get its result.
+    /// Only turning on the setting `hash_tags` does that.
+    #[prost(string, tag = "9")]
+    pub pending: ::prost::alloc::string::String,
 }
 /// The envelope of every gossip message. A receiver rejects messages from other clusters.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3979,6 +4045,9 @@ pub struct IdentifyReply {
     /// The node can form a cluster that starts with the setting `balance_cores`.
     #[prost(bool, tag = "7")]
     pub balances_cores: bool,
+    /// The node can form a cluster with hash tags.
+    #[prost(bool, tag = "10")]
+    pub hash_tags: bool,
 }
 /// The initial members and parameters of a cluster. It is written once, when the cluster is formed.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4001,6 +4070,9 @@ pub struct ClusterRecord {
     /// The number of cores of each member, if the cluster starts with the setting `balance_cores`; otherwise empty.
     #[prost(uint32, repeated, tag = "8")]
     pub founder_cores: ::prost::alloc::vec::Vec<u32>,
+    /// The cluster has had hash tags from its start.
+    #[prost(bool, tag = "10")]
+    pub hash_tags: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Form {
@@ -4412,6 +4484,75 @@ pub struct TransferReply {
     /// Set only by the source shard of a transfer.
     #[prost(message, optional, tag = "6")]
     pub progress: ::core::option::Option<TransferProgress>,
+    #[prost(message, optional, tag = "10")]
+    pub hash_tags: ::core::option::Option<HashTagReport>,
+}
+/// How far a shard has come in turning on hash tags.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HashTagReport {
+    #[prost(enumeration = "hash_tag_report::State", tag = "1")]
+    pub state: i32,
+    /// The attempt to which `state` and `examples` refer; 0 for OFF and ON.
+    #[prost(uint64, tag = "2")]
+    pub attempt: u64,
+    /// Keys with a hash tag that are stored, or were used during the attempt.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub examples: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// Nested message and enum types in `HashTagReport`.
+pub mod hash_tag_report {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        Off = 0,
+        /// The leader is looking for keys with a hash tag.
+        Searching = 1,
+        /// The shard has no such key, but a client could still retry an earlier write to one.
+        Waiting = 2,
+        /// The shard has no such key.
+        Clean = 3,
+        /// The shard has no such key, and rejects writes to them.
+        Fenced = 4,
+        On = 5,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Off => "OFF",
+                Self::Searching => "SEARCHING",
+                Self::Waiting => "WAITING",
+                Self::Clean => "CLEAN",
+                Self::Fenced => "FENCED",
+                Self::On => "ON",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "OFF" => Some(Self::Off),
+                "SEARCHING" => Some(Self::Searching),
+                "WAITING" => Some(Self::Waiting),
+                "CLEAN" => Some(Self::Clean),
+                "FENCED" => Some(Self::Fenced),
+                "ON" => Some(Self::On),
+                _ => None,
+            }
+        }
+    }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
