@@ -55,9 +55,10 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_proto::feature::Feature;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{
-    BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, ring_position, value_checksum,
+    BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, value_checksum,
 };
 
 pub mod digest;
@@ -72,6 +73,7 @@ mod regions;
 mod released;
 pub mod step;
 mod sweep;
+pub mod tags;
 pub mod transfer;
 
 #[doc(hidden)]
@@ -223,6 +225,9 @@ pub enum CommandError {
     /// A step has a receipt although its kind allows none, or the step's list of records is too long or unsorted.
     #[error("the receipt or the list of idempotency records is invalid")]
     InvalidReceipt,
+    /// A step that turns on hash tags names shard 0, or no slices.
+    #[error("the step that turns on hash tags is invalid")]
+    InvalidTagStep,
     /// A hash range ends before it starts.
     #[error("a hash range is invalid")]
     InvalidHashRange,
@@ -293,6 +298,7 @@ impl CommandError {
             | Self::InvalidParts
             | Self::InvalidTransferStep
             | Self::InvalidReceipt
+            | Self::InvalidTagStep
             | Self::InvalidHashRange
             | Self::Truncated(_)
             | Self::TrailingBytes(_)
@@ -371,8 +377,8 @@ impl WriteCommand {
 
     /// The ring position that selects the session's slice: the start of the scope, or else the position of the first
     /// key.
-    pub fn anchor(&self) -> Option<u64> {
-        self.scope.map(HashRange::first).or_else(|| Some(ring_position(&self.operations.first()?.key)))
+    pub fn anchor(&self, placement: KeyPlacement) -> Option<u64> {
+        self.scope.map(HashRange::first).or_else(|| Some(placement.position(&self.operations.first()?.key)))
     }
 
     /// Checks that the command still fits in one log entry with the fields that were added after it was built. The

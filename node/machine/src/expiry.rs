@@ -120,7 +120,7 @@ impl Machine {
         if let Some(freezer) = locks.freezers().next() {
             return Outcome::Locked(freezer).alone();
         }
-        let moving = self.ownership.stage().moving_range();
+        let moving = self.ownership.stage().moving_range().map(|range| self.placement().keys_in(range));
         let mut changes = Changes::with_capacity(sweep.keys.len() + 1);
         let mut results = Vec::with_capacity(sweep.keys.len());
         for DueKey { key, remaining_ms } in &sweep.keys {

@@ -8,6 +8,7 @@
 //!
 //! A transaction over several shards takes several commands; see [`crate::transactions`]. For keys that
 //! expire, see [`expiry`]. For splits and merges, see [`ownership`]. For idempotency keys, see [`receipts`].
+//! For the placement of keys on the ring, see [`tags`].
 //!
 //! One command is atomic: all conditions are checked against the state before it, then all of its operations apply
 //! or none. No key occurs twice in a command, so operations cannot see one another. The exception is a command with the
@@ -30,6 +31,7 @@ use crate::ownership::{OWNERSHIP_BYTES_MAX, Ownership, Stage, journal};
 use crate::receipts::{Ledger, Record, RecordKey};
 use crate::sections::{SECTIONS_OVERHEAD_BYTES_MAX, Sections};
 use crate::sessions::{Admission, SESSIONS_BYTES_MAX, Sessions};
+use crate::tags::TagCheck;
 use crate::transactions::{CommitVersions, TRANSACTIONS_BYTES_MAX, Transactions};
 use crate::versions::VersionClock;
 
@@ -49,6 +51,7 @@ mod sections;
 pub mod sessions;
 pub mod spaces;
 mod steps;
+pub mod tags;
 pub mod transactions;
 pub mod versions;
 
@@ -78,6 +81,7 @@ pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
     + INDEXES_BYTES_MAX
     + OWNERSHIP_BYTES_MAX
     + receipts::SECTION_BYTES_MAX
+    + tags::SECTION_BYTES_MAX
     + SESSIONS_BYTES_MAX
     + TRANSACTIONS_BYTES_MAX;
 
@@ -133,6 +137,8 @@ pub struct Machine {
     /// Counts the records in [`spaces::RECEIPTS`].
     ledger: Ledger,
     lease_clock: LeaseClock,
+    /// The attempt to turn on hash tags that the shard takes part in.
+    tag_check: Option<Box<TagCheck>>,
 }
 
 /// What applying a command did.
@@ -261,6 +267,9 @@ impl Machine {
             self.clock.advance_to(command.step().map_or(0, Step::version));
             self.clock.tick(index, self.log_time_ms);
         }
+        if self.tag_check.is_some() && !self.admit_during_tag_check(command) {
+            return Outcome::NotOwner.alone();
+        }
         if !self.ownership.is_plain()
             && let Some(outcome) = self.check_ownership(command)
         {
@@ -282,7 +291,7 @@ impl Machine {
         }
         self.record_outcome(command, versions, &mut applied);
         if let Stage::Offered(outgoing) = self.ownership.stage() {
-            journal::append(&mut applied.changes, index, outgoing.range);
+            journal::append(&mut applied.changes, index, self.placement().keys_in(outgoing.range));
         }
         applied
     }
@@ -308,7 +317,7 @@ impl Machine {
             Admission::Respond(outcome) => return outcome.alone(),
         }
         let mut applied = self.change(self.version(), expiry_time_ms, operations, versions);
-        ranks::rank_failure(command, &mut applied.outcome);
+        ranks::rank_failure(self.placement(), command, &mut applied.outcome);
         if !matches!(applied.outcome, Outcome::Locked(_)) {
             self.sessions.remember(incoming, applied.version, &applied.outcome);
         }
@@ -386,6 +395,7 @@ impl Machine {
             indexes: self.indexes.encode(),
             ownership: self.ownership.encode(),
             receipts: self.ledger.encode(),
+            hash_tags: tags::encode(self.placement(), self.tag_check()),
         };
         let (format, clock_bytes, transactions) =
             match (self.clock.has_started(), self.transactions.is_empty()) {
@@ -453,6 +463,7 @@ impl Machine {
         };
         let history = History::decode(sections.history.as_ref())?;
         let has_deadlines = sections.expiry.is_some();
+        let (placement, tag_check) = tags::decode(sections.hash_tags.as_ref())?;
         Ok(Self {
             applied_index,
             log_time_ms,
@@ -462,10 +473,11 @@ impl Machine {
             transactions,
             history,
             indexes: Indexes::decode(sections.indexes.as_ref())?,
-            ownership: Ownership::decode(sections.ownership.as_ref())?,
+            ownership: Ownership::decode(sections.ownership.as_ref())?.with_placement(placement),
             has_deadlines,
             ledger: Ledger::decode(sections.receipts.as_ref())?,
             lease_clock: LeaseClock::decode(sections.expiry.as_deref().unwrap_or_default())?,
+            tag_check: tag_check.map(Box::new),
         })
     }
 

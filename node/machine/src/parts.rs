@@ -28,6 +28,9 @@ impl Machine {
     }
 
     fn apply_part(&mut self, index: u64, part: &WriteCommand, versions: &impl KeyVersions) -> Applied {
+        if self.tag_check.is_some() && !self.admit_during_tag_check(part) {
+            return Outcome::NotOwner.alone();
+        }
         if !self.ownership.is_plain()
             && let Some(outcome) = self.check_ownership(part)
         {

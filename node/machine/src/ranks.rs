@@ -6,7 +6,7 @@
 //! the rank is the same in any shard's part as in the whole transaction.
 
 use bytes::Bytes;
-use krita_proto::routing::ring_position;
+use krita_proto::placement::KeyPlacement;
 
 use crate::command::step::Step;
 use crate::command::{OPERATIONS_MAX, WriteCommand};
@@ -23,12 +23,17 @@ pub const RANKS: std::ops::Range<usize> = OPERATIONS_MAX..3 * OPERATIONS_MAX;
 
 /// Returns the outcome with its failed operation converted to an index into `keys`. If the batch ran as a transaction,
 /// the outcome has a rank or a position instead.
-pub fn with_index<'a>(anchor: u64, keys: impl Iterator<Item = &'a Bytes>, outcome: &Outcome) -> Outcome {
+pub fn with_index<'a>(
+    placement: KeyPlacement,
+    anchor: u64,
+    keys: impl Iterator<Item = &'a Bytes>,
+    outcome: &Outcome,
+) -> Outcome {
     let mut outcome = outcome.clone();
     if let Outcome::ConditionFailed { operation, .. } | Outcome::AddFailed { operation, .. } = &mut outcome {
         *operation = match *operation {
             FailedOperation::Rank(rank) => FailedOperation::Index(
-                index_of(anchor, keys, usize::from(rank)).map_or(0, |index| index as u16),
+                index_of(placement, anchor, keys, usize::from(rank)).map_or(0, |index| index as u16),
             ),
             FailedOperation::InRequest(position) if usize::from(position) < OPERATIONS_MAX => {
                 FailedOperation::Index(position)
@@ -40,25 +45,35 @@ pub fn with_index<'a>(anchor: u64, keys: impl Iterator<Item = &'a Bytes>, outcom
 }
 
 /// The index of the key with this rank.
-pub fn index_of<'a>(anchor: u64, keys: impl Iterator<Item = &'a Bytes>, rank: usize) -> Option<usize> {
-    ranked(anchor, keys).find_map(|(found, index)| (found == rank).then_some(index))
+pub fn index_of<'a>(
+    placement: KeyPlacement,
+    anchor: u64,
+    keys: impl Iterator<Item = &'a Bytes>,
+    rank: usize,
+) -> Option<usize> {
+    ranked(placement, anchor, keys).find_map(|(found, index)| (found == rank).then_some(index))
 }
 
 /// If a decide step with a scope has failed, replaces the failed operation's index with its rank.
 #[inline]
-pub(super) fn rank_failure(command: &WriteCommand, outcome: &mut Outcome) {
+pub(super) fn rank_failure(placement: KeyPlacement, command: &WriteCommand, outcome: &mut Outcome) {
     if let Outcome::ConditionFailed { operation, .. } | Outcome::AddFailed { operation, .. } = outcome
         && let (Some(Step::Decide { .. }), Some(scope)) = (command.step(), command.scope())
     {
         let keys = command.operations().iter().map(|operation| &operation.key);
-        let failed = ranked(scope.first(), keys).find(|(_, index)| *index == operation.number());
+        let failed = ranked(placement, scope.first(), keys).find(|(_, index)| *index == operation.number());
         *operation = FailedOperation::Rank(failed.expect("an operation of the command has failed").0 as u16);
     }
 }
 
 /// The rank and the index of each key. There must be at most [`OPERATIONS_MAX`] keys.
-fn ranked<'a>(anchor: u64, keys: impl Iterator<Item = &'a Bytes>) -> impl Iterator<Item = (usize, usize)> {
-    let mut sorted: Vec<_> = keys.enumerate().map(|(index, key)| (ring_position(key), key, index)).collect();
+fn ranked<'a>(
+    placement: KeyPlacement,
+    anchor: u64,
+    keys: impl Iterator<Item = &'a Bytes>,
+) -> impl Iterator<Item = (usize, usize)> {
+    let mut sorted: Vec<_> =
+        keys.enumerate().map(|(index, key)| (placement.position(key), key, index)).collect();
     sorted.sort_unstable();
     let before_anchor = sorted.partition_point(|(position, ..)| *position < anchor);
     (RANK_OF_ANCHOR - before_anchor..).zip(sorted.into_iter().map(|(.., index)| index))
@@ -72,15 +87,16 @@ mod tests {
 
     #[test]
     fn rank_computed_on_one_shard_identifies_the_same_key_in_the_whole_transaction() {
-        let keys: Vec<Bytes> = (0..40).map(|number| format!("key {number}").into()).collect();
-        let anchor = 1 << 63;
-        for (first, last) in [(0, u64::MAX), (anchor, 3 << 62), (1 << 62, anchor), (1 << 61, 5 << 61)] {
-            let range = HashRange::new(first, last).unwrap();
+        let keys: Vec<Bytes> =
+            (0..40).map(|number| format!("key {{{}}} {number}", number / 2).into()).collect();
+        let (placement, anchor) = (KeyPlacement::HashTag, 1 << 63);
+        for (first, last) in [(0, u64::MAX), (anchor, u64::MAX), (0, anchor), (1 << 61, 5 << 61)] {
+            let range = placement.keys_in(HashRange::new(first, last).unwrap());
             let part: Vec<&Bytes> = keys.iter().filter(|key| range.contains_key(key)).collect();
             assert!(!part.is_empty());
-            for (rank, index) in ranked(anchor, part.iter().copied()) {
+            for (rank, index) in ranked(placement, anchor, part.iter().copied()) {
                 assert!(RANKS.contains(&rank));
-                assert_eq!(&keys[index_of(anchor, keys.iter(), rank).unwrap()], part[index]);
+                assert_eq!(&keys[index_of(placement, anchor, keys.iter(), rank).unwrap()], part[index]);
             }
         }
     }

@@ -4,7 +4,7 @@
 //! ```text
 //! size  field, little-endian
 //!    1  number of sections, at least 1; then for each, by rising tag:
-//!    1  tag: 1 = expiry, 2 = history, 3 = indexes, 4 = ownership, 5 = idempotency records
+//!    1  tag: 1 = expiry, 2 = history, 3 = indexes, 4 = ownership, 5 = idempotency records, 6 = hash tags
 //!    4  length
 //!    -  the section
 //! ```
@@ -19,10 +19,11 @@ const TAG_HISTORY: u8 = 2;
 const TAG_INDEXES: u8 = 3;
 const TAG_OWNERSHIP: u8 = 4;
 const TAG_RECEIPTS: u8 = 5;
+const TAG_HASH_TAGS: u8 = 6;
 const SECTION_HEADER_BYTES: usize = 1 + 4;
 
 /// The most bytes that the encoding takes in addition to the sections' contents.
-pub(super) const SECTIONS_OVERHEAD_BYTES_MAX: usize = 1 + 5 * SECTION_HEADER_BYTES;
+pub(super) const SECTIONS_OVERHEAD_BYTES_MAX: usize = 1 + 6 * SECTION_HEADER_BYTES;
 
 /// The encoded state of each feature that the shard has used.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -32,6 +33,7 @@ pub(super) struct Sections {
     pub(super) indexes: Option<Bytes>,
     pub(super) ownership: Option<Bytes>,
     pub(super) receipts: Option<Bytes>,
+    pub(super) hash_tags: Option<Bytes>,
 }
 
 impl Sections {
@@ -71,6 +73,7 @@ impl Sections {
                 TAG_INDEXES => &mut sections.indexes,
                 TAG_OWNERSHIP => &mut sections.ownership,
                 TAG_RECEIPTS => &mut sections.receipts,
+                TAG_HASH_TAGS => &mut sections.hash_tags,
                 _ => return Err(MachineError("it has a section that is unknown to this version")),
             };
             (*field, previous_tag) = (Some(Bytes::copy_from_slice(section)), tag);
@@ -85,6 +88,7 @@ impl Sections {
             (TAG_INDEXES, &self.indexes),
             (TAG_OWNERSHIP, &self.ownership),
             (TAG_RECEIPTS, &self.receipts),
+            (TAG_HASH_TAGS, &self.hash_tags),
         ];
         all.into_iter().filter_map(|(tag, section)| Some((tag, section.as_ref()?)))
     }

@@ -182,6 +182,11 @@ impl Sessions {
         self.tables.is_empty()
     }
 
+    /// The log time at which any session was last used; `None` if there is none. This takes linear time.
+    pub fn last_used_ms(&self) -> Option<u64> {
+        self.tables.iter().filter_map(|(_, table)| table.last_used_ms()).max()
+    }
+
     /// The log time at which sessions or a hash range last arrived from another shard; 0 = never.
     pub fn transferred_ms(&self) -> u64 {
         self.transferred_ms

@@ -61,6 +61,7 @@ impl Machine {
                 applied
             }
             Step::Receipt(step) => self.apply_receipt_step(step, command, versions),
+            Step::Tags(step) => self.apply_tag_step(step).alone(),
             Step::Expire(sweep) => self.sweep(sweep, versions),
             &Step::CheckpointLeases { after, elapsed_ms } => self.checkpoint_leases(after, elapsed_ms),
             Step::Patch(step) => self.apply_patch_step(step, command, versions),

@@ -9,7 +9,7 @@
 //!               13 = refuse an add; since feature version 12: 20 = expire (see `sweep`); 30 to 35: see `history`;
 //!               40 to 45: see `index`; 60 and 61: see `patch`; since feature version 15: 70 to 80: see `transfer`;
 //!               90 and 91: see `receipt`; since feature version 16: 21 = checkpoint leases; 82: see `transfer`;
-//!               since feature version 17: 62: see `parts`
+//!               since feature version 17: 50 to 53: see `tags`; 62: see `parts`
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
 //!  prepare, commit, abort, decide, settle, freeze, prepare with ranges:
@@ -49,6 +49,7 @@ use super::index::{self, IndexStep};
 use super::parts::{self, Parts};
 use super::patch::{self, PatchStep};
 use super::receipt::{self, ReceiptStep};
+use super::tags::{self, TagStep};
 use super::transfer::{self, TransferStep};
 use super::{CommandError, Operation, Reader, Sweep, decode_add_error, encode_add_error};
 use crate::FailedOperation;
@@ -272,6 +273,8 @@ pub enum Step {
     Transfer(TransferStep),
     /// Claims an idempotency key, or deletes idempotency records. Belongs to no transaction.
     Receipt(ReceiptStep),
+    /// Turns on hash tags. Belongs to no transaction.
+    Tags(TagStep),
 }
 
 impl Step {
@@ -294,6 +297,7 @@ impl Step {
             | Self::Parts(_)
             | Self::Transfer(_)
             | Self::Receipt(_)
+            | Self::Tags(_)
             | Self::PrepareRanges { .. } => 0,
         }
     }
@@ -305,6 +309,7 @@ impl Step {
             Self::Patch(step) => step.check(),
             Self::Parts(parts) => parts.check(operations),
             Self::Receipt(step) => step.check(),
+            Self::Tags(step) => step.check(),
             Self::Transfer(step) => step.check(operations),
             Self::AdvanceClock(0) => Err(CommandError::StepVersion(0)),
             _ if self.version() > VERSION_MAX => Err(CommandError::StepVersion(self.version())),
@@ -330,6 +335,7 @@ impl Step {
             Self::Patch(step) => step.fields_bytes(),
             Self::Parts(parts) => parts.fields_bytes(),
             Self::Receipt(step) => step.fields_bytes(),
+            Self::Tags(_) => tags::FIELDS_BYTES,
             Self::Transfer(step) => step.fields_bytes(),
             Self::Expire(sweep) => sweep.encoded_bytes(),
             Self::CheckpointLeases { .. } => 8 + 4,
@@ -365,6 +371,7 @@ impl Step {
             Self::Patch(step) => step.encode(out),
             Self::Parts(parts) => parts.encode(out),
             Self::Receipt(step) => step.encode(out),
+            Self::Tags(step) => step.encode(out),
             Self::Transfer(step) => step.encode(out),
             Self::AdvanceClock(version) => put_versioned(out, ADVANCE_CLOCK, *version),
             Self::Finish { transaction, decision } => {
@@ -438,6 +445,7 @@ impl Step {
             _ if patch::STEPS.contains(&step) => Self::Patch(PatchStep::decode(step, reader)?),
             _ if transfer::STEPS.contains(&step) => Self::Transfer(TransferStep::decode(step, reader)?),
             _ if receipt::STEPS.contains(&step) => Self::Receipt(ReceiptStep::decode(step, reader)?),
+            _ if tags::STEPS.contains(&step) => Self::Tags(TagStep::decode(step, reader)?),
             PREPARE => Self::Prepare(TransactionId::decode(reader)?),
             COMMIT | COMMIT_AT | ABORT => {
                 let decision = if step == ABORT { Decision::Abort } else { Decision::Commit { version } };

@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use krita_proto::placement::{KeyPlacement, PlacedRange};
 use krita_proto::ring::HashRange;
 
 use super::periods::{self, OPEN, PERIOD_HEADER_BYTES, Period, Periods};
@@ -26,8 +27,12 @@ const NEVER: u64 = u64::MAX;
 
 /// Computes the periods of a shard that takes over at `version`. `sides` has the source's and the target's periods;
 /// each list ends with an [`OPEN`] period.
-pub(super) fn flatten<'a>(sides: impl Iterator<Item = &'a Periods>, version: u64) -> Periods {
-    let mut parts: Vec<Part> = sides.flat_map(parts_of).collect();
+pub(super) fn flatten<'a>(
+    sides: impl Iterator<Item = &'a Periods>,
+    version: u64,
+    placement: KeyPlacement,
+) -> Periods {
+    let mut parts: Vec<Part> = sides.flat_map(|side| parts_of(side, placement)).collect();
     parts.sort_by_key(|part| part.hash_range);
     parts.dedup_by(|next, previous| {
         let is_same = (next.newest, &next.spans) == (previous.newest, &previous.spans);
@@ -42,6 +47,7 @@ pub(super) fn flatten<'a>(sides: impl Iterator<Item = &'a Periods>, version: u64
 /// A hash range, with the version after which the history of each of its keys is complete.
 struct Part {
     hash_range: HashRange,
+    placement: KeyPlacement,
     /// Spans that together cover all keys, in order; at most [`RECORDINGS_MAX`].
     spans: Vec<Span>,
     /// See [`Period::newest`].
@@ -60,7 +66,7 @@ struct Span {
 }
 
 /// Divides the source's or the target's hash range into parts at the boundaries of its periods.
-fn parts_of(side: &Periods) -> Vec<Part> {
+fn parts_of(side: &Periods, placement: KeyPlacement) -> Vec<Part> {
     let Some(whole) = side.iter().find(|period| period.until == OPEN).map(|period| period.hash_range) else {
         return Vec::new();
     };
@@ -70,7 +76,7 @@ fn parts_of(side: &Periods) -> Vec<Part> {
     let firsts: BTreeSet<u64> = boundaries.filter(|position| whole.contains(*position)).collect();
     let lasts = firsts.iter().skip(1).map(|next| next - 1).chain([whole.last()]);
     let ranges = firsts.iter().zip(lasts).filter_map(|(first, last)| HashRange::new(*first, last));
-    ranges.map(|range| Part::of_chain(range, &Periods::new(side.within(range, 0)))).collect()
+    ranges.map(|range| Part::of_chain(range, placement, &Periods::new(side.within(range, 0)))).collect()
 }
 
 /// Merges neighboring parts until the parts are within the limits. Prefers the merges that invalidate only the oldest
@@ -95,12 +101,12 @@ fn merge_until_bounded(parts: &mut Vec<Part>) {
 
 impl Part {
     /// Builds a part from a chain of periods that all have this hash range.
-    fn of_chain(hash_range: HashRange, chain: &Periods) -> Self {
+    fn of_chain(hash_range: HashRange, placement: KeyPlacement, chain: &Periods) -> Self {
         let ranges = chain.iter().flat_map(|period| period.recordings.ranges());
         let spans = ranges_between(ranges.flat_map(|range| [&range.start, &range.end]))
             .map(|keys| Span { since: chain.extend_back(&keys, hash_range, NEVER, 0), start: keys.start });
         let newest = chain.iter().map(|period| period.newest).max().unwrap_or(0);
-        Self { hash_range, spans: spans.collect(), newest, loss: 0 }.simplified()
+        Self { hash_range, placement, spans: spans.collect(), newest, loss: 0 }.simplified()
     }
 
     /// Merges two parts into one that claims only the history that both have; `None` unless they are adjacent.
@@ -109,9 +115,9 @@ impl Part {
         let starts = self.spans.iter().chain(&other.spans).map(|span| &span.start);
         let spans = ranges_between(starts).map(|keys| {
             let (own, others) = (self.since(&keys.start), other.since(&keys.start));
-            let since = if own == others || is_outside(&keys.start, &keys.end, other.hash_range) {
+            let since = if own == others || is_outside(&keys.start, &keys.end, other.keys()) {
                 own
-            } else if is_outside(&keys.start, &keys.end, self.hash_range) {
+            } else if is_outside(&keys.start, &keys.end, self.keys()) {
                 others
             } else {
                 loss = loss.max(own).max(others);
@@ -120,17 +126,26 @@ impl Part {
             Span { start: keys.start, since }
         });
         let spans = spans.collect();
-        Some(Self { hash_range, spans, newest: self.newest.max(other.newest), loss }.simplified())
+        Some(
+            Self {
+                hash_range,
+                placement: self.placement,
+                spans,
+                newest: self.newest.max(other.newest),
+                loss,
+            }
+            .simplified(),
+        )
     }
 
     /// Merges adjacent spans that have the same start version. While there are too many spans, also merges those that
     /// lose the least history.
     fn simplified(mut self) -> Self {
-        let spans = &mut self.spans;
+        let (keys, spans) = (self.keys(), &mut self.spans);
         // A span with a single key outside this hash range has no changes here, so it can be merged into either
         // neighbor.
         for at in 1..spans.len() - 1 {
-            if is_outside(&spans[at].start, &spans[at + 1].start, self.hash_range) {
+            if is_outside(&spans[at].start, &spans[at + 1].start, keys) {
                 spans[at].since = spans[at - 1].since.min(spans[at + 1].since);
             }
         }
@@ -142,6 +157,10 @@ impl Part {
             spans.dedup_by_key(|span| span.since);
         }
         self
+    }
+
+    fn keys(&self) -> PlacedRange {
+        self.placement.keys_in(self.hash_range)
     }
 
     fn since(&self, key: &Bytes) -> u64 {
@@ -171,13 +190,14 @@ fn ranges_between<'a>(boundaries: impl Iterator<Item = &'a Bytes>) -> std::vec::
 }
 
 /// Whether `start..end` contains exactly one key, and that key is outside the hash range.
-fn is_outside(start: &[u8], end: &[u8], hash_range: HashRange) -> bool {
+fn is_outside(start: &[u8], end: &[u8], hash_range: PlacedRange) -> bool {
     end.split_last() == Some((&0, start)) && !hash_range.contains_key(start)
 }
 
 #[cfg(test)]
 mod tests {
     use krita_proto::keys::successor;
+    use krita_proto::routing::ring_position;
     use proptest::prelude::*;
 
     use super::*;
@@ -201,7 +221,7 @@ mod tests {
     }
 
     fn flattened(sides: &[Periods]) -> Periods {
-        let periods = flatten(sides.iter(), TAKE_OVER);
+        let periods = flatten(sides.iter(), TAKE_OVER, KeyPlacement::WholeKey);
         assert!(periods.iter().count() <= PARTS_MAX && periods.iter().all(|it| it.recordings.is_valid()));
         periods
     }
@@ -221,7 +241,7 @@ mod tests {
     fn single_keys_keep_their_history_when_parts_are_merged() {
         let key = |slice| {
             let mut keys = (0..).map(|number| Bytes::from(format!("key/{number}")));
-            keys.find(|key| HashRange::of_slice(slice, 100).contains_key(key)).unwrap()
+            keys.find(|key| HashRange::of_slice(slice, 100).contains(ring_position(key))).unwrap()
         };
         let periods = flattened(&sides(100, |slice| vec![(only(&key(slice)), slice.into())]));
         for (slice, key) in (1..=100).map(|slice| (slice, key(slice))) {

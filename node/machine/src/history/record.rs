@@ -27,8 +27,9 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::{Change, Deadline, INLINE_VALUE_BYTES_MAX};
+use krita_proto::placement::{KeyPlacement, PlacedRange, hash_tag};
 use krita_proto::ring::HashRange;
-use krita_proto::routing::{KEY_BYTES_MAX, ring_position};
+use krita_proto::routing::KEY_BYTES_MAX;
 use krita_proto::v1::{self, ChangeKind};
 use smallvec::SmallVec;
 
@@ -124,10 +125,13 @@ pub struct HistoryRecord {
 }
 
 impl HistoryRecord {
-    /// Validates what [`Self::key`] and [`Self::value`] returned.
+    /// Validates what [`Self::key`] and [`Self::value`] returned. A command is decoded without its shard's state, so
+    /// the key's position may be that of either placement.
     pub fn decode(key: &[u8], value: Bytes) -> Option<Self> {
         let (position, _) = Position::of_key(&[key, &[0]].concat())?;
-        Self::new(position, value).filter(|record| record.position == position)
+        [KeyPlacement::HashTag, KeyPlacement::WholeKey].into_iter().find_map(|placement| {
+            Self::new(position, value.clone(), placement).filter(|record| record.position == position)
+        })
     }
 
     /// The key of the record's items on the target, without the chunk number.
@@ -145,8 +149,17 @@ impl HistoryRecord {
         self.position.imported.is_some_and(|position| range.contains(position))
     }
 
-    pub(super) fn version(&self) -> u64 {
+    /// The version of the change.
+    pub fn version(&self) -> u64 {
         self.position.version
+    }
+
+    /// Whether the changed key has a hash tag.
+    pub fn has_hash_tag(&self) -> bool {
+        decode(self.position, &self.value)
+            .ok()
+            .flatten()
+            .is_some_and(|change| hash_tag(&change.key).is_some())
     }
 
     /// Returns the inserts that store the record, and their total size.
@@ -154,24 +167,29 @@ impl HistoryRecord {
         chunked(self.position, self.value.len(), |out| out.put_slice(&self.value))
     }
 
-    fn new(position: Position, value: Bytes) -> Option<Self> {
+    fn new(position: Position, value: Bytes, placement: KeyPlacement) -> Option<Self> {
         let is_valid = value.len() <= RECORD_BYTES_MAX
             && position.version <= VERSION_MAX
             && position.transaction != 0
             && position.ordinal < u16::MAX;
         let change = decode(position, &value).ok()?.filter(|_| is_valid)?;
-        Some(Self { position: Position { imported: Some(ring_position(&change.key)), ..position }, value })
+        Some(Self {
+            position: Position { imported: Some(placement.position(&change.key)), ..position },
+            value,
+        })
     }
 }
 
 /// Finds the history records in a command's changes that describe a key in the hash range. Returns the key of each
 /// record's first item.
-pub fn records_in(range: HashRange, changes: &[Change]) -> Vec<Bytes> {
+pub fn records_in(PlacedRange { range, placement }: PlacedRange, changes: &[Change]) -> Vec<Bytes> {
     let mut assembler = Assembler::default();
     let first_keys = changes.iter().filter_map(|change| {
         let Change::Insert { space: HISTORY, key, value } = change else { return None };
         let (position, record) = assembler.assemble(key, value.clone()).expect("the command wrote it")?;
-        HistoryRecord::new(position, record)?.is_in(range).then(|| Bytes::copy_from_slice(&position.key()))
+        HistoryRecord::new(position, record, placement)?
+            .is_in(range)
+            .then(|| Bytes::copy_from_slice(&position.key()))
     });
     first_keys.collect()
 }
@@ -277,9 +295,10 @@ impl Assembler {
         &mut self,
         key: &[u8],
         chunk: Bytes,
+        placement: KeyPlacement,
     ) -> Result<Option<HistoryRecord>, MachineError> {
         let Some((position, record)) = self.assemble(key, chunk)? else { return Ok(None) };
-        HistoryRecord::new(position, record).ok_or(CORRUPT).map(Some)
+        HistoryRecord::new(position, record, placement).ok_or(CORRUPT).map(Some)
     }
 
     fn assemble(&mut self, key: &[u8], chunk: Bytes) -> Result<Option<(Position, Bytes)>, MachineError> {

@@ -5,6 +5,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_proto::feature::Feature;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 
 use super::flatten::flatten;
@@ -67,10 +68,16 @@ impl History {
     }
 
     /// The periods after a take-over at this version.
-    fn periods_with(&self, handover: &Handover, owned_before: Option<HashRange>, version: u64) -> Periods {
+    fn periods_with(
+        &self,
+        handover: &Handover,
+        owned_before: Option<HashRange>,
+        version: u64,
+        placement: KeyPlacement,
+    ) -> Periods {
         if handover.flattens {
             let own = owned_before.map(|range| self.periods_of(range));
-            return flatten(own.iter().chain([&handover.periods]), version);
+            return flatten(own.iter().chain([&handover.periods]), version, placement);
         }
         let own = owned_before.map(|range| self.open_period(range));
         let periods = self.periods.iter().chain(handover.periods.iter()).cloned().chain(own);
@@ -114,8 +121,8 @@ impl Machine {
     /// have reached the source's clock.
     pub fn take_over_history(&mut self, handover: &Handover, owned_before: Option<HashRange>) {
         self.clock.advance_to(handover.ceiling);
-        let (version, history) = (self.version(), &mut self.history);
-        history.periods = history.periods_with(handover, owned_before, version);
+        let (version, placement, history) = (self.version(), self.placement(), &mut self.history);
+        history.periods = history.periods_with(handover, owned_before, version, placement);
         history.recordings.restart(version);
         for period in handover.periods.iter().filter(|period| period.until == OPEN) {
             period

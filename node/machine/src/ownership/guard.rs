@@ -39,7 +39,8 @@ impl Machine {
         if self.ownership.is_plain() {
             return UNSLICED;
         }
-        self.ownership.session_slice(command.anchor().expect("a command without an anchor is rejected"))
+        let anchor = command.anchor(self.placement());
+        self.ownership.session_slice(anchor.expect("a command without an anchor is rejected"))
     }
 
     #[inline]
@@ -65,7 +66,9 @@ impl Machine {
                 }
                 // An earlier copy of the command may have been applied before some of its keys moved to another shard.
                 let remembered = |anchor| self.remembered(anchor, command.request(), command.digest());
-                return Some(command.anchor().and_then(remembered).unwrap_or(Outcome::NotOwner));
+                return Some(
+                    command.anchor(self.placement()).and_then(remembered).unwrap_or(Outcome::NotOwner),
+                );
             }
             Some(Step::Prepare(transaction)) => self.transactions.is_prepared(transaction) || owns_all(),
             // These steps require a scope. Without one, the sender could not tell which part of the ring it has locked.
@@ -78,7 +81,8 @@ impl Machine {
                 | Step::Index(_)
                 | Step::Expire(_)
                 | Step::CheckpointLeases { .. }
-                | Step::Receipt(_),
+                | Step::Receipt(_)
+                | Step::Tags(_),
             ) => owns_scope,
             // Each part is checked when it is applied.
             Some(Step::Parts(_)) => true,

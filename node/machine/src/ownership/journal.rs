@@ -11,7 +11,7 @@
 
 use bytes::{BufMut, Bytes};
 use krita_engine::{Change, Space};
-use krita_proto::ring::HashRange;
+use krita_proto::placement::PlacedRange;
 
 use crate::Changes;
 use crate::history::records_in;
@@ -74,7 +74,7 @@ pub fn parse_item(item: &Bytes) -> Option<(JournalPosition, Journaled)> {
 
 /// Appends the items for the changes of the entry at `index`.
 #[inline(never)]
-pub(crate) fn append(changes: &mut Changes, index: u64, range: HashRange) {
+pub(crate) fn append(changes: &mut Changes, index: u64, range: PlacedRange) {
     let keys = changes.iter().filter_map(changed_key).filter(|key| range.contains_key(key));
     let mut named: Vec<(Space, Bytes)> = keys.map(|key| (Space::DATA, key.clone())).collect();
     if !named.is_empty() {
@@ -83,7 +83,7 @@ pub(crate) fn append(changes: &mut Changes, index: u64, range: HashRange) {
     // Each part of a batch can store an idempotency record, whose chunks are consecutive changes.
     let mut records: Vec<RecordKey> = changes.iter().filter_map(stored_record).collect();
     records.dedup();
-    records.retain(|key| range.contains(key.position()));
+    records.retain(|key| range.range.contains(key.position()));
     named.extend(records.iter().map(|key| (RECEIPTS, Bytes::copy_from_slice(key.as_bytes()))));
     changes.extend((0..).zip(named).map(|(ordinal, (space, key))| {
         let mut item = Vec::with_capacity(POSITION_BYTES + 1 + key.len());

@@ -19,6 +19,7 @@
 //! deleted elsewhere cannot reappear when its range returns.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use krita_proto::placement::{KeyPlacement, PlacedRange};
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::SliceNumber;
 
@@ -44,8 +45,18 @@ pub(super) const OWNERSHIP_BYTES_MAX: usize =
 /// The hash range that a shard owns, and its role in transfers. The default describes a **plain** shard: one whose
 /// number is that of its slice, and that has never applied a transfer step. A plain shard does not know its slice, and
 /// treats every key that it receives as its own.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Ownership(Option<Box<State>>);
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Ownership {
+    /// `None` for a plain shard.
+    state: Option<Box<State>>,
+    placement: KeyPlacement,
+}
+
+impl Default for Ownership {
+    fn default() -> Self {
+        Self { state: None, placement: KeyPlacement::WholeKey }
+    }
+}
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct State {
@@ -123,30 +134,48 @@ impl Ownership {
     pub fn new(slice_count: u32, owned: Option<HashRange>) -> Self {
         assert!(slice_count > 0, "a cluster has at least one slice");
         let last_transfer = TransferId::default();
-        Self(Some(Box::new(State { slice_count, owned, last_transfer, stage: Stage::None, leftovers: None })))
+        let state = State { slice_count, owned, last_transfer, stage: Stage::None, leftovers: None };
+        Self { state: Some(Box::new(state)), ..Self::default() }
+    }
+
+    /// The same ownership with another placement of keys. A new or decoded one has [`KeyPlacement::WholeKey`].
+    #[must_use]
+    pub fn with_placement(self, placement: KeyPlacement) -> Self {
+        Self { placement, ..self }
+    }
+
+    /// How the shard derives positions from keys.
+    #[inline]
+    pub fn placement(&self) -> KeyPlacement {
+        self.placement
+    }
+
+    pub(crate) fn set_placement(&mut self, placement: KeyPlacement) {
+        self.placement = placement;
     }
 
     /// Whether the shard is plain, as [`Ownership`] defines it.
     #[inline]
     pub fn is_plain(&self) -> bool {
-        self.0.is_none()
+        self.state.is_none()
     }
 
     /// The range that the shard owns; `None` if it owns nothing, and also if it is plain.
     pub fn range(&self) -> Option<HashRange> {
-        self.0.as_ref()?.owned
+        self.state.as_ref()?.owned
     }
 
     /// Whether the shard owns all of a range.
     #[inline]
     pub fn owns(&self, range: HashRange) -> bool {
-        self.0.as_ref().is_none_or(|state| state.owned.is_some_and(|owned| owned.covers(range)))
+        self.state.as_ref().is_none_or(|state| state.owned.is_some_and(|owned| owned.covers(range)))
     }
 
     /// Whether the shard owns a key.
     #[inline]
     pub fn owns_key(&self, key: &[u8]) -> bool {
-        self.0.as_ref().is_none_or(|state| state.owned.is_some_and(|owned| owned.contains_key(key)))
+        let contains_key = |owned: HashRange| owned.contains(self.placement.position(key));
+        self.state.as_ref().is_none_or(|state| state.owned.is_some_and(contains_key))
     }
 
     /// Whether the shard may store keys that it does not own.
@@ -156,38 +185,38 @@ impl Ownership {
 
     /// The range by which a read of `part` must filter keys; `None` if every stored key is within `part`. A plain shard
     /// assumes that `part` is its whole slice.
-    pub fn filter(&self, part: HashRange) -> Option<HashRange> {
+    pub fn filter(&self, part: HashRange) -> Option<PlacedRange> {
         let is_all = self.is_plain()
             || (!self.has_foreign_keys() && self.range().is_none_or(|owned| part.covers(owned)));
-        (!is_all).then_some(part)
+        (!is_all).then_some(self.placement.keys_in(part))
     }
 
     /// The highest transfer id that the shard has seen.
     pub fn last_transfer(&self) -> TransferId {
-        self.0.as_ref().map_or_else(TransferId::default, |state| state.last_transfer)
+        self.state.as_ref().map_or_else(TransferId::default, |state| state.last_transfer)
     }
 
     /// The stage of the shard's last transfer.
     #[inline]
     pub fn stage(&self) -> &Stage {
         static NONE: Stage = Stage::None;
-        self.0.as_ref().map_or(&NONE, |state| &state.stage)
+        self.state.as_ref().map_or(&NONE, |state| &state.stage)
     }
 
     /// The purge in progress.
     pub fn leftovers(&self) -> Option<&Leftovers> {
-        self.0.as_ref()?.leftovers.as_ref()
+        self.state.as_ref()?.leftovers.as_ref()
     }
 
     /// The slice whose sessions are used for a command with this anchor.
     fn session_slice(&self, anchor: u64) -> SliceNumber {
-        self.0.as_ref().map_or(UNSLICED, |state| SliceNumber::at(anchor, state.slice_count))
+        self.state.as_ref().map_or(UNSLICED, |state| SliceNumber::at(anchor, state.slice_count))
     }
 
     /// Encodes the ownership section of the machine state; `docs/internals/disk_format.md` has its layout. `None` for a
-    /// plain shard.
+    /// plain shard. The placement has a section of its own.
     pub fn encode(&self) -> Option<Bytes> {
-        let State { slice_count, owned, last_transfer, stage, leftovers } = self.0.as_deref()?;
+        let State { slice_count, owned, last_transfer, stage, leftovers } = self.state.as_deref()?;
         let mut out = BytesMut::new();
         out.put_u32_le(*slice_count);
         put_optional_range(&mut out, *owned);
@@ -206,7 +235,8 @@ impl Ownership {
         let Some(section) = section else { return Ok(Self::default()) };
         let mut reader = Reader::new(section);
         let state = State::read(&mut reader).ok().filter(|state| reader.is_at_end() && state.is_valid());
-        Ok(Self(Some(Box::new(state.ok_or(MachineError("its ownership section is corrupt"))?))))
+        let state = state.ok_or(MachineError("its ownership section is corrupt"))?;
+        Ok(Self { state: Some(Box::new(state)), ..Self::default() })
     }
 }
 

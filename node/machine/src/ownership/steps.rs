@@ -13,7 +13,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use krita_engine::{Change, Deadline};
 use krita_proto::ring::HashRange;
-use krita_proto::sharding::SliceNumber;
+use krita_proto::sharding::{ShardNumber, SliceNumber};
 
 use super::journal::{self, JournalPosition};
 use super::{Incoming, Leftovers, Ownership, Stage, State};
@@ -41,13 +41,8 @@ impl Machine {
 
     /// Applies a transfer step. For an import, the returned changes start with its puts, which keep their own versions.
     pub fn apply_transfer_step(&mut self, step: &TransferStep, puts: &[Operation]) -> Applied {
-        if self.ownership.is_plain() {
-            if step.shard.0 > step.slice_count {
-                return Outcome::Over.alone();
-            }
-            self.ownership =
-                Ownership::new(step.slice_count, Some(step.shard.plain_slice().range(step.slice_count)));
-            self.sessions.assign_to(step.shard.plain_slice());
+        if !self.learn_range(step.shard, step.slice_count) {
+            return Outcome::Over.alone();
         }
         let mut changes = Changes::new();
         let result = self.perform(step, puts, &mut changes);
@@ -55,6 +50,27 @@ impl Machine {
         match result {
             Ok(()) => Applied { changes, version: self.version(), ..Outcome::Finished.alone() },
             Err(outcome) => outcome.alone(),
+        }
+    }
+
+    /// Makes a plain shard own exactly its slice. Returns false if it has none.
+    pub(crate) fn learn_range(&mut self, shard: ShardNumber, slice_count: u32) -> bool {
+        if self.ownership.is_plain() {
+            if shard.0 > slice_count {
+                return false;
+            }
+            let slice = shard.plain_slice();
+            self.ownership =
+                Ownership::new(slice_count, Some(slice.range(slice_count))).with_placement(self.placement());
+            self.sessions.assign_to(slice);
+        }
+        true
+    }
+
+    /// Starts a purge of the keys that the shard does not own, unless it owns nothing or is in a transfer.
+    pub(crate) fn start_purge(&mut self) {
+        if self.ownership.range().is_some() && self.ownership.stage().moving_range().is_none() {
+            self.state().leftovers = Some(Leftovers { round: self.applied_index, next: Bytes::new() });
         }
     }
 
@@ -137,7 +153,7 @@ impl Machine {
         changes: &mut Changes,
     ) -> StepResult {
         let mut keys = puts.iter().map(|put| &put.key).chain(&import.deleted);
-        let is_in_range = keys.all(|key| incoming.range.contains_key(key))
+        let is_in_range = keys.all(|key| self.placement().keys_in(incoming.range).contains_key(key))
             && import.history.iter().all(|record| record.is_in(incoming.range))
             && import.records.iter().all(|record| incoming.range.contains(record.key().position()));
         if import.sequence != incoming.imports || !is_in_range {
@@ -178,7 +194,8 @@ impl Machine {
     }
 
     fn seal(&mut self, outgoing: Outgoing) -> StepResult {
-        self.check_unlocked(|key| outgoing.range.contains_key(key))?;
+        let sealed = self.placement().keys_in(outgoing.range);
+        self.check_unlocked(|key| sealed.contains_key(key))?;
         let state = self.state();
         state.owned = state.owned_without(outgoing.range).expect("the offer was checked");
         state.stage = Stage::Sealed(outgoing);
@@ -221,7 +238,8 @@ impl Machine {
         }
         // Wait for locks on keys outside the new range. A later commit would otherwise write a foreign key, which the
         // purge could miss.
-        self.check_unlocked(|key| !owned.is_some_and(|owned| owned.contains_key(key)))?;
+        let kept = owned.map(|owned| self.placement().keys_in(owned));
+        self.check_unlocked(|key| !kept.is_some_and(|kept| kept.contains_key(key)))?;
         let state = self.state();
         (state.last_transfer, state.owned) = (id, owned);
         self.end_with_leftovers(Stage::Reset);
@@ -263,7 +281,7 @@ impl Machine {
     }
 
     fn state(&mut self) -> &mut State {
-        self.ownership.0.as_deref_mut().expect("a shard that applies a transfer step is not plain")
+        self.ownership.state.as_deref_mut().expect("a shard that applies a transfer step is not plain")
     }
 }
 

@@ -54,6 +54,10 @@ impl Table {
         self.by_id.is_empty()
     }
 
+    pub(super) fn last_used_ms(&self) -> Option<u64> {
+        self.by_id.values().map(|session| session.last_used_ms).max()
+    }
+
     pub(super) fn knows(&self, session: u64) -> bool {
         self.by_id.contains_key(&session)
     }

@@ -8,6 +8,7 @@ use krita_engine::{Change, Deadline, Space};
 use krita_proto::counter;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
+use krita_proto::routing::ring_position;
 use krita_proto::routing::value_checksum;
 use krita_proto::sharding::{ShardNumber, SliceNumber};
 
@@ -24,6 +25,7 @@ use crate::{KeyVersions, MACHINE_BYTES_MAX, Machine, Outcome};
 
 mod properties;
 mod steps;
+mod tags;
 
 const NOW_MS: u64 = 1_800_000_000_000;
 const SLICES: u32 = 2;
@@ -103,8 +105,9 @@ fn slice(number: u32) -> HashRange {
 
 /// Returns `COUNT` distinct keys that hash into the range.
 fn keys_in<const COUNT: usize>(range: HashRange) -> [Bytes; COUNT] {
-    let mut keys =
-        (0..).map(|number| Bytes::from(format!("k{number}"))).filter(|key| range.contains_key(key));
+    let mut keys = (0..)
+        .map(|number| Bytes::from(format!("k{number}")))
+        .filter(|key| range.contains(ring_position(key)));
     std::array::from_fn(|_| keys.next().expect("there are enough keys"))
 }
 
@@ -195,7 +198,7 @@ impl Shard {
     }
 
     fn stored_in(&self, range: HashRange) -> Vec<Bytes> {
-        self.engine.keys.keys().filter(|key| range.contains_key(key)).cloned().collect()
+        self.engine.keys.keys().filter(|key| range.contains(ring_position(key))).cloned().collect()
     }
 
     /// The keys that the journal names, and the position after them.

@@ -1,6 +1,7 @@
 //! Two shards transfer ranges back and forth under writes, while any earlier command may be applied again.
 
 use krita_proto::counter::Addition;
+use krita_proto::routing::ring_position;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -115,7 +116,7 @@ impl World {
 
     fn owns(shard: &Shard, key: &[u8]) -> bool {
         let ownership = shard.machine.ownership();
-        ownership.owns_key(key) && (!ownership.is_plain() || slice(shard.number).contains_key(key))
+        ownership.owns_key(key) && (!ownership.is_plain() || slice(shard.number).contains(ring_position(key)))
     }
 
     /// Sends a write to every shard to which any version of the shard map could route it. Returns the owner's outcome.
