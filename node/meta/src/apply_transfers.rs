@@ -39,6 +39,9 @@ impl MetaState {
     /// The command would be refused.
     pub fn planned_transfer(&self, start: &StartTransfer) -> Result<Transfer, Refusal> {
         let StartTransfer { source, expected, plan, reason } = *start;
+        if self.tag_switch.attempt != 0 {
+            return Err(Refusal::Invalid("cannot split or merge while hash tags are being turned on"));
+        }
         let owned = self.transferable_range(source, expected)?;
         let not_adjacent = Refusal::Configuration {
             shard: source,

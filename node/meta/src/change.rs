@@ -4,6 +4,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::versions::CLOCK_MAX;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change as Wire;
 use krita_proto::v1::cluster_trial::Change as Trial;
@@ -158,6 +159,9 @@ impl MetaChange {
         let no_member =
             |number: &NodeNumber| Failure::invalid(format!("there is no member with node number {number}"));
         match self {
+            Self::Setting(Setting::HashTags, value @ (0 | 1)) => {
+                state.request_tags(KeyPlacement::from_wire(*value == 1), now_ms)
+            }
             Self::Setting(setting, value) => Ok(Some(Command::SetSetting {
                 setting: *setting,
                 value: *value,

@@ -11,6 +11,7 @@ use krita_raft::ReplicaId;
 
 use crate::access::{Grant, Rights, TokenTerms};
 use crate::feeds::Feed;
+use crate::hash_tags::TagPhase;
 use crate::identity::ClusterId;
 use crate::indexes::NamedIndex;
 use crate::job::{JobState, Reason};
@@ -208,6 +209,15 @@ pub enum Command {
         /// The shard's expected version.
         expected: Version,
     },
+    /// Starts, advances or ends an attempt to turn on hash tags.
+    SetTagPhase {
+        /// The next phase.
+        phase: TagPhase,
+        /// The attempt that is expected to be in progress; 0 = none.
+        attempt: u64,
+        /// The leader's log time.
+        at_ms: u64,
+    },
 }
 
 /// A node's request to join the cluster.
@@ -280,6 +290,7 @@ impl Command {
             | Self::DeleteToken { .. } => Feature::AccessControl.version(),
             Self::UseToken { .. } => Feature::TokenTerms.version(),
             Self::RecordBackup { .. } => Feature::BackupTime.version(),
+            Self::SetTagPhase { .. } => Feature::HashTags.version(),
             Self::FailTransfer { .. } => Feature::TransferFailures.version(),
             Self::PutFeed(_) | Self::DeleteFeed { .. } => Feature::Watch.version(),
             Self::CreateIndex(_) | Self::DropIndex(_) => Feature::Queries.version(),

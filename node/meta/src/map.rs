@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardRing;
 use krita_raft::ReplicaId;
@@ -216,7 +217,7 @@ impl ShardMap {
         if self.shard(META_SHARD).is_none() {
             return Some("shard 0 is missing");
         }
-        if ring_of(self.ring.slice_count(), &self.shards).as_ref() != Some(&*self.ring) {
+        if self.derived_ring().as_ref() != Some(&*self.ring) {
             return Some(NOT_A_PARTITION);
         }
         self.shards().find_map(|(number, shard)| check_shard(number, shard).err())
@@ -302,10 +303,19 @@ impl ShardMap {
         }
         let shard = self.shard_mut(target);
         shard.arc_start = Some(shard.arc_start.map_or(range.first(), |start| start.min(range.first())));
-        self.ring =
-            Arc::new(ring_of(self.ring.slice_count(), &self.shards).expect("the ranges cover the ring"));
+        self.ring = Arc::new(self.derived_ring().expect("the ranges cover the ring"));
         assert_eq!(self.ring.owner_of(range), Some(target), "the target owns the range");
         self.epoch += 1;
+    }
+
+    /// Sets how keys get their positions. A new map has [`KeyPlacement::WholeKey`].
+    pub(crate) fn set_placement(&mut self, placement: KeyPlacement) {
+        self.ring = Arc::new(ShardRing::clone(&self.ring).with_placement(placement));
+    }
+
+    /// The ring that the shards' ranges form; `None` if they do not partition it.
+    fn derived_ring(&self) -> Option<ShardRing> {
+        Some(ring_of(self.ring.slice_count(), &self.shards)?.with_placement(self.ring.placement()))
     }
 
     /// Removes a data shard that owns nothing.

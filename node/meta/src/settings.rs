@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use krita_proto::admin::{SETTINGS, SettingRow};
+use krita_proto::admin::{HASH_TAGS, SETTINGS, SettingRow};
 use krita_proto::feature::Feature;
 
 use crate::types::Version;
@@ -51,11 +51,13 @@ pub enum Setting {
     IdempotencyRecordsMax,
     /// 1: a shard boundary may be anywhere, and automatic sharding gives all cores an equal share. It stays 1.
     BalanceCores,
+    /// 1: keys are placed by their hash tags. Only [`crate::Command::SetTagPhase`] changes it.
+    HashTags,
 }
 
 impl Setting {
     /// All settings, ordered by number.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::ReplicationFactor,
         Self::ReplaceAfterMs,
         Self::MetaReplaceAfterMs,
@@ -75,6 +77,7 @@ impl Setting {
         Self::IdempotencyRetainMs,
         Self::IdempotencyRecordsMax,
         Self::BalanceCores,
+        Self::HashTags,
     ];
 
     /// The setting's number in commands and snapshots. It never changes.
@@ -99,6 +102,7 @@ impl Setting {
             Self::IdempotencyRetainMs => 17,
             Self::IdempotencyRecordsMax => 18,
             Self::BalanceCores => 19,
+            Self::HashTags => HASH_TAGS,
         }
     }
 
@@ -122,6 +126,7 @@ impl Setting {
             | Self::MoveBytesPerSecondMax
             | Self::ReadFallback
             | Self::Balance => 1,
+            Self::HashTags => Feature::HashTags.version(),
             Self::HistoryRetainMs | Self::HistoryDiskPercent => Feature::Watch.version(),
             Self::AutoShard
             | Self::ClientLevelMin
@@ -183,6 +188,9 @@ impl Setting {
             }
             Self::BalanceCores => {
                 "1 makes `auto_shard` use all cores evenly; a cluster that is formed without `shards` starts with 1"
+            }
+            Self::HashTags => {
+                "1 keeps keys with the same `{tag}` on one shard; new clusters start with 1, and it cannot return to 0"
             }
         }
     }

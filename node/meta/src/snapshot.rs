@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::v1;
 use krita_proto::v1::meta_job::Kind as WireKind;
 use krita_raft::ReplicaId;
@@ -13,6 +14,7 @@ use prost::Message;
 
 use crate::access::{AccessRole, Token};
 use crate::feeds::{Feed, Feeds};
+use crate::hash_tags::TagSwitch;
 use crate::identity::{ClusterId, NodeUuid};
 use crate::indexes::{IndexCatalog, NamedIndex};
 use crate::job::{Change, Job, JobKind, JobState, Reason};
@@ -115,6 +117,9 @@ fn to_wire(state: &MetaState) -> v1::MetaSnapshot {
         feeds: state.feeds().iter().map(Feed::to_wire).collect(),
         indexes: state.indexes.all().iter().map(NamedIndex::to_wire).collect(),
         last_index_id: state.indexes.last_id().0,
+        hash_tags_attempt: state.tag_switch.attempt,
+        hash_tags_fencing: state.tag_switch.is_fencing,
+        hash_tags_since_ms: state.tag_switch.since_ms,
         epoch: state.map.epoch,
         members: state.members.values().map(member_to_wire).collect(),
         tombstones: state.tombstones.values().map(tombstone_to_wire).collect(),
@@ -164,7 +169,7 @@ fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
     let recent_transfers: Option<_> = m.recent_transfers.iter().map(PastTransfer::from_wire).collect();
     let shards = m.shards.into_iter().zip(0..);
     let shards = shards.map(|(shard, number)| shard_from_wire(ShardNumber(number), shard));
-    let map =
+    let mut map =
         ShardMap::new(m.epoch, slice_count, shards.collect::<Result<_, _>>()?).map_err(SnapshotError)?;
     let members = m.members.into_iter().map(member_from_wire).collect::<Result<BTreeMap<_, _>, _>>()?;
     let tombstones =
@@ -180,6 +185,7 @@ fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
         let setting = setting.ok_or(SnapshotError("a setting or its value is unknown"))?;
         settings.set.insert(setting, (set.value, Version(set.version)));
     }
+    map.set_placement(KeyPlacement::from_wire(settings.get(Setting::HashTags) == 1));
     let mut roles = BTreeMap::new();
     for role in m.roles {
         let grants = role.grants.into_iter().map(grant_from_wire).collect::<Result<_, _>>()?;
@@ -215,6 +221,11 @@ fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
         last_backup_ms: m.last_backup_ms,
         feeds,
         recent_transfers: recent_transfers.ok_or(INVALID_TRANSFER)?,
+        tag_switch: TagSwitch {
+            attempt: m.hash_tags_attempt,
+            is_fencing: m.hash_tags_fencing,
+            since_ms: m.hash_tags_since_ms,
+        },
         indexes: IndexCatalog::from_wire(m.indexes, m.last_index_id)
             .ok_or(SnapshotError("an index is invalid"))?,
     })

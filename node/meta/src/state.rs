@@ -10,6 +10,7 @@ use crate::access::{AccessRole, Token};
 use crate::command::Command;
 use crate::feeds::{Feed, Feeds};
 use crate::grid::Grid;
+use crate::hash_tags::TagSwitch;
 use crate::identity::{ClusterId, ClusterRecord, NodeUuid};
 use crate::indexes::IndexCatalog;
 use crate::job::{Job, JobKind, JobState};
@@ -62,6 +63,8 @@ pub struct MetaState {
     pub indexes: IndexCatalog,
     /// The last transfers that changed the ring, oldest first; at most RECENT_TRANSFERS_MAX.
     pub recent_transfers: Vec<PastTransfer>,
+    /// The state of the change to hash tags.
+    pub tag_switch: TagSwitch,
 }
 
 impl MetaState {
@@ -73,6 +76,8 @@ impl MetaState {
     pub fn formed(record: &ClusterRecord, placements: &[ShardPlacement]) -> Self {
         // The founders of a cluster that shards automatically have declared that they support this feature version.
         let feature = if record.auto_shards.is_some() { Feature::Sharding.version() } else { FEATURE_MIN };
+        // So have those of a cluster with hash tags. No node that lacks them may ever join it.
+        let feature = if record.placement.uses_tags() { Feature::HashTags.version() } else { feature };
         let feature = if record.balances_cores() { Feature::CoreBalance.version() } else { feature };
         let mut members: BTreeMap<NodeNumber, Member> = record
             .members
@@ -87,9 +92,13 @@ impl MetaState {
         assert_eq!(placements.len(), data_shards as usize, "every shard of the record has a placement");
         let grid = record.balances_cores().then(|| Grid::new(data_shards, record.shard_count));
         shards.extend(placements.iter().map(|placement| first_shard(placement, record, grid.as_ref())));
-        let map = ShardMap::new(1, record.shard_count, shards.into_iter().map(Some).collect())
+        let mut map = ShardMap::new(1, record.shard_count, shards.into_iter().map(Some).collect())
             .expect("equal arcs and a static placement are a map");
         let mut settings = Settings::default();
+        map.set_placement(record.placement);
+        if record.placement.uses_tags() {
+            settings.set.insert(Setting::HashTags, (1, Version(0)));
+        }
         // The record caps the factor at the number of members, so the configured factor may have been higher.
         let factor = u64::from(record.replication_factor);
         let (_, default, _) = Setting::ReplicationFactor.bounds();
@@ -122,6 +131,7 @@ impl MetaState {
             feeds: Feeds::default(),
             indexes: IndexCatalog::default(),
             recent_transfers: Vec::new(),
+            tag_switch: TagSwitch::default(),
         }
     }
 
@@ -195,6 +205,9 @@ impl MetaState {
             Command::StartTransfer(start) => self.start_transfer(at, start),
             Command::SwitchRing { job, expected, at_ms } => self.switch_ring(at, *job, *expected, *at_ms),
             Command::RemoveShard { shard, expected } => self.remove_shard(at, *shard, *expected),
+            Command::SetTagPhase { phase, attempt, at_ms } => {
+                self.set_tag_phase(at, *phase, *attempt, *at_ms)
+            }
             Command::RecordBackup { at_ms } => {
                 self.last_backup_ms = *at_ms;
                 Ok(Effect::Changed)
@@ -215,6 +228,9 @@ impl MetaState {
         check_version(expected, self.settings.version(setting))?;
         if !setting.allows(value) {
             return Err(Refusal::SettingValue { setting, value });
+        }
+        if setting == Setting::HashTags {
+            return Err(Refusal::Invalid("hash_tags cannot be set without a check of the stored keys"));
         }
         if setting == Setting::ClientLevelMin {
             self.check_client_level(value)?;
@@ -370,7 +386,9 @@ impl MetaState {
 
     /// The invariant that the state breaks, if any. Commands never break one.
     pub fn fault(&self) -> Option<&'static str> {
-        if let Some(fault) = self.map.fault().or_else(|| self.transfers_fault()) {
+        if let Some(fault) =
+            self.map.fault().or_else(|| self.transfers_fault()).or_else(|| self.hash_tags_fault())
+        {
             return Some(fault);
         }
         let numbers: BTreeSet<NodeNumber> =

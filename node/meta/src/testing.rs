@@ -2,6 +2,8 @@
 
 #![allow(missing_docs, reason = "these are test helpers")]
 
+use krita_proto::placement::KeyPlacement;
+
 use crate::identity::{ClusterId, ClusterRecord, Member as RecordMember, NodeUuid};
 use crate::member::NodeDescription;
 use crate::placement::{Candidate, place, place_on_cores, shards_for_cores};
@@ -64,19 +66,24 @@ pub fn record(nodes: u32, shards: u32, replication_factor: u32) -> ClusterRecord
         shard_count: shards,
         auto_shards: None,
         founder_cores: Vec::new(),
+        placement: KeyPlacement::WholeKey,
         replication_factor: replication_factor.min(nodes),
     }
 }
 
 /// The state of a newly formed cluster.
 pub fn formed(nodes: u32, shards: u32, replication_factor: u32) -> MetaState {
-    let record = record(nodes, shards, replication_factor);
+    formed_from(&record(nodes, shards, replication_factor))
+}
+
+/// The state of the cluster that was formed with this record.
+pub fn formed_from(record: &ClusterRecord) -> MetaState {
     let candidates: Vec<Candidate> = record
         .members
         .iter()
         .map(|member| Candidate { node_number: member.number, node_uuid: member.node_uuid.0 })
         .collect();
-    MetaState::formed(&record, &place(&candidates, shards, record.replication_factor))
+    MetaState::formed(record, &place(&candidates, record.founding_shards(), record.replication_factor))
 }
 
 /// The record of a cluster that balances its cores, with one member for each core count.

@@ -15,6 +15,7 @@ use prost::Message;
 use crate::access::{Grant, PreviousSecret, Rights, TokenTerms};
 use crate::command::{Command, Enters, Join, StartChange};
 use crate::feeds::Feed;
+use crate::hash_tags::TagPhase;
 use crate::identity::{ClusterId, NodeUuid};
 use crate::indexes::NamedIndex;
 use crate::job::{JobState, Reason};
@@ -181,6 +182,9 @@ fn to_wire(command: &Command) -> Wire {
         Command::RemoveShard { shard, expected } => {
             Wire::RemoveShard(v1::MetaRemoveShard { shard: shard.0, expected: expected.0 })
         }
+        Command::SetTagPhase { phase, attempt, at_ms } => {
+            Wire::SetTagPhase(v1::MetaSetTagPhase { phase: phase as u32, attempt, at_ms })
+        }
         Command::RecordBackup { at_ms } => Wire::RecordBackup(v1::MetaRecordBackup { at_ms }),
         Command::UseToken { name, expected, at_ms } => {
             Wire::UseToken(v1::MetaUseToken { name, expected: expected.0, at_ms })
@@ -282,6 +286,10 @@ fn from_wire(wire: Wire) -> Result<Command, CommandError> {
         }
         Wire::RemoveShard(m) => {
             Command::RemoveShard { shard: ShardNumber(m.shard), expected: version(m.expected) }
+        }
+        Wire::SetTagPhase(m) => {
+            let phase = TagPhase::from_number(m.phase).ok_or(Unknown("invalid phase of hash tags"))?;
+            Command::SetTagPhase { phase, attempt: m.attempt, at_ms: m.at_ms }
         }
         Wire::RecordBackup(m) => Command::RecordBackup { at_ms: m.at_ms },
         Wire::UseToken(m) => {

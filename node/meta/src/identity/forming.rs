@@ -30,6 +30,8 @@ use krita_proto::v1;
 use crate::identity::{ClusterId, ClusterRecord, ClusterState, Identity, MEMBERS_MAX, Member, NodeUuid};
 use crate::placement::shards_for_cores;
 
+mod support;
+
 /// The part of the configuration that forming uses.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FormingOptions {
@@ -46,6 +48,8 @@ pub struct FormingOptions {
     pub auto_shard_cores: Option<NonZeroU32>,
     /// Whether this node supports the setting `balance_cores`. An automatic cluster starts with it if all nodes do.
     pub balances_cores: bool,
+    /// Whether this node supports hash tags. The cluster has them only if all nodes do.
+    pub supports_hash_tags: bool,
     /// The configured replication factor. It is capped at the number of nodes.
     pub replication_factor: u32,
 }
@@ -140,6 +144,7 @@ struct IdentifiedPeer {
     formed: bool,
     auto_shard_cores: Option<NonZeroU32>,
     balances_cores: bool,
+    supports_hash_tags: bool,
 }
 
 impl Forming {
@@ -279,6 +284,7 @@ impl Forming {
             formed: self.formed().is_some(),
             auto_shard_cores: self.options.auto_shard_cores.map_or(0, NonZeroU32::get),
             balances_cores: self.options.balances_cores,
+            hash_tags: self.options.supports_hash_tags,
         }
     }
 
@@ -368,36 +374,11 @@ impl Forming {
             shard_count: self.options.shard_count,
             auto_shards: by_cores.or_else(|| self.auto_shards()),
             founder_cores: founder_cores.unwrap_or_default(),
+            placement: self.placement(),
             replication_factor,
         };
         // In a cluster of one node, the record is final at once, because no other node must accept it.
         Some(ClusterState { record, formed: self.peers.len() == 1 })
-    }
-
-    /// The initial shard count, one per core of the cluster, if every node can shard automatically.
-    fn auto_shards(&self) -> Option<u32> {
-        let others = self.others().map(|address| match self.seen.get(address)? {
-            PeerStatus::Node(node) => node.auto_shard_cores,
-            PeerStatus::Unavailable(_) => None,
-        });
-        let mut nodes = others.chain([self.options.auto_shard_cores]);
-        let cores = nodes.try_fold(0, |sum: u32, cores| Some(sum.saturating_add(cores?.get())))?;
-        Some(cores.min(self.options.shard_count))
-    }
-
-    /// The core counts of the peers, if every node can shard automatically and balance its cores.
-    fn founder_cores(&self) -> Option<Vec<u32>> {
-        let cores = |address: &String| {
-            let (cores, balances) = match self.seen.get(address) {
-                Some(PeerStatus::Node(node)) => (node.auto_shard_cores, node.balances_cores),
-                // Only this node is not among the identified peers.
-                Some(PeerStatus::Unavailable(_)) | None => {
-                    (self.options.auto_shard_cores, self.options.balances_cores)
-                }
-            };
-            Some(cores.filter(|_| balances)?.get().min(u16::MAX.into()))
-        };
-        self.peers.iter().map(cores).collect()
     }
 
     fn member(&self, number: u32, address: &str) -> Member {
@@ -469,6 +450,9 @@ impl Forming {
                 "cannot shard automatically: it sets shards, or a lower feature_version_max".to_owned()
             );
         }
+        if record.placement.uses_tags() && !options.supports_hash_tags {
+            return Err("cannot use hash tags: it sets a lower feature_version_max".to_owned());
+        }
         for member in &record.members {
             let (node_id, node_uuid) = if member.address == options.advertised_address {
                 (&self.identity.node_id, self.identity.node_uuid)
@@ -525,6 +509,7 @@ impl Forming {
             formed: reply.formed && record.is_some(),
             auto_shard_cores: NonZeroU32::new(reply.auto_shard_cores),
             balances_cores: reply.balances_cores,
+            supports_hash_tags: reply.hash_tags,
             record,
         })
     }

@@ -27,6 +27,7 @@ use std::{fmt, io};
 use bytes::Bytes;
 use krita_node_base::twin_files;
 use krita_node_base::twin_files::Twins;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::v1;
 use krita_runtime::{Disk, Rng};
 use prost::Message;
@@ -47,7 +48,7 @@ pub const MEMBERS_MAX: usize = 1024;
 const FORMAT_VERSION: u32 = 1;
 
 /// The newest format that this version reads.
-const FORMAT_MAX: u32 = FormatMark::HashRanges as u32;
+const FORMAT_MAX: u32 = FormatMark::HashTags as u32;
 
 /// A format version of the identity file that older releases refuse to open. Each variant names the feature whose data
 /// those releases could not read.
@@ -59,6 +60,8 @@ pub enum FormatMark {
     KeySpaces = 3,
     /// Shards that split and merge.
     HashRanges = 4,
+    /// Keys that are placed by their hash tags.
+    HashTags = 5,
 }
 
 /// The first byte of the cluster file's body on a node that joined an existing cluster.
@@ -198,6 +201,8 @@ pub struct ClusterRecord {
     pub auto_shards: Option<u32>,
     /// The number of cores of each member, if the cluster started with the setting `balance_cores`; otherwise empty.
     pub founder_cores: Vec<u32>,
+    /// How keys were placed at the start.
+    pub placement: KeyPlacement,
     /// Replicas of each shard; at most the number of members.
     pub replication_factor: u32,
 }
@@ -248,6 +253,7 @@ impl From<&ClusterRecord> for v1::ClusterRecord {
                 record.auto_shards.unwrap_or(0)
             },
             founder_cores: record.founder_cores.clone(),
+            hash_tags: record.placement.uses_tags(),
         }
     }
 }
@@ -308,6 +314,7 @@ impl TryFrom<&v1::ClusterRecord> for ClusterRecord {
             shard_count: message.shard_count,
             auto_shards,
             founder_cores: message.founder_cores.clone(),
+            placement: KeyPlacement::from_wire(message.hash_tags),
             replication_factor: factor,
         })
     }

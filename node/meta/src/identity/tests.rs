@@ -129,6 +129,7 @@ fn state() -> ClusterState {
         shard_count: 64,
         auto_shards: None,
         founder_cores: Vec::new(),
+        placement: krita_proto::placement::KeyPlacement::WholeKey,
         replication_factor: 3,
     };
     ClusterState { record, formed: false }
@@ -235,8 +236,8 @@ fn unusable_files_are_classified_and_left_unchanged() {
     load(&disk, "node1").expect("fresh");
     let good = disk.files.borrow()[&directory().join(IDENTITY_FILE)].clone();
     let mut newer = good.clone();
-    newer[8] = 5;
-    assert!(matches!(read(&newer), IdentityError::Newer { format: 5, .. }));
+    newer[8] = 6;
+    assert!(matches!(read(&newer), IdentityError::Newer { format: 6, .. }));
     assert!(matches!(read(b"some other program's file"), IdentityError::Foreign(_)));
     assert!(matches!(read(&seal(&CLUSTER_MAGIC, b"x")), IdentityError::Foreign(_)));
     assert!(matches!(read(&vec![0; FILE_BYTES_MAX + 1]), IdentityError::Foreign(_)));

@@ -31,6 +31,7 @@
 
 pub mod admission;
 mod balance;
+mod byte_sample;
 mod core_leaders;
 mod core_replicas;
 pub mod factor;

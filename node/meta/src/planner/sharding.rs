@@ -18,6 +18,7 @@ use krita_proto::sharding::SliceNumber;
 
 use self::alignment::Alignment;
 pub(super) use self::alignment::target_grid;
+use crate::planner::byte_sample::ByteSample;
 use crate::planner::statistics::{SAMPLES_MAX, ShardStatistics};
 use crate::planner::table::Table;
 use crate::planner::{Finding, factor};
@@ -77,6 +78,7 @@ pub(super) fn split_and_merge(table: &mut Table<'_>) -> bool {
 pub(super) fn may_transfer(table: &Table<'_>) -> bool {
     table.state.settings().get(Setting::AutoShard) == 1
         && table.state.feature().0 >= Feature::Sharding.version()
+        && table.state.tag_switch.attempt == 0
         && table.has_statistics
         && !table.has_pending_repairs
 }
@@ -129,8 +131,19 @@ impl<'a> Policy<'_, 'a> {
         // Halving never shrinks a shard that holds one huge value, so stop splitting once a shard is far narrower than
         // the average.
         let width_min = HashRange::ALL.width() / (NARROWEST_DIVISOR * owners.len() as u128);
-        for (row, range, _) in large.into_iter().filter(|(_, range, _)| range.width() >= width_min) {
-            self.split_in_half(row, range, TransferCause::Size);
+        let uses_tags = self.table.state.map().ring().placement().uses_tags();
+        for (row, range, known) in large {
+            // With hash tags, one position can hold any share of the bytes, so the split waits for a sample.
+            match if uses_tags { known.byte_positions.as_deref() } else { Some(&[][..]) } {
+                Some([]) if range.width() >= width_min => self.split_in_half(row, range, TransferCause::Size),
+                Some([]) | None => {}
+                Some(positions) => {
+                    let sample = ByteSample { positions, bytes: known.bytes, bytes_max };
+                    if let Some(cut) = sample.cut(|median| slice_cuts(self.table, range, median)) {
+                        self.split(row, range, cut, TransferCause::Size);
+                    }
+                }
+            }
         }
     }
 

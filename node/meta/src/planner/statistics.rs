@@ -14,6 +14,9 @@ use crate::{MetaState, Setting, ShardNumber};
 /// The most ring positions in a shard's report.
 pub const SAMPLES_MAX: usize = 64;
 
+/// The most ring positions in a sample of a shard's bytes.
+pub const BYTE_SAMPLES_MAX: usize = 256;
+
 /// The skew of a shard whose size or load is proportional to its width.
 pub(super) const NO_SKEW: u64 = 1_000;
 
@@ -45,6 +48,9 @@ pub(super) struct ShardStatistics {
     pub(super) peak_load: u64,
     /// The positions of recently requested keys, sorted, and within `range`.
     pub(super) positions: Vec<u64>,
+    /// Positions that each stand for an equal share of the bytes, sorted, and within `range`. Empty if the bytes are
+    /// spread evenly; `None` unless the leader has sampled them.
+    pub(super) byte_positions: Option<Vec<u64>>,
     /// The shard's size and load per unit of width, relative to those of the median shard, times [`NO_SKEW`].
     pub(super) byte_skew: u64,
     pub(super) load_skew: u64,
@@ -131,6 +137,7 @@ impl ShardStatistics {
             load: 0,
             peak_load: 0,
             positions: Vec::new(),
+            byte_positions: None,
             byte_skew: NO_SKEW,
             load_skew: NO_SKEW,
             first_reported_ms: now_ms,
@@ -149,6 +156,13 @@ impl ShardStatistics {
         let positions = report.sampled_positions.iter().copied().take(SAMPLES_MAX);
         self.positions = positions.filter(|position| self.range.contains(*position)).collect();
         self.positions.sort_unstable();
+        self.byte_positions = report.byte_sample.as_ref().map(|sample| {
+            let positions = sample.positions.iter().copied().take(BYTE_SAMPLES_MAX);
+            let mut positions: Vec<u64> =
+                positions.filter(|position| self.range.contains(*position)).collect();
+            positions.sort_unstable();
+            positions
+        });
         self.overloaded_since_ms = (self.load > load_max).then(|| self.overloaded_since_ms.unwrap_or(now_ms));
         self.oversized_since_ms = (self.bytes > bytes_max).then(|| self.oversized_since_ms.unwrap_or(now_ms));
         self.reported_ms = now_ms;
@@ -177,8 +191,12 @@ mod tests {
 
     /// Reports these sizes and loads for four shards of equal width.
     fn report(statistics: &mut Statistics, figures: [(u64, u64); 4], now_ms: u64) {
-        let report =
-            |(bytes, load)| v1::ShardStatistics { bytes, load, sampled_positions: vec![u64::MAX, 7] };
+        let report = |(bytes, load)| v1::ShardStatistics {
+            bytes,
+            load,
+            sampled_positions: vec![u64::MAX, 7],
+            byte_sample: None,
+        };
         let reports: Vec<_> = (1..).map(ShardNumber).zip(figures.map(report)).collect();
         statistics.update(&formed(1, 4, 1), &reports, now_ms);
     }

@@ -16,6 +16,7 @@ fn options(node: usize, nodes: usize) -> FormingOptions {
         shard_count: 64,
         auto_shard_cores: None,
         balances_cores: false,
+        supports_hash_tags: false,
         replication_factor: 3,
     }
 }
@@ -325,6 +326,7 @@ fn proposer_of_a_partly_formed_cluster_rejects_a_new_shard_count() {
         shard_count: 6,
         auto_shards: None,
         founder_cores: Vec::new(),
+        placement: krita_proto::placement::KeyPlacement::WholeKey,
         replication_factor: 3,
     };
     let start = |node, formed| {
@@ -501,5 +503,21 @@ fn record_with_cores_is_validated_and_cannot_be_misread_by_earlier_releases() {
     assert!(message.auto_shards > message.shard_count, "earlier releases reject this");
     for founder_cores in [vec![], vec![1, 1], vec![1, 0, 1], vec![1, 1 << 16, 1]] {
         assert!(ClusterRecord::try_from(&v1::ClusterRecord { founder_cores, ..message.clone() }).is_err());
+    }
+}
+
+#[test]
+fn hash_tags_require_all_founders_to_support_them() {
+    for (support, expected) in [([true; 3], true), ([false, true, true], false), ([true, true, false], false)]
+    {
+        let mut world = World::new(3);
+        for (at, supports_hash_tags) in support.into_iter().enumerate() {
+            let options = FormingOptions { supports_hash_tags, ..options(at, 3) };
+            world.nodes[at].process =
+                Some(Forming::new(options, identity(at, 0), None).expect("valid options"));
+        }
+        world.settle();
+        assert!(world.all_formed());
+        assert_eq!(world.finals[0].placement.uses_tags(), expected, "{support:?}");
     }
 }

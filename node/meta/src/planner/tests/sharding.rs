@@ -168,7 +168,7 @@ impl Model {
             sampled_positions.push(hot.map_or(any, |(position, _)| *position));
         }
         let [bytes, load] = [bytes, load].map(|figure| figure * (90 + self.dice.below(21)) / 100);
-        v1::ShardStatistics { bytes, load, sampled_positions }
+        v1::ShardStatistics { bytes, load, sampled_positions, byte_sample: None }
     }
 
     fn figures(&self, range: HashRange) -> (u64, u64) {
