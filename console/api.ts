@@ -150,6 +150,8 @@ export interface Activity {
 export interface Outcome {
   changed?: boolean;
   job: number | null;
+  /** Present while the change continues in the background. */
+  pending?: string;
 }
 
 export interface Plan {

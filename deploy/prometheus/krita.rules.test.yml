@@ -432,6 +432,24 @@ tests:
         alertname: KritaHistoryDroppedEarly
         exp_alerts: []
 
+  - name: an oversized hash tag alerts although its shard's leader moves
+    interval: 1m
+    input_series:
+      - series: 'krita_oversized_tags{job="krita", instance="a", limit="shard_bytes_max"}'
+        values: "1x5 0x14"
+      - series: 'krita_oversized_tags{job="krita", instance="b", limit="shard_bytes_max"}'
+        values: "0x5 1x14"
+      - series: 'krita_oversized_tags{job="krita", instance="b", limit="shard_load_max"}'
+        values: "1x5 0x14"
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: KritaOversizedTag
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: krita, limit: shard_bytes_max }
+            exp_annotations:
+              summary: "A hash tag exceeds shard_bytes_max, and its shard cannot split it"
+              action: "Run kritactl status, which names the tag. Spread its keys over several tags."
+
   - name: backup age is the newest that any node reports, and a missing backup has its own alert
     interval: 4m
     input_series:

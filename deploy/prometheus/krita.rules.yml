@@ -206,6 +206,15 @@ groups:
           summary: "{{ $labels.instance }} has dropped changes before the end of their retention"
           action: "Watchers that are behind get HISTORY_GONE. Add disk space, or raise the cluster setting history_disk_percent."
 
+      - alert: KritaOversizedTag
+        expr: sum by (job, limit) (krita_oversized_tags) > 0
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "A hash tag exceeds {{ $labels.limit }}, and its shard cannot split it"
+          action: "Run kritactl status, which names the tag. Spread its keys over several tags."
+
       - alert: KritaHighMemory
         expr: process_resident_memory_bytes / krita_memory_limit_bytes > 0.9
         for: 5m

@@ -37,6 +37,7 @@
 //! | `indexing` | Builds, cleans, drops and verifies secondary indexes |
 //! | `cluster` | Bootstrap, gossip, the metadata service and status reports |
 //! | `transfer` | Executes splits and merges: copies a hash range, hands it over, and purges it |
+//! | `hash_tags` | A shard's part in turning on hash tags, and the sampling of large shards |
 //! | `core` | Builds the components, and drives the replicas: step, tick and emit |
 //! | `requests` | Routes a request to its shard's leader |
 //! | `node` | Startup, messages from other cores, configuration reload and shutdown |
@@ -51,6 +52,7 @@ mod cluster;
 mod context;
 mod core;
 mod expiry;
+mod hash_tags;
 mod indexing;
 mod node;
 pub mod parsers;

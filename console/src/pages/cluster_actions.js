@@ -20,8 +20,12 @@ export function withDryRun(method, target, message, options = {}) {
     dryRun: () => call(method, target, { ...options, query: { dry_run: true } }),
     async perform() {
       /** @type {Outcome} */
-      const { changed, job } = await call(method, target, options);
-      if (changed === false) return 'There was nothing to do.';
+      let outcome = await call(method, target, options);
+      const wasPending = Boolean(outcome.pending);
+      // The node delays each reply to a pending change, so this loop needs no pause.
+      while (outcome.pending) outcome = await call(method, target, options);
+      const { changed, job } = outcome;
+      if (changed === false && !wasPending) return 'There was nothing to do.';
       return job ? `${message} Follow job ${job} under Jobs.` : message;
     },
   };

@@ -89,6 +89,13 @@ impl Failure {
         Self { retry_after_ms: 10, ..Self::new(ErrorCode::RangeMoved, message) }
     }
 
+    /// The sender has placed a key with a hash tag differently than the receiver; nothing was applied.
+    pub fn other_placement() -> Self {
+        let message =
+            "the sender and the node disagree about hash tags: reload the shard map, or upgrade the client";
+        Self { retry_after_ms: 10, ..Self::new(ErrorCode::RangeMoved, message) }
+    }
+
     /// The deadline passed before anything was proposed or read.
     pub fn deadline() -> Self {
         Self::new(ErrorCode::DeadlineExceeded, "deadline exceeded; nothing was applied")

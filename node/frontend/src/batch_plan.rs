@@ -67,8 +67,7 @@ impl<'a> Plan<'a> {
 
     /// The parts of the whole batch.
     pub(super) fn parts(&self, ring: &ShardRing) -> Vec<Part> {
-        let by_slice =
-            self.group(0..self.operations.len(), |key| SliceNumber::of_key(key, ring.slice_count()));
+        let by_slice = self.group(0..self.operations.len(), |key| ring.slice_of(key));
         let parts = by_slice.into_iter().map(|(slice, positions)| {
             let is_recorded = self.identity != Identity::None && !self.are_gets(&positions);
             Part { slice, positions, record: if is_recorded { Record::OfBatch } else { Record::None } }
@@ -150,6 +149,7 @@ mod tests {
     use krita_node_api::rejection::was_divided;
     use krita_proto::error::ErrorCode;
     use krita_proto::ring::HashRange;
+    use krita_proto::routing::ring_position;
     use krita_proto::sharding::ShardNumber;
     use krita_proto::v1::operation::Operation as Kind;
 
@@ -164,7 +164,7 @@ mod tests {
     fn operations() -> Vec<v1::Operation> {
         let operation = |quarter: u32| {
             let mut keys = (0..1000).map(|number| Bytes::from(format!("k{number}")));
-            let key = keys.find(|key| HashRange::of_slice(quarter, 4).contains_key(key)).unwrap();
+            let key = keys.find(|key| HashRange::of_slice(quarter, 4).contains(ring_position(key))).unwrap();
             let kind = match quarter % 2 {
                 1 => Kind::Delete(v1::OperationDelete { key, condition: None }),
                 _ => Kind::Get(v1::OperationGet { key, shared: false }),

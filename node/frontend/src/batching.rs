@@ -15,8 +15,9 @@ use krita_proto::counter::{self, COUNTER_BYTES_MAX};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
+use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::ring::HashRange;
-use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, coordinator_key, ring_position};
+use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, coordinator_key};
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
@@ -70,7 +71,7 @@ pub(super) async fn execute_batch<R: Runtime>(
     mut request: v1::KeyBatch,
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
-    let slice_count = gateway.slice_count()?;
+    let ring = gateway.ring()?;
     validate(&request)?;
     // A release needs no authorization here, because its keys only select shards. For a lock, each shard checks the
     // additional permissions.
@@ -81,7 +82,7 @@ pub(super) async fn execute_batch<R: Runtime>(
     match request.lock.take() {
         Some(lock) if lock.release => locking::release(gateway, caller, request, lock, limit).await,
         Some(lock) => locking::read_for_update(gateway, caller, request, lock, limit).await,
-        None if request.atomic => transact(gateway, caller, request, limit, slice_count).await,
+        None if request.atomic => transact(gateway, caller, request, limit, &ring).await,
         None => execute_by_slice(gateway, caller, request, limit).await,
     }
 }
@@ -124,8 +125,7 @@ async fn execute_one<R: Runtime>(
     limit: Option<Duration>,
 ) -> Result<(v1::OperationResult, Option<v1::ServedBy>), Failure> {
     let operation = v1::Operation { operation: Some(operation) };
-    let slice =
-        SliceNumber::of_key(operation.key().expect("the operation has a key"), gateway.slice_count()?);
+    let slice = gateway.ring()?.slice_of(operation.key().expect("the operation has a key"));
     let batch = v1::Batch {
         shard: slice.0,
         operations: vec![operation],
@@ -147,7 +147,7 @@ async fn transact<R: Runtime>(
     caller: &Caller,
     request: v1::KeyBatch,
     limit: Option<Duration>,
-    slice_count: u32,
+    ring: &ShardRing,
 ) -> Result<v1::KeyBatchReply, Failure> {
     let v1::KeyBatch { operations, request_id, timeout_ms, lock_owner, coordinator_key, .. } = request;
     let request_id = request_id.filter(|id| id.session != 0).map(atomic_id);
@@ -162,11 +162,10 @@ async fn transact<R: Runtime>(
         return Err(Failure::needs_upgrade("request ids with coordinate_by_key"));
     }
     // A range check has keys in all slices, so its outcome reports slice 0.
-    let of_key = |operation: &v1::Operation| {
-        operation.key().map_or(SliceNumber::NONE, |key| SliceNumber::of_key(key, slice_count))
-    };
+    let of_key =
+        |operation: &v1::Operation| operation.key().map_or(SliceNumber::NONE, |key| ring.slice_of(key));
     let slices: Vec<SliceNumber> = operations.iter().map(of_key).collect();
-    let slice = coordinator_slice(&operations, &coordinator_key, request_id.as_ref(), slice_count);
+    let slice = coordinator_slice(&operations, &coordinator_key, request_id.as_ref(), ring);
     let request = v1::Transact {
         shard: slice.0,
         operations,
@@ -193,13 +192,22 @@ fn coordinator_slice(
     operations: &[v1::Operation],
     named_key: &Bytes,
     request_id: Option<&v1::RequestId>,
-    slice_count: u32,
+    ring: &ShardRing,
 ) -> SliceNumber {
     if let Some(id) = request_id.filter(|id| !id.coordinate_by_key) {
-        return session_slice(id, slice_count);
+        return session_slice(id, ring.slice_count());
     }
     let key = Some(named_key).filter(|key| !key.is_empty()).or_else(|| coordinator_key(operations));
-    SliceNumber::of_key(key.expect("a validated batch has a key or a range"), slice_count)
+    let key = key.expect("a validated batch has a key or a range");
+    // Hash tags are turned on only while no write names a tagged key. Any other write may be retried across that
+    // change, so its coordinator must not depend on the placement.
+    let has_tagged_key = operations.iter().filter_map(v1::Operation::key).any(|key| hash_tag(key).is_some());
+    let placement = if has_tagged_key || !idempotency::has_writes(operations) {
+        ring.placement()
+    } else {
+        KeyPlacement::WholeKey
+    };
+    SliceNumber(placement.slice_of(key, ring.slice_count()))
 }
 
 /// Executes the parts of a batch that is not atomic, in rounds: a part whose hash range has moved is planned again.
@@ -278,7 +286,7 @@ pub(super) fn divide(
     let mut parts: Vec<_> = ring.parts(range).map(empty).collect();
     for position in positions {
         let operation = &operations[*position];
-        let at = ring_position(key_of(operation));
+        let at = ring.position(key_of(operation));
         let index = parts.partition_point(|(range, _)| range.last() < at);
         parts[index].1.positions.push(*position);
         parts[index].1.operations.push(operation.clone());

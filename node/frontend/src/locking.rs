@@ -1,6 +1,7 @@
 //! Read for update over gRPC and REST: locks a batch's keys shard by shard in the order of the ring, or releases them.
 //! The shards' leaders hold the locks; this module has no state.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
@@ -34,8 +35,7 @@ pub(super) async fn read_for_update<R: Runtime>(
 ) -> Result<v1::KeyBatchReply, Failure> {
     let v1::KeyBatch { operations, timeout_ms, .. } = request;
     let (deadline, get_count) = (gateway.deadline(timeout_ms, limit), operations.len());
-    let plan =
-        Plan { gets: &operations, has_ranges: !lock.ranges.is_empty(), slice_count: gateway.slice_count()? };
+    let plan = Plan { gets: &operations, has_ranges: !lock.ranges.is_empty(), ring: gateway.ring()? };
     let mut outcomes = Outcomes::new(get_count);
     // The parts are in reverse order, so that `pop` yields the next one.
     let mut parts: Vec<_> = plan.all(&*gateway.ring()?).into_iter().rev().collect();
@@ -86,8 +86,7 @@ pub(super) async fn release<R: Runtime>(
     let deadline = gateway.deadline(timeout_ms, limit);
     let mut outcomes = Outcomes::new(operations.len());
     let release = v1::LockRequest { owner: lock.owner, release: true, ..Default::default() };
-    let plan =
-        Plan { gets: &operations, has_ranges: !lock.ranges.is_empty(), slice_count: gateway.slice_count()? };
+    let plan = Plan { gets: &operations, has_ranges: !lock.ranges.is_empty(), ring: gateway.ring()? };
     let (mut parts, mut unreported) = (plan.all(&*gateway.ring()?), None);
     while !parts.is_empty() {
         let releases = std::mem::take(&mut parts).into_iter().map(async |(range, part)| {
@@ -133,7 +132,8 @@ struct Plan<'a> {
     /// True if the request has key ranges. A range has keys on every shard, so every shard then gets a part, even one
     /// without gets.
     has_ranges: bool,
-    slice_count: u32,
+    /// The ring when the request began, for naming slices.
+    ring: Arc<ShardRing>,
 }
 
 impl Plan<'_> {
@@ -155,7 +155,7 @@ impl Plan<'_> {
 
     /// An empty batch for a part.
     fn batch(&self, range: HashRange) -> v1::Batch {
-        let slice = SliceNumber::at(range.first(), self.slice_count);
+        let slice = SliceNumber::at(range.first(), self.ring.slice_count());
         v1::Batch { shard: slice.0, hash_range: Some(range.to_wire()), ..Default::default() }
     }
 
@@ -163,7 +163,7 @@ impl Plan<'_> {
     fn reply(&self, outcomes: Outcomes) -> v1::KeyBatchReply {
         let mut reply = outcomes.into_reply();
         for (outcome, get) in reply.outcomes.iter_mut().zip(self.gets) {
-            outcome.shard = SliceNumber::of_key(key_of(get), self.slice_count).0;
+            outcome.shard = self.ring.slice_of(key_of(get)).0;
         }
         reply
     }

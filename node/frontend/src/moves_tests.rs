@@ -108,7 +108,7 @@ fn failed_condition_in_a_bundle_fails_only_its_slice_and_names_its_position_in_t
 async fn batch_in_divided_slice(server: &TestServer, request_id: Option<v1::RequestId>) -> Vec<bool> {
     let slice = HashRange::of_slice(1, SHARD_COUNT);
     let keys = (0..).map(|number: u32| Bytes::from(format!("shop/{number}")));
-    let keys: Vec<Bytes> = keys.filter(|key| slice.contains_key(key)).take(2).collect();
+    let keys: Vec<Bytes> = keys.filter(|key| slice.contains(ring_position(key))).take(2).collect();
     let ring = split_at(ring_position(&keys[0]).max(ring_position(&keys[1])));
     (0..2).for_each(|_| server.backend.respond(&written(1)));
     let request =

@@ -12,6 +12,7 @@ use krita_node_api::access::Caller;
 use krita_node_api::request::check_key;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 use krita_runtime::Runtime;
@@ -33,7 +34,8 @@ pub(super) fn atomic_id(id: v1::RequestId) -> v1::RequestId {
 
 /// The slice that coordinates an atomic batch with this id by default. It depends only on the session.
 pub(super) fn session_slice(id: &v1::RequestId, slice_count: u32) -> SliceNumber {
-    SliceNumber::of_key(&id.session.to_be_bytes(), slice_count)
+    // The bytes of a session are not a key, so braces in them have no meaning.
+    SliceNumber(KeyPlacement::WholeKey.slice_of(&id.session.to_be_bytes(), slice_count))
 }
 
 /// Returns whether a write was applied; if not, it never will be. The request names a shard or a key of the write.
@@ -103,7 +105,7 @@ async fn settle_atomic<R: Runtime>(
     if is_conclusive(&outcome) || !id.coordinate_by_key {
         return outcome;
     }
-    let of_key = SliceNumber::of_key(&request.key, slice_count);
+    let of_key = gateway.ring()?.slice_of(&request.key);
     let (likely, others): (Vec<SliceNumber>, Vec<SliceNumber>) = SliceNumber::all(slice_count)
         .filter(|slice| *slice != of_session)
         .partition(|slice| *slice == of_key);

@@ -18,6 +18,7 @@ impl DowngradeGuard {
     /// Marks the directory if the cluster's feature version requires it. After an error, the next call tries again.
     pub(crate) async fn follow(&mut self, disk: &impl Disk, directory: &Path, node: &Identity, feature: u32) {
         let mark = match feature {
+            _ if feature >= Feature::HashTags.version() => FormatMark::HashTags,
             _ if feature >= Feature::Sharding.version() => FormatMark::HashRanges,
             _ if feature >= Feature::Expiry.version() => FormatMark::KeySpaces,
             _ if feature >= Feature::ClockVersions.version() => FormatMark::ClockVersions,
@@ -46,7 +47,7 @@ mod tests {
         simulation.block_on(simulation.add_host("node1"), async |runtime| {
             let directory = Path::new("/data");
             runtime.create_directory(directory).await.unwrap();
-            for (feature, format) in [(9, 1), (11, 2), (12, 3), (10, 3), (15, 4)] {
+            for (feature, format) in [(9, 1), (11, 2), (12, 3), (10, 3), (15, 4), (17, 5)] {
                 let node =
                     identity::load_or_create_identity(&runtime, directory, &[], "node1").await.unwrap();
                 DowngradeGuard::default().follow(&runtime, directory, &node, feature).await;

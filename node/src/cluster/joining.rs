@@ -125,6 +125,7 @@ mod tests {
             replication_factor: 2,
             auto_shards: 0,
             founder_cores: Vec::new(),
+            hash_tags: false,
         };
         let state = formed(3, 8, 3).encode();
         let good = v1::JoinReply { node_number: 3, reason: String::new(), record: Some(record), state };

@@ -18,7 +18,7 @@ use krita_node_meta::permissions::Permissions;
 use krita_node_meta::planner::admission;
 use krita_node_meta::{
     Command, Effect, Grant, Member, MemberState, MetaState, NodeDescription, NodeNumber, Refusal, Rights,
-    ShardNumber, TransferKind, resharding,
+    Setting, ShardNumber, TransferKind, resharding,
 };
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::VALUE_BYTES_MAX;
@@ -28,6 +28,7 @@ use prost::Message;
 
 use crate::cluster::host::{MetaGroup, ShardRequests};
 use crate::cluster::meta_leader::planning::Rebalancer;
+use crate::cluster::tag_driver::TagDriver;
 use crate::cluster::version_floor;
 use crate::context::{Handles, LogClock};
 
@@ -50,6 +51,7 @@ pub(crate) struct MetaService<R: Runtime> {
     clock: Rc<LogClock<R>>,
     meta: Rc<MetaView>,
     rebalancer: Rebalancer<R>,
+    tag_driver: Rc<TagDriver<R>>,
     /// Set while a node is being admitted. Nodes join one at a time, because the checks for each must see the previous
     /// admission.
     is_admitting: Cell<bool>,
@@ -62,8 +64,14 @@ impl<R: Runtime> MetaService<R> {
             clock: handles.clock.clone(),
             meta: handles.meta.clone(),
             rebalancer: Rebalancer::new(handles),
+            tag_driver: Rc::new(TagDriver::new(handles)),
             is_admitting: Cell::new(false),
         }
+    }
+
+    /// The driver of the attempts to turn on hash tags that this service starts.
+    pub(crate) fn tag_driver(&self) -> &Rc<TagDriver<R>> {
+        &self.tag_driver
     }
 
     /// A linearizable read of the metadata.
@@ -98,6 +106,9 @@ impl<R: Runtime> MetaService<R> {
             MetaChange::AdvanceVersions(floor) => {
                 version_floor::advance(host, floor).await?;
                 reply_of(Effect::Changed)
+            }
+            MetaChange::Setting(Setting::HashTags, 1) => {
+                self.tag_driver.enable(host, async || self.commit(host, &change).await).await?
             }
             MetaChange::Join(_) => self.admit(host, &change).await?,
             MetaChange::Trial(_) => {

@@ -10,6 +10,7 @@
 //! | [`promise`] | core 0 | persists the election timeout on which leases rely |
 //! | [`meta_leader`] | the leader of shard 0 | records node health, drives jobs and starts new ones |
 //! | [`meta_service`] | the leader of shard 0 | reads and changes the cluster metadata |
+//! | [`tag_driver`] | the leader of shard 0 | drives an attempt to turn on hash tags |
 //! | [`reports`] | every core | reports this node's description and token uses to shard 0 |
 //! | [`recovery`] | every core | forces a shard that has lost its quorum to continue |
 //! | [`status`], [`status_log`], [`readiness`], [`scrape`] | every core | report on the node |
@@ -42,6 +43,7 @@ pub(crate) mod reports;
 pub(crate) mod scrape;
 pub(crate) mod status;
 pub(crate) mod status_log;
+pub(crate) mod tag_driver;
 #[cfg(test)]
 mod tests;
 mod version_floor;

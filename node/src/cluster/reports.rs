@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_meta::wire::node_to_wire;
-use krita_node_meta::{FEATURE_MIN, NodeDescription, NodeNumber};
+use krita_node_meta::{FEATURE_MIN, NodeDescription, NodeNumber, Version};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
@@ -50,7 +50,7 @@ impl<R: Runtime, H: ShardRequests> Reporter<R, H> {
     /// Keeps this node's address, cores and feature versions up to date in the metadata. Runs on core 0.
     pub(crate) async fn report_description(self) {
         while !self.lifecycle.is_ending() && !self.lifecycle.is_stopping() {
-            let is_first = self.meta.feature() == FEATURE_MIN && self.is_description_outdated();
+            let is_first = self.is_placeholder() && self.is_description_outdated();
             self.runtime.sleep(if is_first { FIRST_DESCRIBE_INTERVAL } else { DESCRIBE_INTERVAL }).await;
             if !self.is_description_outdated() {
                 continue;
@@ -84,6 +84,16 @@ impl<R: Runtime, H: ShardRequests> Reporter<R, H> {
                 }
             }
         }
+    }
+
+    /// Whether this node is a founder that has not described itself yet.
+    fn is_placeholder(&self) -> bool {
+        self.replicas.cluster().is_some_and(|cluster| {
+            cluster
+                .state
+                .member(NodeNumber(cluster.node_number))
+                .is_some_and(|member| member.version == Version(0))
+        })
     }
 
     fn is_description_outdated(&self) -> bool {

@@ -117,6 +117,7 @@ impl<R: Runtime> Scraper<R> {
             sample_shards(serving, shards, &mut sample);
             self.sample_history(serving, &mut sample);
             self.sample_indexes(serving, &mut sample);
+            self.sample_tags(serving, &mut sample);
             self.metrics.transfers.sample(&mut sample);
             let lacking = under_replicated(&self.peers, &self.meta.gossip_view(), serving);
             sample.add(Id::ShardsUnderReplicated, &[], u64::from(lacking));
@@ -177,6 +178,15 @@ impl<R: Runtime> Scraper<R> {
             serving.replicas.values().map(|replica| replica.state().index_bytes()).sum(),
         );
         self.metrics.indexes.sample(sample);
+    }
+
+    fn sample_tags(&self, serving: &Serving<R>, sample: &mut CoreSample) {
+        let settings = serving.cluster.state.settings();
+        let tags: Vec<_> =
+            serving.replicas.values().flat_map(|replica| replica.oversized_tags(settings)).collect();
+        let large = tags.iter().filter(|tag| tag.bytes != 0).count();
+        sample.add(Id::OversizedTags, &["shard_bytes_max"], large as u64);
+        sample.add(Id::OversizedTags, &["shard_load_max"], (tags.len() - large) as u64);
     }
 
     fn sample_history(&self, serving: &Serving<R>, sample: &mut CoreSample) {

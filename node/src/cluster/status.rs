@@ -104,6 +104,7 @@ impl<R: Runtime> StatusReporter<R> {
             sightings: self.sightings(&cluster),
             ranges,
             feature_version: cluster.state.feature,
+            hash_tags: cluster.ring().placement().uses_tags(),
             empty_shards: empty.map(|(number, _)| place_of(number)).collect(),
         })
     }
@@ -144,6 +145,7 @@ impl<R: Runtime> StatusReporter<R> {
         }
         if let Some(cluster) = self.replicas.cluster() {
             status.sightings = self.sightings(&cluster);
+            status.hash_tags = cluster.ring().placement().uses_tags();
             status.replication_factor = replication_factor(&cluster.state);
             status.replication_factor_target = factor::target(&cluster.state) as u32;
             status.problems.extend(self.meta.gossip_view().problems(self.runtime.now()));
@@ -236,6 +238,7 @@ impl<R: Runtime> StatusReporter<R> {
             reply.problems.extend(replica.lifecycle().stop_reason().map(str::to_owned));
             reply.problems.extend(replica.suspect_problem());
             reply.problems.extend(replica.transfer().ownership_problem());
+            reply.oversized_tags.extend(replica.oversized_tags(serving.cluster.state.settings()));
             if shards {
                 let copies = copies(&self.peers, &gossip, &serving.cluster, replica).unwrap_or_default();
                 reply.shards.push(shard_status(self.runtime.core(), &serving.cluster.state, replica, copies));
@@ -412,6 +415,7 @@ fn merge(status: &mut v1::NodeStatusReply, part: v1::NodeStatusReply) {
     status.shards_with_leader += part.shards_with_leader;
     status.shards_under_replicated += part.shards_under_replicated;
     status.splits_waiting.extend(part.splits_waiting);
+    status.oversized_tags.extend(part.oversized_tags);
     status.old_clients = summarize(status.old_clients.drain(..).chain(part.old_clients));
     status.old_connections += part.old_connections;
     status.shards.extend(part.shards);

@@ -17,6 +17,7 @@ use krita_node_base::by_shard::ByShard;
 use krita_node_base::failure::Failure;
 use krita_node_meta::identity::NodeUuid;
 use krita_proto::frame::FrameKind;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::{Instant, Notify, Runtime};
@@ -114,6 +115,12 @@ impl<R: Runtime> ReplicaSet<R> {
     /// Reads the replica of a shard, if this core has one.
     pub(crate) fn inspect<T>(&self, shard: ShardNumber, read: impl FnOnce(&Replica<R>) -> T) -> Option<T> {
         self.serving.borrow().as_ref()?.replicas.get(shard).map(read)
+    }
+
+    /// How the shard's replica on this core derives positions from keys. Without a replica, the result means nothing,
+    /// and every use of the shard fails.
+    pub(crate) fn placement(&self, shard: ShardNumber) -> KeyPlacement {
+        self.inspect(shard, |replica| replica.machine().placement()).unwrap_or(KeyPlacement::HashTag)
     }
 
     /// Like [`Self::inspect`], but also finds a removed replica whose data is retained.

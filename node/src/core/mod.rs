@@ -37,6 +37,7 @@ use crate::core::shard_cores::ShardCores;
 use crate::core::transaction_host::TransactionHost;
 use crate::core::waiter_host::WaiterHost;
 use crate::expiry::Sweeper;
+use crate::hash_tags::HashTags;
 use crate::indexing::Indexer;
 use crate::peers::Peers;
 use crate::query::{Coordinator, QueryService};
@@ -90,6 +91,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) indexer: Rc<Indexer<R>>,
     pub(crate) transfers: Rc<Transfers<R>>,
     transfer_driver: Rc<TransferDriver<R>>,
+    hash_tags: Rc<HashTags<R>>,
     pub(crate) tls: Option<TlsConfig>,
     pub(crate) authorizer: Rc<Authorizer>,
     pub(crate) auditor: Rc<Auditor>,
@@ -188,6 +190,7 @@ impl<R: Runtime> Core<R> {
         let indexer = Rc::new(Indexer::new(&handles, replication.disk_space.clone()));
         let transfers = Rc::new(Transfers::new(&handles, replication.disk_space.clone()));
         let transfer_driver = Rc::new(TransferDriver::new(&handles));
+        let hash_tags = Rc::new(HashTags::new(&handles));
         let cluster = ClusterServices::new(&handles, memory.clone());
         let history = HistoryComponents::prepare(&handles);
         let query_service = Rc::new(QueryService::new(&handles));
@@ -233,6 +236,7 @@ impl<R: Runtime> Core<R> {
             indexer,
             transfers,
             transfer_driver,
+            hash_tags,
             runtime,
             node,
             lifecycle,

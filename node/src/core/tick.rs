@@ -39,6 +39,8 @@ impl<R: Runtime> Core<R> {
                 self.idempotency.tick(now);
                 self.transfers.tick(&self);
                 self.transfer_driver.tick(&self);
+                self.hash_tags.tick();
+                self.cluster.metadata.tag_driver().tick(&self);
             }
         }
     }

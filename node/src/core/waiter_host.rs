@@ -10,7 +10,7 @@ use krita_node_api::request::{ClientRequest, ShardRequest, request_id};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::FrameKind;
-use krita_proto::routing::ring_position;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Notify, Runtime};
@@ -74,8 +74,13 @@ impl<R: Runtime> Host for WaiterHost<R> {
 
     fn has_outcome(&self, shard: ShardNumber, key: &[u8], id: &v1::RequestId) -> bool {
         let request = ClientRequest { id: request_id(id), ..ClientRequest::default() };
+        let anchor = self.replicas.placement(shard).position(key);
         self.replicas
-            .inspect(shard, |replica| replica.state().remembered(ring_position(key), request).is_some())
+            .inspect(shard, |replica| replica.state().remembered(anchor, request).is_some())
             .unwrap_or(false)
+    }
+
+    fn placement(&self, shard: ShardNumber) -> KeyPlacement {
+        self.replicas.placement(shard)
     }
 }

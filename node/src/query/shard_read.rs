@@ -21,7 +21,7 @@ use krita_node_machine::indexes;
 use krita_node_machine::indexes::{ID_BYTES, IndexId, entry_key};
 use krita_node_machine::spaces::INDEXES;
 use krita_proto::keys::successor;
-use krita_proto::ring::HashRange;
+use krita_proto::placement::PlacedRange;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::v1::{self, QueryOutput};
 use krita_runtime::{Instant, Runtime};
@@ -63,7 +63,7 @@ pub(super) struct ShardRead<'a, R: Runtime> {
     source: &'a Rc<ReadSource<R>>,
     view: &'a ShardView<R>,
     /// The hash range to read; `None` if the view has no keys outside it.
-    filter: Option<HashRange>,
+    filter: Option<PlacedRange>,
     slice: &'a Slice<'a, R>,
     limits: Limits,
     stop_at: Instant,
@@ -100,7 +100,7 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
         query: &'a Query,
         source: &'a Rc<ReadSource<R>>,
         view: &'a ShardView<R>,
-        filter: Option<HashRange>,
+        filter: Option<PlacedRange>,
         slice: &'a Slice<'a, R>,
         limits: Limits,
         stop_at: Instant,

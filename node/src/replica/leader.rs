@@ -19,11 +19,13 @@ use krita_runtime::{Instant, Runtime};
 use crate::replica::Replica;
 use crate::replica::history::{HistoryLeader, LedHistory};
 use crate::replica::indexing::Cleaning;
+use crate::replica::tags::TagFindings;
 
 /// The state of one term of leadership.
 pub(crate) struct LeaderRole<R: Runtime> {
     pub(super) history: HistoryLeader,
     pub(super) cleaning: Cleaning<R>,
+    pub(super) tags: TagFindings,
     /// A sweep with at least this log time has been proposed for postponed reads.
     pub(super) sweep_proposed_ms: u64,
     is_newly_elected: bool,
@@ -35,6 +37,7 @@ impl<R: Runtime> LeaderRole<R> {
         Self {
             history: HistoryLeader::default(),
             cleaning: Cleaning::new(machine, now),
+            tags: TagFindings::default(),
             sweep_proposed_ms: 0,
             is_newly_elected: true,
         }

@@ -4,12 +4,15 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use krita_node_machine::command::Operation;
 use krita_node_meta::planner::statistics::SAMPLES_MAX;
-use krita_proto::routing::ring_position;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::v1;
 use krita_raft::Index;
 use krita_runtime::Instant;
+
+use crate::replica::key_sample::{SampledKey, largest_tags};
 
 /// The time constant with which the rate of requests for keys is smoothed.
 const SMOOTHING_MS: u64 = 20_000;
@@ -31,8 +34,8 @@ pub(crate) struct Load {
 /// The requests that name a key. Scans do not count: each half of a split shard would get all of them.
 #[derive(Default)]
 struct KeyLoad {
-    /// The ring positions of the last sampled keys, oldest first; at most [`SAMPLES_MAX`].
-    positions: VecDeque<u64>,
+    /// The last sampled keys, oldest first; at most [`SAMPLES_MAX`].
+    sampled: VecDeque<SampledKey>,
     samples_taken: u32,
     /// The estimated number of requests in this interval.
     requests: u64,
@@ -76,17 +79,23 @@ impl Load {
         let skip = 8 + keys.samples_taken % 15;
         self.skip.set(skip);
         keys.requests += u64::from(skip) + 1;
-        if keys.positions.len() == SAMPLES_MAX {
-            keys.positions.pop_front();
+        if keys.sampled.len() == SAMPLES_MAX {
+            keys.sampled.pop_front();
         }
-        keys.positions.push_back(ring_position(key));
+        keys.sampled.push_back(SampledKey::of(key));
     }
 
     /// The report for the leader of shard 0.
-    pub(crate) fn statistics(&self, bytes: u64) -> v1::ShardStatistics {
+    pub(crate) fn statistics(&self, bytes: u64, placement: KeyPlacement) -> v1::ShardStatistics {
         let keys = self.keys.borrow();
-        let sampled_positions = keys.positions.iter().copied().collect();
-        v1::ShardStatistics { bytes, load: keys.per_second, sampled_positions }
+        let sampled_positions = keys.sampled.iter().map(|key| key.position(placement)).collect();
+        v1::ShardStatistics { bytes, load: keys.per_second, sampled_positions, byte_sample: None }
+    }
+
+    /// The hash tags that get more than `load_max` requests per second: a key prefix and the estimated rate of each.
+    pub(crate) fn hot_tags(&self, load_max: u64) -> Vec<(Bytes, u64)> {
+        let keys = self.keys.borrow();
+        largest_tags(keys.sampled.iter(), keys.per_second, load_max)
     }
 
     /// Ends a measurement and begins the next.
@@ -132,12 +141,13 @@ mod tests {
         let mut rates = Vec::new();
         for seconds in (0..100).step_by(5) {
             load.sample(at(seconds), Index(0));
-            rates.push(load.statistics(0).load);
+            rates.push(load.statistics(0, KeyPlacement::HashTag).load);
             keys.iter().cycle().take(5_000).for_each(|key| load.count_key(*key));
         }
         assert!(rates[1] < 300 && (980..=1_010).contains(&rates[19]), "{rates:?}");
-        let positions = load.statistics(0).sampled_positions;
-        let of_first = positions.iter().filter(|position| **position == ring_position(b"a")).count();
+        let positions = load.statistics(0, KeyPlacement::HashTag).sampled_positions;
+        let of_first =
+            positions.iter().filter(|position| **position == KeyPlacement::HashTag.position(b"a")).count();
         assert!(positions.len() == SAMPLES_MAX && (24..=40).contains(&of_first), "{of_first}");
     }
 }

@@ -53,6 +53,7 @@ pub(crate) mod history;
 pub(crate) mod indexing;
 pub(crate) mod install;
 mod key_count;
+pub(crate) mod key_sample;
 pub(crate) mod leader;
 pub(crate) mod lifecycle;
 mod linearizable;
@@ -75,6 +76,7 @@ mod startup;
 pub(crate) mod state;
 pub(crate) mod subscriptions;
 pub(crate) mod suspect;
+pub(crate) mod tags;
 pub(crate) mod transfer;
 pub(crate) mod unconfirmed;
 mod view_shares;
@@ -212,7 +214,10 @@ impl<R: Runtime> Replica<R> {
 
     /// The reply to an admin command: the group's membership, and the shard's size and load.
     pub(crate) fn view(&self, outcome: v1::OrderOutcome, reason: String) -> v1::ShardView {
-        let statistics = self.state.source.load.statistics(self.state.stored_bytes());
+        let statistics = v1::ShardStatistics {
+            byte_sample: self.byte_census().map(|census| census.sample.to_wire()),
+            ..self.state.source.load.statistics(self.state.stored_bytes(), self.state.machine.placement())
+        };
         v1::ShardView { statistics: Some(statistics), ..self.group.describe(outcome, reason) }
     }
 

@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use krita_node_base::failure::Failure;
 use krita_node_machine::ownership::Ownership;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 
@@ -27,7 +28,8 @@ impl Owned {
     pub(crate) fn new(shard: ShardNumber, slice_count: u32, ownership: Option<&Ownership>) -> Self {
         let slice = shard.plain_slice().checked_range(slice_count);
         let nothing = Rc::new(Ownership::new(slice_count, None));
-        let slice = Rc::new(Ownership::new(slice_count, slice));
+        let placement = ownership.map_or(KeyPlacement::WholeKey, Ownership::placement);
+        let slice = Rc::new(Ownership::new(slice_count, slice).with_placement(placement));
         let owned =
             Self { current: RefCell::new(nothing.clone()), is_plain: Cell::new(false), slice, nothing };
         owned.update(ownership);
@@ -41,7 +43,12 @@ impl Owned {
         self.is_plain.set(ownership.is_some_and(Ownership::is_plain));
         let next = match ownership {
             None => self.nothing.clone(),
-            Some(_) if self.is_plain.get() => self.slice.clone(),
+            Some(ownership) if self.is_plain.get() && ownership.placement() == self.slice.placement() => {
+                self.slice.clone()
+            }
+            Some(ownership) if self.is_plain.get() => {
+                Rc::new(Ownership::clone(&self.slice).with_placement(ownership.placement()))
+            }
             Some(ownership) if *ownership == *current => return false,
             Some(ownership) => Rc::new(ownership.clone()),
         };
@@ -54,6 +61,11 @@ impl Owned {
     /// follower may not know yet that its shard's range has grown.
     pub(crate) fn current(&self) -> Rc<Ownership> {
         self.current.borrow().clone()
+    }
+
+    /// How the shard derives positions from keys.
+    pub(crate) fn placement(&self) -> KeyPlacement {
+        self.current.borrow().placement()
     }
 
     /// Whether a confirmed read may read this part of the ring.

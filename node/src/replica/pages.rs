@@ -11,7 +11,7 @@ use krita_node_api::responder::Responder;
 use krita_node_base::budget::Share;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
-use krita_proto::ring::HashRange;
+use krita_proto::placement::PlacedRange;
 use krita_proto::routing::{PAGE_BYTES_MAX, RangeDigest};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -52,7 +52,10 @@ pub(super) async fn pinned_page<R: Runtime>(
     view: &ShardView<R>,
     scan: &Scan,
 ) -> Option<v1::ScanReply> {
-    let page = page_of(source, view, scan, Effort::Bounded).await.ok();
+    let page = match view.is_misdirected(scan) {
+        true => None,
+        false => page_of(source, view, scan, Effort::Bounded).await.ok(),
+    };
     let is_continuation = source.views.is_continuation(ShardNumber(source.shard.0), scan);
     if page.as_ref().is_none_or(|page| !page.more && !scan.keep) {
         source.views.release(ShardNumber(source.shard.0), scan);
@@ -88,6 +91,9 @@ pub(super) async fn read_page<R: Runtime>(
     }
     as_of.check(source)?;
     let view = Rc::new(view.map_err(|error| index_failure(&error))?);
+    if view.is_misdirected(scan) {
+        return Err(Failure::other_placement().into());
+    }
     let effort = match (scan.of_moment, scan.scan_id != 0 && scan.applied_index == 0) {
         (true, _) => Effort::None,
         (false, true) => Effort::Bounded,
@@ -151,7 +157,7 @@ pub(crate) async fn range_digest<R: Runtime>(
     as_of: AsOf,
     time: &ReadTime,
     range: &KeyRange,
-    filter: Option<HashRange>,
+    filter: Option<PlacedRange>,
     keys_max: u64,
 ) -> Result<RangeDigest, Failure> {
     as_of.check(source)?;

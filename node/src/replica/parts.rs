@@ -14,6 +14,7 @@ use krita_node_machine::command::Operation;
 use krita_node_machine::command::parts::{Part, Parts};
 use krita_node_machine::command::patch::PatchStep;
 use krita_node_machine::command::step::Step;
+use krita_proto::placement::KeyPlacement;
 use krita_runtime::Instant;
 
 use crate::replica::patch::Resolved;
@@ -42,14 +43,23 @@ pub(crate) struct PartsWaiter {
 
 impl ResolvedPart {
     /// Converts a write without patches, whose conditions are all on versions.
-    pub(crate) fn plain(write: &Write) -> Self {
-        Self::new(write, write.operations.iter().cloned().filter_map(command_operation).collect(), None)
+    pub(crate) fn plain(write: &Write, placement: KeyPlacement) -> Self {
+        Self::new(
+            write,
+            placement,
+            write.operations.iter().cloned().filter_map(command_operation).collect(),
+            None,
+        )
     }
 
     /// Converts a write whose patches have been resolved.
-    pub(crate) fn patched(write: &Write, Resolved { operations, step }: Resolved) -> Self {
+    pub(crate) fn patched(
+        write: &Write,
+        placement: KeyPlacement,
+        Resolved { operations, step }: Resolved,
+    ) -> Self {
         // The digest covers the patches and not their results, which differ between attempts.
-        Self::new(write, operations, Some((write.request().digest, step)))
+        Self::new(write, placement, operations, Some((write.request(placement).digest, step)))
     }
 
     /// An upper bound on the part's size in the log entry, in bytes.
@@ -62,10 +72,15 @@ impl ResolvedPart {
         self.part.encoded_bytes() + self.operations.iter().map(bytes).sum::<usize>()
     }
 
-    fn new(write: &Write, operations: Vec<Operation>, patches: Option<(u32, PatchStep)>) -> Self {
+    fn new(
+        write: &Write,
+        placement: KeyPlacement,
+        operations: Vec<Operation>,
+        patches: Option<(u32, PatchStep)>,
+    ) -> Self {
         let part = Part {
             operations: u16::try_from(operations.len()).expect("a batch has fewer operations"),
-            anchor: write.anchor(),
+            anchor: write.anchor(placement),
             request: request_id(&write.request_id),
             receipt: write.receipt.as_deref().copied(),
             patches,

@@ -49,7 +49,8 @@ impl Proposer<'_> {
         let waiter = Waiter::Patch(Box::new(PatchWaiter { responder, shape: ReplyShape::of(write), retry }));
         // The digest covers the patches and not their results, which differ between attempts. The scope names
         // the anchor, because a rejection has only the key of the failed patch, which may be in another slice.
-        let request = write.request().within(HashRange::at(write.anchor()));
+        let placement = self.machine.placement();
+        let request = write.request(placement).within(HashRange::at(write.anchor(placement)));
         self.propose_step_for(waiter, stamp, request, operations, Step::Patch(step), deadline);
         receiver
     }

@@ -52,7 +52,7 @@ impl Proposer<'_> {
         let log_time_ms = self.log_time.next(now, self.machine.log_time_ms(), stamp.clock_ms);
         let gets = write.operations.iter().filter(|operation| matches!(operation.action, Action::Get));
         gets.for_each(|get| self.load.count_key(&get.key));
-        let (command, shape) = match build_command(write, log_time_ms, stamp.feature) {
+        let (command, shape) = match build_command(write, log_time_ms, stamp.feature, self.machine) {
             Ok(built) => built,
             Err(failure) => return responder.fail(&failure),
         };
@@ -179,10 +179,11 @@ fn build_command(
     write: Write,
     log_time_ms: u64,
     feature: u32,
+    machine: &ShardMachine,
 ) -> Result<(WriteCommand, ReplyShape), Failure> {
     let shape = ReplyShape::of(&write);
     let request = request_id(&write.request_id);
-    let receipt = write.receipt.as_deref().map(|receipt| (*receipt, write.anchor()));
+    let receipt = write.receipt.as_deref().map(|receipt| (*receipt, write.anchor(machine.placement())));
     let operations = write.operations.into_iter().filter_map(command_operation).collect();
     let invalid = |error: command::CommandError| Failure::invalid(error.to_string());
     let mut command = WriteCommand::new(log_time_ms, request, operations).map_err(invalid)?;

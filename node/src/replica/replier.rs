@@ -42,7 +42,8 @@ impl<R: Runtime> Replier<'_, R> {
     /// Replies to a write with the outcome of an earlier attempt.
     pub(crate) fn reply_remembered(&mut self, write: &Write, responder: Responder, outcome: &Outcome) {
         let written = write.operations.iter().filter(|operation| operation.is_write());
-        let outcome = machine::ranks::with_index(write.anchor(), written.map(|write| &write.key), outcome);
+        let (placement, keys) = (self.state.machine.placement(), written.map(|write| &write.key));
+        let outcome = machine::ranks::with_index(placement, write.anchor(placement), keys, outcome);
         self.reply_to_write(responder, ReplyShape::of(write), &outcome, Basis::Now);
     }
 

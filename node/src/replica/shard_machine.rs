@@ -11,6 +11,7 @@ use krita_node_machine::transactions::Transactions;
 use krita_node_machine::{MACHINE_BYTES_MAX, Machine, Outcome};
 use krita_node_meta::replicated::{META_MACHINE_BYTES_MAX, MetaMachine};
 use krita_node_meta::{META_SHARD, MetaState};
+use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardNumber;
 
 /// The state machine to which a shard's committed entries are applied.
@@ -30,16 +31,17 @@ pub(crate) struct ShardMachineError(String);
 
 impl ShardMachine {
     /// The initial state of a shard's replicas. It depends only on how the cluster was formed: a shard that was created
-    /// later owns nothing.
+    /// later owns nothing, and learns through its log that hash tags have been turned on since.
     pub(crate) fn first(cluster: &Cluster, shard: ShardNumber) -> Self {
         if shard == META_SHARD {
             return Self::Meta(MetaMachine::new(cluster.genesis.clone()));
         }
         let ring = cluster.genesis.map().ring();
-        Self::Keys(match ring.range_of(shard) {
+        let machine = match ring.range_of(shard) {
             Some(_) if ring.is_plain() => Machine::new(),
             range => Machine::owning(ring.slice_count(), range),
-        })
+        };
+        Self::Keys(machine.with_placement(ring.placement()))
     }
 
     /// Decodes the output of [`ShardMachine::encode`] for this shard.
@@ -92,6 +94,12 @@ impl ShardMachine {
             Self::Keys(machine) => machine.remembered(anchor, request, digest),
             Self::Meta(_) => None,
         }
+    }
+
+    /// How a data shard derives positions from keys. Shard 0 has no keys.
+    #[inline]
+    pub(crate) fn placement(&self) -> KeyPlacement {
+        self.data().map_or(KeyPlacement::WholeKey, Machine::placement)
     }
 
     /// The machine of a data shard.

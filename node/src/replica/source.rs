@@ -10,10 +10,12 @@ use krita_engine::{
     Corruption, Deadline, Index, PinnedView, ReadError, ShardId, Slot, Store, value_checksum,
 };
 use krita_node_api::rejection::shown;
+use krita_node_api::request::Scan;
 use krita_node_base::budget::Budget;
 use krita_node_base::clock::Clock;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::ownership::Ownership;
+use krita_proto::placement::PlacedRange;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -106,8 +108,13 @@ impl<R: Runtime> ShardView<R> {
     }
 
     /// The hash range by which a read of `part` must filter keys; `None` if the view has no keys outside `part`.
-    pub(crate) fn filter(&self, part: HashRange) -> Option<HashRange> {
+    pub(crate) fn filter(&self, part: HashRange) -> Option<PlacedRange> {
         self.ownership.filter(part)
+    }
+
+    /// Whether the scan's sender has placed its keys differently than the view, so that the view would lack them.
+    pub(crate) fn is_misdirected(&self, scan: &Scan) -> bool {
+        self.ownership.placement().is_misdirected(scan.part, &scan.start, &scan.end)
     }
 
     /// The approximate ratio of all keys in the view to the keys in `part`; at least 1.

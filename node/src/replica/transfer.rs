@@ -2,7 +2,7 @@
 //! the replica's core. All of it is in memory; safety never depends on it.
 
 use krita_node_api::request::KeyOperation;
-use krita_proto::ring::HashRange;
+use krita_proto::placement::PlacedRange;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
@@ -10,7 +10,7 @@ use krita_runtime::Instant;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Drain {
     /// New locks on the keys of this range are rejected. Range locks and freezes are rejected for any range.
-    pub(crate) keys: Option<HashRange>,
+    pub(crate) keys: Option<PlacedRange>,
     pub(crate) until: Instant,
 }
 

@@ -123,6 +123,7 @@ fn serve<R: Runtime>(core: &Rc<Core<R>>, request: NodeRequest, responder: Respon
                 }
                 if !sees_keys {
                     status.hot_keys.clear();
+                    status.oversized_tags.iter_mut().for_each(|tag| tag.key_prefix.clear());
                     status.slow_requests.iter_mut().for_each(|slow| slow.key.clear());
                 }
                 responder.message(&status);

@@ -167,7 +167,7 @@ impl<R: Runtime> Core<R> {
         if request.spans_shards {
             return super::divided_batches::serve(self, request, deadline, responder);
         }
-        if request.operation.receipt().is_some() {
+        if request.operation.has_receipt() {
             drop(guard);
             return super::receipts::serve(self, request, deadline, responder);
         }

@@ -23,7 +23,11 @@ pub(super) fn serve<R: Runtime>(core: &Rc<Core<R>>, request: v1::Watch, responde
     if core.meta.feature() < Feature::Watch.version() {
         return responder.fail(&Failure::needs_upgrade("watches"));
     }
-    let cluster = ClusterInfo { id: cluster.record.cluster_id, log_time_ms: core.clock.now_ms() };
+    let cluster = ClusterInfo {
+        id: cluster.record.cluster_id,
+        log_time_ms: core.clock.now_ms(),
+        tags_since_ms: cluster.state.tag_switch.since_ms,
+    };
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "watch", async move {
         let result =

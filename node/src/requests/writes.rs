@@ -50,7 +50,7 @@ impl<R: Runtime> Core<R> {
             redirect.or_else(|| self.replication.disk_space.rejection(replica, write.operations.iter()))
         {
             // If an earlier attempt was applied, its outcome takes precedence over the error.
-            return match replica.state().remembered(write.anchor(), write.request()) {
+            return match replica.state().remembered_write(&write) {
                 Some(outcome) => replica.replier().reply_remembered(&write, responder, &outcome),
                 None => responder.fail(&failure),
             };
@@ -58,7 +58,7 @@ impl<R: Runtime> Core<R> {
         // A retry of a large write that was already applied need not be replicated again.
         if write.is_large()
             && !replica.lifecycle().is_stopped()
-            && let Some(outcome) = replica.state().remembered(write.anchor(), write.request())
+            && let Some(outcome) = replica.state().remembered_write(&write)
         {
             return replica.replier().reply_remembered(&write, responder, &outcome);
         }
@@ -113,9 +113,7 @@ impl<R: Runtime> Core<R> {
         // An earlier copy of the request may have been applied. Its outcome is final, even if the keys have changed
         // since.
         let remembered = |write: &Write| {
-            self.replicas
-                .inspect(shard, |replica| replica.state().remembered(write.anchor(), write.request()))
-                .flatten()
+            self.replicas.inspect(shard, |replica| replica.state().remembered_write(write)).flatten()
         };
         let guard = match remembered(&write) {
             Some(_) => None,

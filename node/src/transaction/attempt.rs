@@ -288,8 +288,10 @@ pub(super) fn not_applied_if_read_only(request: &Request, failure: Failure) -> F
 
 /// Converts an outcome on the coordinator's shard to the client's result.
 pub(super) fn result_of(host: &impl Host, request: &Request, outcome: &Outcome) -> AttemptResult {
-    let (shard, position) =
-        (request.shard, |operation: &FailedOperation| position_in_request(request, *operation));
+    let shard = request.shard;
+    let position = |operation: &FailedOperation| {
+        host.ring().map_or(0, |ring| position_in_request(&ring, request, *operation))
+    };
     match outcome {
         Outcome::Applied(_) => Ok(Vec::new()),
         Outcome::ConditionFailed { operation: FailedOperation::Settled, .. } => Err(was_settled().into()),
@@ -305,19 +307,19 @@ pub(super) fn result_of(host: &impl Host, request: &Request, outcome: &Outcome) 
 }
 
 /// The position in the client's request of the operation that an outcome names.
-fn position_in_request(request: &Request, operation: FailedOperation) -> usize {
+fn position_in_request(ring: &ShardRing, request: &Request, operation: FailedOperation) -> usize {
     let (operations, anchor) = (&request.transaction.operations, request.transaction.position);
     match operation {
         FailedOperation::Index(index) => {
-            let slice = SliceNumber::at(anchor, request.slice_count);
-            let mut in_slice = operations
-                .iter()
-                .filter(|(_, operation)| SliceNumber::of_key(&operation.key, request.slice_count) == slice);
+            let slice = SliceNumber::at(anchor, ring.slice_count());
+            let mut in_slice =
+                operations.iter().filter(|(_, operation)| ring.slice_of(&operation.key) == slice);
             in_slice.nth(usize::from(index)).map_or(0, |(position, _)| *position)
         }
         FailedOperation::Rank(rank) => {
             let keys = operations.iter().map(|(_, operation)| &operation.key);
-            ranks::index_of(anchor, keys, usize::from(rank)).map_or(0, |index| position_of(operations, index))
+            ranks::index_of(ring.placement(), anchor, keys, usize::from(rank))
+                .map_or(0, |index| position_of(operations, index))
         }
         FailedOperation::InRequest(_) | FailedOperation::Divided | FailedOperation::Settled => {
             operation.number()

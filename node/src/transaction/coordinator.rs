@@ -20,7 +20,7 @@ use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
-use krita_proto::sharding::{ShardNumber, SliceNumber};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Backoff, Clock as _, Instant, Rng as _, jitter, timeout};
 
@@ -76,16 +76,15 @@ impl<H: Host> Coordinator<H> {
         deadline: Instant,
         responder: Responder,
     ) {
-        let slice_count = match self.host.ring() {
-            Ok(ring) => ring.slice_count(),
-            Err(failure) => return responder.fail(&failure),
-        };
+        if let Err(failure) = self.host.ring() {
+            return responder.fail(&failure);
+        }
         if !transaction.changes_data() && !self.accepts_session(shard, &transaction) {
             // Drop the session: a read can be repeated without one, and a rejected session would make its outcome
             // unknown.
             transaction.request = transaction.request.without_session();
         }
-        let request = Request { shard, transaction, deadline, slice_count, contended: RefCell::default() };
+        let request = Request { shard, transaction, deadline, contended: RefCell::default() };
         if let Some(outcome) = &request.transaction.recorded {
             self.respond(&request, self.final_result(&request, outcome), responder);
         } else if request.transaction.ranges.is_empty() {
@@ -219,9 +218,13 @@ impl<H: Host> Coordinator<H> {
         self.release_advisory_locks(request);
         let operation = request.transaction.operations.iter().find(|(at, _)| *at == position);
         let Some((_, operation)) = operation else { return conflict() };
+        let ring = match self.host.ring() {
+            Ok(ring) => ring,
+            Err(failure) => return failure,
+        };
         let scan = v1::Scan {
-            shard: SliceNumber::of_key(&operation.key, request.slice_count).0,
-            hash_range: Some(HashRange::of_key(&operation.key).to_wire()),
+            shard: ring.slice_of(&operation.key).0,
+            hash_range: Some(HashRange::at(ring.position(&operation.key)).to_wire()),
             start: operation.key.clone(),
             end: [&operation.key[..], b"\0"].concat().into(),
             keys_only: true,

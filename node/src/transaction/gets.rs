@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use krita_node_base::failure::Failure;
-use krita_proto::routing::{ENTRY_BYTES_MAX, ring_position};
+use krita_proto::routing::ENTRY_BYTES_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use prost::Message as _;
@@ -19,7 +19,7 @@ pub(super) async fn get_all<F: Future<Output = Result<v1::BatchReply, Failure>>>
     send: impl Fn(v1::Batch) -> F,
 ) -> Result<v1::BatchReply, Failure> {
     let mut batches: BTreeMap<(SliceNumber, ShardNumber), Vec<usize>> = BTreeMap::new();
-    for (index, position) in keys.iter().map(|key| ring_position(key)).enumerate() {
+    for (index, position) in keys.iter().map(|key| ring.position(key)).enumerate() {
         let (slice, shard) = (SliceNumber::at(position, ring.slice_count()), ring.shard_at(position));
         batches.entry((slice, shard)).or_default().push(index);
     }

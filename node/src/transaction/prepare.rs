@@ -32,8 +32,6 @@ pub(super) struct Request {
     pub(super) shard: ShardNumber,
     pub(super) transaction: Transaction,
     pub(super) deadline: Instant,
-    /// The number of slices in the cluster.
-    pub(super) slice_count: u32,
     /// The positions of the operations that have waited for a lock, in any attempt.
     pub(super) contended: RefCell<BTreeSet<u32>>,
 }

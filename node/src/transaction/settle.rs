@@ -78,6 +78,12 @@ async fn outcome(
     let outcome = outcome.map_err(|failure| Failure::unavailable(failure.message))?;
     let (served_by, never_registered) =
         host.with_shard(shard, |shard| (shard.served_by(), never_registered(shard, settle, sent_at)))?;
+    // Around the change to hash tags, the write may have gone to the owner of another position.
+    let is_uncertain =
+        host.with_shard(shard, |shard| shard.machine().is_anchor_uncertain(&settle.key, settle.position))?;
+    if is_uncertain && !matches!(outcome, Outcome::Applied(_)) {
+        return Err(Failure::not_owner());
+    }
     let condition_failed = match &outcome {
         Outcome::ConditionFailed { operation, .. } => *operation != FailedOperation::Settled,
         _ => false,

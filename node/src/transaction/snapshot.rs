@@ -168,7 +168,14 @@ impl<H: Host> SnapshotCoordinator<H> {
         self.finisher.broadcast(id, [numbers(&first), numbers(&others)].concat(), Decision::Abort);
         let pages = pinned.inspect_err(|_| release_scan(&self.host, scan_id, ring))?;
         let life_ms = timeout_ms(self.host.snapshot_ttl());
-        Ok(v1::MomentReply { scan_id, life_ms, served_by: Some(served_by), ..describe_views(ring, &pages) })
+        let hash_tags = ring.placement().uses_tags();
+        Ok(v1::MomentReply {
+            scan_id,
+            life_ms,
+            served_by: Some(served_by),
+            hash_tags,
+            ..describe_views(ring, &pages)
+        })
     }
 
     async fn freeze(&self, attempt: Attempt<'_>, parts: &[(ShardNumber, HashRange)]) -> Result<(), Failure> {

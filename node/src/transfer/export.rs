@@ -84,9 +84,10 @@ impl<R: Runtime> Exporter<R> {
     /// Adds the range's next keys, including expired ones, and returns the part to send next.
     pub(super) async fn keys(&mut self, start: &[u8]) -> Result<Part, Failure> {
         let page = page_from(&self.view, start).await?;
+        let range = self.source.owned.placement().keys_in(self.range);
         let mut next = page.examined_to.as_deref().map(successor);
         let (mut selected, mut budget) = (Vec::new(), ByteBudget::new(PAGE_BYTES_MAX));
-        for (key, slot) in page.items.into_iter().filter(|(key, _)| self.range.contains_key(key)) {
+        for (key, slot) in page.items.into_iter().filter(|(key, _)| range.contains_key(key)) {
             if !budget.admit(key.len() + slot.value_length() as usize) {
                 next = Some(key);
                 break;
@@ -99,7 +100,8 @@ impl<R: Runtime> Exporter<R> {
 
     /// Adds the range's next history records, and returns the part to send next.
     pub(super) async fn history(&mut self, start: &[u8]) -> Result<Part, Failure> {
-        let exported = history::scan(&self.view, self.range, start, PAGE_BYTES_MAX).await?;
+        let range = self.source.owned.placement().keys_in(self.range);
+        let exported = history::scan(&self.view, range, start, PAGE_BYTES_MAX).await?;
         exported.records.into_iter().for_each(|record| self.batch.history(record));
         match exported.next {
             Some(next) => Ok(Part::History(next)),
@@ -156,12 +158,14 @@ impl<R: Runtime> Exporter<R> {
                         budget.admit(record.value().len()).then(|| self.batch.record(record)).is_some()
                     })
                 }
-                Journaled::HistoryRecord(key) => match history::get(&self.view, key).await? {
-                    Some(record) => {
-                        budget.admit(record.value().len()).then(|| self.batch.history(record)).is_some()
+                Journaled::HistoryRecord(key) => {
+                    match history::get(&self.view, key, self.source.owned.placement()).await? {
+                        Some(record) => {
+                            budget.admit(record.value().len()).then(|| self.batch.history(record)).is_some()
+                        }
+                        None => true,
                     }
-                    None => true,
-                },
+                }
             };
             if !is_admitted {
                 read.is_at_end = false;

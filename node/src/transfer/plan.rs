@@ -103,7 +103,10 @@ impl Situation<'_> {
         };
         let is_purging = source.is_purging() || target.is_purging();
         let needed_bytes = needed_bytes(self.state, &self.transfer, source.stored_bytes);
+        // A new shard starts with the placement with which the cluster was formed, and may not have caught up yet.
+        let uses_tags = self.state.map().ring().placement().uses_tags();
         match target_side {
+            Side::NotStarted if [source.has_hash_tags, target.has_hash_tags] != [uses_tags; 2] => Next::Wait,
             Side::NotStarted if is_purging => Next::Wait,
             Side::NotStarted if target.free_bytes <= needed_bytes => Next::Fail(NO_SPACE),
             Side::NotStarted if !has_voters(self.state, &self.transfer) => Next::Wait,

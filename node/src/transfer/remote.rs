@@ -38,6 +38,8 @@ pub(super) struct Report {
     pub(super) stored_bytes: u64,
     pub(super) free_bytes: u64,
     pub(super) is_in_use: bool,
+    /// Whether the shard has turned on hash tags permanently.
+    pub(super) has_hash_tags: bool,
     pub(super) progress: Option<v1::TransferProgress>,
 }
 
@@ -100,11 +102,27 @@ impl Report {
     }
 
     fn from_wire(reply: v1::TransferReply) -> Result<Self, Failure> {
-        let v1::TransferReply { ownership, ready_indexes, stored_bytes, free_bytes, in_use, progress } =
-            reply;
+        let v1::TransferReply {
+            ownership,
+            ready_indexes,
+            stored_bytes,
+            free_bytes,
+            in_use,
+            progress,
+            hash_tags,
+        } = reply;
         let ownership = Ownership::decode(Some(&ownership).filter(|encoded| !encoded.is_empty()))
             .map_err(|error| Failure::unavailable(format!("cannot decode a shard's report: {error}")))?;
-        Ok(Self { ownership, ready_indexes, stored_bytes, free_bytes, is_in_use: in_use, progress })
+        let has_hash_tags = hash_tags.is_some_and(|report| report.state() == v1::hash_tag_report::State::On);
+        Ok(Self {
+            ownership,
+            ready_indexes,
+            stored_bytes,
+            free_bytes,
+            is_in_use: in_use,
+            has_hash_tags,
+            progress,
+        })
     }
 }
 

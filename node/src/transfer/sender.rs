@@ -280,7 +280,8 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
             }
         };
         self.leader.change(|replica| {
-            replica.transfer_mut().set_drain(Some(Drain { keys: Some(self.range), until }))
+            let keys = replica.machine().placement().keys_in(self.range);
+            replica.transfer_mut().set_drain(Some(Drain { keys: Some(keys), until }))
         })?;
         // The drain request also proves that the target is available, so the range will be unavailable only briefly
         // after the seal.

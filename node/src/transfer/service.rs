@@ -87,6 +87,7 @@ impl<R: Runtime> Transfers<R> {
             in_use: transactions.decided().next().is_some()
                 || replica.source().views.has_snapshot_of(replica.shard()),
             progress: replica.transfer().progress(),
+            hash_tags: Some(replica.tag_report(self.runtime.now())),
         }
     }
 

@@ -13,7 +13,7 @@ use krita_proto::counter::Addition;
 use krita_proto::frame::FrameKind;
 use krita_proto::routing::{
     BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, KEY_BYTES_MAX, PATCH_BYTES_MAX, SCAN_ITEMS_DEFAULT,
-    SCAN_ITEMS_MAX, TIMEOUT_MS_MAX, VALUE_BYTES_MAX, ring_position,
+    SCAN_ITEMS_MAX, TIMEOUT_MS_MAX, VALUE_BYTES_MAX,
 };
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
@@ -327,7 +327,7 @@ fn decode_settle(body: &Bytes, ring: &ShardRing) -> Decoded {
 /// Returns the anchor of the write to settle. Fails rather than guess, because a shard that never saw the write would
 /// report it as not applied.
 fn settle_position(settle: &v1::Settle, ring: &ShardRing) -> Result<u64, Failure> {
-    let of_key = (!settle.key.is_empty()).then(|| ring_position(&settle.key));
+    let of_key = (!settle.key.is_empty()).then(|| ring.position(&settle.key));
     if let (0, Some(of_key)) = (settle.shard, of_key) {
         return Ok(settle.position.unwrap_or(of_key));
     }

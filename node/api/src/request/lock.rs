@@ -7,7 +7,7 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::ring::HashRange;
-use krita_proto::routing::{BATCH_OPERATIONS_MAX, TRANSACTION_RANGES_MAX, ring_position};
+use krita_proto::routing::{BATCH_OPERATIONS_MAX, TRANSACTION_RANGES_MAX};
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 
@@ -62,7 +62,7 @@ pub(super) fn decode(batch: v1::Batch, lock: v1::LockRequest, ring: &ShardRing) 
     let mut request =
         LockRequest { owner, part, keys: Vec::new(), ranges: Vec::new(), lease, is_release: lock.release };
     if !lock.release {
-        request.keys = keys_of(batch.operations, |key| part.contains_key(key))?;
+        request.keys = keys_of(batch.operations, ring, part)?;
         request.ranges = ranges_of(lock.ranges)?;
         if request.keys.is_empty() && request.ranges.is_empty() {
             return Err(Failure::invalid("a read for update must have at least one key or range"));
@@ -71,7 +71,7 @@ pub(super) fn decode(batch: v1::Batch, lock: v1::LockRequest, ring: &ShardRing) 
     if request.ranges.is_empty() {
         // Narrow the hash range to the span of the keys, because one shard may own them all even if their slice is
         // divided.
-        let positions = request.keys.iter().map(|(key, _)| ring_position(key));
+        let positions = request.keys.iter().map(|(key, _)| ring.position(key));
         let ends = positions.clone().min().zip(positions.max());
         request.part = ends.and_then(|(first, last)| HashRange::new(first, last)).unwrap_or(part);
     }
@@ -82,7 +82,8 @@ pub(super) fn decode(batch: v1::Batch, lock: v1::LockRequest, ring: &ShardRing) 
 
 fn keys_of(
     operations: Vec<v1::Operation>,
-    is_on_shard: impl Fn(&[u8]) -> bool,
+    ring: &ShardRing,
+    part: HashRange,
 ) -> Result<Vec<(Bytes, KeyLockMode)>, Failure> {
     if operations.len() > BATCH_OPERATIONS_MAX {
         let count = operations.len();
@@ -96,7 +97,8 @@ fn keys_of(
             return Err(Failure::invalid("a read for update must contain only gets"));
         };
         check_key(&get.key)?;
-        if !is_on_shard(&get.key) {
+        if !part.contains(ring.position(&get.key)) {
+            Route::check_placement(ring, part, &get.key)?;
             return Err(Failure::invalid("every key of a read for update must belong to its shard"));
         }
         if !seen.insert(get.key.clone()) {

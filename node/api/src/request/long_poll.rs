@@ -10,6 +10,7 @@ use krita_node_machine::command::Expiry;
 use krita_node_machine::command::receipt::Receipt;
 use krita_proto::expiry::{LEASE_VALUE_BYTES_MAX, check_lease_ttl};
 use krita_proto::frame::FrameKind;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{KEY_BYTES_MAX, TIMEOUT_MS_MAX, WAIT_MS_MAX};
 use krita_proto::sharding::ShardRing;
@@ -201,9 +202,9 @@ impl Write {
 
 impl Scan {
     /// Returns a scan that checks whether one key exists, without reading its value.
-    pub fn of_key(key: &Bytes) -> Self {
+    pub fn of_key(key: &Bytes, placement: KeyPlacement) -> Self {
         Self {
-            part: HashRange::of_key(key),
+            part: HashRange::at(placement.position(key)),
             start: key.clone(),
             end: [key, &[0][..]].concat().into(),
             items_max: 1,

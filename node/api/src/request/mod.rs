@@ -19,8 +19,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::frame::FrameKind;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
-use krita_proto::routing::{ring_position, value_checksum};
+use krita_proto::routing::value_checksum;
 use krita_proto::sharding::{ShardNumber, SliceNumber};
 use krita_proto::v1;
 
@@ -144,19 +145,18 @@ impl Write {
 
     /// Returns the write's anchor: the ring position whose owner stores the session. It is the position of the first
     /// written key. Gets are skipped, because the command in the log omits them.
-    pub fn anchor(&self) -> u64 {
+    pub fn anchor(&self, placement: KeyPlacement) -> u64 {
         let first_write = self.operations.iter().find(|operation| !matches!(operation.action, Action::Get));
-        ring_position(
+        placement.position(
             &first_write.or(self.operations.first()).expect("a validated write has an operation").key,
         )
     }
 
-    pub fn request(&self) -> ClientRequest {
+    pub fn request(&self, placement: KeyPlacement) -> ClientRequest {
         let request = ClientRequest::new(&self.request_id, self.operations.iter());
         match self.receipt.as_deref() {
-            Some(receipt) => {
-                ClientRequest { receipt: Some(*receipt), ..request }.within(HashRange::at(self.anchor()))
-            }
+            Some(receipt) => ClientRequest { receipt: Some(*receipt), ..request }
+                .within(HashRange::at(self.anchor(placement))),
             None => request,
         }
     }

@@ -6,7 +6,7 @@
 
 use bytes::{Bytes, BytesMut};
 use krita_node_machine::command::receipt::{RECEIPT_BYTES, Receipt};
-use krita_proto::routing::ring_position;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardRing;
 
 use crate::request::long_poll::Round;
@@ -39,11 +39,18 @@ pub(super) fn claim(receipt: Receipt, ring: &ShardRing, timeout_ms: u32) -> Chec
 }
 
 impl ShardOperation {
+    /// Whether the operation has an idempotency key.
+    #[inline]
+    pub fn has_receipt(&self) -> bool {
+        // The placement affects only the anchor.
+        self.receipt(KeyPlacement::HashTag).is_some()
+    }
+
     /// Returns the receipt and the anchor of a write, a transaction or a lease grant that has an idempotency key.
     #[inline]
-    pub fn receipt(&self) -> Option<(Receipt, u64)> {
+    pub fn receipt(&self, placement: KeyPlacement) -> Option<(Receipt, u64)> {
         if let Self::Write(write) = self {
-            return write.receipt.as_deref().map(|receipt| (*receipt, write.anchor()));
+            return write.receipt.as_deref().map(|receipt| (*receipt, write.anchor(placement)));
         }
         if let Self::Transact(transaction) = self {
             return transaction.request.receipt.map(|receipt| (receipt, transaction.position));
@@ -51,7 +58,7 @@ impl ShardOperation {
         if let Self::Round(round) = self
             && let Round::Grant(acquire, Some(receipt)) = &**round
         {
-            return Some((*receipt, ring_position(&acquire.key)));
+            return Some((*receipt, placement.position(&acquire.key)));
         }
         None
     }

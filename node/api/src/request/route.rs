@@ -5,7 +5,6 @@
 use krita_node_base::failure::Failure;
 use krita_node_meta::META_SHARD;
 use krita_proto::ring::HashRange;
-use krita_proto::routing::ring_position;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 
@@ -46,7 +45,7 @@ impl Route {
     /// Routes to the owner of a key.
     #[inline]
     pub fn of_key(ring: &ShardRing, key: &[u8]) -> Self {
-        Self::at(ring, ring_position(key))
+        Self::at(ring, ring.position(key))
     }
 
     /// Routes to the owner of a position in a slice, by default the slice's first position. Also returns that position.
@@ -75,14 +74,25 @@ impl Route {
         if is_of_one_slice {
             check_slice(ring, slice)?;
         }
-        let mut route = Self::at(ring, batch.anchor());
-        for of_key in batch.operations.iter().map(|operation| Self::of_key(ring, &operation.key)) {
+        let mut route = Self::at(ring, batch.anchor(ring.placement()));
+        for operation in &batch.operations {
+            let of_key = Self::of_key(ring, &operation.key);
             if is_of_one_slice && of_key.slice != slice {
+                Self::check_placement(ring, slice.range(ring.slice_count()), &operation.key)?;
                 return Err(Failure::invalid(format!("a key in the batch does not belong to shard {slice}")));
             }
             route.spans_shards |= of_key.shard != route.shard;
         }
         Ok(route)
+    }
+
+    /// Checks a key that is not in the part of the ring that its request names. Fails with `RANGE_MOVED` if the other
+    /// placement puts it there: the sender's map or this node's is then from before hash tags were turned on.
+    pub(super) fn check_placement(ring: &ShardRing, part: HashRange, key: &[u8]) -> Result<(), Failure> {
+        match ring.placement().other_position(key).is_some_and(|position| part.contains(position)) {
+            true => Err(Failure::other_placement()),
+            false => Ok(()),
+        }
     }
 
     /// Returns the part of the ring that a request names: its hash range if it has one, and otherwise its slice.

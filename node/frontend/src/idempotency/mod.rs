@@ -13,8 +13,10 @@ use krita_node_api::request::receipt::prepend;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
 use krita_node_meta::Setting;
+use krita_node_meta::TagPhase;
 use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
+use krita_proto::placement::hash_tag;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::Runtime;
@@ -45,6 +47,8 @@ pub(super) struct Prepared {
 struct Summary {
     /// A digest of all fields that must be identical in a retry.
     digest: u64,
+    /// Whether the write names a key with a hash tag.
+    has_tagged_key: bool,
     request_id: Option<v1::RequestId>,
     timeout_ms: u32,
 }
@@ -111,7 +115,8 @@ pub(super) async fn claim_batch<R: Runtime>(
     // This batch leaves `shard` at 0, so its digest differs from the digests of its parts, which each name a slice.
     let digest =
         digest_of(FrameKind::Batch, &v1::Batch { operations: operations.to_vec(), ..Default::default() });
-    let receipt = receipt_for(gateway, *id, *token, &Summary { digest, request_id, timeout_ms: 0 })?;
+    let summary = Summary { digest, has_tagged_key: has_tagged_key(operations), request_id, timeout_ms: 0 };
+    let receipt = receipt_for(gateway, *id, *token, &summary)?;
     claim(gateway, &receipt, deadline).await?;
     Ok(caller.with_idempotency(Idempotency::Claimed(receipt)))
 }
@@ -165,26 +170,41 @@ fn hash_to_id(bytes: &[u8]) -> ReceiptId {
 /// Returns the summary of a write, or `None` if the request is not a write.
 fn summarize(kind: FrameKind, body: &Bytes) -> Result<Option<Summary>, Failure> {
     let body = body.clone();
-    let (timeout_ms, request_id, digest) = match kind {
+    let (timeout_ms, request_id, digest, has_tagged_key) = match kind {
         FrameKind::Put => {
             let mut put = v1::Put { trace: false, ..v1::Put::decode(body).map_err(malformed)? };
-            (take(&mut put.timeout_ms), put.request_id.take(), digest_of(kind, &put))
+            (take(&mut put.timeout_ms), put.request_id.take(), digest_of(kind, &put), is_tagged(&put.key))
         }
         FrameKind::Delete => {
             let mut delete = v1::Delete { trace: false, ..v1::Delete::decode(body).map_err(malformed)? };
-            (take(&mut delete.timeout_ms), delete.request_id.take(), digest_of(kind, &delete))
+            (
+                take(&mut delete.timeout_ms),
+                delete.request_id.take(),
+                digest_of(kind, &delete),
+                is_tagged(&delete.key),
+            )
         }
         FrameKind::Acquire => {
             let mut acquire =
                 v1::Acquire { wait_ms: 0, ticket: 0, ..v1::Acquire::decode(body).map_err(malformed)? };
-            (take(&mut acquire.timeout_ms), acquire.request_id.take(), digest_of(kind, &acquire))
+            (
+                take(&mut acquire.timeout_ms),
+                acquire.request_id.take(),
+                digest_of(kind, &acquire),
+                is_tagged(&acquire.key),
+            )
         }
         FrameKind::Batch => {
             let mut batch = v1::Batch::decode(body).map_err(malformed)?;
             if !has_writes(&batch.operations) {
                 return Ok(None);
             }
-            (take(&mut batch.timeout_ms), batch.request_id.take(), digest_of(kind, &batch))
+            (
+                take(&mut batch.timeout_ms),
+                batch.request_id.take(),
+                digest_of(kind, &batch),
+                has_tagged_key(&batch.operations),
+            )
         }
         FrameKind::Transact => {
             let mut transact =
@@ -192,15 +212,28 @@ fn summarize(kind: FrameKind, body: &Bytes) -> Result<Option<Summary>, Failure> 
             if !has_writes(&transact.operations) {
                 return Ok(None);
             }
-            (take(&mut transact.timeout_ms), transact.request_id.take(), digest_of(kind, &transact))
+            (
+                take(&mut transact.timeout_ms),
+                transact.request_id.take(),
+                digest_of(kind, &transact),
+                has_tagged_key(&transact.operations),
+            )
         }
         FrameKind::DeleteRange => return Err(not_for_range_deletes()),
         _ => return Ok(None),
     };
-    Ok(Some(Summary { digest, request_id, timeout_ms }))
+    Ok(Some(Summary { digest, has_tagged_key, request_id, timeout_ms }))
 }
 
-fn has_writes(operations: &[v1::Operation]) -> bool {
+fn is_tagged(key: &[u8]) -> bool {
+    hash_tag(key).is_some()
+}
+
+fn has_tagged_key(operations: &[v1::Operation]) -> bool {
+    operations.iter().filter_map(v1::Operation::key).any(|key| is_tagged(key))
+}
+
+pub(super) fn has_writes(operations: &[v1::Operation]) -> bool {
     let is_read = |kind: &Kind| matches!(kind, Kind::Get(_) | Kind::Check(_) | Kind::CheckRange(_));
     !operations.iter().filter_map(|operation| operation.operation.as_ref()).all(is_read)
 }
@@ -226,7 +259,21 @@ fn receipt_for<R: Runtime>(
     }
     let token = if gateway.feature() < Feature::TokenTags.version() { TokenTag::NONE } else { token };
     let retain_ms = gateway.setting(Setting::IdempotencyRetainMs).try_into().unwrap_or(u32::MAX);
-    Ok(Receipt { id, digest: summary.digest, retain_ms, token })
+    let phase = gateway.meta().state().as_ref().map_or(TagPhase::Off, |state| state.tag_phase());
+    Ok(Receipt { id, digest: placed_digest(summary, phase)?, retain_ms, token })
+}
+
+/// Returns the digest that a write's receipt stores. Turning on hash tags moves the anchor of a write with a tagged key
+/// away from its record. The digest therefore changes too, so that a retry fails at its claim instead of being applied
+/// again. Digests are stored, so this function must never change.
+fn placed_digest(summary: &Summary, phase: TagPhase) -> Result<u64, Failure> {
+    match (summary.has_tagged_key, phase) {
+        (false, _) | (true, TagPhase::Off | TagPhase::Checking) => Ok(summary.digest),
+        (true, TagPhase::Fencing) => {
+            Err(Failure::unavailable("hash tags are being turned on; nothing was applied: retry"))
+        }
+        (true, TagPhase::On) => Ok(!summary.digest),
+    }
 }
 
 /// Validates and authorizes a write with the same checks that its execution applies.

@@ -187,3 +187,15 @@ fn stored_ids_and_digests_never_change() {
         assert_eq!(batch.token, TokenTag(0x1810_a009));
     });
 }
+
+#[test]
+fn retry_of_a_write_to_a_tagged_key_has_another_digest_once_hash_tags_are_on() {
+    let digests = |key: &'static str| {
+        let body = v1::Put { key: key.into(), ..Default::default() }.encode_to_vec().into();
+        let summary = summarize(FrameKind::Put, &body).unwrap().unwrap();
+        [TagPhase::Off, TagPhase::Fencing, TagPhase::On].map(|phase| placed_digest(&summary, phase).ok())
+    };
+    let ([off, fencing, on], plain) = (digests("cart/{ann}"), digests("cart/ann"));
+    assert!(off.is_some() && fencing.is_none() && on.is_some() && on != off);
+    assert!(plain[0].is_some() && plain == [plain[0]; 3]);
+}

@@ -160,9 +160,10 @@ pub(crate) async fn set<R: Runtime>(
         state => row.warnings(value, &state?),
     };
     let action = Action::Setting(v1::ClusterSetting { setting: row.number, value });
+    let changed = dry_run::outcome(gateway, call, action).await?.with_warnings(warnings);
     Ok(response::json(
-        StatusCode::OK,
-        &dry_run::outcome(gateway, call, action).await?.with_warnings(warnings),
+        if changed.pending.is_empty() { StatusCode::OK } else { StatusCode::ACCEPTED },
+        &changed,
     ))
 }
 

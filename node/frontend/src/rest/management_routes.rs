@@ -267,7 +267,8 @@ const PUT_SETTING: Operation = Operation {
     id: "putSetting",
     summary: "Change a cluster setting",
     description: "Takes effect immediately on every node. The response has warnings if the change deletes data, \
-                  lowers fault tolerance or rejects clients; a dry run returns them first.",
+                  lowers fault tolerance or rejects clients; a dry run returns them first. Turning on hash_tags \
+                  checks the stored keys first, which can take minutes.",
     parameters: &[
         Parameter {
             name: "setting",
@@ -279,6 +280,21 @@ const PUT_SETTING: Operation = Operation {
         DRY_RUN,
     ],
     body: &[Content::json::<SettingBody>()],
+    responses: &[
+        ResponseSpec {
+            status: 200,
+            description: "The setting has the value.",
+            content: &[Content::json::<Changed>()],
+            has_etag: false,
+        },
+        ResponseSpec {
+            status: 202,
+            description: "Only for hash_tags: the change continues in the background. Repeat the request to get its \
+                          result.",
+            content: &[Content::json::<Changed>()],
+            has_etag: false,
+        },
+    ],
     ..DRAIN
 };
 

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use krita_net::http::{OutgoingBody, Response, StatusCode};
-use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
@@ -138,10 +137,10 @@ pub(super) async fn batch<R: Runtime>(
         };
         keys.push(get.key);
     }
-    let (slice_count, deadline) = (gateway.slice_count()?, gateway.deadline(request.timeout_ms, None));
+    let (ring, deadline) = (gateway.ring()?, gateway.deadline(request.timeout_ms, None));
     let results = snapshot.get(gateway, &call.caller, &keys, deadline).await?;
     let outcomes = keys.iter().zip(results).map(|(key, result)| v1::KeyOutcome {
-        shard: SliceNumber::of_key(key, slice_count).0,
+        shard: ring.slice_of(key).0,
         outcome: Some(v1::key_outcome::Outcome::Result(result)),
         stale_at: 0,
     });

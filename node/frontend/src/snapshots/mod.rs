@@ -177,7 +177,7 @@ impl Snapshot {
         key: &Bytes,
         deadline: Deadline,
     ) -> Result<v1::OperationResult, Failure> {
-        let position = HashRange::of_key(key);
+        let position = HashRange::at(gateway.ring()?.position(key));
         let view = &self.views[self.views.partition_point(|view| view.hash_range.last() < position.first())];
         let request = v1::Scan {
             start: key.clone(),

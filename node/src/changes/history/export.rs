@@ -6,7 +6,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::history::{Assembler, HistoryRecord, STORED_RECORD_BYTES_MAX};
 use krita_node_machine::spaces::HISTORY;
 use krita_proto::keys::{prefix_end, successor};
-use krita_proto::ring::HashRange;
+use krita_proto::placement::{KeyPlacement, PlacedRange};
 use krita_runtime::Runtime;
 
 use crate::changes::history::page::corruption;
@@ -26,7 +26,7 @@ pub(crate) struct Exported {
 /// `start` is empty in the first call.
 pub(crate) async fn scan<R: Runtime>(
     view: &PinnedView<R>,
-    range: HashRange,
+    PlacedRange { range, placement }: PlacedRange,
     start: &[u8],
     bytes_max: usize,
 ) -> Result<Exported, Failure> {
@@ -37,7 +37,9 @@ pub(crate) async fn scan<R: Runtime>(
     let is_last = items.len() < ITEMS_MAX && bytes < bytes_max;
     let (mut assembler, mut records, mut last_key) = (Assembler::default(), Vec::new(), None);
     for (key, chunk) in items {
-        if let Some(record) = assembler.push_for_export(&key, chunk).map_err(|error| corruption(&error))? {
+        if let Some(record) =
+            assembler.push_for_export(&key, chunk, placement).map_err(|error| corruption(&error))?
+        {
             records.extend(record.is_in(range).then_some(record));
             last_key = Some(key);
         }
@@ -52,12 +54,13 @@ pub(crate) async fn scan<R: Runtime>(
 pub(crate) async fn get<R: Runtime>(
     view: &PinnedView<R>,
     key: &[u8],
+    placement: KeyPlacement,
 ) -> Result<Option<HistoryRecord>, Failure> {
     let end = prefix_end(&key[..key.len().saturating_sub(1)]);
     let items = view.scan_space(HISTORY, key, Some(&end[..]), ITEMS_MAX, STORED_RECORD_BYTES_MAX).await;
     let (mut assembler, mut record) = (Assembler::default(), None);
     for (key, chunk) in items.map_err(|error| index_failure(&error))? {
-        record = assembler.push_for_export(&key, chunk).map_err(|error| corruption(&error))?;
+        record = assembler.push_for_export(&key, chunk, placement).map_err(|error| corruption(&error))?;
     }
     assembler.finish().map_err(|error| corruption(&error))?;
     Ok(record)

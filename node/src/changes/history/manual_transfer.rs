@@ -12,7 +12,9 @@ use krita_node_machine::command::transfer::{
 };
 use krita_node_machine::{Machine, Outcome};
 use krita_proto::feature::Feature;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
+use krita_proto::routing::ring_position;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_runtime::Clock as _;
 use krita_runtime::sim::SimRuntime;
@@ -62,7 +64,9 @@ impl<'a> ManualTransfer<'a> {
         }
         let mut next = Some(Bytes::new());
         while let Some(start) = next {
-            let exported = export::scan(&view, self.range, &start, 0).await.expect("the disk works");
+            let exported = export::scan(&view, KeyPlacement::WholeKey.keys_in(self.range), &start, 0)
+                .await
+                .expect("the disk works");
             exported.records.into_iter().for_each(|record| batch.history(record));
             next = exported.next;
         }
@@ -101,7 +105,7 @@ impl<'a> ManualTransfer<'a> {
         let (view, all) =
             (self.view(shard), ScanRange { start: &[], end: None, direction: Direction::Forward });
         let items = view.page(all, 1_000).await.expect("the disk works").items;
-        items.into_iter().filter(|(key, _)| self.range.contains_key(key)).collect()
+        items.into_iter().filter(|(key, _)| self.range.contains(ring_position(key))).collect()
     }
 
     fn view(&self, shard: u32) -> PinnedView<SimRuntime> {

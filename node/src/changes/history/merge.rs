@@ -9,6 +9,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use krita_node_machine::history::Position;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 
@@ -76,7 +77,11 @@ impl Merge {
     /// Replaces the parts with a new division of the same ring positions. Each new part comes with its old index if the
     /// same shard continues to serve it. Any other part starts at the earliest transaction that is incomplete in its
     /// hash range.
-    pub(super) fn replan(&mut self, parts: impl Iterator<Item = (HashRange, Option<usize>)>) {
+    pub(super) fn replan(
+        &mut self,
+        placement: KeyPlacement,
+        parts: impl Iterator<Item = (HashRange, Option<usize>)>,
+    ) {
         let mut old = std::mem::take(&mut self.parts);
         let parts = parts.map(|(hash_range, kept)| {
             if let Some(index) = kept {
@@ -87,7 +92,7 @@ impl Merge {
             let next = sources.clone().map(|part| part.next.transaction_start()).min();
             let mut part = Part::new(hash_range, next.expect("the old parts cover the new ones"));
             let is_kept = |change: &&v1::Change| {
-                transaction_of(change) < part.next && hash_range.contains_key(&change.key)
+                transaction_of(change) < part.next && placement.keys_in(hash_range).contains_key(&change.key)
             };
             let changes = sources.flat_map(|source| &source.complete).filter(is_kept).cloned().collect();
             part.append(changes);
@@ -159,6 +164,8 @@ impl Merge {
 
 #[cfg(test)]
 mod tests {
+    use krita_proto::routing::ring_position;
+
     use super::*;
 
     fn slices(count: u32) -> impl Iterator<Item = HashRange> {
@@ -226,7 +233,7 @@ mod tests {
     fn merge_resumes_at_the_earliest_incomplete_transaction_after_a_ring_change() {
         let of = |slice, version, keys| {
             let mut changes = changes(version, 7, keys);
-            changes.retain(|change| HashRange::of_slice(slice, 2).contains_key(&change.key));
+            changes.retain(|change| HashRange::of_slice(slice, 2).contains(ring_position(&change.key)));
             changes
         };
         let (keys, inside) =
@@ -234,8 +241,8 @@ mod tests {
         let mut merge = Merge::new(slices(2), 10);
         merge.push(0, [of(1, 20, keys), of(1, 21, keys), of(1, 22, keys)].concat(), Position::after(22));
         merge.push(1, [of(2, 20, keys), of(2, 21, keys)[..1].to_vec()].concat(), inside);
-        merge.replan(slices(1).map(|part| (part, None)));
-        merge.replan(slices(2).map(|part| (part, None)));
+        merge.replan(KeyPlacement::WholeKey, slices(1).map(|part| (part, None)));
+        merge.replan(KeyPlacement::WholeKey, slices(2).map(|part| (part, None)));
         assert_eq!([merge.next(0), merge.next(1)], [inside.transaction_start(); 2]);
         assert_eq!(drain(&mut merge), "abcdefgh.");
         merge.push(0, [of(1, 21, keys), of(1, 22, keys)].concat(), Position::after(22));

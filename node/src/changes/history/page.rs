@@ -5,6 +5,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::history::{Assembler, History, Position};
 use krita_node_machine::spaces::HISTORY;
 use krita_proto::error::ErrorCode;
+use krita_proto::placement::PlacedRange;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -31,7 +32,7 @@ pub(super) struct ShardPage {
     bytes_left: usize,
     is_full: bool,
     /// The part of the ring to read. `None` if the shard has never stored the history of another part.
-    filter: Option<HashRange>,
+    filter: Option<PlacedRange>,
 }
 
 impl ShardPage {
@@ -56,7 +57,7 @@ impl ShardPage {
         self.changes
     }
 
-    pub(super) fn set_filter(&mut self, filter: Option<HashRange>) {
+    pub(super) fn set_filter(&mut self, filter: Option<PlacedRange>) {
         self.filter = filter;
     }
 

@@ -201,7 +201,10 @@ impl<H: Host> Reader<H> {
         }
         let (old, plan) = (std::mem::take(&mut self.shards), self.plan + 1);
         let kept = |number, part| index_of(&old, number, part);
-        self.merge.replan(ring.parts(self.hash_range).map(|(number, part)| (part, kept(number, part))));
+        self.merge.replan(
+            ring.placement(),
+            ring.parts(self.hash_range).map(|(number, part)| (part, kept(number, part))),
+        );
         let shards = ring.parts(self.hash_range).map(|(number, part)| match kept(number, part) {
             Some(index) => old[index].clone(),
             None => {

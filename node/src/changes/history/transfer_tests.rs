@@ -12,7 +12,9 @@ use krita_node_machine::spaces::HISTORY;
 use krita_node_machine::versions::version_at;
 use krita_node_meta::{Feed, Setting, Version};
 use krita_proto::feature::Feature;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
+use krita_proto::routing::ring_position;
 use krita_proto::sharding::ShardNumber;
 
 use super::api::{History as _, RangeAfter};
@@ -30,7 +32,10 @@ fn slice(number: u32) -> HashRange {
 
 /// The first key in a hash range that consists of a prefix and a number.
 fn key_in(range: HashRange, prefix: &str) -> String {
-    (0..).map(|number| format!("{prefix}{number}")).find(|key| range.contains_key(key.as_bytes())).unwrap()
+    (0..)
+        .map(|number| format!("{prefix}{number}"))
+        .find(|key| range.contains(ring_position(key.as_bytes())))
+        .unwrap()
 }
 
 impl Fixture {
@@ -181,7 +186,7 @@ fn a_transaction_keeps_its_order_however_the_ring_is_divided() {
         let start = fixture.start("a/").await;
         let keys: Vec<_> = (10..30).map(|number| format!("a/{number}")).collect();
         let part = |number| {
-            let keys = keys.iter().filter(|key| slice(number).contains_key(key.as_bytes()));
+            let keys = keys.iter().filter(|key| slice(number).contains(ring_position(key.as_bytes())));
             keys.map(|key| put(key, "t")).collect::<Vec<_>>()
         };
         let transaction = fixture.transaction();
@@ -339,7 +344,8 @@ fn export_includes_every_chunk_of_a_large_history_record() {
         let view = fixture.replica(1, |replica| replica.store().pinned(replica.engine_shard())).unwrap();
         let (mut records, mut next) = (Vec::new(), Some(Bytes::new()));
         while let Some(start) = next {
-            let exported = export::scan(&view, HashRange::ALL, &start, 0).await.unwrap();
+            let exported =
+                export::scan(&view, KeyPlacement::WholeKey.keys_in(HashRange::ALL), &start, 0).await.unwrap();
             records.extend(exported.records);
             next = exported.next;
         }
@@ -349,7 +355,13 @@ fn export_includes_every_chunk_of_a_large_history_record() {
             records.first()
         );
         let first = [&records[1].key()[..16], &[0; 3][..]].concat();
-        assert_eq!(export::get(&view, &first).await.unwrap().as_ref(), records.get(1));
-        assert_eq!(export::get(&view, &Position::after(0).key()).await.unwrap(), None);
+        assert_eq!(
+            export::get(&view, &first, KeyPlacement::WholeKey).await.unwrap().as_ref(),
+            records.get(1)
+        );
+        assert_eq!(
+            export::get(&view, &Position::after(0).key(), KeyPlacement::WholeKey).await.unwrap(),
+            None
+        );
     });
 }

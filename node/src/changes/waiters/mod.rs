@@ -49,6 +49,7 @@ mod releases;
 #[cfg(test)]
 mod tests;
 
+use krita_proto::placement::KeyPlacement;
 use parking::Parking;
 use relay::Relay;
 
@@ -92,6 +93,9 @@ pub(crate) trait Host: Clone + 'static {
 
     /// Whether this core's replica has recorded the outcome of a request with this id.
     fn has_outcome(&self, shard: ShardNumber, key: &[u8], request_id: &v1::RequestId) -> bool;
+
+    /// How the shard derives positions from keys.
+    fn placement(&self, shard: ShardNumber) -> KeyPlacement;
 }
 
 /// A request that a waiter has dispatched. Dropping it abandons the request.

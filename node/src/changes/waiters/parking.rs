@@ -225,7 +225,8 @@ impl<H: Host> Parking<H> {
 
     /// Reads the key with a scan, which can leave out its value.
     async fn read(&self, waiter: &Waiter) -> Result<KeyState, Failure> {
-        let scan = ShardOperation::Scan(Box::new(Scan::of_key(&waiter.key)));
+        let scan =
+            ShardOperation::Scan(Box::new(Scan::of_key(&waiter.key, self.host.placement(waiter.shard))));
         let request = local_request(waiter.shard, scan, FrameKind::Scan, waiter.timeout);
         let exchange = Exchange::begin(&self.host, request, &waiter.responder, None);
         // The replica enforces the timeout itself, unless its disk hangs.

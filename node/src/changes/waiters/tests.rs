@@ -9,6 +9,7 @@ use krita_node_api::access::testing::shard_request;
 use krita_node_api::request::{ShardOperation, Write};
 use krita_node_base::tenant::Tenant;
 use krita_proto::feature::Feature;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardRing;
 use krita_runtime::sim::{SimRuntime, Simulation, SimulationOptions};
 use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
@@ -126,6 +127,10 @@ impl Host for FakeHost {
 
     fn has_outcome(&self, _: ShardNumber, _: &[u8], id: &v1::RequestId) -> bool {
         self.shard.upgrade().unwrap().sessions.borrow().contains_key(&id.sequence)
+    }
+
+    fn placement(&self, _: ShardNumber) -> KeyPlacement {
+        KeyPlacement::HashTag
     }
 }
 

@@ -68,6 +68,8 @@ pub(crate) struct Hub<R: Runtime, H: History> {
 pub(crate) struct ClusterInfo {
     pub(crate) id: ClusterId,
     pub(crate) log_time_ms: u64,
+    /// The log time at which hash tags were turned on; 0 if they are off, or have always been on.
+    pub(crate) tags_since_ms: u64,
 }
 
 /// Why a step of a request has no result.

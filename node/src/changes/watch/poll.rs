@@ -11,8 +11,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::versions::{VERSION_MAX, VERSIONS_PER_MS, version_at};
+use krita_node_meta::identity::ClusterId;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::successor;
+use krita_proto::placement::hash_tag;
 use krita_proto::routing::WAIT_MS_MAX;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -100,12 +102,18 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
         changes_max => changes_max.min(CHANGES_MAX),
     };
     let ring = scanner.ring();
+    // Turning on hash tags moves a tagged key to a shard that lacks its history. Its earlier cursors must therefore
+    // fail, which they do if they seem to come from another cluster.
+    let is_placed_by_tag =
+        ring.placement().uses_tags() && range.single_key().is_some_and(|key| hash_tag(key).is_some());
+    let cursor_cluster =
+        if is_placed_by_tag { ClusterId(cluster.id.0.map(|byte| !byte)) } else { cluster.id };
     let poll = Poll {
         hub,
         scanner,
-        scope: range.scope(ring.slice_count()),
+        scope: range.scope(&ring),
         owner: range.single_key().map(|key| ring.shard_of(key)),
-        codec: CursorCodec::new(cluster.id, &range),
+        codec: CursorCodec::new(cursor_cluster, &range),
         range,
         limit: PageLimit { changes_max, bytes_max: REPLY_BYTES_MAX },
         began: now,
@@ -129,6 +137,16 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
         }
         Some(From::SinceMs(since_ms)) => Start::AfterTime(cluster.log_time_ms.saturating_sub(since_ms)),
     };
+    let is_before_tags = match start {
+        Start::Now | Start::Initial => false,
+        Start::AfterVersion(version) => version < version_at(cluster.tags_since_ms),
+        Start::AfterTime(time_ms) => time_ms < cluster.tags_since_ms,
+    };
+    if is_placed_by_tag && is_before_tags {
+        let message = "cannot read this key's changes from before hash tags were turned on; start a new watch with \
+                       the initial state";
+        return Err(Failure::new(ErrorCode::HistoryGone, message));
+    }
     // The rare paths are boxed throughout, so that an idle watch holds a small future.
     Box::pin(poll.start(start)).await
 }

@@ -4,17 +4,18 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::keys::prefix_end;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::KEY_BYTES_MAX;
-use krita_proto::sharding::SliceNumber;
+use krita_proto::sharding::ShardRing;
 
 /// Which watches can share a tail. It does not depend on how the ring is divided into shards.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Scope {
     /// Watches of ranges.
     Ring,
-    /// Watches of single keys in this slice.
-    Slice(HashRange),
+    /// Watches of the single keys that this placement puts in this slice.
+    Slice(HashRange, KeyPlacement),
 }
 
 /// A range of keys that is not empty.
@@ -61,17 +62,17 @@ impl WatchRange {
         (self.end.split_last() == Some((&0, &self.start[..]))).then_some(&self.start)
     }
 
-    pub(super) fn scope(&self, slice_count: u32) -> Scope {
-        let slice = |key: &Bytes| SliceNumber::of_key(key, slice_count).range(slice_count);
-        self.single_key().map(slice).map_or(Scope::Ring, Scope::Slice)
+    pub(super) fn scope(&self, ring: &ShardRing) -> Scope {
+        let slice = |key: &Bytes| ring.slice_of(key).range(ring.slice_count());
+        self.single_key().map_or(Scope::Ring, |key| Scope::Slice(slice(key), ring.placement()))
     }
 
     /// The part of the ring that holds this range's keys within a scope.
     pub(super) fn part(&self, scope: Scope) -> HashRange {
         match (self.single_key(), scope) {
-            (Some(key), Scope::Ring | Scope::Slice(_)) => HashRange::of_key(key),
-            (None, Scope::Slice(slice)) => slice,
-            (None, Scope::Ring) => HashRange::ALL,
+            (Some(key), Scope::Slice(_, placement)) => HashRange::at(placement.position(key)),
+            (None, Scope::Slice(slice, _)) => slice,
+            (_, Scope::Ring) => HashRange::ALL,
         }
     }
 
@@ -131,10 +132,11 @@ pub(super) mod tests {
 
     #[test]
     fn single_key_watch_depends_on_one_ring_position() {
-        let range = WatchRange::new(b"a", &successor(b"a")).unwrap();
-        assert_eq!(range.part(range.scope(64)), HashRange::of_key(b"a"));
-        assert_eq!(prefix("a").part(range.scope(64)), SliceNumber::of_key(b"a", 64).range(64));
-        assert_eq!(prefix("a").part(prefix("a").scope(64)), HashRange::ALL);
+        let ring = ShardRing::plain(64).with_placement(KeyPlacement::HashTag);
+        let range = WatchRange::new(b"a{b}", &successor(b"a{b}")).unwrap();
+        assert_eq!(range.part(range.scope(&ring)), HashRange::at(ring.position(b"b")));
+        assert_eq!(prefix("a").part(range.scope(&ring)), ring.slice_of(b"b").range(64));
+        assert_eq!(prefix("a").part(prefix("a").scope(&ring)), HashRange::ALL);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use krita_proto::v1;
 
 use super::Interrupt;
 use super::buffer::PageLimit;
-use super::range::{Scope, WatchRange};
+use super::range::WatchRange;
 
 /// The memory for the shards' pages, and how many of them are fetched at once.
 const BYTES_MAX: usize = 4 << 20;
@@ -49,7 +49,7 @@ pub(super) async fn page(
     request: ScanRequest<'_>,
 ) -> Result<ScanPage, Interrupt> {
     let (ScanRequest { range, next_key, limit, timeout_ms }, ring) = (request, scanner.ring());
-    let parts: Vec<_> = ring.parts(range.part(Scope::Ring)).collect();
+    let parts: Vec<_> = ring.parts(range.part(range.scope(&ring))).collect();
     // Clamp the key to the range: the key comes from the client's cursor, and only the range has been authorized.
     let start = next_key.max(&range.start).clone();
     if !range.contains(&start) {

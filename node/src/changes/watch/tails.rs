@@ -50,7 +50,7 @@ impl Tails {
         let tails = self.by_scope.entry(scope).or_default();
         let tails_max = match scope {
             Scope::Ring => TAILS_MAX,
-            Scope::Slice(_) => TAILS_PER_SLICE_MAX,
+            Scope::Slice(..) => TAILS_PER_SLICE_MAX,
         };
         let is_full = tails.iter().filter(|entry| !range.covers(entry.tail.range())).count() >= tails_max;
         // A widened tail also absorbs its siblings. Otherwise they would fill the list again, and their watchers would

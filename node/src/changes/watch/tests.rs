@@ -15,6 +15,7 @@ use krita_node_meta::identity::ClusterId;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::{prefix_end, successor};
 use krita_proto::ring::{HashRange, slice_of};
+use krita_proto::routing::ring_position;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_proto::v1::watch::From;
@@ -31,7 +32,7 @@ use crate::changes::history::api::{ChangeReader, History, HistoryError, Page, Pa
 use crate::context::testing::run_with_config;
 
 const SHARD_COUNT: u32 = 4;
-const CLUSTER: ClusterInfo = ClusterInfo { id: ClusterId([1; 16]), log_time_ms: 10 };
+const CLUSTER: ClusterInfo = ClusterInfo { id: ClusterId([1; 16]), log_time_ms: 10, tags_since_ms: 0 };
 const LATENCY: Duration = Duration::from_millis(5);
 
 /// Pages are short, so that they often end inside a version.
@@ -161,7 +162,7 @@ impl FakeReader {
         {
             self.next += 1;
             let KeyRange { start, end } = &self.range.range;
-            if self.part.contains_key(&change.key) && is_between(&change.key, start, end) {
+            if self.part.contains(ring_position(&change.key)) && is_between(&change.key, start, end) {
                 page.changes.push(change.clone());
             }
         }
@@ -211,7 +212,7 @@ impl ShardScanner for Fake {
             return Err(Failure::unavailable("no leader"));
         }
         let mut state = replay(&self.0.log.borrow());
-        state.retain(|key, _| part.contains_key(key) && is_between(key, &scan.start, &scan.end));
+        state.retain(|key, _| part.contains(ring_position(key)) && is_between(key, &scan.start, &scan.end));
         let more = state.len() > scan.items_max as usize;
         let items = state.into_iter().take(scan.items_max as usize);
         let items =

@@ -178,6 +178,7 @@ impl<R: Runtime> Bootstrap<R> {
             shard_count: config.shards.unwrap_or(SLICES_DEFAULT),
             auto_shard_cores: NonZeroU32::new(self.mesh.cores().into()).filter(|_| shards_automatically),
             balances_cores: config.feature_version_max >= Feature::CoreBalance.version(),
+            supports_hash_tags: config.feature_version_max >= Feature::HashTags.version(),
             replication_factor: config.replication_factor,
         };
         if stored.is_none() {

@@ -89,6 +89,7 @@ impl Phase {
                 formed: true,
                 auto_shard_cores: 0,
                 balances_cores: false,
+                hash_tags: false,
             }),
         }
     }
@@ -110,6 +111,7 @@ mod tests {
             shard_count: 8,
             auto_shard_cores: None,
             balances_cores: false,
+            supports_hash_tags: false,
             replication_factor: 3,
         };
         let identity = Identity { node_id: "n4".to_owned(), node_uuid: uuid(4) };

@@ -9,6 +9,7 @@ use krita_node_machine::command::transfer::{
     Import, KeyState, Purge, TransferAction, TransferId, TransferStep,
 };
 use krita_proto::ring::HashRange;
+use krita_proto::routing::ring_position;
 
 use super::{Fixture, SECOND, SHARD, key, put, run};
 
@@ -21,7 +22,7 @@ async fn transfer(fixture: &Fixture, action: TransferAction, puts: Vec<Operation
 fn imported_keys_are_indexed_and_purging_them_removes_their_entries_on_a_full_disk() {
     run(async |fixture| {
         let range = HashRange::of_slice(2, 2);
-        let numbers = || (0..200).filter(|number| range.contains_key(&key(*number)));
+        let numbers = || (0..200).filter(|number| range.contains(ring_position(&key(*number))));
         fixture.create_and_build("f").await;
         transfer(&fixture, TransferAction::Accept(range), Vec::new()).await;
         let states = numbers().map(|_| KeyState { version: 1, deadline: Deadline::NONE }).collect();

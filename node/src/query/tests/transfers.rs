@@ -5,6 +5,7 @@ use krita_node_meta::{
     PastTransfer, ShardNumber, Transfer, TransferCause, TransferKind, TransferPhase, TransferReason,
 };
 use krita_proto::ring::HashRange;
+use krita_proto::routing::ring_position;
 
 use super::*;
 use crate::changes::history::manual_transfer::{ManualTransfer, second_quarter};
@@ -17,7 +18,11 @@ impl Fixture {
         for shard in SHARDS {
             let puts =
                 (0..KEYS).map(|number| put(format!("d/{number:03}"), format!(r#"{{"a":{}}}"#, number % 2)));
-            self.write(shard, puts.filter(|put| HashRange::of_slice(shard, 2).contains_key(&put.key))).await;
+            self.write(
+                shard,
+                puts.filter(|put| HashRange::of_slice(shard, 2).contains(ring_position(&put.key))),
+            )
+            .await;
         }
     }
 

@@ -24,6 +24,7 @@ use crate::replica::shard_machine::ShardMachine;
 mod promises;
 mod wakeups;
 
+use krita_proto::placement::PlacedRange;
 pub(crate) use promises::Resolved;
 use promises::{LogState, Promises};
 pub(crate) use wakeups::WakeOn;
@@ -65,12 +66,16 @@ impl<'a> LedHistory<'a> {
     ///
     /// # Errors
     /// RANGE_MOVED unless the shard owns all of the part.
-    pub(crate) fn filter(&self, part: HashRange) -> Result<Option<HashRange>, Failure> {
+    pub(crate) fn filter(&self, part: HashRange) -> Result<Option<PlacedRange>, Failure> {
         let owned = self.owned.current();
         if !owned.owns(part) {
             return Err(Failure::range_moved(part));
         }
-        Ok(if self.machine.ownership().is_plain() { owned.filter(part) } else { Some(part) })
+        Ok(if self.machine.ownership().is_plain() {
+            owned.filter(part)
+        } else {
+            Some(owned.placement().keys_in(part))
+        })
     }
 
     /// Promises that later writes get versions above `target`, as far as the ceiling allows, and reserves a higher

@@ -5,11 +5,12 @@ mod routes;
 
 use bytes::Bytes;
 use krita_proto::ring::HashRange;
+use krita_proto::routing::ring_position;
 
 /// The first `count` of the keys "k0", "k1" and so on that are in a hash range, sorted.
 fn keys_in(range: HashRange, count: usize) -> Vec<Bytes> {
     let all = (0..).map(|number: u32| Bytes::from(format!("k{number}")));
-    let mut keys: Vec<Bytes> = all.filter(|key| range.contains_key(key)).take(count).collect();
+    let mut keys: Vec<Bytes> = all.filter(|key| range.contains(ring_position(key))).take(count).collect();
     keys.sort();
     keys
 }

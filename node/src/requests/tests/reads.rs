@@ -5,6 +5,7 @@ use krita_node_api::request::{Action, RESUMED, Scan};
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
 use krita_proto::error::ErrorCode;
+use krita_proto::routing::ring_position;
 use krita_proto::v1;
 
 use super::*;
@@ -85,7 +86,7 @@ fn scan_returns_only_keys_in_the_requested_hash_range() {
         let part = eighth(1).join(eighth(2)).unwrap();
         let page = read(&fixture, &Scan { items_max: 100, ..first_page(part) }).await.unwrap();
         assert_eq!(page.items.len(), 2 * KEYS_PER_EIGHTH);
-        assert!(!page.more && page.items.iter().all(|item| part.contains_key(&item.key)));
+        assert!(!page.more && page.items.iter().all(|item| part.contains(ring_position(&item.key))));
     });
 }
 
@@ -156,7 +157,7 @@ fn resumed_scan_ignores_a_view_pinned_before_its_range_moved_away_and_back() {
 fn empty_page_skips_keys_only_for_its_own_hash_range() {
     run(async |fixture| {
         let mut keys: Vec<Bytes> = (0..25_000).map(|number| Bytes::from(format!("a{number}"))).collect();
-        keys.retain(|key| !eighth(1).contains_key(key));
+        keys.retain(|key| !eighth(1).contains(ring_position(key)));
         keys.extend(keys_in(eighth(1), 1));
         for chunk in keys.chunks(5_000) {
             let puts = chunk.iter().map(|key| operation(key.clone(), Action::Put(Bytes::new())));
@@ -171,7 +172,7 @@ fn empty_page_skips_keys_only_for_its_own_hash_range() {
         let other = read(&fixture, &Scan { part: eighth(2), ..sparse }).await.unwrap();
         assert_eq!(
             other.items.first().map(|item| &item.key),
-            keys.iter().filter(|key| eighth(2).contains_key(key)).min()
+            keys.iter().filter(|key| eighth(2).contains(ring_position(key))).min()
         );
     });
 }

@@ -24,6 +24,7 @@ use krita_node_meta::FEATURE_MAX;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::RangeDigest;
+use krita_proto::routing::ring_position;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::sim::SimRuntime;
@@ -386,7 +387,7 @@ impl Host for FakeHost {
     ) -> Result<Vec<RangeDigest>, Failure> {
         let digest_of = |scanned: &ScannedRange| {
             let mut items = self.cluster().stored(shard.0, &scanned.range);
-            items.retain(|item| part.contains_key(&item.key));
+            items.retain(|item| part.contains(ring_position(&item.key)));
             digest(&items)
         };
         Ok(ranges.iter().map(digest_of).collect())

@@ -5,6 +5,7 @@ use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::command::{Action, Expiry, PutValue, RequestId};
 use krita_node_machine::spaces::JOURNAL;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::routing::VALUE_BYTES_MAX;
 
 use super::*;
@@ -92,7 +93,8 @@ fn transfer_moves_history_written_before_and_during_the_copy() {
         let range = HashRange::new(QUARTER, HALF - 1).unwrap();
         let records = async |shard| {
             let view = fixture.context.store().pinned(ShardId(shard)).unwrap();
-            let exported = export::scan(&view, range, &[], 1 << 20).await.unwrap();
+            let exported =
+                export::scan(&view, KeyPlacement::WholeKey.keys_in(range), &[], 1 << 20).await.unwrap();
             assert_eq!(exported.next, None);
             exported.records.iter().map(|record| record.value().clone()).collect::<Vec<_>>()
         };

@@ -25,6 +25,7 @@ use krita_node_meta::{
 use krita_proto::feature::Feature;
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
+use krita_proto::routing::ring_position;
 use krita_proto::v1;
 use krita_raft::Term;
 use krita_runtime::sim::SimRuntime;
@@ -121,7 +122,7 @@ fn key(number: usize) -> Bytes {
 
 /// The keys that a shift to `QUARTER` moves from shard 1 to shard 2.
 fn moving_keys() -> impl Iterator<Item = Bytes> {
-    (0..).map(key).filter(|key| HashRange::new(QUARTER, HALF - 1).unwrap().contains_key(key))
+    (0..).map(key).filter(|key| HashRange::new(QUARTER, HALF - 1).unwrap().contains(ring_position(key)))
 }
 
 fn moving_key() -> Bytes {
@@ -226,7 +227,7 @@ impl Fixture {
     /// The shard whose state machine owns a key. There is never more than one.
     fn owner(&self, key: &[u8]) -> Option<u32> {
         let owns = |shard: &u32| match self.ownership(*shard) {
-            ownership if ownership.is_plain() => HashRange::of_slice(*shard, 2).contains_key(key),
+            ownership if ownership.is_plain() => HashRange::of_slice(*shard, 2).contains(ring_position(key)),
             ownership => ownership.owns_key(key),
         };
         let owners: Vec<u32> = [1, 2].into_iter().filter(owns).collect();
@@ -332,7 +333,7 @@ impl Fixture {
         let stored =
             self.stored(shard).await.into_iter().map(|(key, (value, version, _))| (key, (value, version)));
         let mut expected = self.written.borrow().clone();
-        expected.retain(|key, _| range.contains_key(key));
+        expected.retain(|key, _| range.contains(ring_position(key)));
         assert!(stored.eq(expected), "shard {shard} differs from the acknowledged writes");
     }
 

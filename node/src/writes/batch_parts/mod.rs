@@ -244,17 +244,18 @@ impl<R: Runtime> PartExecutor<R> {
     async fn resolve(&self, batch: &Batch<'_, impl Writes>, parts: Vec<Part>) -> Vec<(Part, ResolvedPart)> {
         let (mut converted, mut entry_bytes, mut patched_bytes) = (Vec::with_capacity(parts.len()), 0, 0);
         for part in parts {
+            let placement = self.replicas.placement(batch.shard);
             let resolved = if part.write.has_patches() {
                 if patched_bytes > PATCHED_BYTES_PER_TURN {
                     self.runtime.pause().await;
                     patched_bytes = 0;
                 }
                 let patches = self.patcher.resolve(batch.shard, &part.write, batch.deadline).await.ok();
-                let resolved = patches.map(|patches| ResolvedPart::patched(&part.write, patches));
+                let resolved = patches.map(|patches| ResolvedPart::patched(&part.write, placement, patches));
                 patched_bytes += resolved.as_ref().map_or(0, ResolvedPart::entry_bytes);
                 resolved
             } else {
-                Some(ResolvedPart::plain(&part.write))
+                Some(ResolvedPart::plain(&part.write, placement))
             };
             let total_bytes = entry_bytes + resolved.as_ref().map_or(0, ResolvedPart::entry_bytes);
             match resolved.filter(|_| total_bytes <= Size::MAX.bytes) {

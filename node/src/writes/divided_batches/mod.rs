@@ -83,13 +83,18 @@ impl<R: Runtime> DividedBatches<R> {
     ) -> Result<Option<Outcome>, Failure> {
         let shard = request.shard;
         self.replicas.barrier(shard, self.runtime.now(), deadline).await?;
-        if !self.owns(shard, HashRange::at(write.anchor())) {
+        let placement = self.replicas.placement(shard);
+        if !self.owns(shard, HashRange::at(write.anchor(placement))) {
             return Err(Failure::not_owner());
         }
         if let Some(outcome) = self.remembered(shard, write).await? {
             return Ok(Some(outcome));
         }
-        if write.operations.iter().all(|operation| self.owns(shard, HashRange::of_key(&operation.key))) {
+        if write
+            .operations
+            .iter()
+            .all(|operation| self.owns(shard, HashRange::at(placement.position(&operation.key))))
+        {
             return Ok(None);
         }
         if can_transact(write) {
@@ -113,7 +118,7 @@ impl<R: Runtime> DividedBatches<R> {
     ) -> Result<Outcome, Failure> {
         let transact = v1::Transact {
             shard: request.slice.0,
-            position: Some(write.anchor()),
+            position: Some(write.anchor(self.replicas.placement(request.shard))),
             operations: v1::Batch::decode(request.body.clone()).map_err(malformed)?.operations,
             request_id: Some(write.request_id),
             timeout_ms: to_milliseconds(deadline.since(self.runtime.now())).max(1),
@@ -137,11 +142,12 @@ impl<R: Runtime> DividedBatches<R> {
     /// The outcome of an earlier copy of the batch.
     async fn remembered(&self, shard: ShardNumber, write: &Write) -> Result<Option<Outcome>, Failure> {
         match write.receipt.as_deref() {
-            Some(receipt) => self.records.outcome(shard, receipt, write.anchor()).await,
-            None => Ok(self
-                .replicas
-                .inspect(shard, |replica| replica.state().remembered(write.anchor(), write.request()))
-                .flatten()),
+            Some(receipt) => {
+                self.records.outcome(shard, receipt, write.anchor(self.replicas.placement(shard))).await
+            }
+            None => {
+                Ok(self.replicas.inspect(shard, |replica| replica.state().remembered_write(write)).flatten())
+            }
         }
     }
 }
@@ -155,7 +161,7 @@ fn can_transact(write: &Write) -> bool {
             Action::Put(_) | Action::PutExpiring(..) | Action::Add { return_value: false, .. }
         ) && !operation.has_extended_condition()
     };
-    write.request().is_recorded()
+    (write.request_id.session != 0 || write.receipt.is_some())
         && write.operations.iter().all(returns_only_version)
         && write.operations.iter().map(KeyOperation::entry_bytes).sum::<usize>() <= TRANSACTION_BYTES_MAX
 }

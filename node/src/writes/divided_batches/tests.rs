@@ -9,6 +9,7 @@ use krita_node_machine::command::step::Step;
 use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
+use krita_proto::routing::ring_position;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1::operation::Operation as Kind;
 
@@ -38,7 +39,7 @@ impl Router for FakeRouter {
 /// Returns a key in one quarter of the ring. The quarters are numbered from 1.
 fn key_in(quarter: u32) -> Bytes {
     let mut keys = (0..1000).map(|number| Bytes::from(format!("k{number}")));
-    keys.find(|key| HashRange::of_slice(quarter, 4).contains_key(key)).unwrap()
+    keys.find(|key| HashRange::of_slice(quarter, 4).contains(ring_position(key))).unwrap()
 }
 
 fn put(quarter: u32) -> Kind {

@@ -138,7 +138,9 @@ impl<R: Runtime> IdempotencyRecords<R> {
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
         let step = Step::Refuse { operation: FailedOperation::Divided, current_version: 0 };
-        self.commit(shard, write.request(), step, deadline).await.map_err(not_recorded)
+        self.commit(shard, write.request(self.replicas.placement(shard)), step, deadline)
+            .await
+            .map_err(not_recorded)
     }
 
     /// Updates the metrics and each token's disk usage. Returns the highest fraction of a limit that any token has

@@ -52,7 +52,8 @@ impl<R: Runtime> IdempotencyRecords<R> {
         operation: &ShardOperation,
         deadline: Instant,
     ) -> Result<Option<Outcome>, Failure> {
-        let (receipt, anchor) = operation.receipt().expect("the router has checked");
+        let (receipt, anchor) =
+            operation.receipt(self.replicas.placement(shard)).expect("the router has checked");
         if matches!(operation, ShardOperation::Round(_)) {
             // A busy lease is reported without a log entry, so the lookup must see the grants of earlier leaders.
             self.replicas.barrier(shard, self.runtime.now(), deadline).await?;

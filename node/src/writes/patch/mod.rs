@@ -146,9 +146,7 @@ impl<R: Runtime> Patcher<R> {
 
     /// The outcome of an earlier copy of the request.
     fn remembered(&self, shard: ShardNumber, write: &Write) -> Option<Outcome> {
-        self.replicas
-            .inspect(shard, |replica| replica.state().remembered(write.anchor(), write.request()))
-            .flatten()
+        self.replicas.inspect(shard, |replica| replica.state().remembered_write(write)).flatten()
     }
 
     fn repeat(&self, shard: ShardNumber, write: &Write, responder: Responder, outcome: &Outcome) {

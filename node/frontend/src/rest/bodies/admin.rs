@@ -73,16 +73,33 @@ pub(crate) struct Changed {
     /// What the change deletes or puts at risk. Absent if there is no such thing.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
+    /// Only with status 202: what the change is waiting for.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub pending: String,
 }
 
 impl Changed {
     pub(crate) fn from_wire(reply: &v1::ClusterChangeReply) -> Self {
         let job = NonZeroU64::new(reply.job);
-        Self { changed: reply.changed, job, dry_run: false, steps: None, warnings: Vec::new() }
+        Self {
+            changed: reply.changed,
+            job,
+            dry_run: false,
+            steps: None,
+            warnings: Vec::new(),
+            pending: reply.pending.clone(),
+        }
     }
 
     pub(crate) fn dry_run(steps: Vec<String>) -> Self {
-        Self { changed: false, job: None, dry_run: true, steps: Some(steps), warnings: Vec::new() }
+        Self {
+            changed: false,
+            job: None,
+            dry_run: true,
+            steps: Some(steps),
+            warnings: Vec::new(),
+            pending: String::new(),
+        }
     }
 
     pub(crate) fn with_warnings(self, warnings: Vec<String>) -> Self {
