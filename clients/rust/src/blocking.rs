@@ -127,6 +127,11 @@ impl Snapshot {
         Scan { scan: self.snapshot.scan(options), runtime: self.runtime.clone() }
     }
 
+    /// See [`crate::Snapshot::placement`].
+    pub fn placement(&self) -> crate::KeyPlacement {
+        self.snapshot.placement()
+    }
+
     /// See [`crate::Snapshot::shard_count`].
     pub fn shard_count(&self) -> u32 {
         self.snapshot.shard_count()

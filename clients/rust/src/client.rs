@@ -18,7 +18,7 @@ use krita_proto::error::ErrorCode;
 use crate::admin_commands::ADMIN_TIMEOUT;
 use crate::cluster::map::refresh_in_background;
 use crate::cluster::{Cluster, in_parallel, unexpected};
-use crate::core::batch::{Plannable, added, basic_outcome, batch_outcome, plan_atomic};
+use crate::core::batch::{Plannable, added, basic_outcome, batch_outcome, plan_atomic_in};
 use crate::core::call::{Call, CallKind};
 use crate::core::message::{Request, Response, check_key, check_value, condition_to_wire};
 use crate::core::retry::milliseconds;
@@ -304,7 +304,7 @@ impl Client {
     /// atomically, but the batch as a whole is not: use [`Client::transact`] for that. Returns one result per
     /// operation, in order. If a group fails, each of its operations gets the error. Keys must be unique.
     pub async fn batch(&self, operations: Vec<Operation>) -> Vec<Result<OperationOutcome>> {
-        let results = self.grouped(&operations, plan_atomic, ReadOptions::default()).await;
+        let results = self.grouped(&operations, plan_atomic_in, ReadOptions::default()).await;
         operations
             .iter()
             .zip(results)
@@ -315,7 +315,7 @@ impl Client {
     /// Like [`Client::batch`], and also accepts adds, patches and deadlines. A failed add or patch fails all operations
     /// of its group.
     pub async fn run_batch(&self, operations: Vec<BatchOperation>) -> Vec<Result<BatchOutcome>> {
-        let results = self.grouped(&operations, plan_atomic, ReadOptions::default()).await;
+        let results = self.grouped(&operations, plan_atomic_in, ReadOptions::default()).await;
         operations
             .iter()
             .zip(results)

@@ -21,7 +21,7 @@ use crate::core::Timestamp;
 use crate::core::call::{Attempt, Call, CallKind, Next, Retry};
 use crate::core::message::{Request, Response, ServerError};
 use crate::core::retry::{RetryBudget, milliseconds};
-use crate::core::routing::{is_divided, position_of, session_for, shard_for};
+use crate::core::routing::{is_divided, position_of, relocate, session_for, shard_for, tagged_anchor};
 use crate::core::session::{SessionScope, Sessions, Ticket};
 use crate::core::topology::{Target, Topology};
 use crate::core::transaction::{Context, Exchange, HotKeys};
@@ -261,8 +261,8 @@ impl Cluster {
     pub(crate) async fn exchange(&self, exchange: Exchange, timeout: Option<Duration>) -> Result<Response> {
         let kind = exchange.kind();
         let mut call = exchange.call(self.options.retry, self.now(), self.timeout_ms(timeout));
-        let slice_count = self.with_topology(&mut call, Topology::slice_count).await?;
-        let (slice, request) = exchange.into_request(slice_count);
+        let ring = self.with_topology(&mut call, |topology| topology.ring().clone()).await?;
+        let (slice, request) = exchange.into_request_in(&ring);
         self.run(call, kind, slice, request).await
     }
 
@@ -308,7 +308,12 @@ impl Cluster {
                 let mut state = self.state();
                 let id = state.sessions.request_id(&open.ticket);
                 state.sessions.leave(&open.ticket);
-                let write = UnresolvedWrite { slice, position: position_of(request), id, sent_at };
+                // The map may have been stale about hash tags, so the cluster must place a tagged key itself.
+                let (slice, position, key) = match tagged_anchor(request) {
+                    Some(key) => (0, None, Bytes::copy_from_slice(key)),
+                    None => (slice, position_of(request), Bytes::new()),
+                };
+                let write = UnresolvedWrite { slice, position, key, id, sent_at };
                 Error::UnknownOutcome(state.unresolved.add(detail, write))
             }
             (error, _) => error,
@@ -319,17 +324,17 @@ impl Cluster {
     /// it. That request carries the write's anchor, id and age.
     pub(crate) fn unresolved(&self, id: crate::WriteId) -> Option<(String, v1::Settle)> {
         let state = self.state();
-        let (message, UnresolvedWrite { slice, position, id, sent_at }) = state.unresolved.find(id)?;
+        let (message, UnresolvedWrite { slice, position, key, id, sent_at }) = state.unresolved.find(id)?;
         let age_ms = self.clocks().since(*sent_at).max(1);
-        let (shard, position) = (*slice, *position);
-        let settle = v1::Settle { shard, position, request_id: Some(*id), age_ms, ..v1::Settle::default() };
+        let (shard, position, key) = (*slice, *position, key.clone());
+        let settle = v1::Settle { shard, key, position, request_id: Some(*id), age_ms, timeout_ms: 0 };
         Some((message.clone(), settle))
     }
 
     async fn run_attempts<'a>(
         &'a self,
         call: &mut Call,
-        slice: u32,
+        mut slice: u32,
         request: &mut Request,
         ticket: &mut Option<OpenTicket<'a>>,
     ) -> Result<Response> {
@@ -386,7 +391,7 @@ impl Cluster {
                 }
                 Err(attempt) => {
                     self.record_failure(&target, &attempt);
-                    let retry = self.prepare_retry(call, attempt, slice, request, ticket).await?;
+                    let retry = self.prepare_retry(call, attempt, &mut slice, request, ticket).await?;
                     avoid = retry.avoid.then_some(preferred);
                 }
             }
@@ -398,19 +403,20 @@ impl Cluster {
         &'a self,
         call: &mut Call,
         attempt: Attempt,
-        slice: u32,
-        request: &Request,
+        slice: &mut u32,
+        request: &mut Request,
         ticket: &mut Option<OpenTicket<'a>>,
     ) -> Result<Retry> {
         let retry = self.after_failure(call, attempt).await?;
-        call.check_route(|| self.ring().is_some_and(|ring| is_divided(&ring, slice, request)))?;
+        *slice = self.ring().and_then(|ring| relocate(&ring, request)).unwrap_or(*slice);
+        call.check_route(|| self.ring().is_some_and(|ring| is_divided(&ring, *slice, request)))?;
         if let Some(log_time_ms) = retry.new_session_at_ms
             && let Some(refused) = ticket.take()
         {
             let now = self.now();
             self.state().sessions.refused(&refused.ticket, log_time_ms, now);
             drop(refused);
-            *ticket = Some(self.begin_write(slice, request, call).await?);
+            *ticket = Some(self.begin_write(*slice, request, call).await?);
         }
         Ok(retry)
     }

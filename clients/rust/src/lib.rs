@@ -91,6 +91,7 @@ pub use krita_proto::condition;
 pub use krita_proto::error::ErrorCode;
 /// Bounds of key ranges.
 pub use krita_proto::keys;
+pub use krita_proto::placement::{KeyPlacement, hash_tag};
 pub use krita_proto::ring::{HashRange, slice_of};
 /// An alias of [`slice_of`], kept for compatibility.
 pub use krita_proto::routing::shard_of;

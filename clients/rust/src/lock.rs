@@ -16,7 +16,6 @@ use crate::client::Client;
 use crate::core::Timestamp;
 use crate::core::lock::{AcquireStep, Acquisition, Lease, LeaseStep, LockOptions, LockRequest};
 use crate::core::message::Response;
-use crate::core::topology::Topology;
 use crate::error::{Error, Result};
 use crate::lifetime::{Lifetime, joined, shutting_down};
 use crate::waiter::Outage;
@@ -351,8 +350,8 @@ fn log_loss(error: &Error) {
 async fn send(client: &Client, request: LockRequest) -> Result<Response> {
     let (cluster, kind) = (client.cluster(), request.kind);
     let mut call = cluster.call(kind, Some(Duration::from_millis(request.timeout_ms)));
-    let slice_count = cluster.with_topology(&mut call, Topology::slice_count).await?;
-    let (slice, request) = request.into_request(slice_count);
+    let ring = cluster.with_topology(&mut call, |topology| topology.ring().clone()).await?;
+    let (slice, request) = request.into_request_in(&ring);
     cluster.run(call, kind, slice, request).await
 }
 

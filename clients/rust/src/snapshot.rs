@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::successor;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use tokio::runtime::Handle;
 
@@ -164,12 +165,17 @@ impl Snapshot {
         Ok(self.get_record(key).await?.map(Entry::from))
     }
 
+    /// How the snapshot's keys are placed on the ring. It stays the same if the cluster turns on hash tags.
+    pub fn placement(&self) -> KeyPlacement {
+        KeyPlacement::from_wire(self.pinned.reply.hash_tags)
+    }
+
     /// Like [`Snapshot::get`], and also returns the key's deadline. Expiry is checked as of the snapshot.
     pub async fn get_record(&self, key: impl Into<Bytes>) -> Result<Option<Record>> {
         let key = key.into();
         check_key(&key)?;
         self.check_range(&key, &successor(&key))?;
-        let (position, end) = (HashRange::of_key(&key), successor(&key));
+        let (position, end) = (HashRange::at(self.placement().position(&key)), successor(&key));
         let page = v1::Scan { start: key, end, items_max: 1, ..v1::Scan::default() };
         let found = self.pinned.read(position, page, self.timeout).await?.items.pop();
         Ok(found.map(|item| Record::of_item(item).1))

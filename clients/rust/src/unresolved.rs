@@ -35,6 +35,8 @@ pub(crate) struct UnresolvedWrite {
     pub(crate) slice: u32,
     /// The write's anchor.
     pub(crate) position: Option<u64>,
+    /// The anchor if it is a key with a hash tag, and otherwise empty. `slice` is then 0, and `position` is `None`.
+    pub(crate) key: bytes::Bytes,
     pub(crate) id: v1::RequestId,
     /// When the write was first sent, or an earlier time.
     pub(crate) sent_at: Clocks,
@@ -120,6 +122,7 @@ mod tests {
         let mut writes = UnresolvedWrites::default();
         let write = |sequence| UnresolvedWrite {
             slice: 3,
+            key: bytes::Bytes::new(),
             position: None,
             id: v1::RequestId { session: 0xfeed, sequence, lowest_unacknowledged: 1, ..Default::default() },
             sent_at: Clocks { monotonic: Timestamp(sequence), wall: Duration::ZERO },

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 use krita_proto::error::ErrorCode;
+use krita_proto::ring::Ring;
 use krita_proto::v1;
 
 use super::{Client, REQUESTS_IN_FLIGHT_MAX};
@@ -32,7 +33,7 @@ impl Client {
     pub(super) async fn grouped<O>(
         &self,
         operations: &[O],
-        plan: fn(&[O], u32) -> Plan,
+        plan: fn(&[O], &Ring) -> Plan,
         options: ReadOptions,
     ) -> Vec<Result<Outcome>> {
         let mut call = self.call(CallKind::Read, options.timeout);
@@ -41,7 +42,7 @@ impl Client {
             Ok(known) => known,
             Err(error) => return operations.iter().map(|_| Err(error.clone())).collect(),
         };
-        let Plan { groups, refused } = plan(operations, ring.slice_count());
+        let Plan { groups, refused } = plan(operations, &ring);
         let bundles = bundles(groups, &ring, feature);
         let client = options.timeout.map_or_else(|| self.clone(), |timeout| self.with_timeout(timeout));
         let consistency = options.consistency;
@@ -114,7 +115,7 @@ impl Client {
     }
 
     /// Like [`Client::send_bundle`], for one group. `part` is its call if it has been sent in a bundle. The retries
-    /// terminate, because a group is replaced only by smaller groups.
+    /// terminate, because a group is replaced only by smaller groups, or moves to another slice once.
     async fn send_group<'a>(
         &'a self,
         group: Group,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::Client;
-use crate::core::batch::{Plannable, plan_chunks, touched};
+use crate::core::batch::{Plannable, plan_chunks_in, touched};
 use crate::error::Result;
 use crate::expiry::{ExpiringPut, Expiry, Record, RecordRead, Touch};
 use crate::types::{BatchOperation, Operation, ReadOptions, WriteOptions, Written};
@@ -77,13 +77,13 @@ impl Client {
     /// Like [`Client::read_many_with`], and also returns the deadlines.
     pub async fn read_records_with(&self, keys: Vec<Bytes>, options: ReadOptions) -> Vec<Result<RecordRead>> {
         let operations: Vec<_> = keys.into_iter().map(Operation::get).collect();
-        let results = self.grouped(&operations, plan_chunks, options).await;
+        let results = self.grouped(&operations, plan_chunks_in, options).await;
         let read = |(result, stale_at)| RecordRead { record: Record::of_result(result), stale_at };
         results.into_iter().map(|result| result.map(read)).collect()
     }
 
     pub(super) async fn put_in_chunks(&self, puts: &[impl Plannable]) -> Vec<Result<Written>> {
-        let results = self.grouped(puts, plan_chunks, ReadOptions::default()).await;
+        let results = self.grouped(puts, plan_chunks_in, ReadOptions::default()).await;
         results.into_iter().map(|result| Ok(Written { version: result?.0.version })).collect()
     }
 }

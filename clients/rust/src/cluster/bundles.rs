@@ -71,7 +71,7 @@ impl Cluster {
     pub(crate) async fn finish_part<'a>(
         &'a self,
         part: PartCall<'a>,
-        slice: u32,
+        mut slice: u32,
         alone: impl FnOnce() -> Request,
     ) -> Result<Response> {
         let PartCall { mut call, mut ticket, sent_at, cluster_id, result } = part;
@@ -89,7 +89,8 @@ impl Cluster {
         let ended = async {
             if let Some(error) = refusal {
                 self.record_refusal(&error);
-                self.prepare_retry(&mut call, Attempt::Refused(error), slice, &request, &mut ticket).await?;
+                let attempt = Attempt::Refused(error);
+                self.prepare_retry(&mut call, attempt, &mut slice, &mut request, &mut ticket).await?;
             }
             if call.is_exhausted() || self.id() != cluster_id {
                 return Err(call.abort(self.now()));

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use krita_proto::batch::{ANY_SLICE, Part, split_by_shard};
-use krita_proto::ring::{HashRange, Ring};
+use krita_proto::batch::{ANY_SLICE, Part, split_by};
+use krita_proto::ring::{Ring, slice_at};
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
@@ -82,9 +82,9 @@ pub struct Plan {
 
 /// Groups operations into one atomic batch per slice. If a slice's operations exceed the batch limit or one is invalid,
 /// all of them are rejected.
-pub fn plan_atomic<O: Plannable>(operations: &[O], slice_count: u32) -> Plan {
+pub fn plan_atomic_in<O: Plannable>(operations: &[O], ring: &Ring) -> Plan {
     let mut plan = Plan::default();
-    for (shard, part) in split_by_shard(operations, slice_count, |operation| operation.key()) {
+    for (shard, part) in split_by(operations, |operation| ring.slice_of(operation.key())) {
         match atomic_group(shard, &part) {
             Ok(group) => plan.groups.push(group),
             Err(error) => {
@@ -122,9 +122,9 @@ fn atomic_group(shard: u32, part: &Part<&impl Plannable>) -> Result<Group> {
 }
 
 /// Groups operations into chunks that succeed or fail independently. Keys must be unique.
-pub fn plan_chunks<O: Plannable>(operations: &[O], slice_count: u32) -> Plan {
+pub fn plan_chunks_in<O: Plannable>(operations: &[O], ring: &Ring) -> Plan {
     let mut plan = Plan::default();
-    for (shard, part) in split_by_shard(operations, slice_count, |operation| operation.key()) {
+    for (shard, part) in split_by(operations, |operation| ring.slice_of(operation.key())) {
         let mut group = Group::chunk(shard);
         let mut keys = BTreeSet::new();
         for (position, operation) in part.positions.into_iter().zip(part.operations) {
@@ -155,6 +155,16 @@ pub fn plan_chunks<O: Plannable>(operations: &[O], slice_count: u32) -> Plan {
     plan.groups.sort_by_key(|group| group.positions[0]);
     plan.refused.sort_by_key(|(position, _)| *position);
     plan
+}
+
+/// Like [`plan_atomic_in`], for a cluster without hash tags.
+pub fn plan_atomic<O: Plannable>(operations: &[O], slice_count: u32) -> Plan {
+    plan_atomic_in(operations, &Ring::plain(slice_count))
+}
+
+/// Like [`plan_chunks_in`], for a cluster without hash tags.
+pub fn plan_chunks<O: Plannable>(operations: &[O], slice_count: u32) -> Plan {
+    plan_chunks_in(operations, &Ring::plain(slice_count))
 }
 
 /// An alias of [`plan_chunks`].
@@ -208,25 +218,32 @@ impl Group {
         v1::Batch { shard, operations: self.operations.clone(), consistency, ..v1::Batch::default() }
     }
 
-    /// Splits the group into one per shard. Returns `None` if one shard owns all of its keys.
+    /// Splits the group into one per slice and shard. Returns `None` if all of its keys are in its slice, and one shard
+    /// owns them. Keys can be in other slices if the group was planned before the map had hash tags.
     pub fn divide(&self, ring: &Ring) -> Option<Vec<Self>> {
-        let (slice_count, Self { is_chunk, spans_slices, .. }) = (ring.slice_count(), self);
-        if self.shard > slice_count
-            || (!spans_slices && ring.owner_of(HashRange::of_slice(self.shard, slice_count)).is_some())
-        {
+        let &Self { is_chunk, spans_slices, .. } = self;
+        // The keys of a group that spans slices need only share a shard.
+        let place = |key: &[u8]| {
+            let position = ring.position(key);
+            (
+                if spans_slices { self.shard } else { slice_at(position, ring.slice_count()) },
+                ring.shard_at(position),
+            )
+        };
+        let mut keys = self.operations.iter().filter_map(v1::Operation::key).peekable();
+        let (_, owner) = place(keys.peek()?);
+        if keys.all(|key| place(key) == (self.shard, owner)) {
             return None;
         }
         let mut groups = BTreeMap::new();
         for (position, operation) in self.positions.iter().zip(&self.operations) {
             let key = operation.key()?;
-            let group = groups.entry(ring.shard_of(key)).or_insert_with(|| Self {
-                is_chunk: *is_chunk,
-                spans_slices: *spans_slices,
-                ..Self::new(ring.slice_of(key))
-            });
+            let group = groups.entry(place(key));
+            let group =
+                group.or_insert_with(|| Self { is_chunk, spans_slices, ..Self::new(ring.slice_of(key)) });
             group.push(*position, operation.operation.clone()?);
         }
-        (groups.len() > 1).then(|| groups.into_values().collect())
+        Some(groups.into_values().collect())
     }
 
     /// Splits a group of gets whose values do not fit in one response. Returns `None` if it cannot be split.

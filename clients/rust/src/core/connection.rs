@@ -104,7 +104,7 @@ impl Connection {
             node: None,
             client: greeting.client_name.clone(),
             remembered: None,
-            client_level: krita_proto::ring::CLIENT_LEVEL_HASH_RANGES,
+            client_level: krita_proto::ring::CLIENT_LEVEL_HASH_TAGS,
         };
         let mut outgoing = BytesMut::new();
         frame::encode(&mut outgoing, Flags::NONE, HELLO_CORRELATION, &hello)

@@ -3,8 +3,10 @@
 //! A request for data names a slice, and has an **anchor**: one position of the ring, which is the same for every
 //! attempt. Its owner serves the request and records the outcome. An admin request names a shard by its number.
 
+use bytes::Bytes;
+use krita_proto::batch::ANY_SLICE;
+use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::ring::{HashRange, Ring};
-use krita_proto::routing::ring_position;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 
@@ -12,7 +14,8 @@ use crate::core::message::Request;
 use crate::core::session::SessionScope;
 
 /// What selects the shard of a request.
-enum Anchor {
+enum Anchor<'a> {
+    Key(&'a Bytes),
     Position(u64),
     /// The first position of the request's slice.
     Slice,
@@ -25,6 +28,7 @@ pub fn shard_for(ring: &Ring, slice: u32, request: &Request) -> u32 {
         return slice;
     }
     match anchor(request) {
+        Anchor::Key(key) => ring.shard_of(key),
         Anchor::Position(position) => ring.shard_at(position),
         Anchor::Slice => ring.shard_at(range_of_slice(ring, slice).first()),
         Anchor::Shard(shard) => shard,
@@ -39,24 +43,63 @@ pub fn session_for(ring: &Ring, slice: u32, request: &Request) -> SessionScope {
         return whole;
     }
     let range = range_of_slice(ring, slice);
-    let Some(position) = position_of(request) else { return whole };
+    let Some(position) = anchor_position(ring.placement(), request) else { return whole };
     let part = ring.parts(range).find(|(_, part)| part.contains(position));
     part.map_or(whole, |(_, part)| SessionScope { slice, offset: part.first() - range.first() })
 }
 
 /// Returns the position of a request's anchor, or `None` if the request is routed by its slice or shard number.
-pub fn position_of(request: &Request) -> Option<u64> {
+pub fn anchor_position(placement: KeyPlacement, request: &Request) -> Option<u64> {
     match anchor(request) {
+        Anchor::Key(key) => Some(placement.position(key)),
         Anchor::Position(position) => Some(position),
         Anchor::Slice | Anchor::Shard(_) => None,
     }
+}
+
+/// Like [`anchor_position`], for a cluster without hash tags.
+pub fn position_of(request: &Request) -> Option<u64> {
+    anchor_position(KeyPlacement::WholeKey, request)
+}
+
+/// Returns the key that is a request's anchor, if it has a hash tag. Its position then depends on the placement.
+pub fn tagged_anchor(request: &Request) -> Option<&Bytes> {
+    match anchor(request) {
+        Anchor::Key(key) => hash_tag(key).map(|_| key),
+        Anchor::Position(_) | Anchor::Slice | Anchor::Shard(_) => None,
+    }
+}
+
+/// Corrects the slice of a batch that was planned before the map had hash tags, if its keys still share one. Returns
+/// the new slice.
+pub fn relocate(ring: &Ring, request: &mut Request) -> Option<u32> {
+    let Request::Batch(batch) = request else { return None };
+    if batch.hash_range.is_some() || !has_misplaced_key(ring, batch) {
+        return None;
+    }
+    let mut slices = batch.operations.iter().filter_map(v1::Operation::key).map(|key| ring.slice_of(key));
+    let slice = slices.next().filter(|first| slices.all(|slice| slice == *first))?;
+    batch.shard = slice;
+    Some(slice)
+}
+
+/// Whether a key's hash tag places it outside the part of the ring that its batch names.
+fn has_misplaced_key(ring: &Ring, batch: &v1::Batch) -> bool {
+    let named = batch.hash_range.as_ref().and_then(HashRange::from_wire);
+    let slice = || (batch.shard != ANY_SLICE).then(|| range_of_slice(ring, batch.shard));
+    let Some(part) = named.or_else(slice) else { return false };
+    let mut keys = batch.operations.iter().filter_map(v1::Operation::key);
+    keys.any(|key| hash_tag(key).is_some() && !part.contains(ring.position(key)))
 }
 
 /// Whether a request that must run on one shard now spans several, so that the sender must plan it again.
 pub fn is_divided(ring: &Ring, slice: u32, request: &Request) -> bool {
     let named = |range: &Option<v1::HashRange>| range.as_ref().and_then(HashRange::from_wire);
     let span = if let Request::Batch(batch) = request {
-        named(&batch.hash_range).or_else(|| span_of_keys(&batch.operations))
+        if has_misplaced_key(ring, batch) {
+            return true;
+        }
+        named(&batch.hash_range).or_else(|| span_of_keys(ring, &batch.operations))
     } else if let Request::Scan(scan) = request {
         // A snapshot's view keeps its original hash range, so a scan of it is never divided.
         (!scan.of_moment).then(|| named(&scan.hash_range).unwrap_or(range_of_slice(ring, slice)))
@@ -66,18 +109,19 @@ pub fn is_divided(ring: &Ring, slice: u32, request: &Request) -> bool {
     span.is_some_and(|span| ring.owner_of(span).is_none())
 }
 
-fn anchor(request: &Request) -> Anchor {
-    let of_key = |key: &[u8]| Anchor::Position(ring_position(key));
+fn anchor(request: &Request) -> Anchor<'_> {
     let or_slice = |position: Option<u64>| position.map_or(Anchor::Slice, Anchor::Position);
     match request {
         Request::Put(v1::Put { key, .. })
         | Request::Delete(v1::Delete { key, .. })
         | Request::Get(v1::Get { key, .. })
         | Request::Acquire(v1::Acquire { key, .. })
-        | Request::Wait(v1::Wait { key, .. }) => of_key(key),
-        Request::Batch(batch) => {
-            or_slice(batch.hash_range.map(|range| range.first).or_else(|| anchor_of_batch(&batch.operations)))
-        }
+        | Request::Wait(v1::Wait { key, .. }) => Anchor::Key(key),
+        Request::Settle(v1::Settle { key, position: None, .. }) if !key.is_empty() => Anchor::Key(key),
+        Request::Batch(batch) => match batch.hash_range {
+            Some(range) => Anchor::Position(range.first),
+            None => anchor_of_batch(&batch.operations).map_or(Anchor::Slice, Anchor::Key),
+        },
         Request::Scan(scan) => or_slice(scan.hash_range.map(|range| range.first)),
         Request::Transact(v1::Transact { position, .. }) | Request::Settle(v1::Settle { position, .. }) => {
             or_slice(*position)
@@ -100,14 +144,14 @@ fn anchor(request: &Request) -> Anchor {
     }
 }
 
-/// The position of the first written key, or else of the first key.
-fn anchor_of_batch(operations: &[v1::Operation]) -> Option<u64> {
+/// The first written key, or else the first key.
+fn anchor_of_batch(operations: &[v1::Operation]) -> Option<&Bytes> {
     let first_write = operations.iter().find(|operation| !matches!(operation.operation, Some(Wire::Get(_))));
-    first_write.or(operations.first())?.key().map(|key| ring_position(key))
+    first_write.or(operations.first())?.key()
 }
 
-fn span_of_keys(operations: &[v1::Operation]) -> Option<HashRange> {
-    let positions = operations.iter().filter_map(v1::Operation::key).map(|key| ring_position(key));
+fn span_of_keys(ring: &Ring, operations: &[v1::Operation]) -> Option<HashRange> {
+    let positions = operations.iter().filter_map(v1::Operation::key).map(|key| ring.position(key));
     HashRange::new(positions.clone().min()?, positions.max()?)
 }
 
@@ -119,8 +163,6 @@ fn range_of_slice(ring: &Ring, slice: u32) -> HashRange {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
 
     const MIDDLE: u64 = 1 << 63;
@@ -147,6 +189,31 @@ mod tests {
         let verify = Request::Verify(v1::Verify { shard: 7, timeout_ms: 0 });
         let requests = [put(4), put(9), settle(position_of(&put(9))), settle(None), verify];
         assert_eq!(requests.map(|request| shard_for(&divided(), 1, &request)), [4, 9, 9, 4, 7]);
+    }
+
+    #[test]
+    fn batch_from_before_hash_tags_is_relocated_or_planned_again() {
+        let (old, new) = (Ring::plain(64), Ring::plain(64).with_placement(KeyPlacement::HashTag));
+        let keys = || (0..).map(|number| Bytes::from(format!("{{t{number}}}/k")));
+        let tagged = keys().find(|key| old.slice_of(key) != new.slice_of(key)).unwrap();
+        let slice = old.slice_of(&tagged);
+        let plain = (0..)
+            .map(|number| Bytes::from(format!("k{number}")))
+            .find(|key| old.slice_of(key) == slice)
+            .unwrap();
+        let batch = |keys: &[&Bytes]| {
+            let get = |key: &&Bytes| Wire::Get(v1::OperationGet { key: (*key).clone(), shared: false });
+            let operations = keys.iter().map(|key| v1::Operation { operation: Some(get(key)) }).collect();
+            Request::Batch(v1::Batch { shard: slice, operations, ..Default::default() })
+        };
+        let (mut alone, mut mixed) = (batch(&[&tagged]), batch(&[&tagged, &plain]));
+        assert_eq!((relocate(&old, &mut alone), is_divided(&old, slice, &mixed)), (None, false));
+        assert_eq!(relocate(&new, &mut alone), Some(new.slice_of(&tagged)));
+        assert!(!is_divided(&new, new.slice_of(&tagged), &alone));
+        assert_eq!((relocate(&new, &mut mixed), is_divided(&new, slice, &mixed)), (None, true));
+        let Request::Batch(wide) = batch(&[&tagged]) else { unreachable!() };
+        let mut wide = Request::Batch(v1::Batch { shard: ANY_SLICE, ..wide });
+        assert_eq!((relocate(&new, &mut wide), is_divided(&new, slice, &wide)), (None, false));
     }
 
     #[test]

@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use krita_proto::ring::{HashRange, Ring, slice_of};
+use krita_proto::placement::KeyPlacement;
+use krita_proto::ring::{HashRange, Ring};
 use krita_proto::routing::SHARDS_MAX;
 use krita_proto::v1;
 
@@ -159,7 +160,7 @@ impl Topology {
         let shards = Shard::all_in(status)?;
         let starts = shards.iter().map(|shard| (shard.hash_range.first(), shard.number)).collect();
         let ring = Ring::new(status.shards.len() as u32, starts).filter(|_| !status.members.is_empty());
-        let ring = ring.ok_or(unusable(status))?;
+        let ring = ring.ok_or(unusable(status))?.with_placement(KeyPlacement::from_wire(status.hash_tags));
         self.feature_version = self.feature_version.max(status.feature_version);
         if status.epoch < self.epoch {
             return Ok(());
@@ -205,7 +206,7 @@ impl Topology {
 
     /// The slice that holds a key.
     pub fn slice_of(&self, key: &[u8]) -> u32 {
-        slice_of(key, self.slice_count())
+        self.ring.slice_of(key)
     }
 
     /// An alias of [`Topology::slice_count`], kept for compatibility.

@@ -23,7 +23,8 @@ mod tests;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::ring::slice_of;
+use krita_proto::placement::KeyPlacement;
+use krita_proto::ring::Ring;
 use krita_proto::v1;
 
 pub use self::acquisition::{AcquireStep, Acquisition};
@@ -76,8 +77,17 @@ pub struct LockRequest {
 
 impl LockRequest {
     /// Returns the slice to send to, and the request.
+    pub fn into_request_in(self, ring: &Ring) -> (u32, Request) {
+        self.place(ring.placement(), ring.slice_count())
+    }
+
+    /// Like [`LockRequest::into_request_in`], for a cluster without hash tags.
     pub fn into_request(self, slice_count: u32) -> (u32, Request) {
-        let shard = slice_of(&self.key, slice_count);
+        self.place(KeyPlacement::WholeKey, slice_count)
+    }
+
+    fn place(self, placement: KeyPlacement, slice_count: u32) -> (u32, Request) {
+        let shard = placement.slice_of(&self.key, slice_count);
         match self.request {
             Request::Batch(batch) => (shard, Request::Batch(v1::Batch { shard, ..batch })),
             request => (shard, request),

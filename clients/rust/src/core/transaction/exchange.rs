@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
-use krita_proto::ring::{HashRange, slice_at};
-use krita_proto::routing::ring_position;
+use krita_proto::placement::KeyPlacement;
+use krita_proto::ring::{HashRange, Ring, slice_at};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 
@@ -76,10 +76,19 @@ impl Exchange {
     }
 
     /// Returns the slice to send to, and the request.
+    pub fn into_request_in(self, ring: &Ring) -> (u32, Request) {
+        self.place(ring.placement(), ring.slice_count())
+    }
+
+    /// Like [`Exchange::into_request_in`], but ignores hash tags when it chooses the coordinator.
     pub fn into_request(self, slice_count: u32) -> (u32, Request) {
+        self.place(KeyPlacement::WholeKey, slice_count)
+    }
+
+    fn place(self, placement: KeyPlacement, slice_count: u32) -> (u32, Request) {
         match self.message {
             Message::Transact { coordinator, request, .. } => {
-                let position = ring_position(&coordinator);
+                let position = placement.position(&coordinator);
                 let shard = slice_at(position, slice_count);
                 (shard, Request::Transact(v1::Transact { shard, position: Some(position), ..request }))
             }

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::{HashRange, Ring};
-use krita_proto::routing::ring_position;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 
@@ -207,14 +206,12 @@ impl Locks {
     }
 
     /// Records that a commit has released the locks on the shards that it involved.
-    pub(super) fn committed(&mut self, commit: &Commit) {
-        if self.owner().is_none() {
-            return;
-        }
+    pub(super) fn committed(&mut self, commit: &Commit, ring: Option<&Ring>) {
+        let Some(ring) = ring.filter(|_| self.owner().is_some()) else { return };
         for subject in commit.subjects() {
             match subject {
                 Subject::Read(key) | Subject::Write(key) => {
-                    let position = ring_position(key);
+                    let position = ring.position(key);
                     self.held.shards.retain(|owned| !owned.contains(position));
                 }
                 Subject::Range(_) => self.held.shards.clear(),

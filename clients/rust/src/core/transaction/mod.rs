@@ -511,7 +511,7 @@ impl Transaction {
     ) -> Step {
         let error = match commit.received(response, context.hot_keys) {
             Ok(()) => {
-                self.locks.committed(commit);
+                self.locks.committed(commit, context.ring);
                 return self.done(result);
             }
             Err(error) => error,
