@@ -7,7 +7,7 @@
 use std::rc::Rc;
 
 use clap::ValueEnum;
-use krita_proto::ring::slice_of;
+use krita_proto::placement::KeyPlacement;
 
 use crate::values::{Random, Shape, mixed};
 
@@ -93,7 +93,9 @@ impl Keys {
         let own = |position: u64| position * threads + thread;
         let hot: Rc<[u64]> = match distribution {
             Distribution::HotShard => {
-                let is_hot = |position: &u64| slice_of(&shape.key(own(*position)), slices) == HOT_SLICE;
+                let is_hot = |position: &u64| {
+                    KeyPlacement::HashTag.slice_of(&shape.key(own(*position)), slices) == HOT_SLICE
+                };
                 (0..count).filter(is_hot).collect()
             }
             Distribution::Uniform | Distribution::Zipfian | Distribution::Latest => Rc::new([]),
@@ -171,7 +173,7 @@ mod tests {
         assert!(latest[999] > 10_000 && latest[..500].iter().sum::<u64>() < 15_000);
         let hot = picks(Distribution::HotShard, 10_000);
         let on_hot: u64 = (0..10_000)
-            .filter(|number| slice_of(&shape().key(*number), 64) == HOT_SLICE)
+            .filter(|number| KeyPlacement::HashTag.slice_of(&shape().key(*number), 64) == HOT_SLICE)
             .map(|number| hot[usize::try_from(number).unwrap()])
             .sum();
         assert!((88_000..93_000).contains(&on_hot), "{on_hot}");

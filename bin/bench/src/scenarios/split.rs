@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use krita_proto::placement::KeyPlacement;
 use kritaclient::admin::{TransferAim, is_active, job_state};
 use kritaclient::{Client, HashRange};
 
@@ -103,8 +104,9 @@ async fn fill(client: &Client, options: &Options, range: HashRange) -> Result<()
     let prefix = fresh_prefix("filler")?;
     let pair = |number: u64| {
         let mut keys = (0..u64::MAX).map(|salt| format!("{prefix}{number:010}/{salt}"));
-        let key =
-            keys.find(|key| range.contains_key(key.as_bytes())).expect("some key hashes into the range");
+        let key = keys
+            .find(|key| range.contains(KeyPlacement::HashTag.position(key.as_bytes())))
+            .expect("some key hashes into the range");
         let mut random = Random::new(mixed(number));
         let words = std::iter::repeat_with(|| random.draw().to_le_bytes());
         (Bytes::from(key), words.flatten().take(options.value_size as usize).collect::<Bytes>())

@@ -1,5 +1,5 @@
-//! The part of `kritactl status` that concerns the whole cluster: splits that are waiting, old clients and the
-//! replication factor. These advisories do not make a node unhealthy.
+//! The part of `kritactl status` that concerns the whole cluster: splits that are waiting, oversized hash tags, old
+//! clients and the replication factor. These advisories do not make a node unhealthy.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -12,6 +12,7 @@ use super::survey::listed;
 /// The advisories that the members report.
 pub(super) struct Advisories<'a> {
     splits_waiting: BTreeSet<u32>,
+    oversized_tags: Vec<&'a v1::OversizedTag>,
     /// Each old client, with the node to which it is connected.
     old_clients: Vec<(&'a str, &'a v1::OldClient)>,
     /// The number of connections of old clients, including clients that the nodes do not list.
@@ -32,6 +33,7 @@ impl<'a> Advisories<'a> {
             reports().map(|(_, status)| (status.replication_factor, status.replication_factor_target));
         Self {
             splits_waiting: reports().flat_map(|(_, status)| &status.splits_waiting).copied().collect(),
+            oversized_tags: reports().flat_map(|(_, status)| &status.oversized_tags).collect(),
             old_clients: old_clients.collect(),
             old_connections: reports().map(|(_, status)| u64::from(status.old_connections)).sum(),
             is_unreplicated: members.len() > 1
@@ -59,6 +61,24 @@ impl<'a> Advisories<'a> {
                 listed(&self.splits_waiting)
             )?;
         }
+        for tag in &self.oversized_tags {
+            let name = tag_name(tag).map_or_else(
+                || "a hash tag (reading all keys is required to see its name)".to_owned(),
+                |name| format!("the hash tag {{{name}}}, as in {}...,", tag.key_prefix.escape_ascii()),
+            );
+            let excess = match tag.bytes {
+                0 => format!(
+                    "gets about {} requests per second, more than shard_load_max",
+                    tag.requests_per_second
+                ),
+                bytes => format!("has about {bytes} bytes, more than shard_bytes_max"),
+            };
+            writeln!(
+                out,
+                "warning: {name} {excess}; shard {} cannot split it: use several tags for its keys",
+                tag.shard
+            )?;
+        }
         if self.old_connections > 0 {
             writeln!(
                 out,
@@ -82,6 +102,17 @@ impl<'a> Advisories<'a> {
         if !self.splits_waiting.is_empty() {
             result["splits_waiting"] = json!(self.splits_waiting);
         }
+        if !self.oversized_tags.is_empty() {
+            let entry = |tag: &&v1::OversizedTag| {
+                json!({
+                    "tag": tag_name(tag),
+                    "shard": tag.shard,
+                    "bytes": (tag.bytes != 0).then_some(tag.bytes),
+                    "requests_per_second": (tag.requests_per_second != 0).then_some(tag.requests_per_second),
+                })
+            };
+            result["oversized_tags"] = self.oversized_tags.iter().map(entry).collect();
+        }
         if self.old_connections > 0 {
             let entry = |(node, client): &(&str, &v1::OldClient)| {
                 let v1::OldClient { name, address, connections } = client;
@@ -91,6 +122,11 @@ impl<'a> Advisories<'a> {
             result["old_clients"] = self.old_clients.iter().map(entry).collect();
         }
     }
+}
+
+/// The tag, escaped for a terminal; `None` if the token may not see it.
+fn tag_name(tag: &v1::OversizedTag) -> Option<String> {
+    kritaclient::hash_tag(&tag.key_prefix).map(|name| name.escape_ascii().to_string())
 }
 
 #[cfg(test)]
@@ -122,6 +158,23 @@ mod tests {
         };
         assert_eq!(fields(&[member(1)]), json!({}));
         assert_eq!(fields(&[member(1), member(2)]), json!({ "single_replica": true }));
+    }
+
+    #[test]
+    fn oversized_tag_is_named_if_the_token_may_see_it() {
+        let tag = |key_prefix: &'static str, bytes, requests_per_second| v1::OversizedTag {
+            shard: 4,
+            key_prefix: key_prefix.into(),
+            bytes,
+            requests_per_second,
+        };
+        let oversized_tags = vec![tag("order/{ann}", 5_000, 0), tag("", 0, 30_000)];
+        let text = text(v1::NodeStatusReply { oversized_tags, ..Default::default() });
+        for part in
+            ["{ann}, as in order/{ann}..., has about 5000 bytes", "its name) gets about 30000 requests"]
+        {
+            assert!(text.contains(part), "{text}");
+        }
     }
 
     #[test]

@@ -193,7 +193,7 @@ pub(super) fn submit_change(
     what: &str,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
-    let reply = client.change_cluster(change)?;
+    let reply = await_change(client, &change)?;
     print.result(
         |out| match (reply.changed, reply.job) {
             (false, _) => writeln!(out, "{what}: it is so already"),
@@ -205,6 +205,26 @@ pub(super) fn submit_change(
         || json!({ "changed": reply.changed, "job": (reply.job != 0).then_some(reply.job) }),
     )?;
     Ok(())
+}
+
+/// Submits a change, and repeats the request while the change is pending. The node delays each such reply.
+fn await_change(client: &Client, change: &Change) -> Result<v1::ClusterChangeReply, Failure> {
+    let mut reported = String::new();
+    loop {
+        let reply = client.change_cluster(change.clone())?;
+        if reply.pending.is_empty() {
+            return Ok(v1::ClusterChangeReply { changed: reply.changed || !reported.is_empty(), ..reply });
+        }
+        if reported.is_empty() {
+            note::say(format_args!(
+                "note: the change continues in the cluster if you interrupt this command"
+            ));
+        }
+        if reply.pending != reported {
+            note::say(format_args!("{}", reply.pending));
+            reported = reply.pending;
+        }
+    }
 }
 
 /// Plans a rebalance, and starts it unless this is a dry run.

@@ -18,15 +18,22 @@ use crate::print::{self, free_bytes};
 pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
     let members = fetch_health(target, true)?;
     let advisories = Advisories::of(&members);
+    // A node learns the setting a moment after the cluster has changed it, and it never changes back.
+    let has_tags =
+        members.iter().filter_map(|member| member.status.as_ref().ok()).map(|it| it.hash_tags).max();
     let style = print.style();
     print.result(
         |out| {
             members.iter().try_for_each(|member| print::health_text(out, member, style))?;
             members.iter().try_for_each(|member| storage(out, member))?;
+            if let Some(has_tags) = has_tags {
+                writeln!(out, "hash tags: {}", if has_tags { "on" } else { "off" })?;
+            }
             advisories.write_text(out)
         },
         || {
             let mut result = print::health_value(&members);
+            result["hash_tags"] = has_tags.into();
             advisories.add_to(&mut result);
             result
         },

@@ -63,6 +63,7 @@ pub(super) fn slow(target: &Target, print: &mut Printer<'_>) -> Result<(), Failu
 /// Lists the most requested keys.
 pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
     let shards = target.client()?.shards()?;
+    let placement = kritaclient::KeyPlacement::from_wire(target.client()?.cluster_status()?.hash_tags);
     let members = member_statuses(target)?;
     let mut rates: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
     for hot in members.iter().flat_map(|member| member.status.iter().flat_map(|status| &status.hot_keys)) {
@@ -78,7 +79,7 @@ pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result<(), Failur
         return Ok(());
     }
     for (key, per_second) in &rates {
-        let owner = shards.iter().find(|shard| shard.hash_range.contains_key(key));
+        let owner = shards.iter().find(|shard| shard.hash_range.contains(placement.position(key)));
         let (shard, shown) =
             (owner.expect("the shards cover the ring").number, key.escape_ascii().to_string());
         print.item(

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use kritaclient::Operation;
-use kritaclient::core::batch::{Bundle, Group, bundles, plan_chunks};
+use kritaclient::core::batch::{Bundle, Group, bundles, plan_chunks_in};
 use kritaclient::core::message::{Request as Wire, Response};
 
 use super::{Native, problem, timeout_ms};
@@ -45,7 +45,7 @@ impl Native {
 
     fn plan(&self, operations: &[Operation]) -> Result<Vec<Bundle>, Problem> {
         let (ring, feature) = (self.ring(), self.topology.borrow().feature_version());
-        let plan = plan_chunks(operations, ring.slice_count());
+        let plan = plan_chunks_in(operations, &ring);
         match plan.refused.is_empty() {
             true => Ok(bundles(plan.groups, &ring, feature)),
             false => Err(Problem::refused(ErrorCode::InvalidArgument.name())),

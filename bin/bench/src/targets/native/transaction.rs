@@ -111,7 +111,7 @@ impl Native {
 
     async fn exchange(&self, worker: u32, exchange: Exchange) -> kritaclient::Result<Response> {
         let kind = exchange.kind();
-        let (shard, mut request) = exchange.into_request(self.ring().slice_count());
+        let (shard, mut request) = exchange.into_request_in(&self.ring());
         request.set_timeout_ms(timeout_ms());
         let outcome: Outcome = match kind {
             CallKind::Read => self.read(worker, shard, request).await,

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use bytes::Bytes;
-use kritaclient::{Error, slice_of};
+use kritaclient::{Error, ErrorCode, KeyPlacement};
 
 use super::manifest::{PART, ShardCopy};
 use super::part::{Part, PartWriter, Record};
@@ -67,6 +67,7 @@ pub(super) struct ChangeLog<'f, S> {
     resolved_version: u64,
     /// One log per slice. Index 0 is slice 1.
     slices: Vec<SliceLog>,
+    placement: KeyPlacement,
     buffered_bytes: usize,
     /// The keys whose last change lacks its value.
     omitted: BTreeSet<Bytes>,
@@ -81,7 +82,12 @@ struct SliceLog {
 
 impl<'f, S: ChangeStream> ChangeLog<'f, S> {
     /// Starts the log. The log records all later changes to the pages that are copied after this call returns.
-    pub(super) fn start(mut stream: S, folder: &'f Path, slice_count: usize) -> Result<Self, Failure> {
+    pub(super) fn start(
+        mut stream: S,
+        folder: &'f Path,
+        slice_count: usize,
+        placement: KeyPlacement,
+    ) -> Result<Self, Failure> {
         let (changes, resolved_version) = stream.next_page()?;
         let mut log = Self {
             stream,
@@ -89,6 +95,7 @@ impl<'f, S: ChangeStream> ChangeLog<'f, S> {
             start_version: resolved_version,
             resolved_version,
             slices: vec![SliceLog::default(); slice_count],
+            placement,
             buffered_bytes: 0,
             omitted: BTreeSet::new(),
         };
@@ -112,6 +119,7 @@ impl<'f, S: ChangeStream> ChangeLog<'f, S> {
         let versions = loop {
             let end = take_snapshot()?;
             let versions = end.versions();
+            self.check_placement(&versions)?;
             later = self.advance_to(&versions, later)?;
             match self.fetch_omitted(&end) {
                 Ok(()) => break versions,
@@ -125,6 +133,14 @@ impl<'f, S: ChangeStream> ChangeLog<'f, S> {
             copy.spans = vec![versions.span_of(slice)];
         }
         Ok(())
+    }
+
+    /// Fails, so that the backup starts another attempt, if a snapshot has its keys in other slices than the log.
+    pub(super) fn check_placement(&self, snapshot: &Versions) -> Result<(), Error> {
+        match snapshot.placement() == self.placement {
+            true => Ok(()),
+            false => Err(Error::new(ErrorCode::Unavailable, "hash tags were turned on during the backup")),
+        }
     }
 
     /// Records the changes that the snapshot `end` contains: first those in `unrecorded`, then those from the stream.
@@ -166,7 +182,7 @@ impl<'f, S: ChangeStream> ChangeLog<'f, S> {
             Change::Complete(record) => {
                 self.omitted.remove(&record.key);
                 self.buffered_bytes += buffered_bytes(&record);
-                let position = slice_of(&record.key, self.slices.len() as u32) as usize - 1;
+                let position = self.placement.slice_of(&record.key, self.slices.len() as u32) as usize - 1;
                 let replaced = self.slices[position].buffer.insert(record.key.clone(), record);
                 self.buffered_bytes -= replaced.as_ref().map_or(0, buffered_bytes);
             }
@@ -251,7 +267,8 @@ mod tests {
         fn record(&self, key: Bytes) -> Result<Record, Error> {
             let left = self.reads_left.get().checked_sub(1);
             self.reads_left.set(left.ok_or(Error::new(ErrorCode::SnapshotEnded, "expired"))?);
-            let included = (1..=self.versions[slice_of(&key, SHARDS) as usize - 1]).zip(self.writes);
+            let included = (1..=self.versions[KeyPlacement::WholeKey.slice_of(&key, SHARDS) as usize - 1])
+                .zip(self.writes);
             let last = included.filter(|(_, write)| write.0 == key[0]).last();
             Ok(last.map_or(Record::removed(key, 0), |(version, write)| record(version, *write)))
         }
@@ -269,7 +286,8 @@ mod tests {
         ) {
             let folder = std::env::temp_dir().join(format!("krita-change-log-{}-{seed:x}", std::process::id()));
             fs::create_dir_all(&folder).unwrap();
-            let mut log = ChangeLog::start(Writes(&writes, 0), &folder, SLICES as usize).unwrap();
+            let placement = KeyPlacement::WholeKey;
+            let mut log = ChangeLog::start(Writes(&writes, 0), &folder, SLICES as usize, placement).unwrap();
             log.flush().unwrap();
             log.advance().unwrap();
             let mut cuts = [(first, first_reads), (second, u32::MAX)].into_iter();

@@ -12,7 +12,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use kritaclient::blocking::Snapshot;
-use kritaclient::{Error, HashRange, SnapshotPage, slice_of, v1, value_checksum};
+use kritaclient::{Error, HashRange, SnapshotPage, v1, value_checksum};
 
 use super::manifest::{PART, ShardCopy, Span, path_of};
 use super::merged::Merged;
@@ -90,8 +90,7 @@ impl<M: PageSource> Copying<'_, M> {
                     next = until;
                     break;
                 }
-                let place =
-                    slice_of(&item.key, self.versions.slice_count()).checked_sub(*self.slices.start());
+                let place = self.versions.slice_of(&item.key).checked_sub(*self.slices.start());
                 let slice = place.and_then(|place| slices.get_mut(place as usize));
                 let slice = slice
                     .ok_or_else(|| cannot_copy(&item.key, "the node returned it for another hash range"))?;

@@ -261,9 +261,13 @@ impl BackupRun {
     }
 
     fn copy_with_change_log(&self, progress: &Progress, steps: &AtomicU64) -> Result<SystemTime, Failure> {
-        let slice_count = self.client.cluster_status()?.shards.len();
-        let mut log = ChangeLog::start(AllChanges::start(&self.client)?, &self.draft.folder, slice_count)?;
+        let status = self.client.cluster_status()?;
+        let (slice_count, placement) =
+            (status.shards.len(), kritaclient::KeyPlacement::from_wire(status.hash_tags));
+        let mut log =
+            ChangeLog::start(AllChanges::start(&self.client)?, &self.draft.folder, slice_count, placement)?;
         let (snapshots, versions) = SuccessiveSnapshots::start(&self.client)?;
+        log.check_placement(&versions)?;
         thread::scope(|scope| {
             let copying = scope.spawn(|| self.copy_shards(&snapshots, &versions, progress, steps));
             // If the change log fails, the copy still completes, and the next attempt builds on that copy.

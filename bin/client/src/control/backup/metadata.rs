@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use krita_proto::feature::Feature;
-use kritaclient::admin::{SETTINGS, SettingRow};
+use kritaclient::admin::{HASH_TAGS, SETTINGS, SettingRow};
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
 use kritaclient::{Error, v1};
@@ -128,7 +128,7 @@ impl Metadata {
             return Err(Inaccessible::OlderRelease);
         }
         // A value with version 0 was derived from the configuration when the cluster was formed.
-        let explicit = state.settings.iter().filter(|set| set.version != 0);
+        let explicit = state.settings.iter().filter(|set| set.version != 0 && set.setting != HASH_TAGS);
         let named = |set: &v1::MetaSettingValue| {
             let row = SETTINGS.iter().find(|row| row.number == set.setting)?;
             Some((row.name.to_owned(), set.value))

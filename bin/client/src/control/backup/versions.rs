@@ -5,8 +5,8 @@
 
 use std::ops::RangeInclusive;
 
-use kritaclient::HashRange;
 use kritaclient::blocking::Snapshot;
+use kritaclient::{HashRange, KeyPlacement};
 
 use super::manifest::Span;
 
@@ -17,18 +17,33 @@ const STREAM_SLICES_MAX: u32 = 64;
 #[derive(Clone, Debug)]
 pub(super) struct Versions {
     slice_count: u32,
+    placement: KeyPlacement,
     /// Each shard's hash range and version, in ring order. The ranges cover the whole ring.
     shards: Vec<(HashRange, u64)>,
 }
 
 impl Versions {
     pub(super) fn new(slice_count: u32, shards: Vec<(HashRange, u64)>) -> Self {
-        Self { slice_count, shards }
+        Self { slice_count, placement: KeyPlacement::WholeKey, shards }
     }
 
     pub(super) fn of(snapshot: &Snapshot) -> Self {
         let shards = snapshot.parts().iter().map(|part| (part.hash_range, part.version));
-        Self::new(snapshot.shard_count(), shards.collect())
+        Self::new(snapshot.shard_count(), shards.collect()).with_placement(snapshot.placement())
+    }
+
+    pub(super) fn with_placement(self, placement: KeyPlacement) -> Self {
+        Self { placement, ..self }
+    }
+
+    /// How the snapshot's keys are placed. If it differs from the earlier copy's, a key with a hash tag is deleted from
+    /// one slice and added to another.
+    pub(super) fn placement(&self) -> KeyPlacement {
+        self.placement
+    }
+
+    pub(super) fn slice_of(&self, key: &[u8]) -> u32 {
+        self.placement.slice_of(key, self.slice_count)
     }
 
     pub(super) fn slice_count(&self) -> u32 {
@@ -45,7 +60,7 @@ impl Versions {
 
     /// Returns the version of the key's shard. The snapshot contains exactly the changes to the key up to that version.
     pub(super) fn of_key(&self, key: &[u8]) -> u64 {
-        self.shards[self.index_at(HashRange::of_key(key).first())].1
+        self.shards[self.index_at(self.placement.position(key))].1
     }
 
     pub(super) fn highest(&self) -> u64 {

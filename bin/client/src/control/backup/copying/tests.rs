@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::sync::Mutex;
 
-use kritaclient::ErrorCode;
+use kritaclient::{ErrorCode, KeyPlacement, slice_of};
 use proptest::prelude::*;
 
 use super::*;
@@ -51,8 +51,12 @@ impl PageSource for FakeSnapshot {
             return Err(Error::new(ErrorCode::SnapshotEnded, "expired"));
         };
         self.pages_left.set(left);
-        let items = self.keys.range(start..).filter(|(key, _)| range.contains_key(key)).take(PAGE).map(
-            |(key, (version, value))| {
+        let items = self
+            .keys
+            .range(start..)
+            .filter(|(key, _)| self.versions.placement().keys_in(range).contains_key(key))
+            .take(PAGE)
+            .map(|(key, (version, value))| {
                 let omitted = *version <= values_since;
                 let checksum = (omitted && self.reports_checksums).then(|| value_checksum(key, value));
                 self.values_sent.set(self.values_sent.get() + usize::from(!omitted));
@@ -65,8 +69,7 @@ impl PageSource for FakeSnapshot {
                     checksum,
                     deadline: self.deadline,
                 }
-            },
-        );
+            });
         let items: Vec<v1::ScanItem> = items.collect();
         let more = items.last().filter(|_| items.len() == PAGE);
         let next = more.map(|last| [&last.key[..], b"\0"].concat().into());
@@ -256,4 +259,30 @@ proptest! {
         }
         fs::remove_dir_all(&folder).expect("the directory is removable");
     }
+}
+
+#[test]
+fn incremental_backup_moves_tagged_keys_to_their_new_slices() {
+    let folder = std::env::temp_dir().join(format!("krita-backup-tags-{}", std::process::id()));
+    fs::create_dir_all(&folder).unwrap();
+    let keys = |first: u64| -> Keys {
+        (0..12)
+            .map(|number| (format!("order/{{ann}}/{number:02}").into(), (first + number, "1".into())))
+            .collect()
+    };
+    // The keys are deleted, hash tags are turned on, and the keys are imported again.
+    let (before, mut after) = (FakeSnapshot::new(&keys(1), 12), FakeSnapshot::new(&keys(21), 32));
+    after.versions = after.versions.with_placement(KeyPlacement::HashTag);
+    let mut copies = vec![ShardCopy::default(); SLICES as usize];
+    let slices_used = [&before, &after].map(|snapshot| {
+        let (copied, mut saved) = copy_all(&folder, snapshot, &copies);
+        assert!(copied.is_ok());
+        copies = saved.pop().unwrap();
+        let stored: Vec<Keys> = copies.iter().map(|copy| keys_of(&folder, copy)).collect();
+        assert_eq!(stored.iter().map(Keys::len).sum::<usize>(), 12, "no key is in two slices");
+        assert_eq!(stored.iter().flatten().collect::<BTreeMap<_, _>>(), snapshot.keys.iter().collect());
+        stored.iter().filter(|keys| !keys.is_empty()).count()
+    });
+    assert!(slices_used[0] > 1 && slices_used[1] == 1, "{slices_used:?}");
+    fs::remove_dir_all(&folder).unwrap();
 }
