@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use krita_proto::routing::shard_of;
+use krita_proto::placement::KeyPlacement;
 
 /// The keys of a run.
 #[derive(Debug)]
@@ -55,13 +55,16 @@ impl Keys {
     fn sort_by_shard(&mut self) {
         let twins = self.twins.iter().flat_map(|(left, right)| [left, right]);
         for key in self.plain.iter().chain(&self.counters).chain(twins) {
-            self.by_shard.entry(shard_of(key, self.shard_count)).or_default().insert(key.clone());
+            self.by_shard
+                .entry(KeyPlacement::HashTag.slice_of(key, self.shard_count))
+                .or_default()
+                .insert(key.clone());
         }
     }
 
     /// The shard of a key.
     pub fn shard_of(&self, key: &[u8]) -> u32 {
-        shard_of(key, self.shard_count)
+        KeyPlacement::HashTag.slice_of(key, self.shard_count)
     }
 
     /// Every key, in order.
@@ -72,7 +75,7 @@ impl Keys {
 
 /// Returns a key on `shard` that starts with `name`, after skipping `skip` such keys.
 pub fn key_on(name: &str, shard: u32, shard_count: u32, skip: usize) -> Bytes {
-    let fits = |key: &String| shard_of(key.as_bytes(), shard_count) == shard;
+    let fits = |key: &String| KeyPlacement::HashTag.slice_of(key.as_bytes(), shard_count) == shard;
     let found = (0..).map(|number| format!("{name}{number}")).filter(fits).nth(skip);
     found.expect("the range is unbounded").into()
 }

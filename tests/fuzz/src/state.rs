@@ -23,6 +23,7 @@ use krita_node::meta::{Command, Join, MetaState, NamedIndex, NodeDescription};
 use krita_node::parsers;
 use krita_proto::counter::{AddError, Addition};
 use krita_proto::ring::HashRange;
+use krita_proto::routing::ring_position;
 use krita_proto::sharding::{ShardNumber, SliceNumber};
 
 use crate::front_ends;
@@ -166,7 +167,8 @@ fn transfer(id: u64, action: TransferAction, puts: Vec<Operation>) -> WriteComma
 /// Commands with which shard 1 imports the other slice and then transfers it away again. The last command has a scope.
 fn transfer_commands() -> Vec<WriteCommand> {
     let range = HashRange::of_slice(2, 2);
-    let mut keys = (b'a'..=b'z').map(|byte| Bytes::from(vec![byte])).filter(|key| range.contains_key(key));
+    let mut keys =
+        (b'a'..=b'z').map(|byte| Bytes::from(vec![byte])).filter(|key| range.contains(ring_position(key)));
     let [stored, deleted] = [(); 2].map(|()| keys.next().expect("the slice has such keys"));
     let (mut batch, value) = (ImportBatch::default(), PutValue::new(&stored, "1".into()));
     batch.put(
@@ -290,6 +292,7 @@ fn formed() -> MetaState {
         shard_count: 4,
         auto_shards: None,
         founder_cores: Vec::new(),
+        placement: krita_proto::placement::KeyPlacement::WholeKey,
         replication_factor: 3,
     };
     let candidate = |member: &Member| Candidate { node_number: member.number, node_uuid: member.node_uuid.0 };

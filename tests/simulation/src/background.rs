@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::io::{AsyncReadExt, AsyncWriteExt};
-use krita_proto::routing::shard_of;
 use krita_proto::v1;
 use krita_runtime::sim::{Latency, Random, SimRuntime, Simulation, SimulationOptions};
 use krita_runtime::{Clock, Network};
@@ -21,6 +20,7 @@ use super::cluster::CLUSTER_NAME;
 use super::growth::{COLD_BYTES, COLD_KEYS, LoadedCluster, SHARDS, put};
 use super::joining::JoiningCluster;
 use super::plan::Plan;
+use crate::placement::shard_of;
 use krita_tests::data;
 
 /// The number of reader hosts, and of readers on each.

@@ -21,6 +21,8 @@ pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     /// Overrides the default snapshot TTL on nodes that start after it is set.
     pub(crate) snapshot_ttl: Cell<Option<Duration>>,
+    /// Makes the nodes that start after it is set behave like an earlier release.
+    pub(crate) feature_version_max: Cell<Option<u32>>,
     random: Random,
 }
 
@@ -63,6 +65,7 @@ impl Cluster {
             plan: plan.clone(),
             nodes: (1..=plan.nodes).map(node).collect(),
             snapshot_ttl: Cell::new(None),
+            feature_version_max: Cell::new(None),
             random: simulation.random(),
         }
     }
@@ -110,6 +113,7 @@ impl Cluster {
         config.block_cache_bytes = self.plan.block_cache_bytes;
         config.value_cache_bytes = self.plan.value_cache_bytes;
         config.snapshot_ttl = self.snapshot_ttl.get().unwrap_or(config.snapshot_ttl);
+        config.feature_version_max = self.feature_version_max.get().unwrap_or(config.feature_version_max);
         if self.plan.has_uneven_timeouts {
             config.election_timeout = Duration::from_millis([2_400, 750, 300, 1_200, 600][position % 5]);
         }

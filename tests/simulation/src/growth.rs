@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::admin::node_of_replica;
-use krita_proto::ring::slice_of;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Clock;
@@ -25,6 +24,7 @@ use super::cluster::CLUSTER_NAME;
 use super::joining::JoiningCluster;
 use super::meta::call_any_node;
 use super::plan::Plan;
+use crate::placement::slice_of;
 use krita_tests::data;
 
 /// The number of shards. It is high enough to balance the nodes within 10 %: with three replicas per shard, each of

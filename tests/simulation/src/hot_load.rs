@@ -9,7 +9,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::routing::shard_of;
 use krita_proto::v1;
 use krita_runtime::sim::{Latency, Random, Simulation, SimulationOptions};
 use kritaclient::Error;
@@ -20,6 +19,7 @@ use super::client::Lane;
 use super::growth::{CLIENTS, LoadedCluster, SHARDS, put};
 use super::joining::JoiningCluster;
 use super::plan::Plan;
+use crate::placement::shard_of;
 use krita_tests::data;
 
 /// The shard that is hot.

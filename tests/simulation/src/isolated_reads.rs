@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use krita_proto::routing::shard_of;
 use krita_proto::v1;
 use krita_runtime::sim::{Random, SimRuntime, Simulation};
 use kritaclient::core::message::Request;
@@ -10,6 +9,7 @@ use kritaclient::core::message::Request;
 use super::cluster::Cluster;
 use super::plan::Plan;
 use super::single_node::{LIMIT, NodeClient};
+use crate::placement::shard_of;
 
 const SHARDS: u32 = 2;
 

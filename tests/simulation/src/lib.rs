@@ -20,6 +20,7 @@
 //! - `scenario`: short runs with wrong clocks and operator actions: [`expiry_watch`], keys with TTLs, locks and
 //!   watchers; [`queries`], indexes, queries, patches and range deletes.
 //! - [`sharding`]: those workloads while shards split and merge. [`scale`]: automatic sharding as nodes come and go.
+//! - [`hash_tags`]: turning on hash tags, and tags that outgrow a shard. `placement`: the slice of a key.
 //! - [`idempotency`]: REST callers that retry with idempotency keys.
 //! - [`operators`]: operator actions on a set of machines (`site`), checked by an external prober (`probes`).
 //! - [`gossip`]: failure detection. [`joining`]: nodes that join. [`growth`]: from three nodes to five and back.
@@ -55,6 +56,7 @@ pub mod failover;
 pub mod gossip;
 pub mod growth;
 pub mod grpc;
+pub mod hash_tags;
 pub mod hot_load;
 pub mod idempotency;
 pub mod installing;
@@ -73,6 +75,7 @@ pub(crate) mod observer;
 pub mod operators;
 pub mod patches;
 pub mod pinned_scans;
+mod placement;
 pub(crate) mod plan;
 mod probes;
 pub mod process;

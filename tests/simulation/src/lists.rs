@@ -5,7 +5,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use krita_proto::routing::shard_of;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_tests::serializability::{self, Outcome, Transaction};
@@ -15,6 +14,7 @@ use kritaclient::core::message::{Request, Response};
 
 use super::money::{condition, scan, transact};
 use super::workload::Worker;
+use crate::placement::shard_of;
 
 pub(crate) const PREFIX: &[u8] = b"list/";
 

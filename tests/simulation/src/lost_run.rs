@@ -4,13 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::routing::shard_of;
 use krita_runtime::Clock;
 use krita_runtime::sim::{HostId, Random, ReadFault, Simulation};
 
 use super::cluster::Cluster;
 use super::plan::Plan;
 use super::single_node::NodeClient;
+use crate::placement::shard_of;
 
 const SHARDS: u32 = 2;
 

@@ -15,7 +15,7 @@ use std::fmt;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_proto::routing::{RangeDigest, shard_of};
+use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::Clock;
@@ -26,6 +26,7 @@ use kritaclient::{Error, ErrorCode};
 use super::lists::{self, Lists};
 use super::tills::{self, Tills};
 use super::workload::Worker;
+use crate::placement::shard_of;
 
 /// The number of clerks: two for each of the seven roles (teller, auditor, writer, observer, incrementer, appender and
 /// cashier).

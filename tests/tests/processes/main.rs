@@ -26,6 +26,7 @@ mod front_page;
 mod gossip;
 mod growth;
 mod grpc;
+mod hash_tags;
 mod health;
 mod host_check;
 mod inspector;

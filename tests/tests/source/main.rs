@@ -6,6 +6,7 @@ mod layers;
 mod minimum_rust;
 mod node_layers;
 mod operations;
+mod placement;
 mod planted;
 mod python;
 mod tidy;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// The layers, from the lowest to the highest. `node/src/lib.rs` describes them.
-const LAYERS: [&str; 17] = [
+const LAYERS: [&str; 18] = [
     "peers",
     "replica",
     "context",
@@ -23,6 +23,7 @@ const LAYERS: [&str; 17] = [
     "indexing",
     "cluster",
     "transfer",
+    "hash_tags",
     "core",
     "requests",
     "node",

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::routing::shard_of;
 use krita_proto::v1;
 use krita_runtime::Clock as _;
 use kritaclient::core::call::CallKind;
@@ -15,6 +14,7 @@ use kritaclient::core::transaction::{
 use kritaclient::{Error, Record, ScanOptions};
 
 use crate::client::Lane;
+use crate::placement::shard_of;
 
 const RELEASE_TIMEOUT_MS: u64 = 300;
 

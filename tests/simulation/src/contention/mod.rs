@@ -21,7 +21,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::counter::{self, Addition};
-use krita_proto::routing::shard_of;
 use krita_proto::v1;
 use krita_runtime::Clock as _;
 use kritaclient::core::call::CallKind;
@@ -29,6 +28,7 @@ use kritaclient::core::message::{Request, Response};
 use kritaclient::core::transaction::{HotKeys, Intent};
 use kritaclient::{Add, Condition, Error, ErrorCode};
 
+use crate::placement::shard_of;
 use crate::workload::{Scene, Worker};
 use driver::{Driver, Ended, Session, number_of};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::ring::Ring;
-use kritaclient::core::batch::{Plan, plan_atomic, plan_chunks};
+use kritaclient::core::batch::{Plan, plan_atomic_in, plan_chunks_in};
 use kritaclient::{Add, BatchOperation, Condition, ExpiringPut, Operation, Patch};
 
 use super::cluster::Cluster;
@@ -40,8 +40,8 @@ pub fn measure(seed: u64) -> Vec<Cost> {
         entries: entries_of(&cluster, batch),
     };
     let client = NativeClient { cluster: &cluster, lane: RefCell::new(Some(cluster.lane())) };
-    let chunks: Planner = |operations, ring| plan_chunks(operations, ring.slice_count());
-    let groups: Planner = |operations, ring| plan_atomic(operations, ring.slice_count());
+    let chunks: Planner = plan_chunks_in;
+    let groups: Planner = plan_atomic_in;
     let put_many = || assert_eq!(client.send(chunks, |_, key| Operation::put(key, "1").into()), 0);
     let get_many = || assert_eq!(client.send(chunks, |_, key| Operation::get(key).into()), 0);
     let mixed = || assert_eq!(client.send(groups, mixed_operation), 1, "only the group of key 0 fails");

@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::routing::shard_of;
 use krita_tests::expiry::keys::Tolerance;
 
 use super::model::{self, Document, Selection};
+use crate::placement::shard_of;
 
 #[derive(Default)]
 pub(super) struct History {

@@ -1,7 +1,6 @@
 //! An administrator who creates and drops indexes during the faults, and the checks of those indexes at the end.
 
 use bytes::Bytes;
-use krita_proto::routing::shard_of;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use kritaclient::core::message::{Request, Response};
@@ -10,6 +9,7 @@ use kritaclient::{Error, Query};
 
 use super::model::{Document, Field, PREFIX, TEMPORARY_PREFIX};
 use super::readers::read_pages;
+use crate::placement::shard_of;
 use crate::scenario::client::{Client, put, wrap};
 use crate::scenario::{Phase, operator};
 use crate::sharding::owning_shards;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_node::base::events;
-use krita_proto::ring::{HashRange, slice_of};
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation;
 use kritaclient::core::call::CallKind;
@@ -20,6 +20,7 @@ use super::world::{SLICES, WRITE, World, address_of, owners};
 use crate::background::sum_of_metric;
 use crate::client::node_status;
 use crate::cluster::CLUSTER_NAME;
+use crate::placement::slice_of;
 use crate::scenario::client::{put, wrap};
 
 /// The wait after an operation, in which its coordinator finishes it and discards its state.

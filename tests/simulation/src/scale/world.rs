@@ -8,7 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_node::meta::Setting;
 use krita_proto::admin::is_active;
-use krita_proto::ring::{HashRange, Ring, slice_of};
+use krita_proto::placement::KeyPlacement;
+use krita_proto::ring::{HashRange, Ring};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::sim::{HostId, NetworkOptions, Simulation, SimulationOptions};
@@ -20,6 +21,7 @@ use kritaclient::{Error, RetryPolicy};
 use crate::client::{ClientOptions, Lane, Shared, node_status};
 use crate::cluster::CLUSTER_NAME;
 use crate::growth::{Load, Pace};
+use crate::placement::slice_of;
 use crate::plan::healthy_network;
 use crate::process;
 
@@ -207,7 +209,10 @@ impl World {
     /// Returns `count` unused keys in a hash range.
     pub(super) fn new_keys(&self, count: usize, range: HashRange) -> Vec<Bytes> {
         let next = || Bytes::from(format!("load/{}", self.keys_tried.replace(self.keys_tried.get() + 1)));
-        std::iter::repeat_with(next).filter(|key| range.contains_key(key)).take(count).collect()
+        std::iter::repeat_with(next)
+            .filter(|key| range.contains(KeyPlacement::HashTag.position(key)))
+            .take(count)
+            .collect()
     }
 
     /// Starts one client for each key. The client alternately writes and checks its key.

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::routing::{coordinator_key, shard_of};
+use krita_proto::routing::coordinator_key;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::Clock as _;
@@ -14,6 +14,7 @@ use kritaclient::core::message::{Request, Response};
 use kritaclient::{Error, ErrorCode};
 
 use super::{Phase, World};
+use crate::placement::shard_of;
 use crate::workload::Worker;
 
 /// One client, which sends one request at a time.

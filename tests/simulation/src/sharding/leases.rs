@@ -122,7 +122,7 @@ fn require_end(
 }
 
 async fn acquire(lane: &mut Lane, key: Bytes, ttl: Duration) {
-    let slice = krita_proto::routing::shard_of(&key, SLICES);
+    let slice = crate::placement::slice_of(&key, SLICES);
     let acquire = v1::Acquire { key, ttl_ms: ttl.as_millis() as u64, ..Default::default() };
     let reply = lane.run(WRITE, slice, Request::Acquire(acquire)).await;
     assert!(matches!(&reply, Ok(Response::Acquire(reply)) if reply.acquired), "{reply:?}");

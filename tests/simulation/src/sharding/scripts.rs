@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::future::join;
 use krita_node::meta::Setting;
 use krita_proto::error::ErrorCode;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
@@ -344,7 +345,8 @@ async fn post_batch(node: &NodeClient, header: &str, operations: &str) -> (u16, 
 /// Returns a key in one quarter of the ring. The quarters are numbered from 1.
 fn key_in(quarter: u32) -> Bytes {
     let mut keys = (0..1000).map(|number| Bytes::from(format!("k{number}")));
-    keys.find(|key| HashRange::of_slice(quarter, 4).contains_key(key)).expect("one of so many is")
+    keys.find(|key| HashRange::of_slice(quarter, 4).contains(KeyPlacement::HashTag.position(key)))
+        .expect("one of so many is")
 }
 
 async fn put_all(node: &mut NodeClient, keys: &[Bytes], value: &'static str) {

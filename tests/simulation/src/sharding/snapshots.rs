@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::routing::shard_of;
 use krita_proto::v1;
 use kritaclient::Query;
 use kritaclient::core::call::CallKind;
@@ -13,6 +12,7 @@ use kritaclient::core::query::Pager;
 
 use super::resharder::{has_shard, pause};
 use super::scripted::{self, SLICES, Scripted, release_snapshot, take_snapshot};
+use crate::placement::shard_of;
 
 const KEYS: usize = 24;
 

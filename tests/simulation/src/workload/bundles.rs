@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use krita_proto::ring::Ring;
 use krita_proto::v1::operation::Operation as Wire;
-use kritaclient::core::batch::{Bundle, Plannable, plan_atomic, plan_chunks};
+use kritaclient::core::batch::{Bundle, Plannable, plan_atomic_in, plan_chunks_in};
 
 use super::{Part, Worker, WriteCondition};
 
@@ -38,8 +38,8 @@ impl Worker {
             parts.push(self.draw_part(method, key).await);
         }
         let plan = |ring: &Ring| match method {
-            Method::PutMany | Method::GetMany => plan_chunks(&parts, ring.slice_count()),
-            Method::Batch => plan_atomic(&parts, ring.slice_count()),
+            Method::PutMany | Method::GetMany => plan_chunks_in(&parts, ring),
+            Method::Batch => plan_atomic_in(&parts, ring),
         };
         let Ok(bundles) = self.lane.plan_bundles(plan).await else { return };
         let mut parts: Vec<Option<Part>> = parts.into_iter().map(Some).collect();

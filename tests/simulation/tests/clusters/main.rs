@@ -11,6 +11,7 @@ mod expiry_watch;
 mod failover;
 mod gossip;
 mod growth;
+mod hash_tags;
 mod held_scans;
 mod http;
 mod idempotency;

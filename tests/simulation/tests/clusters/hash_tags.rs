@@ -1,0 +1,23 @@
+//! Turning on hash tags, and tags that outgrow a shard.
+
+use krita_simulation::hash_tags;
+
+#[test]
+fn stored_tagged_key_is_listed_and_can_be_moved() {
+    hash_tags::stored_tagged_key_is_listed_and_can_be_moved();
+}
+
+#[test]
+fn key_that_is_written_during_an_attempt_is_never_lost() {
+    hash_tags::key_that_is_written_during_an_attempt_is_never_lost();
+}
+
+#[test]
+fn attempt_survives_a_crash() {
+    hash_tags::attempt_survives_a_crash();
+}
+
+#[test]
+fn oversized_tag_is_reported_and_not_split() {
+    hash_tags::oversized_tag_is_reported_and_not_split();
+}
