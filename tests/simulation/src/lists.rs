@@ -5,6 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use krita_proto::keys::prefix_end;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_tests::serializability::{self, Outcome, Transaction};
@@ -19,6 +20,10 @@ use crate::placement::shard_of;
 pub(crate) const PREFIX: &[u8] = b"list/";
 
 const LISTS: usize = 5;
+
+/// The lists from this number on have a hash tag, and [`TAGGED_PREFIX`].
+const FIRST_TAGGED: usize = 3;
+const TAGGED_PREFIX: &str = "list/{shared}/";
 
 /// The history of all transactions on lists.
 #[derive(Default)]
@@ -40,21 +45,27 @@ impl Lists {
         }
     }
 
-    /// Reads all lists in one scan, and may append to one. Only the range check protects that append.
+    /// Reads all lists, or those with the tag, in one scan, and may append to one. Only the range check protects that
+    /// append.
     async fn scan(&self, worker: &mut Worker, shards: u32) {
         let began = worker.scene.now();
-        let range = (Bytes::from_static(PREFIX), Bytes::from_static(b"list0"));
+        let (prefix, first) = if worker.lane.random.chance(0.5) {
+            (PREFIX, 0)
+        } else {
+            (TAGGED_PREFIX.as_bytes(), FIRST_TAGGED)
+        };
+        let range = (Bytes::from_static(prefix), prefix_end(prefix));
         let Ok((found, check)) = scan(worker, shards, range).await else { return };
         let mut lists: BTreeMap<String, Vec<u64>> =
-            (0..LISTS).map(|number| (format!("list/{number}"), Vec::new())).collect();
+            (first..LISTS).map(|number| (name_of(number), Vec::new())).collect();
         lists.extend(
             found.iter().map(|item| (String::from_utf8_lossy(&item.key).into_owned(), values(&item.value))),
         );
         let reads = lists.clone().into_iter().collect();
-        let mut operations = vec![(Bytes::from_static(PREFIX), check)];
+        let mut operations = vec![(Bytes::from_static(prefix), check)];
         let mut appends = Vec::new();
         if worker.lane.random.chance(0.7) {
-            let name = format!("list/{}", worker.lane.random.index(LISTS));
+            let name = name_of(first + worker.lane.random.index(LISTS - first));
             let value = self.next_value();
             let list = lists.entry(name.clone()).or_default();
             list.push(value);
@@ -95,7 +106,7 @@ impl Lists {
         let first = worker.lane.random.index(LISTS);
         let (mut reads, mut appends, mut operations) = (Vec::new(), Vec::new(), Vec::new());
         for number in 0..=worker.lane.random.index(3) {
-            let name = format!("list/{}", (first + number) % LISTS);
+            let name = name_of((first + number) % LISTS);
             let Ok((mut list, version)) = read(worker, shards, &name).await else { return };
             reads.push((name.clone(), list.clone()));
             let key = Bytes::from(name.clone());
@@ -121,6 +132,10 @@ impl Lists {
     pub(crate) fn check(&self) -> Result<(), String> {
         serializability::check(&self.history.borrow())
     }
+}
+
+fn name_of(number: usize) -> String {
+    if number < FIRST_TAGGED { format!("list/{number}") } else { format!("{TAGGED_PREFIX}{number}") }
 }
 
 async fn read(worker: &mut Worker, shards: u32, name: &str) -> Result<(Vec<u64>, u64), Error> {

@@ -92,8 +92,10 @@ fn bump(count: &Cell<u64>) {
     count.set(count.get() + 1);
 }
 
+/// Half of the accounts share a hash tag.
 fn account(number: usize) -> Bytes {
-    format!("acct/{number}").into()
+    let tag = if number < ACCOUNTS / 2 { "" } else { "{ann}" };
+    format!("acct/{tag}{number}").into()
 }
 
 /// Whether the key belongs to this workload. The ordinary load does not track such keys.
@@ -267,7 +269,8 @@ async fn audit_together(bank: &Bank, worker: &mut Worker) -> bool {
 async fn write_together(bank: &Bank, worker: &mut Worker, clerk: usize, round: &mut u64) {
     let (mut newest, mut next) = (0, 0);
     let generation = *round;
-    let keys = move |place: usize| Bytes::from(format!("together/{clerk}/{generation}/{place}"));
+    let owner = if generation.is_multiple_of(2) { format!("{{{clerk}}}") } else { clerk.to_string() };
+    let keys = move |place: usize| Bytes::from(format!("together/{owner}/{generation}/{place}"));
     while !worker.scene.is_over.get() {
         next += 1;
         let together = (0..3).map(|place| (keys(place), put(keys(place), next, None))).collect();

@@ -5,6 +5,7 @@
 
 mod database;
 mod handover;
+mod locality;
 mod mass_expiry;
 mod probes;
 mod queries;
@@ -28,7 +29,7 @@ use crate::targets::etcd::Etcd;
 use crate::targets::{ClientSettings, on_tokio};
 use crate::{Failure, report};
 
-/// Measure watches, locks, expiry, queries, scans or splits.
+/// Measure watches, locks, expiry, queries, scans, hash tags or splits.
 #[derive(Parser, Debug)]
 #[command(name = "krita-bench")]
 pub struct Arguments {
@@ -48,6 +49,8 @@ enum Scenario {
     Queries(WithTarget<queries::Options>),
     /// Measure prefix scans with a limit of ten, by shard and by slice as older clients send them. Krita only.
     Scans(WithTarget<scans::Options>),
+    /// Measure transfers and scans inside a hash tag and across shards, and the cost of batches. Krita only.
+    Locality(WithTarget<locality::Options>),
     /// Fill one shard, and measure the latency of puts before and while it splits. Krita only.
     Split(WithTarget<split::Options>),
 }
@@ -105,6 +108,7 @@ pub fn run(arguments: &Arguments) -> Result<(), Failure> {
     | Scenario::MassExpiry(WithTarget { common, .. })
     | Scenario::Queries(WithTarget { common, .. })
     | Scenario::Scans(WithTarget { common, .. })
+    | Scenario::Locality(WithTarget { common, .. })
     | Scenario::Split(WithTarget { common, .. })) = &arguments.scenario;
     let results = on_tokio(async {
         let servers = Servers { pids: common.server_pids.clone(), device: None };
@@ -145,6 +149,7 @@ async fn measure(
             let settings = ClientSettings::of(&scenario.common.connection.target()?.options()?);
             scans::run(client, settings, &scenario.options, servers).await
         }
+        Scenario::Locality(scenario) => locality::run(krita()?, &scenario.options, servers).await,
         Scenario::Split(scenario) => split::run(krita()?, &scenario.options).await,
     }
 }
@@ -187,7 +192,7 @@ mod tests {
     #[test]
     fn scenario_names_differ_from_workload_names() {
         assert!(
-            ["watch", "lock-handover", "mass-expiry", "queries", "scans", "split"]
+            ["watch", "lock-handover", "mass-expiry", "queries", "scans", "locality", "split"]
                 .into_iter()
                 .all(is_scenario)
         );

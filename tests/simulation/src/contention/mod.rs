@@ -390,7 +390,8 @@ impl Client {
 }
 
 fn account(index: usize) -> Bytes {
-    format!("{ACCOUNT_PREFIX}{index}").into()
+    let tag = if index.is_multiple_of(2) { "" } else { "{ann}" };
+    format!("{ACCOUNT_PREFIX}{index}{tag}").into()
 }
 
 fn put(t: &mut Driver<'_>, key: &Bytes, number: i64) {

@@ -125,7 +125,9 @@ impl Watchers {
         let (start, end) = match (role, client.random().below(3)) {
             (Role::Everything, _) => (Bytes::new(), Bytes::new()),
             (Role::Bank, _) => prefix("bank"),
-            (Role::Roaming, 0) => prefix(client.pick(&["bank", "item", "count", "ttl", "lock"])),
+            (Role::Roaming, 0) => {
+                prefix(client.pick(&["bank", "item", "item/{sale}", "count", "ttl", "lock"]))
+            }
             (Role::Roaming, 1) => (writers::item(first), writers::item(first + 3)),
             (Role::Roaming, _) => (writers::item(first), [&writers::item(first)[..], b"\0"].concat().into()),
         };

@@ -32,11 +32,14 @@ pub(super) struct Writers {
 type Parts = Vec<(Wire, (Bytes, Effect))>;
 
 pub(super) fn accounts() -> Vec<Bytes> {
-    (0..ACCOUNTS).map(|number| format!("bank/account/{number}").into()).collect()
+    let tag = |number| if number < 3 { "" } else { "{ann}" };
+    (0..ACCOUNTS).map(|number| format!("bank/account/{}{number}", tag(number)).into()).collect()
 }
 
+/// The upper half of the items share a hash tag. The keys sort like their numbers.
 pub(super) fn item(number: usize) -> Bytes {
-    format!("item/{number}").into()
+    let tag = if number < ITEMS / 2 { "" } else { "{sale}/" };
+    format!("item/{tag}{number}").into()
 }
 
 impl Writers {

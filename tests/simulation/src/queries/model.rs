@@ -15,7 +15,7 @@ pub(super) const EXPIRING_PREFIX: &str = "doc/expiring/";
 
 pub(super) const KEYS_PER_PREFIX: usize = 12;
 
-const PREFIXES: [&str; 3] = [EXPIRING_PREFIX, "doc/lasting/", TEMPORARY_PREFIX];
+const PREFIXES: [&str; 3] = [EXPIRING_PREFIX, "doc/lasting{ann}/", TEMPORARY_PREFIX];
 
 /// The exclusive upper bound of a field's values. Single digits sort in the same order as numbers and as strings.
 const VALUES: u64 = 6;
@@ -54,8 +54,10 @@ enum Condition {
     Within(Range<u64>),
 }
 
+/// The last third of the keys share a hash tag. The keys sort like their numbers.
 pub(super) fn key(prefix: &str, number: usize) -> Bytes {
-    format!("{prefix}{number:02}").into()
+    let tag = if number < KEYS_PER_PREFIX * 2 / 3 { "" } else { "{bob}" };
+    format!("{prefix}{tag}{number:02}").into()
 }
 
 pub(super) fn keys() -> impl Iterator<Item = Bytes> {
