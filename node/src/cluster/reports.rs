@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::{Lifecycle, MetaView};
+use krita_node_api::context::Lifecycle;
 use krita_node_meta::wire::node_to_wire;
 use krita_node_meta::{FEATURE_MIN, NodeDescription, NodeNumber, Version};
 use krita_proto::v1;
@@ -30,7 +30,6 @@ pub(crate) struct Reporter<R: Runtime, H> {
     runtime: R,
     lifecycle: Rc<Lifecycle>,
     replicas: Rc<ReplicaSet<R>>,
-    meta: Rc<MetaView>,
     description: NodeDescription,
     shards: H,
 }
@@ -41,7 +40,6 @@ impl<R: Runtime, H: ShardRequests> Reporter<R, H> {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
             replicas: handles.replicas.clone(),
-            meta: handles.meta.clone(),
             description: describe(handles),
             shards,
         }

@@ -33,6 +33,8 @@ pub struct ObservedCluster {
     adjust: fn(usize, &mut Config),
     client: HostId,
     writes: Rc<Writes>,
+    /// The original handle, whose drop ends the simulation.
+    simulation: Simulation,
 }
 
 /// The writes between nodes, by sender, receiver and the kind of their first frame. On an idle connection, a write is
@@ -73,7 +75,7 @@ impl ObservedCluster {
         let client = simulation.add_host("client");
         let writes = Rc::new(Writes { client, counts: RefCell::default() });
         simulation.network().set_tap(writes.clone());
-        let observed = Self { cluster, cores: cores.to_vec(), adjust, client, writes };
+        let observed = Self { cluster, cores: cores.to_vec(), adjust, client, writes, simulation };
         (0..cores.len()).for_each(|node| observed.boot(node));
         observed.run_for(SETTLED_MIN);
         let raft_messages =
@@ -84,14 +86,14 @@ impl ObservedCluster {
             if raft_messages() == before {
                 break;
             }
-            assert!(simulation.now() < SETTLED_MAX, "the groups do not become quiescent");
+            assert!(observed.simulation.now() < SETTLED_MAX, "the groups do not become quiescent");
         }
         observed
     }
 
     /// Starts the process of a node.
     pub fn boot(&self, node: usize) {
-        let (simulation, mut config) = (&self.cluster.simulation, self.cluster.config(node));
+        let (simulation, mut config) = (&self.simulation, self.cluster.config(node));
         (self.adjust)(node, &mut config);
         let boot_id = simulation.random().next();
         process::start_infallible(simulation, self.host(node), self.cores[node], config, boot_id);
@@ -100,14 +102,14 @@ impl ObservedCluster {
     /// Cuts a node's power, so that its connections stay open at the other end.
     pub fn cut_power(&self, node: usize) {
         let options = CrashOptions { reset_chance: 0.0, ..CrashOptions::default() };
-        self.cluster.simulation.disk(self.host(node)).set_crash_options(options);
+        self.simulation.disk(self.host(node)).set_crash_options(options);
         self.cluster.power_cut(node);
     }
 
     /// Lets time pass, and returns what the nodes wrote to each other meanwhile.
     pub fn run_for(&self, duration: Duration) -> WriteCounts {
         self.writes.counts.take();
-        self.cluster.simulation.run_for(duration);
+        self.simulation.run_for(duration);
         self.writes.counts.take()
     }
 
@@ -123,7 +125,7 @@ impl ObservedCluster {
 
     /// The other ends of the open connections that a core has made, in ascending order.
     pub fn links_of(&self, core: Endpoint) -> Vec<Endpoint> {
-        let sockets = self.cluster.simulation.network().sockets().into_iter();
+        let sockets = self.simulation.network().sockets().into_iter();
         let own = sockets.filter(|socket| socket.is_outbound && socket.local == core);
         let mut ends: Vec<Endpoint> = own.map(|socket| socket.remote).collect();
         ends.sort_unstable();
@@ -135,7 +137,7 @@ impl ObservedCluster {
     /// # Panics
     /// If the query fails.
     pub fn query(&self, node: usize, core: u16) -> Duration {
-        let (simulation, address) = (&self.cluster.simulation, self.cluster.nodes[node].address.clone());
+        let (simulation, address) = (&self.simulation, self.cluster.nodes[node].address.clone());
         let began = simulation.now();
         simulation.block_on(self.client, move |runtime| async move {
             let greeting = Greeting {
@@ -160,7 +162,7 @@ impl ObservedCluster {
     /// If the node does not respond.
     pub fn status(&self, node: usize) -> v1::NodeStatusReply {
         let address = self.cluster.nodes[node].address.clone();
-        let status = self.cluster.simulation.block_on(self.client, move |runtime| async move {
+        let status = self.simulation.block_on(self.client, move |runtime| async move {
             node_status(&runtime, CLUSTER_NAME, &address, &mut None, REQUEST_TIMEOUT).await
         });
         status.expect("the node responds")
@@ -175,7 +177,7 @@ impl ObservedCluster {
     /// The sum of a node's series whose names begin with `name`.
     pub fn metric(&self, node: usize, name: &'static str) -> u64 {
         let addresses = [self.cluster.nodes[node].address.clone()];
-        self.cluster.simulation.block_on(self.client, move |runtime| async move {
+        self.simulation.block_on(self.client, move |runtime| async move {
             sum_of_metric(&runtime, &addresses, name).await
         })
     }
