@@ -27,6 +27,13 @@ pub fn shard_for(ring: &Ring, slice: u32, request: &Request) -> u32 {
     if ring.is_plain() {
         return slice;
     }
+    // Any shard's leader can serve a watch, so a watch that has moved to another slice stays there.
+    if let Request::Watch(watch) = request
+        && let Some(position) = position_of_watch(ring, &watch.start, &watch.end)
+        && range_of_slice(ring, slice).contains(position)
+    {
+        return ring.shard_at(position);
+    }
     match anchor(request) {
         Anchor::Key(key) => ring.shard_of(key),
         Anchor::Position(position) => ring.shard_at(position),
@@ -90,6 +97,12 @@ fn has_misplaced_key(ring: &Ring, batch: &v1::Batch) -> bool {
     let Some(part) = named.or_else(slice) else { return false };
     let mut keys = batch.operations.iter().filter_map(v1::Operation::key);
     keys.any(|key| hash_tag(key).is_some() && !part.contains(ring.position(key)))
+}
+
+/// Returns the only position that a watch depends on, if it watches one key or a range inside one hash tag.
+pub(crate) fn position_of_watch(ring: &Ring, start: &[u8], end: &[u8]) -> Option<u64> {
+    let is_one_key = end.strip_suffix(&[0]) == Some(start);
+    (is_one_key || ring.placement().positions(start, end).width() == 1).then(|| ring.position(start))
 }
 
 /// Whether a request that must run on one shard now spans several, so that the sender must plan it again.
@@ -214,6 +227,21 @@ mod tests {
         let Request::Batch(wide) = batch(&[&tagged]) else { unreachable!() };
         let mut wide = Request::Batch(v1::Batch { shard: ANY_SLICE, ..wide });
         assert_eq!((relocate(&new, &mut wide), is_divided(&new, slice, &wide)), (None, false));
+    }
+
+    #[test]
+    fn watch_of_one_key_or_inside_one_tag_goes_to_its_shard() {
+        let ring = divided().with_placement(krita_proto::placement::KeyPlacement::HashTag);
+        let key = String::from_utf8(key_on(9).to_vec()).unwrap();
+        let ranges = [
+            (key.clone(), format!("{key}\0")),
+            (format!("{{{key}}}/"), format!("{{{key}}}0")),
+            (key, String::new()),
+        ];
+        let watch = |(start, end): (String, String)| {
+            Request::Watch(v1::Watch { start: start.into(), end: end.into(), ..Default::default() })
+        };
+        assert_eq!(ranges.map(|range| shard_for(&ring, 1, &watch(range))), [9, 9, 4]);
     }
 
     #[test]

@@ -15,8 +15,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
+use krita_proto::ring::slice_at;
 use krita_proto::routing::WAIT_MS_MAX;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 pub use self::types::{Change, ChangeKind, Pause, WatchFrom, WatchOptions, WatchPage};
 use crate::client::Client;
@@ -24,6 +26,7 @@ use crate::cluster::{Cluster, unexpected};
 use crate::core::call::CallKind;
 use crate::core::message::{Request, Response, check_key};
 use crate::core::retry::milliseconds;
+use crate::core::routing::position_of_watch;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::lifetime::joined;
@@ -37,6 +40,9 @@ const PAUSE_BACKOFF: Duration = Duration::from_millis(250);
 /// The longest wait of a long poll that directly follows changes or a pause. It bounds how long an active watch stays
 /// on an unresponsive node. An idle watch waits longer, and so sends few requests.
 const ACTIVE_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// How long a watch of one key or tag stays away from its shard's leader after a pause.
+const RETURN_DELAY: Duration = Duration::from_secs(30);
 
 impl Client {
     /// Starts to watch a prefix, a range or one key. Every write that starts after this returns is delivered.
@@ -62,6 +68,7 @@ impl Client {
             options: WatchOptions { timeout: options.timeout.or(self.timeout()), ..options },
             first_choice: unpredictable()? as u32,
             moves: 0,
+            moved_at: Instant::now(),
         };
         let first = self.cluster().lifetime.until_closed(poller.fetch_first(self)).await?;
         let position = if first.changes.is_empty() { Some(first.cursor.clone()) } else { start_cursor };
@@ -219,7 +226,7 @@ impl Watch {
         }
         if pause.is_some() {
             // Switch to another node, because this one may be cut off from the cluster.
-            self.poller.moves = self.poller.moves.wrapping_add(1);
+            self.poller.move_on();
         }
         self.latest = Progress { had_changes: !changes.is_empty(), cursor, resolved_version, pause };
         self.unread = Some(changes.into());
@@ -252,8 +259,8 @@ impl std::fmt::Debug for Watch {
     }
 }
 
-/// Sends a watch's requests. Any node can serve them, so the poller picks an arbitrary shard and uses that shard's
-/// routing and failover.
+/// Sends a watch's requests. Any node can serve them, so the poller picks a shard and uses that shard's routing and
+/// failover. That is the shard of the watched keys if they have one position, and otherwise an arbitrary one.
 #[derive(Clone)]
 struct Poller {
     cluster: Arc<Cluster>,
@@ -262,9 +269,14 @@ struct Poller {
     first_choice: u32,
     /// How many times the watch has switched to the next shard's leader.
     moves: u32,
+    moved_at: Instant,
 }
 
 impl Poller {
+    fn move_on(&mut self) {
+        (self.moves, self.moved_at) = (self.moves.wrapping_add(1), Instant::now());
+    }
+
     /// Establishes the watch.
     async fn fetch_first(&mut self, client: &Client) -> Result<WatchPage> {
         let mut waiter = Waiter::new(client, self.options.start.clone(), Duration::MAX);
@@ -273,7 +285,7 @@ impl Poller {
                 Err(error) if self.options.timeout.is_none() => waiter.pause_after(error).await?,
                 result => return result,
             }
-            self.moves = self.moves.wrapping_add(1);
+            self.move_on();
         }
     }
 
@@ -298,8 +310,15 @@ impl Poller {
         let options = &self.options;
         let mut call = self.cluster.call(CallKind::Read, options.timeout);
         let slice = self.cluster.with_topology(&mut call, |topology| {
-            let first = options.only_key().map_or(self.first_choice, |key| topology.slice_of(key) - 1);
-            first.wrapping_add(self.moves) % topology.slice_count() + 1
+            let slice_count = topology.slice_count();
+            let first = match position_of_watch(topology.ring(), &options.start, &options.end) {
+                Some(position) if self.moved_at.elapsed() >= RETURN_DELAY => {
+                    return slice_at(position, slice_count);
+                }
+                Some(position) => slice_at(position, slice_count) - 1,
+                None => self.first_choice,
+            };
+            first.wrapping_add(self.moves) % slice_count + 1
         });
         let slice = slice.await?;
         let request = v1::Watch {

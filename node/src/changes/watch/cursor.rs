@@ -5,7 +5,7 @@
 //! | Bytes | Field |
 //! |---|---|
 //! | 1 | The phase: 1 following, 2 completing, 3 scanning |
-//! | 4 | The start of the cluster ID |
+//! | 4 | The start of the cluster ID; inverted if the watch reads only the shard of its hash tag |
 //! | 8 | A version |
 //! | varies | Following: `skip` (4). Completing: `skip` (4) and `until` (8). Scanning: the next key |
 //! | 4 | CRC-32 of the watch's range and of the bytes above |
@@ -48,6 +48,7 @@ pub(super) enum Phase {
 }
 
 /// Encodes and decodes the cursors of one range in one cluster.
+#[derive(Clone)]
 pub(super) struct CursorCodec {
     cluster: u32,
     /// A checksum state that already includes the range.
@@ -79,6 +80,11 @@ impl CursorCodec {
         checksum.update(&(range.end.len() as u64).to_be_bytes());
         checksum.update(&range.end);
         Self { cluster: (&cluster.0[..]).get_u32(), range: checksum }
+    }
+
+    /// The codec of a watch that reads only the shard of its hash tag. Neither codec accepts the other's cursors.
+    pub(super) fn for_tag(self) -> Self {
+        Self { cluster: !self.cluster, ..self }
     }
 
     pub(super) fn encode(&self, phase: &Phase) -> String {

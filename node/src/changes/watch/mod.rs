@@ -15,6 +15,7 @@ mod catch_up;
 mod cursor;
 mod index;
 mod pacing;
+mod placement;
 mod poll;
 mod range;
 mod reply;

@@ -11,10 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::versions::{VERSION_MAX, VERSIONS_PER_MS, version_at};
-use krita_node_meta::identity::ClusterId;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::successor;
-use krita_proto::placement::hash_tag;
 use krita_proto::routing::WAIT_MS_MAX;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -23,6 +21,7 @@ use krita_runtime::{Instant, Runtime, timeout};
 use super::buffer::{Item, Page, PageLimit};
 use super::catch_up::Wanted;
 use super::cursor::{CursorCodec, Phase, Position, invalid_cursor};
+use super::placement::WatchPlacement;
 use super::range::{Scope, WatchRange};
 use super::reply::{EncodedChange, Reply};
 use super::scan::{self, ScanPage, ScanRequest, ShardScanner};
@@ -52,7 +51,7 @@ pub(super) struct Poll<'a, R: Runtime, H: History, S> {
     scanner: &'a S,
     range: Rc<WatchRange>,
     scope: Scope,
-    /// For a watch of one key, the shard that owned the key when the request began.
+    /// For a watch of one key or inside one hash tag, the shard that owned its position when the request began.
     owner: Option<ShardNumber>,
     codec: CursorCodec,
     limit: PageLimit,
@@ -102,18 +101,14 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
         changes_max => changes_max.min(CHANGES_MAX),
     };
     let ring = scanner.ring();
-    // Turning on hash tags moves a tagged key to a shard that lacks its history. Its earlier cursors must therefore
-    // fail, which they do if they seem to come from another cluster.
-    let is_placed_by_tag =
-        ring.placement().uses_tags() && range.single_key().is_some_and(|key| hash_tag(key).is_some());
-    let cursor_cluster =
-        if is_placed_by_tag { ClusterId(cluster.id.0.map(|byte| !byte)) } else { cluster.id };
-    let poll = Poll {
+    let WatchPlacement { placement, codec, precedes_tags } =
+        WatchPlacement::of(&range, request.from.as_ref(), cluster, ring.placement())?;
+    let mut poll = Poll {
         hub,
         scanner,
-        scope: range.scope(&ring),
-        owner: range.single_key().map(|key| ring.shard_of(key)),
-        codec: CursorCodec::new(cursor_cluster, &range),
+        scope: range.scope(placement, ring.slice_count()),
+        owner: range.position(placement).map(|position| ring.shard_at(position)),
+        codec,
         range,
         limit: PageLimit { changes_max, bytes_max: REPLY_BYTES_MAX },
         began: now,
@@ -125,6 +120,10 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
         private_tail: RefCell::new(None),
     };
     let start = match request.from {
+        Some(From::Cursor(cursor)) if precedes_tags => {
+            let phase = poll.codec.decode(&cursor)?;
+            return Box::pin(poll.resume_before_tags(phase)).await;
+        }
         Some(From::Cursor(cursor)) => return poll.resume(poll.codec.decode(&cursor)?).await,
         None => Start::Now,
         Some(From::Initial(true)) => Start::Initial,
@@ -137,16 +136,6 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
         }
         Some(From::SinceMs(since_ms)) => Start::AfterTime(cluster.log_time_ms.saturating_sub(since_ms)),
     };
-    let is_before_tags = match start {
-        Start::Now | Start::Initial => false,
-        Start::AfterVersion(version) => version < version_at(cluster.tags_since_ms),
-        Start::AfterTime(time_ms) => time_ms < cluster.tags_since_ms,
-    };
-    if is_placed_by_tag && is_before_tags {
-        let message = "cannot read this key's changes from before hash tags were turned on; start a new watch with \
-                       the initial state";
-        return Err(Failure::new(ErrorCode::HistoryGone, message));
-    }
     // The rare paths are boxed throughout, so that an idle watch holds a small future.
     Box::pin(poll.start(start)).await
 }
@@ -237,6 +226,25 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
                 }
             }
         }
+    }
+
+    /// Resumes a watch inside a hash tag that still reads all shards. Once it has passed every write from before hash
+    /// tags were turned on, it gets a cursor that needs only the tag's shard.
+    async fn resume_before_tags(&mut self, phase: Phase) -> Result<Reply, Failure> {
+        let tail = self.tail();
+        let current = match tail.is_paused() {
+            true => None,
+            false => tail.synchronize(&self.hub.runtime, &self.hub.history).await.ok(),
+        };
+        let Some(current) = current else { return self.resume(phase).await };
+        self.wait_until = self.began;
+        let mut reply = self.resume(phase).await?;
+        if let next @ Phase::Following(position) = self.codec.decode(&reply.cursor)?
+            && position.after >= current
+        {
+            reply.cursor = self.codec.clone().for_tag().encode(&next);
+        }
+        Ok(reply)
     }
 
     /// Waits until a paused request should retry. Returns false if it is time to report the pause instead.

@@ -4,17 +4,17 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::keys::prefix_end;
-use krita_proto::placement::KeyPlacement;
+use krita_proto::placement::{KeyPlacement, common_hash_tag};
 use krita_proto::ring::HashRange;
 use krita_proto::routing::KEY_BYTES_MAX;
-use krita_proto::sharding::ShardRing;
+use krita_proto::sharding::SliceNumber;
 
 /// Which watches can share a tail. It does not depend on how the ring is divided into shards.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Scope {
-    /// Watches of ranges.
+    /// Watches of ranges whose keys can be anywhere on the ring.
     Ring,
-    /// Watches of the single keys that this placement puts in this slice.
+    /// Watches of one key or inside one hash tag, which this placement puts in this slice.
     Slice(HashRange, KeyPlacement),
 }
 
@@ -62,17 +62,28 @@ impl WatchRange {
         (self.end.split_last() == Some((&0, &self.start[..]))).then_some(&self.start)
     }
 
-    pub(super) fn scope(&self, ring: &ShardRing) -> Scope {
-        let slice = |key: &Bytes| ring.slice_of(key).range(ring.slice_count());
-        self.single_key().map_or(Scope::Ring, |key| Scope::Slice(slice(key), ring.placement()))
+    /// Whether all keys in the range have the same hash tag.
+    pub(super) fn is_inside_tag(&self) -> bool {
+        common_hash_tag(&self.start, &self.end).is_some()
+    }
+
+    /// The position of all keys in the range, if they have only one.
+    pub(super) fn position(&self, placement: KeyPlacement) -> Option<u64> {
+        let positions = placement.positions(&self.start, &self.end);
+        let of_tag = (positions.width() == 1).then_some(positions.first());
+        of_tag.or_else(|| self.single_key().map(|key| placement.position(key)))
+    }
+
+    pub(super) fn scope(&self, placement: KeyPlacement, slice_count: u32) -> Scope {
+        let slice = |position| SliceNumber::at(position, slice_count).range(slice_count);
+        self.position(placement).map_or(Scope::Ring, |position| Scope::Slice(slice(position), placement))
     }
 
     /// The part of the ring that holds this range's keys within a scope.
     pub(super) fn part(&self, scope: Scope) -> HashRange {
-        match (self.single_key(), scope) {
-            (Some(key), Scope::Slice(_, placement)) => HashRange::at(placement.position(key)),
-            (None, Scope::Slice(slice, _)) => slice,
-            (_, Scope::Ring) => HashRange::ALL,
+        match scope {
+            Scope::Slice(slice, placement) => self.position(placement).map_or(slice, HashRange::at),
+            Scope::Ring => HashRange::ALL,
         }
     }
 
@@ -131,12 +142,14 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn single_key_watch_depends_on_one_ring_position() {
-        let ring = ShardRing::plain(64).with_placement(KeyPlacement::HashTag);
-        let range = WatchRange::new(b"a{b}", &successor(b"a{b}")).unwrap();
-        assert_eq!(range.part(range.scope(&ring)), HashRange::at(ring.position(b"b")));
-        assert_eq!(prefix("a").part(range.scope(&ring)), ring.slice_of(b"b").range(64));
-        assert_eq!(prefix("a").part(prefix("a").scope(&ring)), HashRange::ALL);
+    fn watch_of_one_key_or_inside_one_tag_depends_on_one_ring_position() {
+        let (tags, whole) = (KeyPlacement::HashTag, KeyPlacement::WholeKey);
+        let part = |range: &WatchRange, placement| range.part(range.scope(placement, 64));
+        let (key, of_tag) = (WatchRange::new(b"a{b}", &successor(b"a{b}")).unwrap(), tags.position(b"b"));
+        assert_eq!([part(&key, tags), part(&prefix("a{b}/"), tags)], [HashRange::at(of_tag); 2]);
+        assert_eq!(part(&key, whole), HashRange::at(whole.position(b"a{b}")));
+        assert_eq!([part(&prefix("a{b"), tags), part(&prefix("a{b}/"), whole)], [HashRange::ALL; 2]);
+        assert_eq!(prefix("a").part(key.scope(tags, 64)), SliceNumber::at(of_tag, 64).range(64));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use futures_util::stream::FuturesUnordered;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::merge::{Fetch, Merge, MergeOptions, Merged};
+use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 
@@ -49,7 +50,8 @@ pub(super) async fn page(
     request: ScanRequest<'_>,
 ) -> Result<ScanPage, Interrupt> {
     let (ScanRequest { range, next_key, limit, timeout_ms }, ring) = (request, scanner.ring());
-    let parts: Vec<_> = ring.parts(range.part(range.scope(&ring))).collect();
+    let positions = range.position(ring.placement()).map_or(HashRange::ALL, HashRange::at);
+    let parts: Vec<_> = ring.parts(positions).collect();
     // Clamp the key to the range: the key comes from the client's cursor, and only the range has been authorized.
     let start = next_key.max(&range.start).clone();
     if !range.contains(&start) {

@@ -119,9 +119,9 @@ impl Tail {
         !self.unavailable.borrow().is_empty()
     }
 
-    /// True if a single-key watch might be paused only because of another key in this tail. That key is locked by a
-    /// prepared transaction or is on another shard. `owner` is the shard of the watched key, or `None` for a watch of a
-    /// range.
+    /// True if a watch of one key or tag might be paused only because of another key in this tail. That key is locked
+    /// by a prepared transaction or is on another shard. `owner` is the shard of the watched keys, or `None` if they
+    /// can be on any.
     pub(super) fn is_paused_by_other_keys(&self, range: &WatchRange, owner: Option<ShardNumber>) -> bool {
         owner.is_some_and(|owner| self.unavailable.borrow().iter().any(|shard| *shard != owner))
             && self.range != *range

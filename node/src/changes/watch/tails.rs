@@ -9,8 +9,8 @@ use krita_runtime::Instant;
 use super::range::{Scope, WatchRange};
 use super::tail::Tail;
 
-/// The most tails for range watches, and the most for the single-key watches of one slice. Beyond these limits, tails
-/// are widened.
+/// The most tails for watches of the whole ring, and the most for the watches of keys and tags in one slice. Beyond
+/// these limits, tails are widened.
 const TAILS_MAX: usize = 16;
 const TAILS_PER_SLICE_MAX: usize = 4;
 
@@ -35,7 +35,7 @@ impl Tails {
         self.by_scope.values().flatten().map(|entry| &entry.tail)
     }
 
-    /// A tail that covers the range. A watch of one key never shares a tail that depends on other slices.
+    /// A tail that covers the range. A watch of one key or tag never shares a tail that depends on other slices.
     pub(super) fn find(&self, scope: Scope, range: &WatchRange) -> Option<Rc<Tail>> {
         self.by_scope
             .get(&scope)?

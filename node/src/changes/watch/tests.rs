@@ -14,8 +14,8 @@ use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::identity::ClusterId;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::{prefix_end, successor};
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::{HashRange, slice_of};
-use krita_proto::routing::ring_position;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_proto::v1::watch::From;
@@ -30,6 +30,8 @@ use super::tails::BUFFERED_BYTES_MAX;
 use super::{ClusterInfo, Hub, ShardScanner};
 use crate::changes::history::api::{ChangeReader, History, HistoryError, Page, PageLimits, RangeAfter};
 use crate::context::testing::run_with_config;
+
+mod tags;
 
 const SHARD_COUNT: u32 = 4;
 const CLUSTER: ClusterInfo = ClusterInfo { id: ClusterId([1; 16]), log_time_ms: 10, tags_since_ms: 0 };
@@ -48,6 +50,8 @@ struct FakeShards {
     /// The version clock of another shard, on which no single-key watch depends. It matters only if it is the highest.
     other_clock: Cell<u64>,
     floor: Cell<u64>,
+    /// The last version whose changes are placed by their whole keys.
+    tags_after: Cell<u64>,
     log: RefCell<Vec<v1::Change>>,
     ring: RefCell<Arc<ShardRing>>,
     /// The next ring, which the hub learns after a scan has failed.
@@ -88,6 +92,19 @@ impl Fake {
 
     fn put(&self, key: &str) -> u64 {
         self.commit(&[(key.to_owned().into(), Some("value".into()))].into())
+    }
+
+    /// Places the keys of all later changes by their hash tags.
+    fn turn_on_tags(&self) {
+        self.0.tags_after.set(self.0.clock.get());
+        self.0.ring.replace(Arc::new(ShardRing::clone(&self.ring()).with_placement(KeyPlacement::HashTag)));
+    }
+
+    fn position_of(&self, change: &v1::Change) -> u64 {
+        match change.version > self.0.tags_after.get() {
+            true => KeyPlacement::HashTag.position(&change.key),
+            false => KeyPlacement::WholeKey.position(&change.key),
+        }
     }
 
     fn down(&self, part: HashRange) -> Vec<ShardNumber> {
@@ -162,7 +179,7 @@ impl FakeReader {
         {
             self.next += 1;
             let KeyRange { start, end } = &self.range.range;
-            if self.part.contains(ring_position(&change.key)) && is_between(&change.key, start, end) {
+            if self.part.contains(self.fake.position_of(change)) && is_between(&change.key, start, end) {
                 page.changes.push(change.clone());
             }
         }
@@ -212,7 +229,9 @@ impl ShardScanner for Fake {
             return Err(Failure::unavailable("no leader"));
         }
         let mut state = replay(&self.0.log.borrow());
-        state.retain(|key, _| part.contains(ring_position(key)) && is_between(key, &scan.start, &scan.end));
+        state.retain(|key, _| {
+            part.contains(self.ring().position(key)) && is_between(key, &scan.start, &scan.end)
+        });
         let more = state.len() > scan.items_max as usize;
         let items = state.into_iter().take(scan.items_max as usize);
         let items =
@@ -253,6 +272,7 @@ fn run(test: impl AsyncFnOnce(World) + 'static) {
             clock: Cell::new(100),
             other_clock: Cell::new(0),
             floor: Cell::new(0),
+            tags_after: Cell::new(u64::MAX),
             log: RefCell::default(),
             ring: RefCell::new(Arc::new(ShardRing::plain(SHARD_COUNT))),
             moved: RefCell::default(),
