@@ -33,6 +33,7 @@
 //! - [`isolated_reads`]: reads on a leader that has just been cut off.
 //! - [`corrupt_log`]: a corrupt log entry that a lagging node needs.
 //! - [`watch_positions`]: cursors through pauses, full disks, transfers and restarts.
+//! - [`watch_shards`]: watches through the relay, and watches inside one hash tag.
 //! - [`shutdown`]: what a clean shutdown leaves to replay.
 //! - [`cost`]: what puts and gets cost. [`counts`]: how requests, log entries and sockets grow with the cluster.
 //! - [`corruption`]: the outcome of each kind of corruption.
@@ -94,6 +95,7 @@ pub(crate) mod trace;
 pub mod unread;
 pub mod versions;
 pub mod watch_positions;
+pub mod watch_shards;
 pub(crate) mod workload;
 pub mod wrong_clock;
 

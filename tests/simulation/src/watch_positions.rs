@@ -154,18 +154,25 @@ pub fn event_source_survives_a_restart(seed: u64) {
     }
 }
 
-struct WatchCluster {
-    simulation: Simulation,
-    cluster: Cluster,
+pub(crate) struct WatchCluster {
+    pub(crate) simulation: Simulation,
+    pub(crate) cluster: Cluster,
     client: HostId,
 }
 
 impl WatchCluster {
-    /// Starts a cluster, and waits long enough for it to raise its feature version.
+    /// Starts a cluster of two shards.
     fn start(seed: u64, nodes: usize) -> Self {
+        let scene = Self::new(seed, nodes, SHARDS);
+        scene.boot();
+        scene
+    }
+
+    /// Creates the hosts, without starting any node.
+    pub(crate) fn new(seed: u64, nodes: usize, shards: u32) -> Self {
         let plan = Plan {
             nodes,
-            shards: SHARDS,
+            shards,
             cores_max: 2,
             segment_bytes: 4 << 20,
             has_uneven_timeouts: false,
@@ -174,19 +181,24 @@ impl WatchCluster {
         };
         let simulation = Simulation::new(seed, plan.options());
         let cluster = Cluster::new(&simulation, &plan);
-        (0..nodes).for_each(|position| cluster.boot_on(position, plan.cores_max));
-        simulation.run_for(5 * SECOND);
         Self { client: simulation.add_host("client"), simulation, cluster }
     }
 
+    /// Starts all nodes, and waits long enough for the cluster to raise its feature version.
+    pub(crate) fn boot(&self) {
+        let Plan { nodes, cores_max, .. } = self.cluster.plan;
+        (0..nodes).for_each(|position| self.cluster.boot_on(position, cores_max));
+        self.simulation.run_for(5 * SECOND);
+    }
+
     /// Restarts the only node, with its clock advanced.
-    fn restart(&self, advance_ms: i64) {
+    pub(crate) fn restart(&self, advance_ms: i64) {
         self.cluster.kill(0);
         self.simulation.step_wall_clock(self.cluster.nodes[0].host, advance_ms);
         self.cluster.boot_on(0, self.cluster.plan.cores_max);
     }
 
-    fn on_node<T: 'static>(
+    pub(crate) fn on_node<T: 'static>(
         &self,
         position: usize,
         script: impl AsyncFnOnce(&mut NodeClient) -> T + 'static,
@@ -233,7 +245,7 @@ fn only(key: Bytes, from: Option<From>) -> v1::Watch {
     v1::Watch { end: successor(&key), start: key, from, ..Default::default() }
 }
 
-async fn poll(node: &mut NodeClient, request: v1::Watch) -> Result<v1::WatchReply, ErrorCode> {
+pub(crate) async fn poll(node: &mut NodeClient, request: v1::Watch) -> Result<v1::WatchReply, ErrorCode> {
     match call(node, Request::Watch(request)).await? {
         Response::Watch(reply) => Ok(reply),
         other => panic!("unexpected response to a watch: {other:?}"),
@@ -246,7 +258,7 @@ async fn start_watch(node: &mut NodeClient) -> String {
 }
 
 /// Puts a key, and returns its new version.
-async fn put(node: &mut NodeClient, key: Bytes) -> u64 {
+pub(crate) async fn put(node: &mut NodeClient, key: Bytes) -> u64 {
     match call(node, Request::Put(v1::Put { key, ..Default::default() })).await {
         Ok(Response::Write(reply)) => reply.version,
         other => panic!("unexpected response to a put: {other:?}"),

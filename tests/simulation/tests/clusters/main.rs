@@ -31,4 +31,5 @@ mod shutdown;
 mod slow_reads;
 mod versions;
 mod watch_positions;
+mod watch_shards;
 mod wrong_clock;
