@@ -1,6 +1,8 @@
 //! Turning on hash tags in a cluster of an earlier release, and tags that outgrow a shard. Each function is a test, and
 //! panics if it fails.
 
+use std::cell::RefCell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +20,7 @@ use crate::cluster::Cluster;
 use crate::plan::Plan;
 use crate::sharding::scripts::{await_shards, call, change};
 use crate::single_node::{LIMIT, NodeClient, with_planned_node};
+use crate::watch_shards::Watcher;
 
 const SLICES: u32 = 2;
 const PAUSE: Duration = Duration::from_millis(100);
@@ -117,6 +120,28 @@ pub fn attempt_survives_a_crash() {
         assert!(has_tags(node).await);
         put(node, moved_key(), "1").await;
     });
+}
+
+/// A watch inside a tag starts before hash tags are turned on, and its cursor gets the later changes, also from disk.
+pub fn watch_of_a_tag_continues_when_tags_are_turned_on() {
+    let mut cluster = Upgraded::new(7);
+    let saved = Rc::new(RefCell::new(None));
+    let slot = saved.clone();
+    cluster.run(async move |node| {
+        let mut watcher = Watcher::start(node, "order/{ann}/").await;
+        let lagging = watcher.clone();
+        turn_on(node).await.expect("no key has a tag");
+        let mut written = Vec::new();
+        for _ in 0..3 {
+            let puts = watcher.put(node, 4).await;
+            watcher.expect(node, puts.clone()).await;
+            written.extend(puts);
+        }
+        slot.replace(Some((lagging, written)));
+    });
+    cluster.restart();
+    let (mut lagging, written) = saved.take().expect("the script has run");
+    cluster.run(async move |node| lagging.expect(node, written).await);
 }
 
 /// A tag that is larger than `shard_bytes_max` is reported by name, and its shard is not split.

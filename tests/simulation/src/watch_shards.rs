@@ -96,20 +96,20 @@ pub fn tagged_watch_follows_a_split_and_a_merge(seed: u64) {
 
 /// A watch of a prefix, which also writes to it.
 #[derive(Clone)]
-struct Watcher {
+pub(crate) struct Watcher {
     /// The next request.
     request: v1::Watch,
     puts: usize,
 }
 
 impl Watcher {
-    async fn start(node: &mut NodeClient, prefix: &str) -> Self {
+    pub(crate) async fn start(node: &mut NodeClient, prefix: &str) -> Self {
         let cursor = poll(node, watch(prefix)).await.expect("the watch starts").cursor;
         Self { request: v1::Watch { from: Some(From::Cursor(cursor)), ..watch(prefix) }, puts: 0 }
     }
 
     /// Puts new keys, and returns them with their versions.
-    async fn put(&mut self, node: &mut NodeClient, count: usize) -> Vec<(Bytes, u64)> {
+    pub(crate) async fn put(&mut self, node: &mut NodeClient, count: usize) -> Vec<(Bytes, u64)> {
         let mut written = Vec::new();
         for number in self.puts..self.puts + count {
             let key = Bytes::from([&self.request.start[..], number.to_string().as_bytes()].concat());
@@ -120,7 +120,7 @@ impl Watcher {
     }
 
     /// Checks that exactly these changes arrive, in the order of their versions.
-    async fn expect(&mut self, node: &mut NodeClient, mut expected: Vec<(Bytes, u64)>) {
+    pub(crate) async fn expect(&mut self, node: &mut NodeClient, mut expected: Vec<(Bytes, u64)>) {
         let (mut received, until) = (Vec::new(), node.runtime.now() + 10 * SECOND);
         while received.len() < expected.len() && node.runtime.now() < until {
             let reply = poll(node, self.request.clone()).await.expect("the cursor is valid");

@@ -21,3 +21,8 @@ fn attempt_survives_a_crash() {
 fn oversized_tag_is_reported_and_not_split() {
     hash_tags::oversized_tag_is_reported_and_not_split();
 }
+
+#[test]
+fn watch_of_a_tag_continues_when_tags_are_turned_on() {
+    hash_tags::watch_of_a_tag_continues_when_tags_are_turned_on();
+}
