@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn watch_of_one_key_or_inside_one_tag_goes_to_its_shard() {
-        let ring = divided().with_placement(krita_proto::placement::KeyPlacement::HashTag);
+        let ring = divided().with_placement(KeyPlacement::HashTag);
         let key = String::from_utf8(key_on(9).to_vec()).unwrap();
         let ranges = [
             (key.clone(), format!("{key}\0")),

@@ -42,7 +42,6 @@ fn watches_of_many_tags_share_a_bounded_number_of_tails() {
         assert!(world.hubs[0].tails.borrow().iter().count() <= 4 * SHARD_COUNT as usize);
         prefixes.iter().for_each(|key| _ = world.fake.put(key));
         for (prefix, request) in prefixes.iter().zip(requests) {
-            world.keep_only_shard_of(prefix);
             assert_eq!(keys(&world.poll(request).await), [prefix]);
         }
     });
