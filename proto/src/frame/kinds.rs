@@ -132,7 +132,7 @@ kinds! {
     Settle = 38, Request;
     /// The reply to `Settle`.
     SettleReply = 39, Reply;
-    /// Opens a snapshot of all shards.
+    /// Opens a snapshot.
     Moment = 40, Request;
     /// The reply to `Moment`.
     MomentReply = 41, Reply;
@@ -220,6 +220,10 @@ kinds! {
     Transfer = 90, Request;
     /// The reply to `Transfer`.
     TransferReply = 91, Reply;
+    /// Executes one round of a snapshot's cut on several shards.
+    CutShards = 100, Request;
+    /// The reply to `CutShards`.
+    CutShardsReply = 101, Reply;
     /// Carries reads of the change history to the cores of one node, and waits for their results.
     RelayHistory = 104, Request;
     /// The reply to `RelayHistory`.
@@ -302,4 +306,5 @@ requests! {
     QueryShards => QueryShardsReply,
     IndexProgress => IndexProgressReply,
     Transfer => TransferReply,
+    CutShards => CutShardsReply,
 }

@@ -1219,31 +1219,33 @@ pub struct VerifyIndexReply {
     #[prost(bool, tag = "5")]
     pub building: bool,
 }
-/// Opens a consistent snapshot of all shards. It contains every write acknowledged before it, and each transaction
-/// either completely or not at all. Opening it blocks writes for a few milliseconds. To read from it, send Scan with
-/// the reply's `scan_id`, the shard's `applied_index` and `of_moment`. To close it early, send Scan with `release`
-/// to each shard.
+/// Opens a consistent snapshot of a key range. It contains every write acknowledged before it, and each transaction
+/// either completely or not at all. To read from it, send Scan with the reply's `scan_id`, the shard's `applied_index`
+/// and `of_moment`. To close it early, send Scan with `release` to each shard.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Moment {
-    /// The slice whose owner coordinates the snapshot; any slice will do.
+    /// Any slice. Below feature version 17, its owner coordinates the snapshot.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    /// The key range that will be read, as in Scan.
+    /// The key range that can be read, as in Scan.
     #[prost(bytes = "bytes", tag = "2")]
     pub start: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "3")]
     pub end: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "4")]
     pub timeout_ms: u32,
+    /// Below feature version 17, every snapshot covers the ring.
+    #[prost(enumeration = "SnapshotCoverage", tag = "5")]
+    pub coverage: i32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MomentReply {
     #[prost(fixed64, tag = "1")]
     pub scan_id: u64,
-    /// For each shard, starting at shard 1: the last log index that the snapshot includes.
+    /// For each slice, starting at slice 1: the version of the view that covers its first position.
     #[prost(uint64, repeated, tag = "2")]
     pub applied_index: ::prost::alloc::vec::Vec<u64>,
-    /// For each shard: the number of the node that holds its view.
+    /// For each slice: the number of the node that holds that view.
     #[prost(uint32, repeated, tag = "5")]
     pub held_by: ::prost::alloc::vec::Vec<u32>,
     /// The snapshot expires after this many milliseconds. It ends earlier if memory or disk space runs low, or if a
@@ -1252,9 +1254,13 @@ pub struct MomentReply {
     pub life_ms: u32,
     #[prost(message, optional, tag = "4")]
     pub served_by: ::core::option::Option<ServedBy>,
-    /// The pinned view of each shard, in ring order. Empty if shard n owned exactly slice n, for every n.
+    /// The pinned view of each shard, in ring order. Empty if shard n has a view of exactly slice n, for every n.
     #[prost(message, repeated, tag = "6")]
     pub parts: ::prost::alloc::vec::Vec<SnapshotPart>,
+    /// A write is in the snapshot if and only if its version is at most this. 0 below feature version 17: only the views
+    /// then have such a version, each its own.
+    #[prost(uint64, tag = "7")]
+    pub version: u64,
     /// The snapshot's keys are placed by their hash tags. It can differ from the cluster's current state.
     #[prost(bool, tag = "10")]
     pub hash_tags: bool,
@@ -1268,6 +1274,7 @@ pub struct SnapshotPart {
     pub shard_number: u32,
     #[prost(uint64, tag = "3")]
     pub applied_index: u64,
+    /// The number of the node that holds the view; 0 = the part is missing, because its shard was unavailable.
     #[prost(uint32, tag = "4")]
     pub held_by: u32,
 }
@@ -2263,6 +2270,40 @@ impl Comparison {
         }
     }
 }
+/// Which parts of the ring a snapshot must have views of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SnapshotCoverage {
+    /// The whole ring.
+    Ring = 0,
+    /// The positions that the keys of its range can have. If the range is inside a hash tag, the reply has one part, which
+    /// is the tag's position.
+    Range = 1,
+    /// Like RANGE, but the parts of unavailable shards may be missing; see `SnapshotPart.held_by`.
+    Available = 2,
+}
+impl SnapshotCoverage {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Ring => "SNAPSHOT_COVERAGE_RING",
+            Self::Range => "SNAPSHOT_COVERAGE_RANGE",
+            Self::Available => "SNAPSHOT_COVERAGE_AVAILABLE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SNAPSHOT_COVERAGE_RING" => Some(Self::Ring),
+            "SNAPSHOT_COVERAGE_RANGE" => Some(Self::Range),
+            "SNAPSHOT_COVERAGE_AVAILABLE" => Some(Self::Available),
+            _ => None,
+        }
+    }
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum LockKind {
@@ -2273,7 +2314,7 @@ pub enum LockKind {
     Read = 2,
     /// A prepared transaction that checks ranges.
     Range = 3,
-    /// A snapshot is being opened, and blocks all writes to the shard.
+    /// Below feature version 17: a snapshot is being opened, and blocks all writes to the shard.
     Snapshot = 4,
     /// Advisory locks of a read for update.
     ForUpdate = 5,
@@ -4411,6 +4452,62 @@ pub struct ShardPage {
     #[prost(message, optional, tag = "9")]
     pub error: ::core::option::Option<Error>,
 }
+/// One round of a snapshot's cut, for shards that the destination leads. Requires feature version 17.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CutShards {
+    #[prost(enumeration = "CutRound", tag = "1")]
+    pub round: i32,
+    /// The id of the attempt, which becomes the snapshot's `scan_id`. Not set for PROBE.
+    #[prost(fixed64, tag = "2")]
+    pub scan_id: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub positions: ::prost::alloc::vec::Vec<CutPosition>,
+    /// For BEGIN: the longest that a shard holds back later entries. Otherwise the longest that it waits.
+    #[prost(uint32, tag = "4")]
+    pub timeout_ms: u32,
+    /// For BEGIN: the version of the cut, and the snapshot's key range.
+    #[prost(uint64, tag = "5")]
+    pub version: u64,
+    #[prost(bytes = "bytes", tag = "6")]
+    pub start: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "7")]
+    pub end: ::prost::bytes::Bytes,
+    /// For BEGIN: the shards that take part in the cut; empty = they own the whole ring.
+    #[prost(uint32, repeated, tag = "8")]
+    pub members: ::prost::alloc::vec::Vec<u32>,
+    /// For BEGIN: how long ago the snapshot was requested.
+    #[prost(uint32, tag = "9")]
+    pub age_ms: u32,
+    /// For CONFIRM: the token against whose share the views count.
+    #[prost(fixed64, tag = "10")]
+    pub tenant: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CutPosition {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// The part of the ring that the shard must own.
+    #[prost(message, optional, tag = "2")]
+    pub hash_range: ::core::option::Option<HashRange>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CutShardsReply {
+    /// In the order of the request's positions.
+    #[prost(message, repeated, tag = "1")]
+    pub shards: ::prost::alloc::vec::Vec<ShardCut>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShardCut {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// For PROBE: an estimate of the version of the last proposed entry, and the log time of the next one.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    #[prost(uint64, tag = "3")]
+    pub log_time_ms: u64,
+    #[prost(message, optional, tag = "4")]
+    pub error: ::core::option::Option<Error>,
+}
 /// Reads a shard's progress in building its indexes, from its leader.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IndexProgress {
@@ -4634,6 +4731,42 @@ impl HistoryMode {
             "HISTORY_MODE_RESOLVE" => Some(Self::Resolve),
             "HISTORY_MODE_FETCH" => Some(Self::Fetch),
             "HISTORY_MODE_WAIT" => Some(Self::Wait),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum CutRound {
+    /// Confirm the leadership, and report the shard's clocks.
+    Probe = 0,
+    /// Propose the cut's marker, and apply no entry after it.
+    Begin = 1,
+    /// Continue to apply entries, confirm the leadership, and reply once the view is complete.
+    Confirm = 2,
+    /// Discard the cut, and its view.
+    Cancel = 3,
+}
+impl CutRound {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Probe => "CUT_ROUND_PROBE",
+            Self::Begin => "CUT_ROUND_BEGIN",
+            Self::Confirm => "CUT_ROUND_CONFIRM",
+            Self::Cancel => "CUT_ROUND_CANCEL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CUT_ROUND_PROBE" => Some(Self::Probe),
+            "CUT_ROUND_BEGIN" => Some(Self::Begin),
+            "CUT_ROUND_CONFIRM" => Some(Self::Confirm),
+            "CUT_ROUND_CANCEL" => Some(Self::Cancel),
             _ => None,
         }
     }
@@ -4884,6 +5017,9 @@ pub struct SnapshotOpen {
     pub prefix: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "4")]
     pub timeout_ms: u32,
+    /// Fail if a shard is unavailable, instead of opening the snapshot without that shard's keys.
+    #[prost(bool, tag = "5")]
+    pub complete: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotOpenReply {
@@ -4893,6 +5029,12 @@ pub struct SnapshotOpenReply {
     /// The snapshot expires after this many milliseconds at the latest. Reads then fail with SNAPSHOT_ENDED.
     #[prost(uint32, tag = "2")]
     pub ttl_ms: u32,
+    /// A write is in the snapshot if and only if its version is at most this; 0 below feature version 17.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// The shards that were unavailable. A read that needs one of them fails with SNAPSHOT_ENDED.
+    #[prost(uint32, repeated, tag = "4")]
+    pub missing_shards: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotGet {
