@@ -29,7 +29,8 @@
 //! | `storage` | Assigns shards to logs, opens the logs and restores their replicas |
 //! | `replication` | Group commit, checkpoints, snapshot transfer and replica membership |
 //! | `repair` | Scrubbing, divergence checks and the repair of corruption |
-//! | `transaction` | Two-phase commit and cluster-wide snapshots |
+//! | `transaction` | Two-phase commit |
+//! | `snapshots` | Takes snapshots by cutting all shards at one version |
 //! | `changes` | The change history, watches, and long polls on one key |
 //! | `query` | Serves queries: merges the shards' parts, and reads them by a scan or from an index |
 //! | `expiry` | The sweeper, which deletes expired keys and ends leases |
@@ -62,6 +63,7 @@ mod repair;
 mod replica;
 mod replication;
 mod requests;
+mod snapshots;
 mod storage;
 mod transaction;
 mod transfer;

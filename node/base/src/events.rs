@@ -13,8 +13,10 @@ pub const LOGS_ADDED: &str = "logs_added";
 pub const CORRUPT_VALUE_READ: &str = "corrupt_value_read";
 /// A sweep left a page of index entries unchecked, because a value was corrupt. Field: `entries`.
 pub const INDEX_PAGE_SKIPPED: &str = "index_page_skipped";
-/// A step of a transaction or a snapshot was sent to a shard.
+/// A step of a transaction was sent to a shard.
 pub const TRANSACTION_STEP_SENT: &str = "transaction_step_sent";
+/// A request for one round of a snapshot's cut was sent.
+pub const CUT_REQUEST_SENT: &str = "cut_request_sent";
 /// An empty replica was created. Field: `replica`.
 pub const REPLICA_CREATED: &str = "replica_created";
 /// A replica learned from a peer that it had missed its removal.

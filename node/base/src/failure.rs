@@ -2,6 +2,7 @@
 
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 
 /// Why a request failed. It is converted to [`v1::Error`] when it leaves the node.
@@ -94,6 +95,19 @@ impl Failure {
         let message =
             "the sender and the node disagree about hash tags: reload the shard map, or upgrade the client";
         Self { retry_after_ms: 10, ..Self::new(ErrorCode::RangeMoved, message) }
+    }
+
+    /// A read needs a part that its snapshot lacks. Only a new snapshot can serve it.
+    pub fn missing_from_snapshot(shard: ShardNumber) -> Self {
+        let message = format!(
+            "cannot read the keys of shard {shard}: it was unavailable when the snapshot was taken; take a new snapshot"
+        );
+        Self::new(ErrorCode::SnapshotEnded, message)
+    }
+
+    /// A read needs keys outside the key range of its snapshot.
+    pub fn outside_snapshot() -> Self {
+        Self::invalid("a key is outside the snapshot's range: open a wider snapshot")
     }
 
     /// The deadline passed before anything was proposed or read.

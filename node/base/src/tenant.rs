@@ -30,6 +30,16 @@ impl Tenant {
         Self(u64::from_le_bytes(digest.first_bytes()))
     }
 
+    /// The tenant that another node has named in a message.
+    pub fn from_wire(number: u64) -> Self {
+        Self(number)
+    }
+
+    /// The tenant as a field of a message between nodes.
+    pub fn to_wire(self) -> u64 {
+        self.0
+    }
+
     /// The tenant that the forwarding node appended to `body`.
     pub fn of_forwarded(body: &[u8]) -> Self {
         Self(Attribution::decode(body).ok().and_then(|found| found.tenant).unwrap_or_default())

@@ -14,8 +14,8 @@
 //! and only then does its leader read them. The coordinator commits if they contain what the transaction saw. Applying
 //! an entry therefore never reads a range, and all replicas agree. The decision releases the coordinator's own locks.
 //!
-//! A cluster-wide snapshot is a transaction that **freezes** every shard: until it ends, only transactions that
-//! prepared earlier can write.
+//! Below feature version 17, a snapshot is a transaction that **freezes** every shard: until it ends, only transactions
+//! that prepared earlier can write.
 //!
 //! # Atomicity under failures
 //!

@@ -45,6 +45,7 @@ use crate::repair::Repair;
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
 use crate::replication::Replication;
+use crate::snapshots::{CutService, SnapshotCoordinator};
 use crate::storage::open::ReplicaOpener;
 use crate::transaction::TransactionService;
 use crate::transaction::snapshot_views::ViewFinder;
@@ -81,6 +82,8 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) history: HistoryComponents<R>,
     pub(crate) query_coordinator: Coordinator<R, ShardCores<R>>,
     pub(crate) query_service: Rc<QueryService<R>>,
+    pub(crate) snapshot_coordinator: Rc<SnapshotCoordinator<R, ShardCores<R>>>,
+    pub(crate) cut_service: Rc<CutService<R>>,
     pub(crate) range_deleter: RangeDeleter<R>,
     pub(crate) sweeper: Rc<Sweeper<R>>,
     pub(crate) patcher: Rc<Patcher<R>>,
@@ -196,9 +199,14 @@ impl<R: Runtime> Core<R> {
         let query_service = Rc::new(QueryService::new(&handles));
         let (coordinator, shard_cores) =
             (Coordinator::prepare(&handles, memory.clone()), ShardCores::prepare(&handles));
+        let cut_service = Rc::new(CutService::new(&handles));
+        let (snapshot_coordinator, snapshot_host) =
+            (SnapshotCoordinator::prepare(&handles), ShardCores::prepare(&handles));
         Ok(Rc::new_cyclic(|core| Self {
             query_coordinator: coordinator(shard_cores(core.clone())),
             query_service,
+            snapshot_coordinator: snapshot_coordinator(snapshot_host(core.clone())),
+            cut_service,
             range_deleter: RangeDeleter::new(runtime.clone(), metrics.clone()),
             history: history(core.clone()),
             transactions: TransactionService::new(TransactionHost {

@@ -150,8 +150,11 @@ impl<R: Runtime> PeerHandler for CoreBackend<R> {
                     self.query_service.on_request(query, responder)
                 });
             }
-            // A node that is starting knows no members yet, and the query must try another replica.
-            (FrameKind::QueryShards, None) => {
+            (FrameKind::CutShards, Some(_)) => {
+                decode_then(frame, responder, |cut, responder| self.cut_service.on_request(cut, responder));
+            }
+            // A node that is starting knows no members yet, and the sender must try another replica.
+            (FrameKind::QueryShards | FrameKind::CutShards, None) => {
                 responder.fail(&Failure::not_ready("this node does not know the sender as a member yet"));
             }
             (FrameKind::CompareHashes, Some(_)) => {

@@ -18,6 +18,7 @@ use krita_node_api::range::query::ClientQuery;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::failure::Failure;
 use krita_node_base::shares::{ScanMemory, ScanShares, ScanSlot};
+use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::MetaState;
 use krita_node_meta::indexes::NamedIndex;
 use krita_proto::error::ErrorCode;
@@ -139,7 +140,9 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
         let state = state.ok_or_else(|| Failure::needs_upgrade("queries"))?;
         let parts = match &request.snapshot {
             None => plan::of_ring(&self.host.ring()),
-            Some(snapshot) => snapshot_parts(snapshot, &self.host.ring(), &cluster, &state)?,
+            Some(snapshot) => {
+                snapshot_parts(snapshot, &request.query.range, &self.host.ring(), &cluster, &state)?
+            }
         };
         let (_slot, times) = (self.admit(request)?, self.times(request, timeout));
         let current;
@@ -342,7 +345,8 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         let Coordinator { runtime, host, leaders, .. } = self.coordinator;
         let part = &mut self.parts[number as usize - 1];
         if part.view.is_some() && matches!(failure.code, ErrorCode::SnapshotEnded | ErrorCode::RangeMoved) {
-            return part.try_other_shard().then(Failure::deadline).ok_or_else(snapshot_ended);
+            let ended = if failure.code == ErrorCode::SnapshotEnded { failure } else { snapshot_ended() };
+            return part.try_other_shard().then(Failure::deadline).ok_or(ended);
         }
         // Try another replica after RANGE_MOVED too, because the replica's state may be outdated rather than the ring.
         if matches!(failure.code, ErrorCode::NotLeader | ErrorCode::Unavailable | ErrorCode::RangeMoved) {
@@ -399,13 +403,14 @@ fn position(part: &Part, after: &Position) -> v1::QueryPosition {
 
 fn snapshot_parts(
     snapshot: &v1::MomentReply,
+    keys: &KeyRange,
     ring: &ShardRing,
     cluster: &Cluster,
     state: &MetaState,
 ) -> Result<Vec<Part>, Failure> {
     let past = state.recent_transfers().iter().map(|past| past.transfer);
     let transfers: Vec<_> = past.chain(state.transfers().map(|(_, transfer)| transfer)).collect();
-    let parts = plan::of_snapshot(snapshot, ring, &transfers)?;
+    let parts = plan::of_snapshot(snapshot, keys, ring, &transfers)?;
     let is_held = parts.iter().flat_map(|part| &part.view).all(|view| cluster.has_member(view.held_by));
     is_held.then_some(parts).ok_or_else(snapshot_ended)
 }

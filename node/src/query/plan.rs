@@ -1,7 +1,9 @@
 //! Divides a page of a query into parts, which cover the ring exactly, and finds the shard of each. Plain data.
 
 use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::{MAP_SHARDS_MAX, Transfer};
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
@@ -28,13 +30,15 @@ pub(super) fn of_ring(ring: &ShardRing) -> Vec<Part> {
     ring.shards().map(|(shard, hash_range)| Part { shard, hash_range, view: None }).collect()
 }
 
-/// The parts of a snapshot. A snapshot that lists only slices does not name their shards, so the candidates are each
-/// slice's owner and the shards of the `transfers` that have moved it, which must be ordered oldest first.
+/// The parts of a snapshot that can have some of `keys`. A snapshot that lists only slices does not name their shards,
+/// so the candidates are each slice's owner and the shards of the `transfers` that have moved it, which must be ordered
+/// oldest first.
 ///
 /// # Errors
-/// The snapshot does not cover the ring exactly.
+/// The snapshot covers neither the ring nor one position exactly, or it lacks a part that the keys need.
 pub(super) fn of_snapshot(
     snapshot: &v1::MomentReply,
+    keys: &KeyRange,
     ring: &ShardRing,
     transfers: &[Transfer],
 ) -> Result<Vec<Part>, Failure> {
@@ -42,11 +46,33 @@ pub(super) fn of_snapshot(
         true => of_slices(snapshot, ring, transfers),
         false => of_listed_parts(&snapshot.parts, ring.slice_count()),
     };
-    parts
-        .ok_or_else(|| Failure::invalid("the snapshot of a query must be the unchanged reply that opened it"))
+    let mut parts = parts.ok_or_else(|| {
+        Failure::invalid("the snapshot of a query must be the unchanged reply that opened it")
+    })?;
+    // The snapshot can be older than the cluster's hash tags. One of a single position is always that of a tag.
+    let is_of_tag = matches!(&parts[..], [only] if only.hash_range.width() == 1);
+    let placement = KeyPlacement::from_wire(snapshot.hash_tags || is_of_tag);
+    let positions = match parts.iter().find(|part| !part.is_missing()) {
+        // Any part can tell that an empty range has no keys.
+        Some(part) if keys.is_empty() => part.hash_range,
+        Some(_) | None => placement.positions(&keys.start, &keys.end),
+    };
+    if matches!(&parts[..], [only] if !only.hash_range.covers(positions)) {
+        return Err(Failure::outside_snapshot());
+    }
+    parts.retain(|part| part.hash_range.intersection(positions).is_some());
+    match parts.iter().find(|part| part.is_missing()) {
+        Some(part) => Err(Failure::missing_from_snapshot(part.shard)),
+        None => Ok(parts),
+    }
 }
 
 impl Part {
+    /// Whether the part's shard was unavailable when the snapshot was taken.
+    fn is_missing(&self) -> bool {
+        self.view.as_ref().is_some_and(|view| view.held_by == 0)
+    }
+
     /// Moves on to the next shard that may have the part's view. Returns false if there is none.
     pub(super) fn try_other_shard(&mut self) -> bool {
         let other = self.view.as_mut().and_then(|view| view.other_shards.pop());
@@ -63,6 +89,10 @@ fn of_listed_parts(listed: &[v1::SnapshotPart], slice_count: u32) -> Option<Vec<
         Some(Part { shard: ShardNumber(part.shard_number), hash_range, view: Some(view) })
     });
     let parts: Vec<Part> = parts.collect::<Option<_>>()?;
+    // The snapshot of a range inside a hash tag.
+    if matches!(&parts[..], [only] if only.hash_range.width() == 1) {
+        return Some(parts);
+    }
     let ring = ShardRing::new(
         slice_count,
         parts.iter().map(|part| (part.hash_range.first(), part.shard)).collect(),
@@ -92,20 +122,59 @@ fn of_slices(snapshot: &v1::MomentReply, ring: &ShardRing, transfers: &[Transfer
 
 #[cfg(test)]
 mod tests {
+    use krita_proto::error::ErrorCode;
+
     use super::*;
 
     fn snapshot(parts: &[(u32, u64, u64)]) -> v1::MomentReply {
         let part = |&(shard_number, first, last): &(u32, u64, u64)| v1::SnapshotPart {
             hash_range: Some(v1::HashRange { first, last }),
             shard_number,
+            // Shard 9 is missing.
+            held_by: u32::from(shard_number != 9),
             ..Default::default()
         };
-        v1::MomentReply { parts: parts.iter().map(part).collect(), ..Default::default() }
+        v1::MomentReply { parts: parts.iter().map(part).collect(), hash_tags: true, ..Default::default() }
+    }
+
+    /// The shards that a query of `keys` reads.
+    fn shards(parts: &[(u32, u64, u64)], keys: KeyRange) -> Result<Vec<u32>, ErrorCode> {
+        let ring = ShardRing::plain(2).with_placement(KeyPlacement::HashTag);
+        let parts = of_snapshot(&snapshot(parts), &keys, &ring, &[]).map_err(|failure| failure.code)?;
+        Ok(parts.iter().map(|part| part.shard.0).collect())
+    }
+
+    fn range(start: &'static str, end: &'static str) -> KeyRange {
+        KeyRange { start: start.into(), end: end.into() }
+    }
+
+    #[test]
+    fn query_fails_only_if_it_needs_a_missing_part() {
+        let parts = [(9, 0, 9), (3, 10, u64::MAX)];
+        assert_eq!(shards(&parts, range("a", "b")), Err(ErrorCode::SnapshotEnded));
+        assert_eq!(shards(&parts, range("{ann}/", "{ann}0")), Ok(vec![3]));
+        assert_eq!(shards(&parts, range("b", "b")), Ok(vec![3]));
+    }
+
+    #[test]
+    fn snapshot_from_before_hash_tags_is_read_in_all_parts() {
+        let snapshot = v1::MomentReply { hash_tags: false, ..snapshot(&[(7, 0, 9), (3, 10, u64::MAX)]) };
+        let ring = ShardRing::plain(2).with_placement(KeyPlacement::HashTag);
+        assert_eq!(of_snapshot(&snapshot, &range("{ann}/", "{ann}0"), &ring, &[]).unwrap().len(), 2);
+    }
+
+    #[test]
+    fn snapshot_of_one_position_serves_only_its_tag() {
+        let position = KeyPlacement::HashTag.position(b"{ann}");
+        let parts = [(3, position, position)];
+        assert_eq!(shards(&parts, range("{ann}/", "{ann}0")), Ok(vec![3]));
+        assert_eq!(shards(&parts, range("{bob}/", "{bob}0")), Err(ErrorCode::InvalidArgument));
+        assert_eq!(shards(&parts, range("a", "")), Err(ErrorCode::InvalidArgument));
     }
 
     #[test]
     fn snapshot_must_cover_the_ring_exactly() {
-        let is_valid = |parts: &[_]| of_snapshot(&snapshot(parts), &ShardRing::plain(2), &[]).is_ok();
+        let is_valid = |parts: &[_]| shards(parts, KeyRange::default()).is_ok();
         assert!(is_valid(&[(7, 0, 9), (3, 10, u64::MAX)]));
         assert!(!is_valid(&[(7, 0, 8), (3, 10, u64::MAX)]), "a gap");
         assert!(!is_valid(&[(7, 0, 10), (3, 10, u64::MAX)]), "an overlap");

@@ -177,6 +177,7 @@ impl<R: Runtime> QueryService<R> {
             if !view.owns(part) {
                 return Err(Failure::range_moved(part));
             }
+            view.check_readable(&keys)?;
             let index = self.index_access(request, ShardNumber(position.shard), &view)?;
             let stop_at = self.runtime.now() + READ_TIME_MAX.min(request.timeout / 4);
             let read = ShardRead::new(

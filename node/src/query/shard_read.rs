@@ -19,7 +19,6 @@ use krita_node_api::range::query::Query;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes;
 use krita_node_machine::indexes::{ID_BYTES, IndexId, entry_key};
-use krita_node_machine::spaces::INDEXES;
 use krita_proto::keys::successor;
 use krita_proto::placement::PlacedRange;
 use krita_proto::routing::PAGE_BYTES_MAX;
@@ -369,7 +368,7 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
         wanted: usize,
     ) -> Result<(ScanPage<Bytes>, usize), Stopped> {
         self.slice.proceed().await;
-        let chunk = self.view.keys.space_keys(INDEXES, self.scan_range(entries), wanted).await;
+        let chunk = self.view.keys.index_entries(self.scan_range(entries), wanted).await;
         let chunk = chunk.map_err(|error| index_failure(&error))?;
         self.slice.charge_keys(chunk.items.len());
         let skipped = self.charge_chunk(&chunk, wanted);

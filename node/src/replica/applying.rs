@@ -98,8 +98,9 @@ impl Applier {
 impl<R: Runtime> Replica<R> {
     /// Applies up to one slice of the entries that Raft has in memory.
     pub(crate) fn apply(&mut self) -> Applied {
-        let through = self.applier.apply_through;
-        if self.applier.is_paused || !self.lifecycle.may_apply() || self.state.applied == through {
+        let committed = self.applier.apply_through;
+        let through = self.role.as_ref().map_or(committed, |role| committed.min(role.cuts.held_after()));
+        if self.applier.is_paused || !self.lifecycle.may_apply() || self.state.applied >= through {
             return Applied::All;
         }
         let slice_end = Index((self.state.applied.0 + APPLY_SLICE as u64).min(through.0));
@@ -245,9 +246,12 @@ impl<R: Runtime> Replica<R> {
                 let mut imported = command.imported_versions();
                 let mut next_version = || krita_engine::Index(imported.next().unwrap_or(applied.version));
                 store.apply_versioned(shard, index, changes.map(|change| (next_version(), change)));
-                source.machine_version.set(machine.version());
+                let version_before = source.machine_version.replace(machine.version());
                 if command.step().is_some() {
                     source.set_ownership(Some(machine.ownership()));
+                    if let Some(role) = &mut self.role {
+                        role.cuts.on_step(&self.state, entry.index, &command, version_before);
+                    }
                 }
                 Some(EntryOutcome::Write(applied.outcome))
             }

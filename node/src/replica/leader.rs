@@ -13,10 +13,11 @@ use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::indexes::Indexes;
-use krita_raft::Term;
+use krita_raft::{Index, Term};
 use krita_runtime::{Instant, Runtime};
 
 use crate::replica::Replica;
+use crate::replica::cuts::Cuts;
 use crate::replica::history::{HistoryLeader, LedHistory};
 use crate::replica::indexing::Cleaning;
 use crate::replica::tags::TagFindings;
@@ -26,6 +27,7 @@ pub(crate) struct LeaderRole<R: Runtime> {
     pub(super) history: HistoryLeader,
     pub(super) cleaning: Cleaning<R>,
     pub(super) tags: TagFindings,
+    pub(crate) cuts: Cuts<R>,
     /// A sweep with at least this log time has been proposed for postponed reads.
     pub(super) sweep_proposed_ms: u64,
     is_newly_elected: bool,
@@ -38,6 +40,7 @@ impl<R: Runtime> LeaderRole<R> {
             history: HistoryLeader::default(),
             cleaning: Cleaning::new(machine, now),
             tags: TagFindings::default(),
+            cuts: Cuts::new(),
             sweep_proposed_ms: 0,
             is_newly_elected: true,
         }
@@ -110,8 +113,10 @@ impl<R: Runtime> Replica<R> {
     /// Ends this replica's leadership of `term`.
     pub(super) fn step_down(&mut self, term: Term, now: Instant) {
         tracing::debug!(shard = self.shard().0, term = term.0, "lost leadership");
-        // Dropping the role wakes the reads of the history.
+        // Dropping the role wakes the reads of the history, and fails the cuts.
         self.role = None;
+        // The next leader may discard the entries before a cut's marker.
+        self.reads.set_floor(Index(0));
         self.subscriptions.notify_all();
         self.group.set_leader(None, now);
         // The entry that postponed reads wait for may be lost.

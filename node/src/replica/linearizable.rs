@@ -25,9 +25,16 @@ pub(super) struct PendingReads {
     /// The confirmed reads, each with the index that must be applied first.
     confirmed: VecDeque<(Index, PendingRead)>,
     last_token: u64,
+    /// Reads also wait until this index is applied, even if it is not committed yet. It is the last entry before a
+    /// cut's marker: a later read must not miss a write that the snapshot has.
+    floor: Index,
 }
 
 impl PendingReads {
+    pub(super) fn set_floor(&mut self, floor: Index) {
+        self.floor = floor;
+    }
+
     /// Handles Raft's result for a read. Returns the read if it can be served now.
     pub(super) fn on_outcome(
         &mut self,
@@ -38,7 +45,7 @@ impl PendingReads {
         match outcome {
             ReadOutcome::Done { token, index } => {
                 let read = self.unconfirmed.remove(&token.0)?;
-                self.wait_for(index, applied, read)
+                self.wait_for(index.max(self.floor), applied, read)
             }
             ReadOutcome::Failed { token } => {
                 self.unconfirmed.remove(&token.0)?.fail(group.not_leader());
@@ -123,7 +130,7 @@ impl<R: Runtime> Replica<R> {
         let index =
             if self.lifecycle.may_serve() { self.raft_mut().read_by_lease(raft_time(now)) } else { None };
         match index {
-            Some(index) if index <= self.state.applied => {
+            Some(index) if index.max(self.reads.floor) <= self.state.applied => {
                 read.confirmed_at(now);
                 self.replier().serve_read(read);
                 None

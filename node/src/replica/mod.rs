@@ -46,6 +46,7 @@ use crate::replica::unconfirmed::UnconfirmedReads;
 mod accessors;
 pub(crate) mod applying;
 pub(crate) mod blocked;
+pub(crate) mod cuts;
 pub(crate) mod expiry;
 pub(crate) mod group;
 pub(crate) mod hashes;
@@ -79,6 +80,7 @@ pub(crate) mod suspect;
 pub(crate) mod tags;
 pub(crate) mod transfer;
 pub(crate) mod unconfirmed;
+pub(crate) mod view_keys;
 mod view_shares;
 pub(crate) mod views;
 

@@ -47,11 +47,15 @@ pub(super) async fn reserve_page_memory<R: Runtime>(
 }
 
 /// Reads a page from the scan's pinned view. Returns `None`, and releases the view, if the read fails.
+///
+/// # Errors
+/// The view belongs to a snapshot that cannot read some of the page's key range.
 pub(super) async fn pinned_page<R: Runtime>(
     source: &Rc<ReadSource<R>>,
     view: &ShardView<R>,
     scan: &Scan,
-) -> Option<v1::ScanReply> {
+) -> Result<Option<v1::ScanReply>, Failure> {
+    view.check_readable(&scan.range())?;
     let page = match view.is_misdirected(scan) {
         true => None,
         false => page_of(source, view, scan, Effort::Bounded).await.ok(),
@@ -60,7 +64,7 @@ pub(super) async fn pinned_page<R: Runtime>(
     if page.as_ref().is_none_or(|page| !page.more && !scan.keep) {
         source.views.release(ShardNumber(source.shard.0), scan);
     }
-    page.map(|page| v1::ScanReply { held: is_continuation, ..page })
+    Ok(page.map(|page| v1::ScanReply { held: is_continuation, ..page }))
 }
 
 /// Reads a page from the scan's pinned view if it has one. Otherwise reads the current state, and pins that for the
@@ -79,7 +83,7 @@ pub(super) async fn read_page<R: Runtime>(
     let _share = reserve_page_memory(source, scan, responder).await?;
     let wanted = if confirmed.is_stale() { ViewKind::Any } else { ViewKind::Confirmed };
     if let Some(pinned) = source.views.find(ShardNumber(source.shard.0), scan, wanted, source.runtime.now())
-        && let Some(page) = pinned_page(source, &pinned, scan).await
+        && let Some(page) = pinned_page(source, &pinned, scan).await?
     {
         return Ok(page);
     }
@@ -90,7 +94,12 @@ pub(super) async fn read_page<R: Runtime>(
         return Err(scan.not_owned().into());
     }
     as_of.check(source)?;
-    let view = Rc::new(view.map_err(|error| index_failure(&error))?);
+    let mut view = view.map_err(|error| index_failure(&error))?;
+    if scan.of_moment {
+        // Only this range was free of write locks.
+        view.range = scan.range();
+    }
+    let view = Rc::new(view);
     if view.is_misdirected(scan) {
         return Err(Failure::other_placement().into());
     }

@@ -246,13 +246,16 @@ pub(crate) fn serve_pinned<R: Runtime>(
         responder.confirmed(None);
         let page = match (reserve_page_memory(&source, &scan, &responder).await, view) {
             (Ok(_share), Some(view)) => pinned_page(&source, &view, &scan).await,
-            (Ok(_), None) => None,
-            (Err(failure), _) => return responder.fail(&failure),
+            (Ok(_), None) => Ok(None),
+            (Err(failure), _) => Err(failure),
         };
         match page {
-            Some(page) => responder.message(&v1::ScanReply { served_by: Some(served_by), ..page }),
-            None if scan.of_moment => responder.fail(&snapshot_ended()),
-            None => responder.fail(&Failure::unavailable("the scan's pinned view has been released: retry")),
+            Ok(Some(page)) => responder.message(&v1::ScanReply { served_by: Some(served_by), ..page }),
+            Ok(None) if scan.of_moment => responder.fail(&snapshot_ended()),
+            Ok(None) => {
+                responder.fail(&Failure::unavailable("the scan's pinned view has been released: retry"))
+            }
+            Err(failure) => responder.fail(&failure),
         }
     });
 }

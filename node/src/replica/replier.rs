@@ -108,12 +108,13 @@ impl<R: Runtime> Replier<'_, R> {
         let (time, postponed) = match &read.read {
             Read::Get { key, .. } => (state.time_of_keys(basis, std::iter::once(key)), None),
             Read::Scan { scan, .. } => {
-                // A snapshot evaluates expiry at the time of its freeze. While the freeze lasts, it delays the expiry
+                // A snapshot that freezes the shard evaluates expiry at the time of the freeze, which delays the expiry
                 // of keys for all other reads.
-                let time =
-                    state.time_of_range(if scan.of_moment { Basis::Applied } else { basis }, &scan.range());
+                let is_frozen = scan.of_moment && state.machine.is_frozen();
+                let time = state.time_of_range(if is_frozen { Basis::Applied } else { basis }, &scan.range());
                 let postponed = state.deadlines.obstacle_to_pinning(&time).filter(|_| scan.scan_id != 0);
-                (time, postponed)
+                // The later pages of a snapshot cannot wait for a lock.
+                (if scan.of_moment { time.without_waiting() } else { time }, postponed)
             }
             Read::Range(read) => (state.time_of_range(basis, &read.range), None),
             Read::Barrier(_) => (ReadTime::default(), None),

@@ -130,6 +130,11 @@ impl ShardMachine {
         self.transactions().is_some_and(|transactions| transactions.locks().has_key_locks())
     }
 
+    /// Whether a snapshot has frozen the shard.
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.transactions().is_some_and(|transactions| transactions.locks().freezers().next().is_some())
+    }
+
     /// Whether this transaction is prepared on the shard, and so holds its locks.
     pub(crate) fn is_prepared(&self, transaction: &TransactionId) -> bool {
         self.transactions().is_some_and(|transactions| transactions.is_prepared(transaction))

@@ -2,19 +2,20 @@
 //! value is fetched from a peer, and repaired locally in the background.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_engine::{
-    Corruption, Deadline, Index, PinnedView, ReadError, ShardId, Slot, Store, value_checksum,
-};
+use krita_engine::{Corruption, Deadline, Index, ReadError, ShardId, Slot, Store, value_checksum};
 use krita_node_api::rejection::shown;
 use krita_node_api::request::Scan;
 use krita_node_base::budget::Budget;
 use krita_node_base::clock::Clock;
+use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::ownership::Ownership;
+use krita_proto::error::ErrorCode;
 use krita_proto::placement::PlacedRange;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -25,6 +26,7 @@ use crate::peers::Peers;
 use crate::replica::expiry::{LeaseTracker, PostponedReads, ReadTime};
 use crate::replica::load::Load;
 use crate::replica::owned::Owned;
+use crate::replica::view_keys::ViewKeys;
 use crate::replica::views::Views;
 
 /// How long one peer has to return a value.
@@ -89,8 +91,8 @@ pub(crate) struct ReadSource<R: Runtime> {
 
 /// A pinned view of a shard, with the shard's version at that point.
 pub(crate) struct ShardView<R: Runtime> {
-    pub(crate) keys: PinnedView<R>,
-    /// See [`ReadSource::version_at`].
+    pub(crate) keys: ViewKeys<R>,
+    /// See [`ReadSource::version_at`]. For the view of a cut, it is the cut's version.
     pub(crate) version: u64,
     /// The read time, which decides which of the view's keys have expired.
     pub(crate) time: ReadTime,
@@ -99,9 +101,31 @@ pub(crate) struct ShardView<R: Runtime> {
     pub(crate) skipped: RefCell<Vec<(HashRange, KeyRange)>>,
     /// What the shard owned when the view was pinned.
     ownership: Rc<Ownership>,
+    /// The keys that may be read. A snapshot's view can lack a part of a transaction outside the snapshot's range.
+    pub(super) range: KeyRange,
+    /// The keys that may not be read, because it is unknown whether a transaction that writes them is in the snapshot.
+    pub(super) in_doubt: BTreeSet<Bytes>,
 }
 
 impl<R: Runtime> ShardView<R> {
+    /// Fails unless the view has the state of all these keys.
+    pub(crate) fn check_readable(&self, keys: &KeyRange) -> Result<(), Failure> {
+        if !keys.is_empty() && self.range.intersection(keys).as_ref() != Some(keys) {
+            return Err(Failure::outside_snapshot());
+        }
+        if self.in_doubt.range::<Bytes, _>(&keys.start..).next().is_some_and(|key| keys.contains(key)) {
+            let message = "cannot read a key that a transaction was writing: its coordinator shard was unavailable \
+                           when the snapshot was taken; take a new snapshot";
+            return Err(Failure::new(ErrorCode::SnapshotEnded, message));
+        }
+        Ok(())
+    }
+
+    /// The memory that the view uses for transactions that were prepared when it was pinned, in bytes.
+    pub(super) fn overlay_bytes(&self) -> usize {
+        self.keys.overlay_bytes() + self.in_doubt.iter().map(Bytes::len).sum::<usize>()
+    }
+
     /// Whether the view has all keys of this part of the ring.
     pub(crate) fn owns(&self, part: HashRange) -> bool {
         self.ownership.owns(part)
@@ -140,9 +164,10 @@ impl<R: Runtime> ReadSource<R> {
 
     /// Pins a view of the shard's current state.
     pub(crate) fn pinned(&self, time: ReadTime) -> Result<ShardView<R>, ReadError> {
-        let keys = self.store.pinned(self.shard)?;
+        let keys = ViewKeys::new(self.store.pinned(self.shard)?);
         let (version, ownership) = (self.version_at(keys.applied().0), self.owned.current());
-        Ok(ShardView { version, keys, time, skipped: RefCell::default(), ownership })
+        let (skipped, range, in_doubt) = Default::default();
+        Ok(ShardView { version, keys, time, skipped, ownership, range, in_doubt })
     }
 
     /// A deadline as the reply to a read reports it.

@@ -58,7 +58,8 @@ impl<R: Runtime> UnconfirmedReads<'_, R> {
                 return Unconfirmed::Released;
             }
             // A resumed scan may have seen a newer state on the leader than the view that is pinned here.
-            let is_known = scan.applied_index != RESUMED;
+            // A snapshot has only one view of each position.
+            let is_known = scan.applied_index != RESUMED || scan.of_moment;
             let is_pinned = is_known && self.state.source.views.has(request.shard, scan, ViewKind::Confirmed);
             if is_pinned && !accepts_stale && self.lifecycle.may_serve_views() {
                 return Unconfirmed::Pinned(scan.clone());

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_engine::Store;
+use krita_engine::{RetainedMemory, Store};
 use krita_node_api::request::{RESUMED, Scan};
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
@@ -43,7 +43,7 @@ const PRESSURE_SHORT: f64 = 2.0;
 const PINNED_BYTES_MIN: usize = 64 << 20;
 
 /// How long a token that has used up its share of views should wait before it retries a snapshot. Each attempt briefly
-/// blocks all writes.
+/// delays all writes.
 pub(crate) const SHARE_RETRY_MS: u32 = 1000;
 
 /// Which views may serve a page.
@@ -60,6 +60,15 @@ struct Part {
     scan_id: u64,
     shard: ShardNumber,
     range: HashRange,
+}
+
+/// Identifies memory that views keep in use.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Memory {
+    /// Views that were pinned between the same two flushes of a shard share their memtables.
+    Memtables(RetainedMemory),
+    /// What the view of this snapshot and shard stores about prepared transactions.
+    Overlay(u64, ShardNumber),
 }
 
 type PinnedParts<R> = BTreeMap<Part, PinnedPart<R>>;
@@ -107,7 +116,7 @@ impl<R: Runtime> Views<R> {
         covering(&pinned, shard, scan).is_some_and(|(_, entry)| {
             let is_same_state = match scan.applied_index {
                 0 => true,
-                RESUMED => !entry.is_superseded,
+                RESUMED => (scan.of_moment && entry.of_snapshot) || !entry.is_superseded,
                 version => entry.view.version == version,
             };
             is_same_state && (entry.is_confirmed || kind == ViewKind::Any)
@@ -232,20 +241,17 @@ impl<R: Runtime> Views<R> {
             (entry.of_snapshot || now.since(entry.used_at) <= IDLE_MAX)
                 && now.since(entry.taken_at) <= age_max(entry.store.space_pressure()).min(ttl)
         });
-        // Views that were pinned between the same two flushes of a shard share their memory.
-        let pins =
-            pinned.iter().filter(|(_, entry)| entry.view.keys.retained_bytes() > 0).map(|(part, entry)| {
-                Pin {
-                    key: *part,
-                    tenant: entry.tenant,
-                    memory: entry.view.keys.retained_memory(),
-                    bytes: entry.view.keys.retained_bytes(),
-                    taken_at: entry.taken_at,
-                }
-            });
+        let pins = pinned.iter().flat_map(|(part, entry)| {
+            let (keys, tenant, taken_at) = (&entry.view.keys, entry.tenant, entry.taken_at);
+            let retained = [
+                (Memory::Memtables(keys.retained_memory()), keys.retained_bytes()),
+                (Memory::Overlay(part.scan_id, part.shard), entry.view.overlay_bytes()),
+            ];
+            let retained = retained.into_iter().filter(|(_, bytes)| *bytes > 0);
+            retained.map(move |(memory, bytes)| Pin { key: *part, tenant, memory, bytes, taken_at })
+        });
         for part in view_shares::to_evict(pins.collect(), self.pinned_bytes_max.get()) {
-            pinned.remove(&part);
-            self.evicted.set(self.evicted.get() + 1);
+            self.evicted.set(self.evicted.get() + u64::from(pinned.remove(&part).is_some()));
         }
     }
 

@@ -9,6 +9,7 @@ mod queries;
 mod range_deletes;
 mod receipts;
 pub(crate) mod router;
+mod snapshots;
 #[cfg(test)]
 mod tests;
 mod watches;

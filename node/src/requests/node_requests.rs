@@ -138,6 +138,7 @@ fn serve<R: Runtime>(core: &Rc<Core<R>>, request: NodeRequest, responder: Respon
         NodeRequest::CoreStatus { shards } => responder.message(&cluster.status.core_status(shards)),
         NodeRequest::ReadHistory(read) => core.history.service.on_request(*read, responder),
         NodeRequest::QueryShards(query) => core.query_service.on_request(*query, responder),
+        NodeRequest::CutShards(cut) => core.cut_service.on_request(*cut, responder),
         NodeRequest::CoreLeaders => responder.message(&cluster.status.core_leaders()),
         NodeRequest::CoreMetrics { shards } => {
             respond_to_core(responder, &cluster.scraper.core_sample(shards));

@@ -26,6 +26,7 @@ use crate::core::Core;
 use crate::replica::Replica;
 use crate::replica::reads::{self, PendingRead, Read};
 use crate::replica::unconfirmed::Unconfirmed;
+use crate::snapshots::Job;
 use crate::transaction::settle_write;
 use crate::transaction::snapshot_views::Hop;
 
@@ -62,6 +63,9 @@ impl<R: Runtime> Core<R> {
         }
         if let Some(holder) = request.view_holder() {
             return self.take_hop(self.view_finder.first_hop(holder, &request), request, responder);
+        }
+        if matches!(request.operation, ShardOperation::Snapshot(_)) && super::snapshots::has_cuts(self) {
+            return super::snapshots::serve_here(self, request, responder);
         }
         let owner = match self.replicas.serving().as_ref() {
             Some(serving) => serving.cluster.core_of(request.shard),
@@ -267,9 +271,8 @@ impl<R: Runtime> Core<R> {
                     settle_write(self.transactions.host.clone(), shard, settle, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "settle", settled);
             }
-            ShardOperation::Snapshot(_) => {
-                let open = self.transactions.snapshots.clone().open(tenant, shard, deadline, responder);
-                self.runtime.spawn(TaskClass::Foreground, "moment", open);
+            ShardOperation::Snapshot(request) => {
+                super::snapshots::serve(self, shard, Job { request: *request, tenant, deadline }, responder);
             }
             ShardOperation::Lock(request) => {
                 let serve =

@@ -243,6 +243,6 @@ pub(crate) fn part_moved() -> Failure {
 }
 
 /// A duration as the `timeout_ms` of a request. Never 0, which would mean the default.
-pub(super) fn timeout_ms(timeout: Duration) -> u32 {
+pub(crate) fn timeout_ms(timeout: Duration) -> u32 {
     u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1)
 }

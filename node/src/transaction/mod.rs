@@ -8,7 +8,7 @@
 //! | [`LockManager`] | orders the requests that wait for keys, by wound-wait |
 //! | [`ReadForUpdate`] | grants advisory locks to read-modify-write transactions |
 //! | [`Resolver`] | completes transactions whose coordinator has crashed or fallen silent |
-//! | [`SnapshotCoordinator`] | freezes all shards and pins a view of each |
+//! | [`SnapshotCoordinator`] | freezes all shards for a snapshot, in a cluster that cannot cut them yet |
 //!
 //! Hash ranges move between shards, and the [`Host`]'s ring may be stale. Every step that depends on what a shard owns
 //! therefore has keys or a scope, which the shard's state machine checks. A rejected attempt is planned again.
@@ -44,14 +44,15 @@ pub(crate) mod snapshot_views;
 mod wire;
 
 pub(crate) use coordinator::Coordinator;
-pub(crate) use host::{Host, Proposal, Shard, part_moved};
+pub(crate) use host::{Host, Proposal, Shard, part_moved, timeout_ms};
 pub(crate) use lock_manager::LockManager;
+pub(crate) use pacing::within_share;
 pub(crate) use participant::Participant;
 pub(crate) use read_for_update::ReadForUpdate;
 pub(crate) use resolver::Resolver;
 pub(crate) use settle::settle_write;
 pub(crate) use snapshot::{SnapshotCoordinator, release_scan};
-pub(crate) use wire::{send_step, step_message_for_part};
+pub(crate) use wire::{send, send_step, step_message_for_part};
 
 /// The transaction components of one core, connected to each other.
 pub(crate) struct TransactionService<H: Host> {

@@ -1,4 +1,4 @@
-//! Limits each token's share of range transactions and snapshots, because they take locks on every shard.
+//! Limits each token's share of range transactions and snapshots, because they write to every shard's log.
 
 use krita_node_api::metrics::Limit;
 use krita_node_api::responder::Responder;
@@ -10,7 +10,7 @@ use krita_runtime::Instant;
 use crate::transaction::host::{Host, HostExt as _};
 
 /// Waits for the tenant's turn, then runs the operation, which sends the response.
-pub(super) async fn within_share<F: Future<Output = ()>>(
+pub(crate) async fn within_share<F: Future<Output = ()>>(
     host: &impl Host,
     shares: &LockShares,
     tenant: Tenant,

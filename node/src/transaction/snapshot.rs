@@ -1,4 +1,4 @@
-//! Coordinates cluster-wide snapshots, which reports, exports and backups read from.
+//! Coordinates snapshots below feature version 17. From that version on, `crate::snapshots` does.
 //!
 //! A snapshot is a transaction that writes nothing. It first freezes every shard, which blocks new writes but lets
 //! prepared transactions finish. It then pins a view of each shard, once that shard has no exclusive locks. The

@@ -61,7 +61,7 @@ pub(crate) async fn send_step(
 }
 
 /// Sends a request to its shard's leader on behalf of a tenant.
-pub(super) async fn send<M: RequestMessage>(
+pub(crate) async fn send<M: RequestMessage>(
     host: &impl Host,
     request: M,
     tenant: Tenant,

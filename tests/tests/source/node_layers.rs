@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// The layers, from the lowest to the highest. `node/src/lib.rs` describes them.
-const LAYERS: [&str; 18] = [
+const LAYERS: [&str; 19] = [
     "peers",
     "replica",
     "context",
@@ -16,6 +16,7 @@ const LAYERS: [&str; 18] = [
     "replication",
     "repair",
     "transaction",
+    "snapshots",
     "changes",
     "query",
     "expiry",

@@ -276,10 +276,10 @@ impl Authorizer {
             // Releasing a scan's view reads no keys, so it requires no permission.
             ShardOperation::Scan(scan) if scan.release => Ok(()),
             ShardOperation::Scan(scan) => on_range(OperationKind::Scan, &scan.start, &scan.end),
-            ShardOperation::Snapshot(range) => {
-                // A snapshot briefly blocks all writes, so even an empty range requires read permission on some prefix.
+            ShardOperation::Snapshot(snapshot) => {
+                // A snapshot uses resources of every shard, so even an empty range requires read permission somewhere.
                 check_somewhere(permissions, Rights::READ, "take a snapshot")?;
-                on_range(OperationKind::Snapshot, &range.start, &range.end)
+                on_range(OperationKind::Snapshot, &snapshot.range.start, &snapshot.range.end)
             }
             ShardOperation::MetaRead { .. } => restrict_meta_read(permissions, request),
             ShardOperation::MetaChange(change) => self.check_meta_change(permissions, change),

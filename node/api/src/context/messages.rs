@@ -171,6 +171,8 @@ pub enum NodeRequest {
     ReadHistory(Box<v1::ReadHistory>),
     /// Reads a part of a query from the shards of one core.
     QueryShards(Box<v1::QueryShards>),
+    /// Executes one round of a snapshot's cut on the shards of one core.
+    CutShards(Box<v1::CutShards>),
 }
 
 /// What a core needs to start serving.

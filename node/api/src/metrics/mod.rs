@@ -47,6 +47,7 @@ mod reference_tests;
 mod released_tests;
 mod request_meter;
 pub mod sample;
+mod snapshots;
 pub mod table;
 pub mod text;
 pub mod transactions;
@@ -233,6 +234,7 @@ pub struct CoreMetrics {
     pub long_polls: long_polls::LongPollMetrics,
     pub watches: watches::WatchMetrics,
     pub queries: queries::QueryMetrics,
+    pub snapshots: snapshots::SnapshotMetrics,
 }
 
 /// Increments a counter.
@@ -272,6 +274,7 @@ impl CoreMetrics {
             long_polls: Default::default(),
             watches: Default::default(),
             queries: Default::default(),
+            snapshots: Default::default(),
         })
     }
 
@@ -403,6 +406,7 @@ impl CoreMetrics {
         self.watches.sample(sample);
         sample.add(Id::PatchRetries, &[], self.patch_retries.get());
         self.queries.sample(sample);
+        self.snapshots.sample(sample);
         sample.add(Id::RangeDeletedKeys, &[], self.range_deleted_keys.get());
         sample.add(Id::ReadsFallenBack, &[], self.reads_fallen_back.get());
         sample.add(Id::RaftMessages, &["sent"], self.raft_messages_sent.get());

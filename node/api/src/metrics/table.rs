@@ -63,6 +63,12 @@ metrics! {
     QueryKeysExamined, Counter, "krita_query_keys_examined_total", ["access"],
         "Keys and index entries that this node's replicas examined for queries. access is index or scan.";
     QueryMatches, Counter, "krita_query_matches_total", [], "Keys among those examined that matched their query.";
+    SnapshotsPartial, Counter, "krita_snapshots_partial_total", [],
+        "Snapshots that this node took without the keys of some shard, because the shard was unavailable.";
+    SnapshotRetries, Counter, "krita_snapshot_retries_total", [],
+        "Attempts of this node to take a snapshot that failed after they had begun to delay writes.";
+    SnapshotHoldsExpired, Counter, "krita_snapshot_holds_expired_total", [],
+        "Times that a shard on this node delayed its writes for a snapshot until the time limit, because the coordinator did not respond.";
     RangeDeletedKeys, Counter, "krita_range_deleted_keys_total", [], "Keys deleted by the range deletes that this node served.";
     WatchChanges, Counter, "krita_watch_changes_total", [], "Changes delivered to watchers, counted once per watcher.";
     WatchCatchUpReads, Counter, "krita_watch_catch_up_reads_total", [],

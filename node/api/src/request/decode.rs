@@ -19,7 +19,10 @@ use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use prost::Message as _;
 
-use super::{Action, Condition, KeyOperation, Route, Scan, Settle, ShardOperation, ShardRequest, Write};
+use super::{
+    Action, Condition, KeyOperation, Route, Scan, Settle, ShardOperation, ShardRequest, SnapshotRequest,
+    Write,
+};
 use crate::request::parts::Parts;
 use crate::request::receipt::{self, receipt_of};
 use crate::request::{KeyOperationExt as _, expiry, index, lock, long_poll, transaction, transfer};
@@ -297,8 +300,10 @@ fn decode_snapshot(body: &Bytes, ring: &ShardRing) -> Decoded {
     let snapshot = v1::Moment::decode(body.clone()).map_err(malformed)?;
     let route = Route::in_slice(ring, SliceNumber(snapshot.shard), None)?.0;
     check_range(&snapshot.start, &snapshot.end)?;
-    let range = KeyRange { start: snapshot.start, end: snapshot.end };
-    Ok(Checked::new(route, ShardOperation::Snapshot(range), snapshot.timeout_ms))
+    // An unknown coverage becomes the whole ring, which includes every other.
+    let coverage = snapshot.coverage();
+    let request = SnapshotRequest { range: KeyRange { start: snapshot.start, end: snapshot.end }, coverage };
+    Ok(Checked::new(route, ShardOperation::Snapshot(Box::new(request)), snapshot.timeout_ms))
 }
 
 pub fn check_range(start: &[u8], end: &[u8]) -> Result<(), Failure> {

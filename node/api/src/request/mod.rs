@@ -104,8 +104,8 @@ pub enum ShardOperation {
     Step(Box<StepRequest>),
     /// Make the outcome of a write final.
     Settle(Settle),
-    /// Take a snapshot of all shards, for scans of this range.
-    Snapshot(KeyRange),
+    /// Take a snapshot.
+    Snapshot(Box<SnapshotRequest>),
     /// Execute a round of a `Wait` or an `Acquire`.
     Round(Box<Round>),
     /// Bind an idempotency key to its request.
@@ -225,6 +225,14 @@ pub struct Settle {
     pub position: u64,
     /// How long ago the write was first sent, if the client reported that.
     pub age: Option<Duration>,
+}
+
+/// A request for a snapshot.
+#[derive(Clone, Default, Debug)]
+pub struct SnapshotRequest {
+    /// The keys that the snapshot can read.
+    pub range: KeyRange,
+    pub coverage: v1::SnapshotCoverage,
 }
 
 /// The value of `applied_index` in a resumed scan, whose earlier pages were read by another request, possibly from

@@ -141,7 +141,8 @@ pub(super) async fn query<R: Runtime>(
 ) -> Result<v1::QueryReply, Failure> {
     let (ring, mut snapshot) = (gateway.ring()?, query.snapshot.take().unwrap_or_default());
     let probe = v1::Scan {
-        // No key is empty, so this range has none.
+        // An empty range is readable in a snapshot of any range.
+        start: Bytes::from_static(&[0]),
         end: Bytes::from_static(&[0]),
         scan_id: snapshot.scan_id,
         applied_index: RESUMED,

@@ -28,15 +28,21 @@ pub(super) const SNAPSHOT: Parameter = query(
      batch may contain only gets.",
 );
 
+const COMPLETE: Parameter = query(
+    "complete",
+    Kind::Switch,
+    "Fail if a shard is unavailable, instead of opening the snapshot without that shard's keys.",
+);
+
 const OPEN: Operation = Operation {
     endpoint: Endpoint::OpenSnapshot,
     method: "POST",
     id: "openSnapshot",
     summary: "Open a snapshot",
-    description: "Opens a consistent snapshot of a range on all shards, which blocks writes for a few milliseconds. \
-                  Requires read permission on the whole range.",
+    description: "Opens a consistent snapshot of all keys, or of a range. A range inside a hash tag needs only that \
+                  tag's shard. Requires read permission on the whole range.",
     access: Access::Token,
-    parameters: &[PREFIX, START, END, KEY_ENCODING, TIMEOUT],
+    parameters: &[PREFIX, START, END, COMPLETE, KEY_ENCODING, TIMEOUT],
     body: &[],
     responses: &[ResponseSpec {
         status: 200,
@@ -69,10 +75,11 @@ pub(super) async fn open<R: Runtime>(
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let (start, end) = call.query.range()?;
-    let request = v1::SnapshotOpen { start, end, prefix: Bytes::new(), timeout_ms: call.query.timeout_ms()? };
-    let v1::SnapshotOpenReply { snapshot, ttl_ms } =
+    let (timeout_ms, complete) = (call.query.timeout_ms()?, call.query.switch(COMPLETE.name)?);
+    let request = v1::SnapshotOpen { start, end, prefix: Bytes::new(), timeout_ms, complete };
+    let v1::SnapshotOpenReply { snapshot, ttl_ms, version, missing_shards } =
         snapshots::open(gateway, &call.caller, request, None).await?;
-    Ok(response::json(StatusCode::OK, &OpenedSnapshot { snapshot, ttl_ms }))
+    Ok(response::json(StatusCode::OK, &OpenedSnapshot { snapshot, ttl_ms, version, missing_shards }))
 }
 
 /// `DELETE /v1/snapshots`.

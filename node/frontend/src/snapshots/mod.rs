@@ -39,7 +39,7 @@ pub(crate) struct Snapshot {
     scan_id: u64,
     range: KeyRange,
     slice_count: u32,
-    /// The views in ring order. They cover the ring exactly.
+    /// The views in ring order. They cover exactly the ring, or the position of the hash tag that `range` is inside.
     views: Vec<View>,
 }
 
@@ -49,6 +49,7 @@ struct View {
     shard: ShardNumber,
     hash_range: HashRange,
     applied_index: u64,
+    /// 0 if the view is missing, because the shard was unavailable.
     held_by: u32,
 }
 
@@ -61,16 +62,21 @@ pub(crate) async fn open<R: Runtime>(
 ) -> Result<v1::SnapshotOpenReply, Failure> {
     let range = key_range(&request.start, &request.end, &request.prefix)?;
     let (cluster, slice_count) = (cluster_id(gateway)?, gateway.slice_count()?);
+    let coverage =
+        if request.complete { v1::SnapshotCoverage::Range } else { v1::SnapshotCoverage::Available };
     let open = v1::Moment {
         // Choose a random coordinator, because any shard can coordinate a snapshot.
         shard: SliceNumber::at(gateway.runtime().random_u64(), slice_count).0,
         start: range.start.clone(),
         end: range.end.clone(),
         timeout_ms: request.timeout_ms,
+        coverage: coverage.into(),
     };
     let reply = gateway.execute_within(caller, &open, limit).await?;
     let snapshot = token::encode(cluster, range, &reply, slice_count);
-    Ok(v1::SnapshotOpenReply { snapshot, ttl_ms: reply.life_ms })
+    let missing = reply.parts.iter().filter(|part| part.held_by == 0);
+    let missing_shards = missing.map(|part| part.shard_number).collect();
+    Ok(v1::SnapshotOpenReply { snapshot, ttl_ms: reply.life_ms, version: reply.version, missing_shards })
 }
 
 impl Snapshot {
@@ -145,7 +151,7 @@ impl Snapshot {
     /// Releases the views. A view that cannot be reached expires by itself.
     pub(crate) async fn close<R: Runtime>(&self, gateway: &Gateway<R>, caller: &Caller, deadline: Deadline) {
         let meter = gateway.meter(FrameKind::Moment, []);
-        let releases = self.views.iter().map(|view| async move {
+        let releases = self.views.iter().filter(|view| view.held_by != 0).map(|view| async move {
             let request = v1::Scan { release: true, ..self.request(view, view.hash_range) };
             gateway.execute_part(caller, &request, Some(deadline.left(gateway.runtime())?), Scope::Part).await
         });
@@ -166,7 +172,7 @@ impl Snapshot {
         }
         match keys.iter().all(|key| self.range.contains(key)) {
             true => Ok(()),
-            false => Err(Failure::invalid("a key is outside the snapshot's range: open a wider snapshot")),
+            false => Err(Failure::outside_snapshot()),
         }
     }
 
@@ -178,7 +184,7 @@ impl Snapshot {
         deadline: Deadline,
     ) -> Result<v1::OperationResult, Failure> {
         let position = HashRange::at(gateway.ring()?.position(key));
-        let view = &self.views[self.views.partition_point(|view| view.hash_range.last() < position.first())];
+        let view = self.view_at(position.first())?;
         let request = v1::Scan {
             start: key.clone(),
             end: successor(key),
@@ -201,6 +207,16 @@ impl Snapshot {
             value: item.value,
             deadline: item.deadline,
         }))
+    }
+
+    /// The view that has a position of the ring.
+    fn view_at(&self, position: u64) -> Result<&View, Failure> {
+        let view = self.views.get(self.views.partition_point(|view| view.hash_range.last() < position));
+        match view.filter(|view| view.hash_range.contains(position)) {
+            None => Err(Failure::outside_snapshot()),
+            Some(view) if view.held_by == 0 => Err(Failure::missing_from_snapshot(view.shard)),
+            Some(view) => Ok(view),
+        }
     }
 
     /// Returns the request for a part of a view. The caller's deadline limits its duration.

@@ -8,19 +8,25 @@ use crate::testing::{ADMIN_TOKEN, READER_TOKEN, SHARD_COUNT, TestServer, key_on,
 /// Opens a snapshot in which shard 7 on node 2 had the lower half of the ring, and shard 5 on node 3 the upper half.
 /// This differs from the node's current ring.
 async fn open(server: &TestServer, query: &str) -> String {
+    let body = open_with_upper_half_on(server, query, 3).await;
+    body["snapshot"].as_str().unwrap().to_owned()
+}
+
+/// Like [`open`], but the node `holder` has the view of shard 5. Returns the response's body.
+async fn open_with_upper_half_on(server: &TestServer, query: &str, holder: u32) -> serde_json::Value {
     let part = |first, last, shard_number, held_by| v1::SnapshotPart {
         hash_range: Some(v1::HashRange { first, last }),
         shard_number,
         applied_index: u64::from(shard_number) * 10,
         held_by,
     };
-    let parts = vec![part(0, u64::MAX / 2, 7, 2), part(u64::MAX / 2 + 1, u64::MAX, 5, 3)];
+    let parts = vec![part(0, u64::MAX / 2, 7, 2), part(u64::MAX / 2 + 1, u64::MAX, 5, holder)];
     server.form_cluster(3);
     server.backend.respond(&v1::MomentReply { scan_id: 9, life_ms: 1_000, parts, ..Default::default() });
     let response = server.http(&format!("POST /v1/snapshots?{query}"), ADMIN_TOKEN).await;
     let body: serde_json::Value = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
     assert_eq!(body["ttl_ms"], 1_000, "{response}");
-    body["snapshot"].as_str().unwrap().to_owned()
+    body
 }
 
 #[test]
@@ -47,6 +53,31 @@ fn read_fails_with_snapshot_ended_if_the_view_is_no_longer_pinned() {
         let response = server.http(&format!("GET /v1/kv/a?snapshot={token}"), ADMIN_TOKEN).await;
         assert!(response.starts_with("HTTP/1.1 410") && response.contains("SNAPSHOT_ENDED"), "{response}");
     });
+}
+
+#[test]
+fn read_of_a_missing_shard_fails_and_names_the_shard() {
+    run("", async |server| {
+        let opened = open_with_upper_half_on(&server, "", 0).await;
+        assert_eq!(opened["missing_shards"], serde_json::json!([5]));
+        let (key, token) = (key_on(SHARD_COUNT), opened["snapshot"].as_str().unwrap());
+        let request = format!("GET /v1/kv/{}?snapshot={token}", String::from_utf8_lossy(&key));
+        let response = server.http(&request, ADMIN_TOKEN).await;
+        assert!(response.starts_with("HTTP/1.1 410") && response.contains("shard 5"), "{response}");
+        assert_eq!(server.backend.executed(), [FrameKind::Moment]);
+    });
+}
+
+#[test]
+fn complete_snapshot_accepts_no_missing_shard() {
+    for (query, coverage) in
+        [("", v1::SnapshotCoverage::Available), ("complete=true", v1::SnapshotCoverage::Range)]
+    {
+        run("", async move |server| {
+            open(&server, query).await;
+            assert_eq!(server.backend.messages::<v1::Moment>().remove(0).coverage(), coverage);
+        });
+    }
 }
 
 #[test]

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::identity::ClusterId;
+use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use prost::Message as _;
@@ -41,6 +42,9 @@ struct Fields {
     applied_indexes: Vec<u64>,
     #[prost(uint32, repeated, tag = "8")]
     holders: Vec<u32>,
+    /// The only view has only its first position, which is that of a hash tag.
+    #[prost(bool, tag = "9")]
+    is_one_position: bool,
 }
 
 /// Encodes the token for a snapshot of `range`, from the `reply` that opened the snapshot.
@@ -69,6 +73,8 @@ pub(super) fn encode(
         fields.applied_indexes.push(part.applied_index);
         fields.holders.push(part.held_by);
     }
+    fields.is_one_position =
+        matches!(&reply.parts[..], [only] if only.hash_range.is_some_and(|range| range.first == range.last));
     seal(&fields)
 }
 
@@ -106,12 +112,22 @@ fn unseal(token: &str) -> Option<Fields> {
     (crc32fast::hash(message).to_le_bytes() == *checksum).then(|| Fields::decode(message).ok())?
 }
 
-/// Decodes the views. Returns `None` unless they are in ring order and cover the ring exactly.
+/// Decodes the views. Returns `None` unless they are in ring order, and cover exactly the ring or one position.
 fn views(fields: &Fields, slice_count: u32) -> Option<Vec<View>> {
     let Fields { first_positions, shards, applied_indexes, holders, .. } = fields;
     let lengths = [shards.len(), applied_indexes.len(), holders.len()];
     if lengths != [first_positions.len(); 3] || !first_positions.is_sorted() {
         return None;
+    }
+    if fields.is_one_position {
+        let [position] = first_positions[..] else { return None };
+        let (shard, hash_range) = (ShardNumber(shards[0]), HashRange::at(position));
+        return Some(vec![View {
+            shard,
+            hash_range,
+            applied_index: applied_indexes[0],
+            held_by: holders[0],
+        }]);
     }
     let ring = ShardRing::new(
         slice_count,
@@ -153,6 +169,16 @@ mod tests {
     }
 
     #[test]
+    fn token_of_one_position_round_trips() {
+        let hash_range = Some(HashRange::at(77).to_wire());
+        let parts = vec![v1::SnapshotPart { hash_range, shard_number: 5, applied_index: 8, held_by: 3 }];
+        let token = encode(CLUSTER, KeyRange::default(), &v1::MomentReply { parts, ..Default::default() }, 2);
+        let snapshot = decode(&token, CLUSTER, 2).unwrap();
+        assert_eq!(snapshot.view_at(77).map(|view| (view.shard.0, view.held_by)).ok(), Some((5, 3)));
+        assert!(snapshot.view_at(76).is_err() && snapshot.view_at(78).is_err());
+    }
+
+    #[test]
     fn token_of_1024_shards_fits_in_a_url() {
         assert!(token(1024).len() < 26 * 1024);
     }
@@ -181,6 +207,7 @@ mod tests {
             Fields { first_positions: vec![1, 9], ..valid.clone() },
             Fields { first_positions: vec![9, 0], ..valid.clone() },
             Fields { holders: vec![1], ..valid.clone() },
+            Fields { is_one_position: true, ..valid.clone() },
             Fields { cluster_id: valid.cluster_id.clone(), ..Fields::default() },
         ] {
             assert!(decode(&seal(&fields), CLUSTER, 2).is_err(), "{fields:?}");

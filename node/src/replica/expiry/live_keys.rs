@@ -28,7 +28,7 @@ const SKIPPED_MAX: usize = 256;
 /// How long to search for a first live key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Effort {
-    /// Do not search: the page only pins the view, and writers are waiting.
+    /// Do not search: the page only pins a snapshot's view.
     None,
     /// Search up to [`EXAMINED_MAX`] keys. The next page will read the same view.
     Bounded,

@@ -71,6 +71,11 @@ impl ReadTime {
         Self { evaluated_ms: applied_ms, ..Self::default() }
     }
 
+    /// Changes the basis to [`Basis::Applied`]. `obstacle_to_pinning` must have found no obstacle.
+    pub(crate) fn without_waiting(self) -> Self {
+        Self { basis: Basis::Applied, ..self }
+    }
+
     /// Whether the read sees a stored key with this deadline.
     #[inline]
     pub(crate) fn is_live(&self, key: &[u8], deadline: Deadline) -> Result<bool, Postponed> {

@@ -190,7 +190,7 @@ fn responses_match_the_document(cluster: &Cluster, checker: &Path, directory: &P
     command.args(["--exclude-operation-id", "deleteRange"]);
     // Random locks would make the other writes wait for their leases.
     command.args(["--exclude-operation-id", "readForUpdate"]);
-    // Each snapshot would block writes, and would never be closed.
+    // Each snapshot would pin views, and would never be closed.
     command.args(["--exclude-operation-id", "openSnapshot"]);
     // A watch's response never ends; `watches` tests that operation.
     command.args(["--exclude-operation-id", "watch"]);

@@ -1,0 +1,79 @@
+//! Connects this core's snapshot coordinators to the router and to the other cores.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use krita_node_api::context::messages::NodeRequest;
+use krita_node_api::request::{ShardOperation, ShardRequest};
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_proto::feature::Feature;
+use krita_proto::sharding::{ShardNumber, ShardRing};
+use krita_proto::v1;
+use krita_runtime::{Runtime, TaskClass};
+
+use crate::context::fan_out::Destination;
+use crate::core::Core;
+use crate::core::shard_cores::ShardCores;
+use crate::snapshots::{Host, Job};
+use crate::transaction::{self, within_share};
+
+/// Whether snapshots are cuts, which any core can coordinate. A freeze needs the leader of a shard.
+pub(super) fn has_cuts<R: Runtime>(core: &Core<R>) -> bool {
+    core.meta.feature() >= Feature::SnapshotCuts.version()
+}
+
+/// Coordinates a snapshot on the core that has received its request. Requires [`has_cuts`].
+#[cold]
+pub(super) fn serve_here<R: Runtime>(core: &Rc<Core<R>>, request: ShardRequest, responder: Responder) {
+    let ShardRequest { shard, operation: ShardOperation::Snapshot(snapshot), tenant, timeout, .. } = request
+    else {
+        unreachable!("the router passes only requests for snapshots")
+    };
+    let now = core.runtime.now();
+    core.transactions.lock_shares.record(tenant, now);
+    let job = Job { request: *snapshot, tenant, deadline: now + timeout };
+    serve(core, shard, job, responder.until(now + timeout));
+}
+
+/// Takes a snapshot in a task of its own. Unless the cluster [`has_cuts`], this core must lead `shard`.
+pub(super) fn serve<R: Runtime>(core: &Rc<Core<R>>, shard: ShardNumber, job: Job, responder: Responder) {
+    if !has_cuts(core) {
+        let freeze = core.transactions.snapshots.clone().open(job.tenant, shard, job.deadline, responder);
+        core.runtime.spawn(TaskClass::Foreground, "moment", freeze);
+        return;
+    }
+    let owned = core.clone();
+    core.runtime.spawn(TaskClass::Foreground, "snapshot", async move {
+        let (coordinator, transactions) = (&owned.snapshot_coordinator, &owned.transactions);
+        if let Some(position) = coordinator.only_position(&job.request) {
+            return responder.result(coordinator.pin(&job, position).await);
+        }
+        // A cut writes to the log of every shard.
+        let cut = async |responder: Responder| responder.result(coordinator.cut(&job).await);
+        within_share(&transactions.host, &transactions.lock_shares, job.tenant, job.deadline, responder, cut)
+            .await;
+    });
+}
+
+impl<R: Runtime> Host for ShardCores<R> {
+    fn ring(&self) -> Arc<ShardRing> {
+        self.replicas.serving_ring()
+    }
+
+    async fn send(
+        &self,
+        to: Destination,
+        request: v1::CutShards,
+        limit: Duration,
+    ) -> Result<v1::CutShardsReply, Failure> {
+        self.request(to, request, NodeRequest::CutShards, limit).await
+    }
+
+    async fn scan(&self, scan: v1::Scan, tenant: Tenant) -> Result<v1::ScanReply, Failure> {
+        let core = self.core()?;
+        transaction::send(&core.transactions.host, scan, tenant).await
+    }
+}

@@ -1,0 +1,412 @@
+//! Coordinates a snapshot on the client's core, which needs no shard of its own for that.
+//!
+//! A cut takes three rounds: **probe**, **begin** and **confirm**. Writers wait only between the last two, and only
+//! shards that have just answered a probe take part in those. All waiting for unavailable shards happens before.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use krita_node_api::context::RunningConfig;
+use krita_node_api::metrics::{CoreMetrics, Limit, count};
+use krita_node_api::request::SnapshotRequest;
+use krita_node_base::events;
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_proto::error::ErrorCode;
+use krita_proto::ring::HashRange;
+use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
+use krita_proto::v1::{self, CutRound, SnapshotCoverage};
+use krita_runtime::{Instant, Runtime, TaskClass, jitter};
+
+use crate::context::Handles;
+use crate::context::fan_out::{self, Batch, Destination, LeaderCache, RETRY_BACKOFF, Topology};
+use crate::replica::views::SHARE_RETRY_MS;
+use crate::snapshots::margins::{Clocks, Margins};
+use crate::transaction::timeout_ms;
+
+/// The time limit of a probe is a quarter of the request's timeout, but at most this. It suffices for two round trips
+/// of more than half a second.
+const PROBE_TIME_MAX: Duration = Duration::from_millis(1_500);
+
+/// A slower probe has probably opened a connection or waited for an election, so it is repeated once: the margins of
+/// the cut follow from its duration.
+const PROBE_TIME_USUAL: Duration = Duration::from_millis(20);
+
+/// The longest wait for an unavailable shard, if the snapshot may lack it. It outlasts an election.
+const PATIENCE_MAX: Duration = Duration::from_secs(3);
+
+/// The longest wait for the views. It outlasts a transaction whose coordinator has crashed.
+const CONFIRM_TIME_MAX: Duration = Duration::from_secs(4);
+
+/// What the coordinator needs from its core.
+pub(crate) trait Host: Topology + 'static {
+    /// Which shard owns which hash range, as far as the core knows. Only called once the core serves.
+    fn ring(&self) -> Arc<ShardRing>;
+
+    /// Sends the request of a [`Batch`] to its node, which may be this node.
+    async fn send(
+        &self,
+        to: Destination,
+        request: v1::CutShards,
+        limit: Duration,
+    ) -> Result<v1::CutShardsReply, Failure>;
+
+    /// Sends a scan to its shard's leader, on behalf of a tenant.
+    async fn scan(&self, scan: v1::Scan, tenant: Tenant) -> Result<v1::ScanReply, Failure>;
+}
+
+/// The snapshots of one core's clients.
+pub(crate) struct SnapshotCoordinator<R: Runtime, H> {
+    runtime: R,
+    host: H,
+    running: Rc<RunningConfig>,
+    metrics: Rc<CoreMetrics>,
+    leaders: LeaderCache,
+}
+
+/// A client's request for a snapshot.
+pub(crate) struct Job {
+    pub(crate) request: SnapshotRequest,
+    pub(crate) tenant: Tenant,
+    pub(crate) deadline: Instant,
+}
+
+/// A shard, and the part of the ring that the coordinator's map gives it.
+type Part = (ShardNumber, HashRange);
+
+/// A part, and the node that is believed to lead its shard.
+type Member = (Destination, HashRange);
+
+/// The attempts of one job.
+struct Attempts<'a, R: Runtime, H> {
+    coordinator: &'a Rc<SnapshotCoordinator<R, H>>,
+    job: &'a Job,
+    began: Instant,
+    /// The parts that the snapshot will lack.
+    missing: BTreeSet<Part>,
+    margins: Margins,
+}
+
+/// A probe that every shard has answered, apart from the missing ones.
+struct Survey {
+    ring: Arc<ShardRing>,
+    /// In ring order.
+    members: Vec<Member>,
+    clocks: Clocks,
+}
+
+impl fan_out::ShardResponse for v1::ShardCut {
+    fn shard(&self) -> Option<ShardNumber> {
+        Some(ShardNumber(self.shard))
+    }
+
+    fn take_error(&mut self) -> Option<v1::Error> {
+        self.error.take()
+    }
+}
+
+impl<R: Runtime, H: Host> SnapshotCoordinator<R, H> {
+    /// Returns a function that builds the coordinator once its host exists.
+    pub(crate) fn prepare(handles: &Handles<'_, R>) -> impl FnOnce(H) -> Rc<Self> + use<R, H> {
+        let (runtime, running, metrics) =
+            (handles.runtime.clone(), handles.running.clone(), handles.metrics.clone());
+        move |host| Rc::new(Self { runtime, host, running, metrics, leaders: LeaderCache::default() })
+    }
+
+    /// The position of all keys in the request's range, if they have one and the client accepts a view of only that.
+    pub(crate) fn only_position(
+        &self,
+        SnapshotRequest { range, coverage }: &SnapshotRequest,
+    ) -> Option<HashRange> {
+        let positions = self.host.ring().placement().positions(&range.start, &range.end);
+        (*coverage != SnapshotCoverage::Ring && positions.width() == 1).then_some(positions)
+    }
+
+    /// Takes a snapshot of one position. That is a linearizable scan whose view stays pinned, so it needs no cut.
+    pub(crate) async fn pin(&self, job: &Job, position: HashRange) -> Result<v1::MomentReply, Failure> {
+        let (ring, scan_id) = (self.host.ring(), self.runtime.random_u64().max(1));
+        let first_page = v1::Scan {
+            shard: SliceNumber::at(position.first(), ring.slice_count()).0,
+            hash_range: Some(position.to_wire()),
+            start: job.request.range.start.clone(),
+            end: job.request.range.end.clone(),
+            items_max: 1,
+            keys_only: true,
+            scan_id,
+            keep: true,
+            of_moment: true,
+            timeout_ms: timeout_ms(job.deadline.since(self.runtime.now())),
+            ..v1::Scan::default()
+        };
+        let shard = ring.shard_at(position.first());
+        let page = self.host.scan(first_page, job.tenant).await;
+        let page = page.map_err(|failure| self.for_client(shard, failure))?;
+        let v1::ServedBy { shard_number, node_number, .. } = page.served_by.unwrap_or_default();
+        let part = v1::SnapshotPart {
+            hash_range: Some(position.to_wire()),
+            shard_number,
+            applied_index: page.applied_index,
+            held_by: node_number,
+        };
+        // Clients take the number of slices from these lists.
+        let slices = ring.slice_count() as usize;
+        Ok(v1::MomentReply {
+            applied_index: vec![0; slices],
+            held_by: vec![0; slices],
+            parts: vec![part],
+            ..self.reply(&ring, scan_id, page.applied_index)
+        })
+    }
+
+    /// Takes a snapshot of all shards. Retries until the job's deadline.
+    pub(crate) async fn cut(self: &Rc<Self>, job: &Job) -> Result<v1::MomentReply, Failure> {
+        let (began, margins) = (self.runtime.now(), Margins::new());
+        Attempts { coordinator: self, job, began, missing: BTreeSet::new(), margins }.run().await
+    }
+
+    fn reply(&self, ring: &ShardRing, scan_id: u64, version: u64) -> v1::MomentReply {
+        let life_ms = timeout_ms(self.running.config().snapshot_ttl);
+        let hash_tags = ring.placement().uses_tags();
+        v1::MomentReply { scan_id, version, life_ms, hash_tags, ..v1::MomentReply::default() }
+    }
+
+    /// Converts a shard's failure into the client's error. The client cannot act on a redirect for a single shard.
+    fn for_client(&self, shard: ShardNumber, failure: Failure) -> Failure {
+        if failure.retry_after_ms >= SHARE_RETRY_MS {
+            self.metrics.count_limit(Limit::SnapshotsPerToken);
+            return failure;
+        }
+        let message = format!("cannot take a snapshot of shard {shard}: {}", failure.message);
+        match failure.code == ErrorCode::Overloaded {
+            true => Failure::overloaded(message),
+            false => Failure::unavailable(message),
+        }
+    }
+
+    /// Sends one round to the members, and returns each one's result. The order of the results is unspecified.
+    async fn round(
+        &self,
+        members: &[Member],
+        request: &v1::CutShards,
+        limit: Duration,
+    ) -> Vec<(Member, Result<v1::ShardCut, Failure>)> {
+        let batches = fan_out::batches(&self.host, members.iter().map(|member| (member.0, *member)));
+        let requests = batches.into_iter().map(|Batch { positions: members, .. }| async move {
+            let position =
+                |(to, range): &Member| v1::CutPosition { shard: to.shard.0, hash_range: Some(range.to_wire()) };
+            let request = v1::CutShards { positions: members.iter().map(position).collect(), ..request.clone() };
+            tracing::trace!(name: events::CUT_REQUEST_SENT, node = members[0].0.node, "sending a round of a cut");
+            let reply = self.host.send(members[0].0, request, limit).await.map(|reply| reply.shards);
+            let results = fan_out::results(members.iter().map(|(to, _)| *to), reply);
+            members.iter().copied().zip(results.map(|(_, result)| result)).collect::<Vec<_>>()
+        });
+        join_all(requests).await.into_iter().flatten().collect()
+    }
+
+    /// Sends a round that must succeed on every member. Returns the failure that matters most for the next attempt.
+    async fn require(
+        &self,
+        members: &[Member],
+        request: &v1::CutShards,
+        limit: Duration,
+    ) -> Result<(), (ShardNumber, Failure)> {
+        let results = self.round(members, request, limit).await.into_iter();
+        let failures = results.filter_map(|((to, _), result)| Some((to.shard, result.err()?)));
+        let weight = |failure: &Failure| {
+            (failure.retry_after_ms >= SHARE_RETRY_MS, failure.code != ErrorCode::Overloaded)
+        };
+        failures.max_by_key(|(_, failure)| weight(failure)).map_or(Ok(()), Err)
+    }
+
+    /// Ends the holds and releases the views of a failed attempt, in a new task. What this misses expires by itself.
+    fn cancel(self: &Rc<Self>, scan_id: u64, members: Vec<Member>) {
+        let coordinator = self.clone();
+        self.runtime.spawn(TaskClass::Foreground, "cancel-cut", async move {
+            let request = v1::CutShards { round: CutRound::Cancel.into(), scan_id, ..Default::default() };
+            coordinator.round(&members, &request, PROBE_TIME_MAX).await;
+        });
+    }
+}
+
+impl<R: Runtime, H: Host> Attempts<'_, R, H> {
+    async fn run(mut self) -> Result<v1::MomentReply, Failure> {
+        let coordinator = self.coordinator;
+        let mut failures = 0;
+        loop {
+            let survey = self.survey().await?;
+            let scan_id = coordinator.runtime.random_u64().max(1);
+            let (shard, failure) = match self.attempt(scan_id, &survey).await {
+                Ok(version) => {
+                    return Ok(self.describe(coordinator.reply(&survey.ring, scan_id, version), &survey));
+                }
+                Err(failed) => failed,
+            };
+            coordinator.cancel(scan_id, survey.members);
+            count(&coordinator.metrics.snapshots.retries);
+            failures += 1;
+            let pause = jitter(RETRY_BACKOFF.delay(failures), coordinator.runtime.random_u64());
+            if failure.retry_after_ms >= SHARE_RETRY_MS || pause + 4 * survey.clocks.round >= self.time_left()
+            {
+                return Err(coordinator.for_client(shard, failure));
+            }
+            // Wider margins do not help against a concurrent snapshot, which would only widen its own in turn.
+            if failure.code != ErrorCode::Overloaded {
+                self.margins.widen();
+            }
+            coordinator.runtime.sleep(pause).await;
+        }
+    }
+
+    /// Probes until all shards that are not missing answer in the same round.
+    async fn survey(&mut self) -> Result<Survey, Failure> {
+        let mut may_repeat = true;
+        loop {
+            let (ring, began) = (self.coordinator.host.ring(), self.now());
+            let parts: Vec<Part> = ring.shards().filter(|part| !self.missing.contains(part)).collect();
+            if parts.is_empty() || began >= self.job.deadline {
+                return Err(Failure::unavailable("cannot take a snapshot: the shards are unavailable"));
+            }
+            let (mut members, mut clocks, mut failed) = (Vec::new(), Clocks::default(), Vec::new());
+            for (member, result) in self.probe(parts, self.job.deadline).await {
+                match result {
+                    Ok(shard) => {
+                        members.push(member);
+                        clocks.version = clocks.version.max(shard.version);
+                        clocks.log_time_ms = clocks.log_time_ms.max(shard.log_time_ms);
+                    }
+                    Err(failure) => failed.push((member, failure)),
+                }
+            }
+            clocks.round = self.now().since(began);
+            let was_slow = clocks.round > PROBE_TIME_USUAL && 8 * clocks.round < self.time_left();
+            if !failed.is_empty() {
+                self.await_shards(&ring, failed).await?;
+            } else if !was_slow || !std::mem::take(&mut may_repeat) {
+                members.sort_unstable_by_key(|(_, range)| *range);
+                return Ok(Survey { ring, members, clocks });
+            }
+        }
+    }
+
+    /// Probes the failed shards until they have all answered, the ring has changed, or they count as missing.
+    async fn await_shards(
+        &mut self,
+        ring: &ShardRing,
+        mut failed: Vec<(Member, Failure)>,
+    ) -> Result<(), Failure> {
+        let may_lack = self.job.request.coverage == SnapshotCoverage::Available;
+        let until =
+            if may_lack { self.now() + PATIENCE_MAX.min(self.time_left() / 2) } else { self.job.deadline };
+        let part = |((to, range), _): &(Member, Failure)| (to.shard, *range);
+        // The first failure usually names the leader, so its retry does not wait.
+        let pauses = std::iter::once(Duration::ZERO).chain((1..).map(|rounds| RETRY_BACKOFF.delay(rounds)));
+        for pause in pauses {
+            if failed.is_empty() || *self.coordinator.host.ring() != *ring {
+                return Ok(());
+            }
+            if self.now() + pause >= until {
+                break;
+            }
+            self.coordinator.runtime.sleep(pause).await;
+            let results = self.probe(failed.iter().map(part).collect(), until).await;
+            failed =
+                results.into_iter().filter_map(|(member, result)| Some((member, result.err()?))).collect();
+        }
+        if !may_lack && let Some(((to, _), failure)) = failed.pop() {
+            return Err(self.coordinator.for_client(to.shard, failure));
+        }
+        self.missing.extend(failed.iter().map(part));
+        Ok(())
+    }
+
+    /// Probes each part once, on the node that is believed to lead its shard.
+    async fn probe(&self, parts: Vec<Part>, until: Instant) -> Vec<(Member, Result<v1::ShardCut, Failure>)> {
+        let SnapshotCoordinator { host, leaders, .. } = &**self.coordinator;
+        let members: Vec<Member> =
+            parts.into_iter().map(|(shard, range)| (leaders.leader(host, shard), range)).collect();
+        let limit = PROBE_TIME_MAX.min(self.job.deadline.since(self.began) / 4).min(until.since(self.now()));
+        // A shard without a quorum must fail early enough that the results of the node's other shards arrive.
+        let request = v1::CutShards {
+            round: CutRound::Probe.into(),
+            timeout_ms: timeout_ms(limit * 3 / 4),
+            ..Default::default()
+        };
+        let results = self.coordinator.round(&members, &request, limit).await;
+        for ((to, _), result) in &results {
+            if let Err(failure) = result
+                && failure.code != ErrorCode::Overloaded
+            {
+                leaders.on_failure(host, *to, failure);
+            }
+        }
+        results
+    }
+
+    /// Cuts the members, and returns the version of the cut.
+    ///
+    /// A shard's view is valid only if every member has succeeded in both rounds. It includes transactions by their
+    /// commit versions, which relies on the markers of their coordinators.
+    async fn attempt(&self, scan_id: u64, survey: &Survey) -> Result<u64, (ShardNumber, Failure)> {
+        let (Survey { ring, members, clocks }, range) = (survey, &self.job.request.range);
+        let (version, hold) = (self.margins.version(*clocks), self.margins.hold(*clocks));
+        let is_partial = members.len() < ring.shard_count();
+        let begin = v1::CutShards {
+            round: CutRound::Begin.into(),
+            scan_id,
+            timeout_ms: timeout_ms(hold),
+            version,
+            start: range.start.clone(),
+            end: range.end.clone(),
+            members: members.iter().filter(|_| is_partial).map(|(to, _)| to.shard.0).collect(),
+            age_ms: timeout_ms(self.now().since(self.began)),
+            ..Default::default()
+        };
+        self.coordinator.require(members, &begin, hold / 2).await?;
+        // Every member has its marker now, and none has applied a later entry. This instant is the snapshot's.
+        let limit = CONFIRM_TIME_MAX.min(self.time_left());
+        let confirm = v1::CutShards {
+            round: CutRound::Confirm.into(),
+            scan_id,
+            timeout_ms: timeout_ms(limit),
+            tenant: self.job.tenant.to_wire(),
+            ..Default::default()
+        };
+        self.coordinator.require(members, &confirm, limit).await?;
+        Ok(version)
+    }
+
+    /// Adds the views of a successful attempt to its reply.
+    fn describe(&self, reply: v1::MomentReply, Survey { ring, members, .. }: &Survey) -> v1::MomentReply {
+        let is_partial = members.len() < ring.shard_count();
+        if is_partial {
+            count(&self.coordinator.metrics.snapshots.partial);
+        }
+        let (mut members, mut held_by, mut parts) = (members.iter().peekable(), Vec::new(), Vec::new());
+        for (shard, range) in ring.shards() {
+            let holder = members.next_if(|(to, _)| to.shard == shard).map_or(0, |(to, _)| to.node);
+            // A slice gets the view that covers its first position.
+            held_by.resize(SliceNumber::at(range.last(), ring.slice_count()).0 as usize, holder);
+            if is_partial || !ring.is_plain() {
+                // A missing part has the version too: a scan with version 0 would pin the current state.
+                parts.push(v1::SnapshotPart {
+                    hash_range: Some(range.to_wire()),
+                    shard_number: shard.0,
+                    applied_index: reply.version,
+                    held_by: holder,
+                });
+            }
+        }
+        v1::MomentReply { applied_index: vec![reply.version; held_by.len()], held_by, parts, ..reply }
+    }
+
+    fn now(&self) -> Instant {
+        self.coordinator.runtime.now()
+    }
+
+    fn time_left(&self) -> Duration {
+        self.job.deadline.since(self.now())
+    }
+}
