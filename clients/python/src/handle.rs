@@ -591,10 +591,13 @@ impl Handle {
         &self,
         py: Python<'_>,
         prefix: Option<&Bound<'_, PyAny>>,
+        start: Option<&Bound<'_, PyAny>>,
+        end: Option<&Bound<'_, PyAny>>,
+        complete: bool,
         timeout: Option<f64>,
     ) -> PyResult<Snapshot> {
-        let range = ScanOptions { timeout: duration(timeout)?, ..scan_options(prefix, None, None)? };
-        self.on_connection(py, |connection| Snapshot::new(connection, range))
+        let range = ScanOptions { timeout: duration(timeout)?, ..scan_options(prefix, start, end)? };
+        self.on_connection(py, |connection| Snapshot::new(connection, range, complete))
     }
 
     /// Creates a token. Returns its secret.

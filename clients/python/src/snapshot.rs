@@ -1,4 +1,4 @@
-//! A consistent snapshot of all shards.
+//! A consistent snapshot of all keys, or of a range.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,7 +7,7 @@ use kritaclient::{Error, ErrorCode, ScanOptions};
 use pyo3::prelude::*;
 
 use crate::call::Call;
-use crate::convert::{Reply, confirmed, data, duration};
+use crate::convert::{Reply, confirmed, data, duration, failure};
 use crate::handle::{Connection, scan_options};
 use crate::process::Owned;
 use crate::query::{Query, direction, next_page};
@@ -16,6 +16,8 @@ use crate::scan::Scan;
 struct State {
     connection: Arc<Connection>,
     range: ScanOptions,
+    /// Whether the snapshot must have every shard that its range needs.
+    is_complete: bool,
     /// The snapshot. It is `Some` between `begin` and `end`.
     pinned: Mutex<Option<kritaclient::Snapshot>>,
 }
@@ -40,8 +42,9 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
-    pub(crate) fn new(connection: &Owned<Arc<Connection>>, range: ScanOptions) -> Self {
-        let state = State { connection: (**connection).clone(), range, pinned: Mutex::new(None) };
+    pub(crate) fn new(connection: &Owned<Arc<Connection>>, range: ScanOptions, is_complete: bool) -> Self {
+        let state =
+            State { connection: (**connection).clone(), range, is_complete, pinned: Mutex::new(None) };
         Self { state: Owned::new(connection.process(), Arc::new(state)) }
     }
 
@@ -79,7 +82,11 @@ impl Snapshot {
     fn begin(&self) -> Call {
         let state = Arc::clone(&self.state);
         Call::new(self.state.process(), async move {
-            let snapshot = state.connection.client()?.snapshot_of(state.range.clone()).await?;
+            let (client, range) = (state.connection.client()?, state.range.clone());
+            let snapshot = match state.is_complete {
+                true => client.complete_snapshot(range).await?,
+                false => client.snapshot_of(range).await?,
+            };
             Ok(Reply::Snapshot(Taken { state, snapshot }))
         })
     }
@@ -88,6 +95,16 @@ impl Snapshot {
     fn end(&self) {
         let pinned = self.state.pinned.lock().unwrap_or_else(PoisonError::into_inner).take();
         drop(Owned::new(self.state.process(), pinned));
+    }
+
+    /// Returns the snapshot's version, or `None` if it has none.
+    fn version(&self, py: Python<'_>) -> PyResult<Option<u64>> {
+        Ok(self.pinned(None)?.map_err(|error| failure(py, &error))?.version())
+    }
+
+    /// Returns the numbers of the shards that the snapshot lacks.
+    fn missing_shards(&self, py: Python<'_>) -> PyResult<Vec<u32>> {
+        Ok(self.pinned(None)?.map_err(|error| failure(py, &error))?.missing_shards())
     }
 
     /// Reads a key. Returns the value, or `None`.

@@ -40,6 +40,29 @@ def test_prefix_snapshot_excludes_other_keys(client: KritaClient, prefix: str) -
             snapshot.get(prefix + "out")
 
 
+def test_range_snapshot_has_the_writes_up_to_its_version(client: KritaClient, prefix: str) -> None:
+    client.put_many({prefix + name: "old" for name in "abc"})
+    with client.snapshot(start=prefix + "b", end=prefix + "c", complete=True, timeout=60) as snapshot:
+        client.put(prefix + "b", "new")
+        (item,), later = snapshot.scan(), client.get(prefix + "b")
+        assert (item.key, item.value, snapshot.missing_shards) == (prefix + "b", "old", [])
+        assert snapshot.version is not None and later is not None
+        assert item.value.version <= snapshot.version < later.version
+        with pytest.raises(RequestError):
+            snapshot.get(prefix + "c")
+
+
+def test_snapshot_inside_a_hash_tag_ignores_later_writes(client: KritaClient, prefix: str) -> None:
+    tagged = prefix + "{ann}/"
+    client.put_many({tagged + "a": "1", tagged + "b": "1"})
+    with client.snapshot(tagged, timeout=60) as snapshot:
+        client.put_many({tagged + "b": "2", tagged + "c": "2"})
+        assert [item.value for item in snapshot.scan()] == ["1", "1"]
+        assert (snapshot.get(tagged + "b"), snapshot.count(tagged)) == ("1", 2)
+        with pytest.raises(RequestError):
+            snapshot.get(prefix + "{bob}/a")
+
+
 def test_snapshot_total_is_constant_during_transfers(client: KritaClient, prefix: str) -> None:
     keys = [f"{prefix}{number:02}" for number in range(ACCOUNTS)]
     client.put_many(dict.fromkeys(keys, "10"))
@@ -79,6 +102,7 @@ def test_async_snapshot_ignores_later_writes(client: KritaClient, prefix: str) -
         async with AsyncKritaClient() as later:
             async with later.snapshot(timeout=60) as snapshot:
                 await later.put(prefix + "a", "2")
+                assert snapshot.version and snapshot.missing_shards == []
                 assert await snapshot.get(prefix + "a") == "1"
                 assert await snapshot.get_many([prefix + "a", prefix + "b"]) == ["1", None]
                 assert [item.value async for item in snapshot.scan(prefix)] == ["1"]

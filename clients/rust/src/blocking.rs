@@ -112,6 +112,16 @@ impl Snapshot {
         self.lifetime()
     }
 
+    /// See [`crate::Snapshot::version`].
+    pub fn version(&self) -> Option<u64> {
+        self.snapshot.version()
+    }
+
+    /// See [`crate::Snapshot::missing_shards`].
+    pub fn missing_shards(&self) -> Vec<u32> {
+        self.snapshot.missing_shards()
+    }
+
     /// See [`crate::Snapshot::get`].
     pub fn get(&self, key: impl Into<Bytes>) -> Result<Option<Entry>> {
         self.runtime.block_on(self.snapshot.get(key))
@@ -430,6 +440,12 @@ impl Client {
     /// See [`crate::Client::snapshot_of`].
     pub fn snapshot_of(&self, range: ScanOptions) -> Result<Snapshot> {
         let snapshot = self.runtime.block_on(self.client.snapshot_of(range))?;
+        Ok(Snapshot { snapshot, runtime: self.runtime.clone() })
+    }
+
+    /// See [`crate::Client::complete_snapshot`].
+    pub fn complete_snapshot(&self, range: ScanOptions) -> Result<Snapshot> {
+        let snapshot = self.runtime.block_on(self.client.complete_snapshot(range))?;
         Ok(Snapshot { snapshot, runtime: self.runtime.clone() })
     }
 

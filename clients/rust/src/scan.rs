@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
+use krita_proto::ring::HashRange;
 use krita_proto::routing::SCAN_ITEMS_MAX;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -168,6 +169,7 @@ impl Scan {
         (self.cluster_id, self.versions) = (Some(cluster_id), OnceLock::new());
         let start = &self.options.start;
         if let Some(pinned) = &self.snapshot {
+            pinned.views.check_readable(HashRange::ALL)?;
             let parts = pinned.views.parts();
             let versions: Vec<u64> = parts.iter().map(|part| part.version).collect();
             let merge = Merge::of_parts(parts.iter().map(|part| part.hash_range), start);

@@ -1,4 +1,4 @@
-//! Consistent, read-only snapshots across all shards.
+//! Consistent, read-only snapshots of all keys, or of a range.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::successor;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::ring::HashRange;
+use krita_proto::ring::{HashRange, slice_at};
 use tokio::runtime::Handle;
 
 use crate::client::Client;
@@ -16,17 +16,18 @@ use crate::cluster::{Cluster, in_parallel, unexpected};
 use crate::core::call::CallKind;
 use crate::core::message::{Request, Response, check_key};
 use crate::core::parts::{SnapshotPart, SnapshotViews};
+use crate::core::topology::Topology;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::lifetime::{Resource, joined};
 use crate::scan::{Scan, read_pages, release};
 use crate::types::{Consistency, Entry, ScanOptions};
-use crate::v1::{self, TakeSnapshotReplyExt};
+use crate::v1::{self, SnapshotCoverage, TakeSnapshotReplyExt};
 
 /// The maximum number of concurrent reads in one call.
 const GETS_IN_FLIGHT_MAX: usize = 128;
 
-/// A consistent, read-only view of all shards; see [`Client::snapshot`]. It is cheap to clone, and is released when the
+/// A consistent, read-only view of the keys; see [`Client::snapshot`]. It is cheap to clone, and is released when the
 /// last clone is dropped or its client is closed.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
@@ -57,8 +58,7 @@ impl Resource for PinnedViews {
         if self.is_released.swap(true, Ordering::Relaxed) {
             return;
         }
-        let requests =
-            self.views.requests(HashRange::ALL, &v1::Scan { release: true, ..v1::Scan::default() });
+        let requests = self.views.releases();
         self.cluster.lifetime.spawn_release(&self.runtime, release(self.cluster.clone(), requests, None));
     }
 }
@@ -80,7 +80,10 @@ pub struct SnapshotPage {
 
 impl Client {
     /// Takes a consistent snapshot of all shards. It includes every write acknowledged before the call, and never part
-    /// of a transaction. Taking it blocks writes for a few milliseconds.
+    /// of a transaction. Taking it delays writes by at most about one network round trip.
+    ///
+    /// If a shard is unavailable, the snapshot is taken without it; see [`Snapshot::missing_shards`]. A read that needs
+    /// that shard fails with [`Error::SnapshotEnded`], and never omits keys.
     ///
     /// The nodes retain overwritten values for the snapshot for up to five minutes. It expires earlier if memory or
     /// disk space runs low, a node stops, or a replica moves. Reads then fail with [`Error::SnapshotEnded`].
@@ -96,36 +99,58 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if a shard has no leader.
+    /// [`Error::Unavailable`] if no shard has a leader, or, below feature version 17, if any shard has none.
     pub async fn snapshot(&self) -> Result<Snapshot> {
         self.snapshot_of(ScanOptions::default()).await
     }
 
-    /// Takes a snapshot of only the range or prefix in `range`. Use it with a token that may not read all keys.
+    /// Takes a snapshot of only the range or prefix in `range`, and requires permission to read only that. A range
+    /// inside a hash tag needs only that tag's shard, and delays no write.
     ///
     /// # Errors
     /// The same as for [`Client::snapshot`].
     pub async fn snapshot_of(&self, range: ScanOptions) -> Result<Snapshot> {
+        self.open_snapshot(range, SnapshotCoverage::Available).await
+    }
+
+    /// Like [`Client::snapshot_of`], but waits for unavailable shards. Use it for a backup or an export.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if a shard that the range needs has no leader.
+    pub async fn complete_snapshot(&self, range: ScanOptions) -> Result<Snapshot> {
+        self.open_snapshot(range, SnapshotCoverage::Range).await
+    }
+
+    async fn open_snapshot(&self, range: ScanOptions, coverage: SnapshotCoverage) -> Result<Snapshot> {
         let lifetime = &self.cluster().lifetime;
-        let snapshot = lifetime.until_closed(self.take_snapshot(range)).await?;
+        let snapshot = lifetime.until_closed(self.take_snapshot(range, coverage)).await?;
         lifetime.register(Arc::<PinnedViews>::downgrade(&snapshot.pinned))?;
         Ok(snapshot)
     }
 
     /// Takes a snapshot that [`Client::close`] does not release. If the caller is canceled, the snapshot is released
     /// when it arrives.
-    pub(crate) async fn take_snapshot(&self, range: ScanOptions) -> Result<Snapshot> {
-        joined(tokio::spawn(self.clone().request_snapshot(range)).await)
+    pub(crate) async fn take_snapshot(
+        &self,
+        range: ScanOptions,
+        coverage: SnapshotCoverage,
+    ) -> Result<Snapshot> {
+        joined(tokio::spawn(self.clone().request_snapshot(range, coverage)).await)
     }
 
-    async fn request_snapshot(self, range: ScanOptions) -> Result<Snapshot> {
+    async fn request_snapshot(self, range: ScanOptions, coverage: SnapshotCoverage) -> Result<Snapshot> {
         let mut call = self.call(CallKind::Read, range.timeout).with_long_attempts();
         let cluster = self.cluster();
-        // Any shard can coordinate the snapshot, so a random one spreads the load.
-        let drawn = getrandom::u32().unwrap_or(0);
-        let shard = cluster.with_topology(&mut call, |topology| 1 + drawn % topology.slice_count()).await?;
         let (start, end) = (range.start.clone(), range.end.clone());
-        let request = Request::Moment(v1::TakeSnapshot { shard, start, end, timeout_ms: 0 });
+        // Any core can coordinate the snapshot. A random one spreads the load, unless the range has only one shard.
+        let drawn = getrandom::u64().unwrap_or(0);
+        let slice_of = |topology: &Topology| {
+            let positions = topology.ring().placement().positions(&start, &end);
+            slice_at(drawn.clamp(positions.first(), positions.last()), topology.slice_count())
+        };
+        let shard = cluster.with_topology(&mut call, slice_of).await?;
+        let request =
+            Request::Moment(v1::TakeSnapshot { shard, start, end, timeout_ms: 0, coverage: coverage.into() });
         let reply = match cluster.run(call, CallKind::Read, shard, request).await? {
             Response::Moment(reply) => reply,
             other => return Err(unexpected(&other)),
@@ -155,6 +180,18 @@ impl Snapshot {
     /// An alias of [`Snapshot::lifetime`].
     pub fn life(&self) -> Duration {
         self.lifetime()
+    }
+
+    /// The snapshot's version: it includes a write if and only if the write's version is at most this. `None` if the
+    /// cluster is below feature version 17; each of [`Snapshot::parts`] then has its own version.
+    pub fn version(&self) -> Option<u64> {
+        Some(self.pinned.reply.version).filter(|version| *version != 0)
+    }
+
+    /// The shards that were unavailable when the snapshot was taken. A read fails with [`Error::SnapshotEnded`] if it
+    /// needs one of them, or a key that a transaction of one of them was writing.
+    pub fn missing_shards(&self) -> Vec<u32> {
+        self.parts().iter().filter(|part| part.is_missing).map(|part| part.shard).collect()
     }
 
     /// Reads a key from the snapshot. Returns `None` if it did not exist.
@@ -213,17 +250,17 @@ impl Snapshot {
         self.pinned.views.slice_count()
     }
 
-    /// Returns the shards' views, in the order of the ring.
+    /// Returns the shards' views, in the order of the ring. The list includes the missing ones.
     pub fn parts(&self) -> &[SnapshotPart] {
         self.pinned.views.parts()
     }
 
-    /// Returns a version up to which the snapshot includes every write to a slice, or 0 if the slice does not exist.
-    /// If shards share the slice, this is the lowest of their versions.
+    /// Returns a version up to which the snapshot includes every write to a slice, or 0 if it has no view of the
+    /// slice. If shards share the slice, this is the lowest of their versions.
     pub fn applied_index(&self, slice: u32) -> u64 {
         let parts =
             self.range_of_slice(slice).into_iter().flat_map(|range| self.pinned.views.parts_in(range));
-        parts.map(|part| part.version).min().unwrap_or(0)
+        parts.map(|part| if part.is_missing { 0 } else { part.version }).min().unwrap_or(0)
     }
 
     /// Like [`Snapshot::page_in`], for one slice.
@@ -312,6 +349,7 @@ impl PinnedViews {
         timeout: Option<Duration>,
     ) -> Result<v1::ScanReply> {
         self.check_open()?;
+        self.views.check_readable(range)?;
         let requests = self.views.requests(range, &v1::Scan { keep: true, ..page });
         let reply = read_pages(&self.cluster, requests, timeout).await?;
         match reply.held {

@@ -163,7 +163,7 @@ impl<'c> ResumingScan<'c> {
         match mode {
             SnapshotMode::PerShard => Ok(patient),
             SnapshotMode::Required | SnapshotMode::Preferred => {
-                match client.snapshot_of(ScanOptions::prefix(prefix.clone())) {
+                match client.complete_snapshot(ScanOptions::prefix(prefix.clone())) {
                     Ok(snapshot) => {
                         let scan = snapshot.scan(patient.options.clone());
                         Ok(Self {

@@ -151,22 +151,35 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         )
         return self._wrap_scan(scan)
 
-    def snapshot(self, prefix: Bytes | None = None, *, timeout: float | None = None) -> SnapshotT:
-        """Takes a consistent, read-only snapshot of all shards, for reports and exports. Use it in a ``with`` block::
+    def snapshot(
+        self,
+        prefix: Bytes | None = None,
+        *,
+        start: Bytes | None = None,
+        end: Bytes | None = None,
+        complete: bool = False,
+        timeout: float | None = None,
+    ) -> SnapshotT:
+        """Takes a consistent, read-only snapshot of the keys, for reports and exports. Use it in a ``with`` block::
 
             with client.snapshot() as snapshot:
                 total = sum(int(account.value) for account in snapshot.scan('acct/'))
 
         With asyncio, use ``async with``.
 
-        The snapshot includes every write acknowledged before the call, and never part of a transaction. Taking it
-        blocks writes for a few milliseconds. It lasts up to five minutes, and expires earlier if memory or disk space
-        runs low, a node stops, or a replica moves. Reads then raise :class:`kritaclient.SnapshotEnded`.
+        The snapshot includes every write acknowledged before the call, and never part of a transaction. It lasts
+        up to five minutes, and expires earlier if memory or disk space runs low, a node stops, or a replica moves.
+        Reads then raise :class:`kritaclient.SnapshotEnded`. So does a read that needs one of the snapshot's
+        ``missing_shards``.
 
-        :param prefix: include only keys with this prefix. Use it with a token that may not read all keys.
+        :param prefix: include only keys with this prefix. The token needs permission to read only those. A range inside
+            a hash tag needs only that tag's shard.
+        :param start: include only keys from this one on.
+        :param end: include only keys before this one.
+        :param complete: wait for an unavailable shard and fail at the timeout, instead of omitting the shard.
         :param timeout: the timeout in seconds for taking the snapshot.
         """
-        snapshot = self._handle.snapshot(prefix, timeout)
+        snapshot = self._handle.snapshot(prefix, start, end, complete, timeout)
         self._resources.snapshots[snapshot] = threading.current_thread()
         return self._wrap_snapshot(snapshot)
 
@@ -542,6 +555,17 @@ class BaseSnapshot(BaseQueries[QueryT], Generic[ScanT, QueryT]):
 
     async def _run(self, call: _native.Call[T]) -> T:
         return await self._client._run(call)
+
+    @property
+    def version(self) -> int | None:
+        """A write is in the snapshot if and only if its version is at most this. ``None`` below feature version 17."""
+        return self._snapshot.version()
+
+    @property
+    def missing_shards(self) -> list[int]:
+        """The shards that were unavailable when the snapshot was taken. A read that needs one of them raises
+        :class:`kritaclient.SnapshotEnded`; it never omits keys."""
+        return self._snapshot.missing_shards()
 
     @property
     def _source(self) -> _native.Snapshot:

@@ -144,7 +144,7 @@ def _warn_if_unreachable(connected: asyncio.Future[None]) -> None:
 
 
 class AsyncSnapshot(SnapshotMethods["AsyncScan", AsyncQuery[Item]]):
-    """A consistent, read-only view of all shards; see :meth:`kritaclient.KritaClient.snapshot`."""
+    """A consistent, read-only view of the keys; see :meth:`kritaclient.KritaClient.snapshot`."""
 
     async def __aenter__(self) -> AsyncSnapshot:
         try:

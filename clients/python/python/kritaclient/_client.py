@@ -224,7 +224,7 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
 
 
 class Snapshot(BaseSnapshot["Scan", Query[Item]]):
-    """A consistent, read-only view of all shards; see :meth:`KritaClient.snapshot`."""
+    """A consistent, read-only view of the keys; see :meth:`KritaClient.snapshot`."""
 
     def __enter__(self) -> Snapshot:
         return self

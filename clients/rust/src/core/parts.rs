@@ -1,7 +1,9 @@
 //! Reads by hash range: the per-shard views of a snapshot, and the joining of pages when a range spans several shards.
 
+use krita_proto::error::ErrorCode;
 use krita_proto::ring::{HashRange, slice_at};
 
+use crate::error::{Error, Result};
 use crate::v1::{self, TakeSnapshotReplyExt, ViewExt};
 
 /// One shard's view in a snapshot. Its hash range does not change if shards split or merge later.
@@ -10,10 +12,12 @@ use crate::v1::{self, TakeSnapshotReplyExt, ViewExt};
 pub struct SnapshotPart {
     /// The shard's number.
     pub shard: u32,
-    /// The range that the shard owned.
+    /// The range that the shard owned. In the snapshot of a range inside a hash tag, it is that tag's position.
     pub hash_range: HashRange,
     /// A write to the range is in the snapshot if and only if its version is at most this.
     pub version: u64,
+    /// True if the shard was unavailable, so that the range cannot be read.
+    pub is_missing: bool,
     /// The node that pins the view.
     holder: u32,
 }
@@ -23,30 +27,33 @@ pub struct SnapshotPart {
 pub struct SnapshotViews {
     scan_id: u64,
     slice_count: u32,
-    /// The views in ring order. They cover the ring exactly.
+    /// The views in ring order. They cover exactly the ring, or one position.
     parts: Vec<SnapshotPart>,
 }
 
 impl SnapshotViews {
-    /// Decodes the response to a snapshot request. Returns `None` unless its views cover the ring exactly.
+    /// Decodes the response to a snapshot request. Returns `None` unless its views cover exactly the ring, or one
+    /// position.
     pub fn new(reply: &v1::TakeSnapshotReply) -> Option<Self> {
         let slice_count = u32::try_from(reply.applied_index.len()).ok().filter(|count| *count > 0)?;
         let of_slice = |(shard, version): (u32, &u64)| SnapshotPart {
             shard,
             hash_range: HashRange::of_slice(shard, slice_count),
             version: *version,
+            is_missing: false,
             holder: reply.holders().get(shard as usize - 1).copied().unwrap_or(0),
         };
         let of_wire = |part: &v1::SnapshotPart| {
             let hash_range = HashRange::from_wire(part.hash_range.as_ref()?)?;
             let (shard, version, holder) = (part.shard_number, part.applied_index, part.holder());
-            Some(SnapshotPart { shard, hash_range, version, holder })
+            Some(SnapshotPart { shard, hash_range, version, is_missing: holder == 0, holder })
         };
         let parts: Vec<SnapshotPart> = match reply.parts.is_empty() {
             true => (1..).zip(&reply.applied_index).map(of_slice).collect(),
             false => reply.parts.iter().map(of_wire).collect::<Option<_>>()?,
         };
-        let is_exact = covers_ring(parts.iter().map(|part| part.hash_range));
+        let is_exact = covers_ring(parts.iter().map(|part| part.hash_range))
+            || matches!(&parts[..], [only] if only.hash_range.width() == 1);
         is_exact.then_some(Self { scan_id: reply.scan_id, slice_count, parts })
     }
 
@@ -69,8 +76,29 @@ impl SnapshotViews {
         self.parts[first..].iter().map_while(cut)
     }
 
+    /// Checks that a hash range can be read.
+    ///
+    /// # Errors
+    /// [`Error::SnapshotEnded`] if the range overlaps a missing part.
+    pub fn check_readable(&self, range: HashRange) -> Result<()> {
+        let Some(SnapshotPart { shard, .. }) = self.parts_in(range).find(|part| part.is_missing) else {
+            return Ok(());
+        };
+        let message = format!(
+            "cannot read the keys of shard {shard}: it was unavailable when the snapshot was taken; take a new snapshot"
+        );
+        Err(Error::new(ErrorCode::SnapshotEnded, message))
+    }
+
+    /// Returns the requests that release the views.
+    pub fn releases(&self) -> Vec<v1::Scan> {
+        let release = v1::Scan { release: true, ..v1::Scan::default() };
+        let pinned = self.parts.iter().filter(|part| !part.is_missing);
+        pinned.flat_map(|part| self.requests(part.hash_range, &release)).collect()
+    }
+
     /// Returns a copy of the request `page` for each view that overlaps `range`. Combine the responses with
-    /// [`join_pages`].
+    /// [`join_pages`]. The request for a missing part fails on the server; [`Self::check_readable`] fails sooner.
     pub fn requests(&self, range: HashRange, page: &v1::Scan) -> Vec<v1::Scan> {
         let request = |part: SnapshotPart| v1::Scan {
             scan_id: self.scan_id,
@@ -133,7 +161,9 @@ mod tests {
         let part = |&(first, last, applied_index): &(u64, u64, u64)| v1::SnapshotPart {
             hash_range: Some(v1::HashRange { first, last }),
             applied_index,
-            ..Default::default()
+            // A view with version 0 stands for a missing one.
+            held_by: u32::from(applied_index != 0),
+            shard_number: 4,
         };
         let parts = parts.iter().map(part).collect();
         SnapshotViews::new(&v1::TakeSnapshotReply { applied_index: vec![1, 2], parts, ..Default::default() })
@@ -159,6 +189,30 @@ mod tests {
         assert!(snapshot(&[(0, 8, 1), (10, u64::MAX, 1)]).is_none());
         assert!(snapshot(&[(10, u64::MAX, 1), (0, 9, 1)]).is_none());
         assert!(snapshot(&[(0, 9, 1)]).is_none());
+    }
+
+    #[test]
+    fn snapshot_of_one_position_has_no_view_of_any_other() {
+        let views = snapshot(&[(9, 9, 7)]).unwrap();
+        let requests = |range| views.requests(range, &v1::Scan::default()).len();
+        assert_eq!(
+            [HashRange::ALL, HashRange::at(9), HashRange::at(8), HashRange::at(10)].map(requests),
+            [1, 1, 0, 0]
+        );
+    }
+
+    #[test]
+    fn only_a_range_that_overlaps_a_missing_part_is_unreadable() {
+        let views = snapshot(&[(0, 9, 0), (10, u64::MAX, 8)]).unwrap();
+        assert!(views.check_readable(HashRange::at(10)).is_ok());
+        for range in [HashRange::at(9), HashRange::ALL] {
+            let error = views.check_readable(range).unwrap_err();
+            assert!(
+                error.code() == ErrorCode::SnapshotEnded && error.to_string().contains("shard 4"),
+                "{error}"
+            );
+        }
+        assert_eq!(views.releases().iter().map(|scan| scan.applied_index).collect::<Vec<_>>(), [8]);
     }
 
     #[test]

@@ -34,6 +34,13 @@ pub fn shard_for(ring: &Ring, slice: u32, request: &Request) -> u32 {
     {
         return ring.shard_at(position);
     }
+    // A snapshot inside a hash tag goes to the only shard that it needs.
+    if let Request::Moment(snapshot) = request {
+        let positions = ring.placement().positions(&snapshot.start, &snapshot.end);
+        if positions.width() == 1 {
+            return ring.shard_at(positions.first());
+        }
+    }
     match anchor(request) {
         Anchor::Key(key) => ring.shard_of(key),
         Anchor::Position(position) => ring.shard_at(position),

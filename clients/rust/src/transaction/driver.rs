@@ -175,12 +175,8 @@ impl TransactionAttempt {
                 }
                 Step::Snapshot { range: KeyRange { start, end }, timeout_ms } => {
                     let timeout = Some(Duration::from_millis(timeout_ms));
-                    let taken = shared.client.take_snapshot(ScanOptions {
-                        start,
-                        end,
-                        timeout,
-                        ..Default::default()
-                    });
+                    let range = ScanOptions { start, end, timeout, ..Default::default() };
+                    let taken = shared.client.take_snapshot(range, crate::v1::SnapshotCoverage::Available);
                     let result = taken.await.map(|taken| snapshot = Some(taken));
                     shared.decide(|transaction, context| transaction.snapshot_taken(result, context))
                 }

@@ -255,7 +255,7 @@ impl BackupRun {
 
     fn copy_one_snapshot(&self, progress: &Progress, steps: &AtomicU64) -> Result<SystemTime, Failure> {
         let taken_at = SystemTime::now();
-        let snapshot = self.client.snapshot()?;
+        let snapshot = self.client.complete_snapshot(Default::default())?;
         self.copy_shards(&snapshot, &Versions::of(&snapshot), progress, steps)?;
         Ok(taken_at)
     }
@@ -280,7 +280,7 @@ impl BackupRun {
         let mut taken_at = SystemTime::now();
         let take_snapshot = || {
             taken_at = SystemTime::now();
-            self.client.snapshot()
+            self.client.complete_snapshot(Default::default())
         };
         let mut manifest = self.draft.manifest();
         log.finish(take_snapshot, &mut manifest.shards)?;

@@ -32,7 +32,7 @@ pub(super) struct SuccessiveSnapshots<'c> {
 impl<'c> SuccessiveSnapshots<'c> {
     /// Takes the first snapshot, and also returns its versions. No page is older than those versions.
     pub(super) fn start(client: &'c Client) -> Result<(Self, Versions), Error> {
-        let first = client.snapshot()?;
+        let first = client.complete_snapshot(Default::default())?;
         let versions = Versions::of(&first);
         Ok((Self { client, current: Mutex::new((first, 0)) }, versions))
     }
@@ -41,7 +41,7 @@ impl<'c> SuccessiveSnapshots<'c> {
     fn replace(&self, expired: u64) -> Result<(), Error> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if current.1 == expired {
-            *current = (self.client.snapshot()?, expired + 1);
+            *current = (self.client.complete_snapshot(Default::default())?, expired + 1);
         }
         Ok(())
     }
