@@ -30,6 +30,7 @@
 //!   responses), [`lost_run`] (an unreadable run), [`wrong_clock`] (a corrected clock), [`slow_reads`] (a slow disk)
 //!   and [`busy_scans`] (scans during transactions).
 //! - [`links`]: which connections nodes keep to each other, and what they send while idle.
+//! - [`snapshot_cuts`]: snapshots next to writers and unavailable shards.
 //! - [`isolated_reads`]: reads on a leader that has just been cut off.
 //! - [`corrupt_log`]: a corrupt log entry that a lagging node needs.
 //! - [`watch_positions`]: cursors through pauses, full disks, transfers and restarts.
@@ -89,6 +90,7 @@ pub mod shutdown;
 mod single_node;
 mod site;
 pub mod slow_reads;
+pub mod snapshot_cuts;
 mod tills;
 mod totals;
 pub(crate) mod trace;

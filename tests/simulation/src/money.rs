@@ -3,24 +3,27 @@
 //! - Tellers transfer money between accounts, on the condition that the balances they read are unchanged.
 //! - Auditors read all accounts, and validate the versions in one transaction. The sum must be right.
 //! - Observers read a snapshot of all shards. The sum must be right, their own earlier write must be visible, and of
-//!   two counters that are incremented in order, the second must never be ahead.
+//!   two counters that are incremented in order, the second must never be ahead. No transaction may be divided, and no
+//!   key may be newer than the snapshot. Every other snapshot may lack unavailable shards.
 //! - Cashiers open and close [tills](super::tills) while they move money, and count it in one scan.
 //! - Appenders extend [lists](super::lists), whose history must be serializable.
 //! - Writers atomically set several keys to an increasing number, without conditions. After a client has read a number
 //!   from one key, no other key may return an older one. Writers settle unknown outcomes, and the result must be final.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use krita_proto::ring::HashRange;
 use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::Clock;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
+use kritaclient::core::parts::SnapshotViews;
 use kritaclient::{Error, ErrorCode};
 
 use super::lists::{self, Lists};
@@ -308,36 +311,60 @@ async fn observe(bank: &Bank, worker: &mut Worker, (clerk, round): (usize, u64))
     if !put_alone(worker, bank.shards, own.clone(), round).await {
         return;
     }
-    let Ok(seen) = read_snapshot(worker, bank.shards).await else { return };
-    bump(&bank.snapshots);
-    if seen.get(&own) != Some(&round) {
+    let coverage =
+        if round.is_multiple_of(2) { v1::SnapshotCoverage::Ring } else { v1::SnapshotCoverage::Available };
+    let Ok((seen, unread)) = read_snapshot(worker, bank.shards, coverage).await else { return };
+    let is_read = |key: &Bytes| !unread.contains(&shard_of(key, bank.shards));
+    if unread.is_empty() {
+        bump(&bank.snapshots);
+    }
+    if is_read(&own) && seen.get(&own) != Some(&round) {
         worker
             .scene
             .violation(format!("{own:?} was written before a snapshot, which has {:?}", seen.get(&own)));
     }
     let sum: u64 = (0..ACCOUNTS).filter_map(|number| seen.get(&account(number))).sum();
-    if sum != ACCOUNTS as u64 * OPENED_WITH {
+    if (0..ACCOUNTS).all(|number| is_read(&account(number))) && sum != ACCOUNTS as u64 * OPENED_WITH {
         worker.scene.violation(format!("a snapshot has {sum} coins"));
+    }
+    for (key, number) in seen.iter().filter(|(key, _)| key.starts_with(b"together/")) {
+        let others = (b'0'..=b'2').map(|place| Bytes::from([&key[..key.len() - 1], &[place]].concat()));
+        for other in others.filter(|other| is_read(other) && seen.get(other) != Some(number)) {
+            let found = seen.get(&other);
+            worker.scene.violation(format!("a snapshot has {key:?} = {number} but {other:?} = {found:?}"));
+        }
     }
     for (second, number) in seen.iter().filter(|(key, _)| key.ends_with(b"/second")) {
         let first = Bytes::from(String::from_utf8_lossy(second).replace("/second", "/first"));
         let before = seen.get(&first).copied().unwrap_or(0);
-        if before < *number {
+        if is_read(&first) && before < *number {
             worker.scene.violation(format!("a snapshot has {second:?} = {number} but {first:?} = {before}"));
         }
     }
 }
 
-/// Reads the numbers that all clerks have written from one snapshot, and returns them by key.
-async fn read_snapshot(worker: &mut Worker, shards: u32) -> Result<BTreeMap<Bytes, u64>, Error> {
+/// Reads the numbers that all clerks have written from one snapshot, and returns them by key. Also returns the slices
+/// that the snapshot has refused to read.
+async fn read_snapshot(
+    worker: &mut Worker,
+    shards: u32,
+    coverage: v1::SnapshotCoverage,
+) -> Result<(BTreeMap<Bytes, u64>, BTreeSet<u32>), Error> {
     let shard = 1 + worker.lane.random.index(shards as usize) as u32;
-    let take_snapshot = Request::Moment(v1::Moment { shard, ..v1::Moment::default() });
+    let take_snapshot =
+        Request::Moment(v1::Moment { shard, coverage: coverage.into(), ..v1::Moment::default() });
     let held = match worker.lane.run(CallKind::Read, shard, take_snapshot).await? {
         Response::Moment(reply) => reply,
         other => panic!("unexpected response: {other:?}"),
     };
-    let mut seen = BTreeMap::new();
+    let views = SnapshotViews::new(&held).expect("a snapshot covers the ring");
+    let (mut seen, mut unread) = (BTreeMap::new(), BTreeSet::new());
     for ((shard, applied_index), held_by) in (1..).zip(held.applied_index).zip(held.held_by) {
+        if views.check_readable(HashRange::of_slice(shard, shards)).is_err() {
+            assert_eq!(coverage, v1::SnapshotCoverage::Available, "only such a snapshot may lack a part");
+            unread.insert(shard);
+            continue;
+        }
         let mut start = Some(Bytes::new());
         while let Some(from) = start.take() {
             let scan = v1::Scan {
@@ -349,11 +376,20 @@ async fn read_snapshot(worker: &mut Worker, shards: u32) -> Result<BTreeMap<Byte
                 held_by,
                 ..v1::Scan::default()
             };
-            let page = match worker.lane.run(CallKind::Read, shard, Request::Scan(scan)).await? {
-                Response::Scan(page) => page,
-                other => panic!("unexpected response: {other:?}"),
+            let page = match worker.lane.run(CallKind::Read, shard, Request::Scan(scan)).await {
+                Ok(Response::Scan(page)) => page,
+                Ok(other) => panic!("unexpected response: {other:?}"),
+                Err(Error::SnapshotEnded(_)) => {
+                    unread.insert(shard);
+                    break;
+                }
+                Err(error) => return Err(error),
             };
             assert!(page.held, "a snapshot's page must come from its pinned view");
+            assert!(
+                page.items.iter().all(|item| item.version <= held.version),
+                "a key is newer than its snapshot"
+            );
             if page.more {
                 start = page.items.last().map(|last| [&last.key[..], b"\0"].concat().into());
             }
@@ -367,7 +403,7 @@ async fn read_snapshot(worker: &mut Worker, shards: u32) -> Result<BTreeMap<Byte
             }));
         }
     }
-    Ok(seen)
+    Ok((seen, unread))
 }
 
 /// Increments two keys, always in the same order.

@@ -187,7 +187,7 @@ impl Keys {
     /// Reads a snapshot after some of its keys have expired.
     async fn scan_snapshot(&self, client: &mut Client) {
         let (sent, (start, end)) = (client.now(), RANGE);
-        let request = Request::Moment(v1::Moment { shard: 1, start, end, timeout_ms: 0 });
+        let request = Request::Moment(v1::Moment { shard: 1, start, end, ..Default::default() });
         let Ok(Response::Moment(snapshot)) = client.read(1, request).await else { return };
         let as_of = Some((sent, client.now()));
         client.pause(0, 600).await;

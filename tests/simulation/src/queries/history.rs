@@ -19,24 +19,6 @@ pub(super) struct History {
     last_id: Cell<u64>,
     writes: RefCell<BTreeMap<Bytes, Vec<Write>>>,
     reads: RefCell<Vec<Read>>,
-    freezes: RefCell<Vec<Freeze>>,
-}
-
-/// A request for a snapshot. It blocks writes to all documents until each shard has applied the end of the freeze.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Freeze {
-    pub(super) sent: Duration,
-    /// When the snapshot was granted, or [`Duration::MAX`] if the request failed.
-    pub(super) granted: Duration,
-}
-
-/// How keys are assigned to shards, which determines whether two keys always share a shard.
-#[derive(Clone, Copy)]
-pub(super) enum Layout {
-    /// The ring has this many slices, and the keys of one slice are always on the same shard.
-    Slices(u32),
-    /// A shard boundary can lie between any two keys.
-    DividedSlices,
 }
 
 /// A write to one key that may have been applied.
@@ -67,15 +49,6 @@ pub(super) struct Read {
     pub(super) began: Duration,
     pub(super) ended: Duration,
     pub(super) found: Found,
-    pub(super) source: Source,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Source {
-    Current,
-    /// A read from a snapshot. It does not wait for an older freeze. Such a freeze keeps a key from expiring if the
-    /// freeze began before the key's deadline.
-    Snapshot,
 }
 
 #[derive(PartialEq, Eq, Debug)]
@@ -107,16 +80,12 @@ impl History {
         self.reads.borrow_mut().push(read);
     }
 
-    pub(super) fn record_freeze(&self, freeze: Freeze) {
-        self.freezes.borrow_mut().push(freeze);
-    }
-
     /// Checks the history. Returns how many keys the queries were required to return, which shows that the check was
     /// not vacuous.
-    pub(super) fn check(&self, tolerance: Tolerance, layout: Layout) -> Result<u64, String> {
+    pub(super) fn check(&self, tolerance: Tolerance) -> Result<u64, String> {
         self.check_versions()?;
         let check = |read: &Read| {
-            self.check_read(read, tolerance, layout).map_err(|problem| format!("{problem}\nin {read:?}"))
+            self.check_read(read, tolerance).map_err(|problem| format!("{problem}\nin {read:?}"))
         };
         self.reads.borrow().iter().map(check).sum()
     }
@@ -136,17 +105,13 @@ impl History {
         Ok(())
     }
 
-    fn check_read(&self, read: &Read, tolerance: Tolerance, layout: Layout) -> Result<u64, String> {
+    fn check_read(&self, read: &Read, tolerance: Tolerance) -> Result<u64, String> {
         let (selection, writes) = (&read.selection, self.writes.borrow());
         read.check_order()?;
         let (mut count_min, mut count_max) = (0, 0);
         for key in model::keys().filter(|key| key.starts_with(selection.prefix.as_bytes())) {
             let writes = writes.get(&key).map_or(&[][..], Vec::as_slice);
-            let may_be_frozen = |document, deadline| {
-                self.may_be_frozen(&key, layout, deadline, read.began)
-                    && !self.is_seen_expired(&key, document, deadline, read.began)
-            };
-            let states = read.possible_states(writes, tolerance, may_be_frozen);
+            let states = read.possible_states(writes, tolerance);
             let terms: Vec<Option<u64>> =
                 states.iter().map(|state| state.and_then(|document| selection.term(document))).collect();
             // A key whose term changes can appear twice or not at all.
@@ -171,42 +136,6 @@ impl History {
             return Err(format!("the query found {count} keys, but {count_min} to {count_max} matched"));
         }
         Ok(count_min)
-    }
-
-    /// Whether a freeze that began before `deadline` may still lock the key at `now`. A put waits for such a freeze, so
-    /// a later put to the same shard proves that the freeze has ended.
-    fn may_be_frozen(&self, key: &Bytes, layout: Layout, deadline: Duration, now: Duration) -> bool {
-        let writes = self.writes.borrow();
-        let last_put_sent = writes
-            .iter()
-            .filter(|(other, _)| layout.are_together(key, other))
-            .flat_map(|(_, writes)| writes)
-            .filter(|write| write.effect.document().is_some() && write.acknowledged < now)
-            .map(|write| write.sent)
-            .max();
-        self.freezes.borrow().iter().any(|freeze| {
-            freeze.sent <= deadline && last_put_sent.is_none_or(|sent| sent <= freeze.granted.min(deadline))
-        })
-    }
-
-    /// Whether a query between `deadline` and `now` shows that the document has expired. The query counts only if it
-    /// would have returned the unexpired document, because only then has it waited for the document's locks.
-    fn is_seen_expired(&self, key: &Bytes, document: Document, deadline: Duration, now: Duration) -> bool {
-        self.reads.borrow().iter().any(|read| {
-            read.source == Source::Current
-                && (deadline < read.began && read.ended < now)
-                && key.starts_with(read.selection.prefix.as_bytes())
-                && read.selection.term(document).is_some()
-        })
-    }
-}
-
-impl Layout {
-    fn are_together(self, key: &[u8], other: &[u8]) -> bool {
-        match self {
-            Self::Slices(count) => shard_of(key, count) == shard_of(other, count),
-            Self::DividedSlices => key == other,
-        }
     }
 }
 
@@ -245,13 +174,8 @@ impl Read {
     }
 
     /// Returns the states that a key with these writes may have had during the read. `None` means absent. The result is
-    /// never empty. `may_be_frozen` returns whether a freeze may have kept a document beyond a given deadline.
-    fn possible_states(
-        &self,
-        writes: &[Write],
-        tolerance: Tolerance,
-        may_be_frozen: impl Fn(Document, Duration) -> bool,
-    ) -> Vec<Option<Document>> {
+    /// never empty.
+    fn possible_states(&self, writes: &[Write], tolerance: Tolerance) -> Vec<Option<Document>> {
         let last_sent =
             writes.iter().filter(|write| write.acknowledged < self.began).map(|write| write.sent).max();
         let is_possible = |write: &&Write| {
@@ -263,9 +187,7 @@ impl Read {
                 Effect::Put(document) => states.push(Some(document)),
                 Effect::PutExpiring(document, ttl) => {
                     let latest = write.acknowledged.saturating_add(ttl).saturating_add(tolerance.late);
-                    if self.began <= latest
-                        || self.source == Source::Snapshot && may_be_frozen(document, latest)
-                    {
+                    if self.began <= latest {
                         states.push(Some(document));
                     }
                     if self.ended >= (write.sent + ttl).saturating_sub(tolerance.early) {
@@ -295,45 +217,21 @@ mod tests {
         Document::parse(format!("{{\"id\":{id}}}").as_bytes()).expect("it is a document")
     }
 
-    fn write(history: &History, key: Bytes, sent_ms: u64, effect: Effect) {
-        let write = Write { effect, sent: ms(sent_ms), acknowledged: ms(sent_ms + 10), version: None };
-        history.record_write(key, write);
-    }
-
-    fn read(history: &History, source: Source, began_ms: u64, count: u64) {
+    /// Checks a history in which a key expires by 110 ms, and a read that begins at `began_ms` still finds it.
+    fn check_read_at(began_ms: u64) -> Result<u64, String> {
+        let (history, effect) = (History::default(), Effect::PutExpiring(document(1), ms(100)));
+        let write = Write { effect, sent: ms(0), acknowledged: ms(10), version: None };
+        history.record_write(model::key(EXPIRING_PREFIX, 0), write);
         let mut selection = Selection::all(None);
         selection.prefix = EXPIRING_PREFIX;
         let (began, ended) = (ms(began_ms), ms(began_ms + 10));
-        history.record_read(Read { selection, began, ended, found: Found::Count(count), source });
-    }
-
-    /// Builds a history in which a key expires by 110 ms, and a snapshot still contains it at 500 ms.
-    fn late_snapshot(freeze_sent_ms: u64) -> History {
-        let history = History::default();
-        write(&history, model::key(EXPIRING_PREFIX, 0), 0, Effect::PutExpiring(document(1), ms(100)));
-        history.record_freeze(Freeze { sent: ms(freeze_sent_ms), granted: ms(freeze_sent_ms + 10) });
-        read(&history, Source::Snapshot, 500, 1);
-        history
+        history.record_read(Read { selection, began, ended, found: Found::Count(1) });
+        history.check(EXACT)
     }
 
     #[test]
-    fn snapshot_may_hold_an_expired_key_only_if_an_earlier_snapshot_locks_it() {
-        assert!(late_snapshot(50).check(EXACT, Layout::Slices(1)).is_ok());
-        assert!(late_snapshot(120).check(EXACT, Layout::Slices(1)).is_err());
-    }
-
-    #[test]
-    fn put_to_the_same_shard_proves_that_a_snapshot_no_longer_blocks_writes() {
-        let history = late_snapshot(50);
-        write(&history, model::key(model::TEMPORARY_PREFIX, 0), 70, Effect::Put(document(2)));
-        assert!(history.check(EXACT, Layout::Slices(1)).is_err());
-        assert!(history.check(EXACT, Layout::DividedSlices).is_ok());
-    }
-
-    #[test]
-    fn later_snapshots_omit_a_key_that_a_query_found_expired() {
-        let history = late_snapshot(50);
-        read(&history, Source::Current, 200, 0);
-        assert!(history.check(EXACT, Layout::DividedSlices).is_err());
+    fn read_that_begins_after_the_deadline_must_not_find_the_key() {
+        assert!(check_read_at(110).is_ok());
+        assert!(check_read_at(111).is_err());
     }
 }

@@ -19,7 +19,7 @@ use std::rc::Rc;
 use crate::scenario::{Harness, Phase, Running};
 use crate::trace::{self, EventLog};
 use crate::{Counts, RECOVERS_WITHIN};
-use history::{History, Layout};
+use history::History;
 use patchers::Patchers;
 
 /// Runs one seed. `shown`: the nodes' logs go to standard error, filtered by `RUST_LOG`.
@@ -36,10 +36,7 @@ pub(crate) fn run_on(mut harness: Harness) -> Result<Counts, String> {
     if run_phases(&mut harness, &history, &patchers).is_continue() {
         harness.check_cluster();
     }
-    let divides_slices = harness.run.resharder.as_ref().is_some_and(|it| it.divides_slices());
-    let layout =
-        if divides_slices { Layout::DividedSlices } else { Layout::Slices(harness.world.shard_count) };
-    let checked = history.check(harness.expiry_tolerance(), layout).and_then(|required| {
+    let checked = history.check(harness.expiry_tolerance()).and_then(|required| {
         harness.world.counts.borrow_mut().add("keys that a query had to return", required);
         patchers.check()
     });

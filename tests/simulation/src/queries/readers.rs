@@ -4,7 +4,6 @@
 //! filtered scan.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::keys::{prefix_end, successor};
@@ -14,7 +13,7 @@ use kritaclient::core::message::{Request, Response};
 use kritaclient::core::query::Pager;
 use kritaclient::{Direction, Error, Query, Record};
 
-use super::history::{Found, Freeze, History, Item, Read, Source};
+use super::history::{Found, History, Item, Read};
 use super::model::{Document, Field, PREFIX, Selection};
 use crate::scenario::Phase;
 use crate::scenario::client::Client;
@@ -73,26 +72,14 @@ async fn query(history: &History, client: &mut Client, selection: Selection) -> 
     let mut pager = Pager::new(paged(client, &selection));
     let items = read_items(client, &mut pager).await?;
     client.add("ordered queries", u64::from(selection.order_by.is_some()));
-    history.record_read(Read {
-        selection,
-        began,
-        ended: client.now(),
-        found: Found::Items(items),
-        source: Source::Current,
-    });
+    history.record_read(Read { selection, began, ended: client.now(), found: Found::Items(items) });
     Some(())
 }
 
 async fn count(history: &History, client: &mut Client, selection: Selection) -> Option<()> {
     let (mut pager, began) = (Pager::counting(selection.to_query()), client.now());
     read_pages(client, &mut pager).await?;
-    history.record_read(Read {
-        selection,
-        began,
-        ended: client.now(),
-        found: Found::Count(pager.count()),
-        source: Source::Current,
-    });
+    history.record_read(Read { selection, began, ended: client.now(), found: Found::Count(pager.count()) });
     Some(())
 }
 
@@ -101,8 +88,6 @@ async fn compare_on_snapshot(history: &History, client: &mut Client, selection: 
     let (start, end) = (Bytes::from(PREFIX), prefix_end(PREFIX.as_bytes()));
     let request = Request::Moment(v1::Moment { shard, start, end, ..v1::Moment::default() });
     let (response, ended) = (client.read(shard, request).await, client.now());
-    history
-        .record_freeze(Freeze { sent: began, granted: if response.is_ok() { ended } else { Duration::MAX } });
     let Response::Moment(snapshot) = response.ok()? else {
         panic!("unexpected response to a snapshot request");
     };
@@ -116,13 +101,7 @@ async fn compare_on_snapshot(history: &History, client: &mut Client, selection: 
         // If the release fails, the view expires.
         let _ = client.worker.lane.run_within(CallKind::Read, shard, Request::Scan(release), 200).await;
     }
-    history.record_read(Read {
-        selection,
-        began,
-        ended,
-        found: Found::Items(items?),
-        source: Source::Snapshot,
-    });
+    history.record_read(Read { selection, began, ended, found: Found::Items(items?) });
     Some(())
 }
 

@@ -29,7 +29,7 @@ const AFTERMATH: Duration = Duration::from_secs(3);
 /// The cost of one operation.
 #[derive(Clone, Copy, Debug)]
 pub struct Cost {
-    /// The number of the client's requests, plus the steps that a coordinator sends to shards.
+    /// The number of the client's requests, plus those that a coordinator sends.
     pub requests: u64,
     /// The number of entries that the operation adds to the logs of all data shards. Each entry is replicated.
     pub log_entries: u64,
@@ -87,7 +87,9 @@ struct Meter<'a> {
 impl Meter<'_> {
     fn cost_of<T>(&self, operation: impl FnOnce() -> T) -> (Cost, T) {
         let (before, steps) = (self.totals(), Arc::new(AtomicU64::new(0)));
-        let is_step = filter_fn(|event| event.name() == events::TRANSACTION_STEP_SENT);
+        let is_step = filter_fn(|event| {
+            [events::TRANSACTION_STEP_SENT, events::CUT_REQUEST_SENT].contains(&event.name())
+        });
         let counting = tracing_subscriber::registry().with(Counter(steps.clone()).with_filter(is_step));
         let result = tracing::subscriber::with_default(counting, || {
             let result = operation();

@@ -56,10 +56,6 @@ impl Resharder {
         }
     }
 
-    pub(crate) fn divides_slices(&self) -> bool {
-        self.divides_slices
-    }
-
     pub(crate) fn counts(&self) -> Counts {
         self.counts.borrow().clone()
     }

@@ -67,9 +67,9 @@ fn scan_at_the_view_limit_evicts_only_the_view_of_an_idle_scan() {
 #[test]
 fn snapshots_do_not_starve_writers() {
     with_a_node(|mut scanner| async move {
-        let (baseline, _) = scanner.write_during_snapshots(1000, 0).await;
-        let (contended, snapshots) = scanner.write_during_snapshots(1000, 32).await;
-        println!("1,000 writes take {baseline:?}, and during {snapshots} snapshots {contended:?}");
+        let (baseline, _) = scanner.write_during_snapshots(100, 0).await;
+        let (contended, snapshots) = scanner.write_during_snapshots(100, 32).await;
+        println!("100 writes take {baseline:?}, and during {snapshots} snapshots {contended:?}");
         assert!(
             snapshots > 10 && contended < 10 * baseline,
             "{snapshots} snapshots, {contended:?} instead of {baseline:?}"

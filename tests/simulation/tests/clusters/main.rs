@@ -29,6 +29,7 @@ mod scale;
 mod sharding;
 mod shutdown;
 mod slow_reads;
+mod snapshot_cuts;
 mod versions;
 mod watch_positions;
 mod watch_shards;

@@ -21,8 +21,9 @@ fn shards_follow_the_nodes_and_stay_balanced() {
             println!("seed {seed}: {size:.3?}");
             // The manual's page on sizing promises that these costs grow no faster than the number of shards.
             let Costs { idle, snapshot, range_check, scan } = size.costs;
-            for cost in [snapshot, range_check, scan] {
-                assert!((size.shards..=5 * size.shards).contains(&(cost.requests as usize)), "{cost:?}");
+            // A snapshot has three rounds, each with at least one request.
+            for (cost, requests_min) in [(snapshot, 1 + 3), (range_check, size.shards), (scan, size.shards)] {
+                assert!((requests_min..=5 * size.shards).contains(&(cost.requests as usize)), "{cost:?}");
                 assert!(cost.log_entries <= idle.log_entries + 4 * size.shards as u64, "{cost:?}");
             }
         };
