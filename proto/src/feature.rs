@@ -94,7 +94,7 @@ features! {
     HistoryRelay = 17,
     /// A batch can contain keys of several slices of one shard, and parts that share one log entry.
     ShardBatches = 17,
-    /// A core relays another node's request to the other cores of its own node.
+    /// Bundles, queries that each node merges for its own shards, and a byte limit for the page of a scan.
     NodeFanOut = 17,
     /// Peer links that carry no Raft group are silent, and close when they are idle. A core relays a request to the
     /// core that it names. Nothing is stored, so two nodes use this once their handshake shows that both can.

@@ -4,11 +4,12 @@
 //! [`frame`]. [`routing`] defines how clients and nodes locate a key. `docs/internals/wire_protocol.md` describes all
 //! three. `cargo xtask proto` regenerates `generated/`.
 //!
-//! Logic that both clients and nodes need is also defined here: [`batch`], [`keys`], [`merge`], [`paths`],
-//! [`pinning`], [`settings`], [`text`] and [`yaml`].
+//! Logic that both clients and nodes need is also defined here: [`batch`], [`bundle`], [`keys`], [`merge`],
+//! [`paths`], [`pinning`], [`settings`], [`text`] and [`yaml`].
 
 pub mod admin;
 pub mod batch;
+pub mod bundle;
 pub mod condition;
 pub mod counter;
 pub mod error;

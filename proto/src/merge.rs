@@ -229,6 +229,18 @@ impl Merge {
         due.filter_map(|(shard, cursor)| cursor.start_fetch(*shard)).collect()
     }
 
+    /// Like [`Merge::all_fetches`], but once any shard needs a page, it also returns one for every shard that has at
+    /// most a page buffered. The shards are then read in rounds, so that the requests to a node can share a bundle.
+    pub fn round_of_fetches(&mut self) -> Vec<Fetch> {
+        if !self.cursors.values().any(|cursor| !cursor.is_fetching && cursor.needs_page()) {
+            return Vec::new();
+        }
+        let cursors = self.cursors.iter_mut();
+        let due =
+            cursors.filter(|(_, cursor)| !cursor.is_fetching && cursor.items.len() <= cursor.page_items);
+        due.filter_map(|(shard, cursor)| cursor.start_fetch(*shard)).collect()
+    }
+
     /// Returns how many items to request per page, so that the pages of all shards fill half of the memory limit.
     pub fn page_items(&self) -> u32 {
         let each = self.bytes_max / 2 / self.cursors.len().max(1);
@@ -518,6 +530,22 @@ mod tests {
         let fetch = merge.next_fetch().unwrap();
         merge.replan(fetch.shard, &Ring::plain(1));
         assert_eq!(merge.next_fetch(), Some(fetch));
+    }
+
+    #[test]
+    fn round_begins_when_one_shard_needs_a_page_and_buffers_at_most_two_pages_of_the_others() {
+        let keys = |shard: u8| (0u8..40).map(|key| (Bytes::from(vec![shard, key]), 1)).collect();
+        let shards: [BTreeMap<Bytes, usize>; 2] = [keys(1), keys(2)];
+        let (mut merge, mut rounds) = (merge(2, usize::MAX), Vec::new());
+        for _ in 0..13 {
+            let fetches = merge.round_of_fetches();
+            rounds.extend((!fetches.is_empty()).then_some(fetches.len()));
+            for fetch in fetches {
+                merge.page(fetch.shard, page_of(&shards[fetch.shard as usize - 1], &fetch, 8)).unwrap();
+            }
+            assert!(matches!(merge.next_item(), Merged::Item(_)));
+        }
+        assert_eq!(rounds, [2, 2, 1]);
     }
 
     #[test]

@@ -166,6 +166,10 @@ kinds! {
     VerifyIndex = 56, Request;
     /// The reply to `VerifyIndex`.
     VerifyIndexReply = 57, Reply;
+    /// Carries requests for several shards of one node.
+    Bundle = 58, Request;
+    /// The reply to `Bundle`.
+    BundleReply = 59, Reply;
     /// Raft messages of many groups, from one core to another.
     RaftBurst = 64, OneWay;
     /// Node discovery and failure detection.
@@ -220,6 +224,10 @@ kinds! {
     Transfer = 90, Request;
     /// The reply to `Transfer`.
     TransferReply = 91, Reply;
+    /// Reads a part of a query from the shards of one node.
+    QueryNode = 92, Request;
+    /// The reply to `QueryNode`.
+    QueryNodeReply = 93, Reply;
     /// Executes one round of a snapshot's cut on several shards.
     CutShards = 100, Request;
     /// The reply to `CutShards`.
@@ -303,7 +311,9 @@ requests! {
     DeleteRange => DeleteRangeReply,
     ListIndexes => ListIndexesReply,
     VerifyIndex => VerifyIndexReply,
+    Bundle => BundleReply,
     QueryShards => QueryShardsReply,
+    QueryNode => QueryNodeReply,
     IndexProgress => IndexProgressReply,
     Transfer => TransferReply,
     CutShards => CutShardsReply,

@@ -911,6 +911,10 @@ pub struct Scan {
     /// The part of the ring to read, instead of the slice `shard`. One shard must own all of it.
     #[prost(message, optional, tag = "16")]
     pub hash_range: ::core::option::Option<HashRange>,
+    /// The page ends before its keys and values exceed this many bytes, even if it is then empty. 0 = it ends before they
+    /// exceed 1 MiB, but not before its first item. A node below feature version 17 ignores this.
+    #[prost(uint32, tag = "20")]
+    pub bytes_max: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ScanReply {
@@ -1656,6 +1660,42 @@ pub struct ShardMember {
     /// The replica may have lost acknowledged entries, and does not count towards a quorum until it is repaired.
     #[prost(bool, tag = "6")]
     pub suspect: bool,
+}
+/// Several requests in one frame, for different shards of the receiving node. The node executes each as if it had
+/// arrived in a frame of its own, and as forwarded if a node has sent it. Requires feature version 17.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Bundle {
+    /// 1 to 256 requests. A client may bundle Scan and Batch.
+    #[prost(message, repeated, tag = "1")]
+    pub requests: ::prost::alloc::vec::Vec<BundlePart>,
+    /// Instead of `requests`: continue the bundle whose last reply had this ticket. Send it on the same connection.
+    #[prost(fixed64, tag = "2")]
+    pub ticket: u64,
+    /// The requests are pages of one scan that ends after this many keys. The node may remove later keys from the pages,
+    /// and then clears their `more`. 0 = the scan has no limit.
+    #[prost(uint32, tag = "3")]
+    pub keys_max: u32,
+}
+/// The responses that are ready. The node replies when all are, or 5 ms after the first one.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BundleReply {
+    #[prost(message, repeated, tag = "1")]
+    pub responses: ::prost::alloc::vec::Vec<BundlePart>,
+    /// Further responses follow: request them with this ticket, within 10 s. 0 = this is the last reply.
+    #[prost(fixed64, tag = "2")]
+    pub ticket: u64,
+}
+/// A request in a Bundle, or a response in a BundleReply.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BundlePart {
+    /// The frame kind and the encoded message. A response can be an Error.
+    #[prost(uint32, tag = "1")]
+    pub kind: u32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub body: ::prost::bytes::Bytes,
+    /// In a response: the zero-based position of its request.
+    #[prost(uint32, tag = "3")]
+    pub request: u32,
 }
 /// Requests the members and the shard map, as the receiving node knows them.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4450,6 +4490,52 @@ pub struct ShardPage {
     pub stale: bool,
     /// If set, all other fields but `shard` are empty.
     #[prost(message, optional, tag = "9")]
+    pub error: ::core::option::Option<Error>,
+}
+/// Reads the next part of a query from shards of one node, whichever of its cores own them. The receiving core sends
+/// QueryShards to those cores, and merges their pages.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueryNode {
+    /// As in QueryShards.
+    #[prost(message, optional, tag = "1")]
+    pub query: ::core::option::Option<Query>,
+    #[prost(uint64, tag = "2")]
+    pub index_id: u64,
+    /// The hash ranges to read, without `after`.
+    #[prost(message, repeated, tag = "3")]
+    pub parts: ::prost::alloc::vec::Vec<QueryPosition>,
+    /// Continue after this sort key; empty = from the start.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub after: ::prost::bytes::Bytes,
+    /// Read only up to this sort key; empty = to the end.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub until: ::prost::bytes::Bytes,
+    /// Limits for the merged page: its items, and their bytes.
+    #[prost(uint32, tag = "6")]
+    pub items_max: u32,
+    #[prost(uint32, tag = "7")]
+    pub bytes_max: u32,
+    /// The page also ends once the node has examined this many keys per part, on average.
+    #[prost(uint32, tag = "8")]
+    pub examined_max: u32,
+}
+/// Parts are named by their zero-based position in the request.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueryNodeReply {
+    /// The merged page of the parts that have not failed. It names no shard and has no error.
+    #[prost(message, optional, tag = "1")]
+    pub page: ::core::option::Option<ShardPage>,
+    #[prost(message, repeated, tag = "2")]
+    pub failed: ::prost::alloc::vec::Vec<FailedPart>,
+    /// The parts that were scanned although the request names an index.
+    #[prost(uint32, repeated, tag = "3")]
+    pub scanned: ::prost::alloc::vec::Vec<u32>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FailedPart {
+    #[prost(uint32, tag = "1")]
+    pub part: u32,
+    #[prost(message, optional, tag = "2")]
     pub error: ::core::option::Option<Error>,
 }
 /// One round of a snapshot's cut, for shards that the destination leads. Requires feature version 17.

@@ -54,8 +54,9 @@ const OPERATIONS: &[(&str, [&str; 6])] = &[
     ("DropIndex",   ["ClusterChange",        "DropIndex",     "dropIndex",     "drop_index",     "drop_index",    "kritactl index drop"]),
 ];
 
-/// The operations that inspect or administer the cluster.
+/// The operations that inspect or administer the cluster, or only carry others.
 const NOT_DATA: &[&str] = &[
+    "Bundle",
     "ClusterChange",
     "ClusterRead",
     "ClusterStatus",
