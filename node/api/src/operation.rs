@@ -102,6 +102,8 @@ operations! {
     Watch:         frame Watch,         "watch",         Read,  READ,       None;
     Lock:                               "read for update", Write, WRITE,    None;
     Settle:        frame Settle,        "settle",        Write, WRITE,      None;
+    // Each request of a bundle is authorized, audited and measured by its own row.
+    Bundle:        frame Bundle,        "bundle",        Read,  None,       None;
     // This requires no permission, because every client needs the shard map.
     ClusterStatus: frame ClusterStatus, "ClusterStatus", Read,  None,       None;
     NodeStatus:    frame NodeStatus,    "node status",   Read,  MONITOR,    None;
@@ -152,6 +154,7 @@ impl OperationKind {
             Self::DeleteRange => v1::DeleteRange::decode(body).map(|range| range.start.max(range.prefix))?,
             Self::Watch => v1::Watch::decode(body)?.start,
             Self::Batch
+            | Self::Bundle
             | Self::Touch
             | Self::Renew
             | Self::Patch

@@ -17,6 +17,10 @@ pub const INDEX_PAGE_SKIPPED: &str = "index_page_skipped";
 pub const TRANSACTION_STEP_SENT: &str = "transaction_step_sent";
 /// A request for one round of a snapshot's cut was sent.
 pub const CUT_REQUEST_SENT: &str = "cut_request_sent";
+/// Several requests were sent to another node as one bundle.
+pub const BUNDLE_SENT: &str = "bundle_sent";
+/// A node was asked to merge a part of a query from several of its cores.
+pub const CORES_MERGED: &str = "cores_merged";
 /// An empty replica was created. Field: `replica`.
 pub const REPLICA_CREATED: &str = "replica_created";
 /// A replica learned from a peer that it had missed its removal.

@@ -46,6 +46,8 @@ pub(super) enum Scope<'a> {
     MainPart,
     /// Any other part, or a request of the node itself. It is audited only if it is denied.
     Part,
+    /// Like `Part`, for one of many messages that are sent at once. Those for the shards of one node share a bundle.
+    FanOut,
 }
 
 /// Executes the requests of one core's tasks. Each method takes the backend as an argument, so that the backend can own
@@ -107,7 +109,7 @@ impl<R: Runtime> Executor<R> {
         limit: Option<Duration>,
         scope: Scope<'_>,
     ) -> Result<Bytes, Failure> {
-        let only_denial = matches!(scope, Scope::Part);
+        let only_denial = matches!(scope, Scope::Part | Scope::FanOut);
         let mut audit =
             AuditGuard { auditor: &self.auditor, caller, kind, body: Some(body.clone()), only_denial };
         let result = match self.authorize(backend, caller, kind, body, limit) {
@@ -226,7 +228,8 @@ impl<R: Runtime> Executor<R> {
         );
         match request {
             Authorized::Shard(request) => {
-                let request = ShardRequest { timeout: left, ..request.clone() };
+                let fans_out = matches!(scope, Scope::FanOut);
+                let request = ShardRequest { timeout: left, fans_out, ..request.clone() };
                 let responder = Responder::new(sink.clone(), 0, request.changes_data());
                 let responder = responder.measured(self.metrics.attempt(kind));
                 backend.execute(request, responder);

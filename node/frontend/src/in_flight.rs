@@ -93,6 +93,19 @@ impl InFlight {
         self.open.set(self.open.get() + 1);
     }
 
+    /// Stops counting a request.
+    #[inline]
+    pub(super) fn end(&self) {
+        self.open.set(self.open.get().saturating_sub(1));
+        self.shrink_window();
+        self.responded.notify();
+    }
+
+    /// Whether responses can still be sent.
+    pub(super) fn is_open(&self) -> bool {
+        self.sender.is_open()
+    }
+
     /// Whether the connection has reached one of the per-connection limits.
     pub(super) fn is_full(&self) -> bool {
         self.open.get() >= REQUESTS_MAX
@@ -134,7 +147,7 @@ impl InFlight {
     }
 
     /// Bytes of responses that the client has not read yet.
-    fn unsent_bytes(&self) -> usize {
+    pub(super) fn unsent_bytes(&self) -> usize {
         self.sender.queued_bytes() + self.waiting_bytes.get()
     }
 
@@ -159,9 +172,7 @@ impl InFlight {
                 self.sender.close("a response exceeds the maximum frame size");
             }
         }
-        self.open.set(self.open.get().saturating_sub(1));
-        self.shrink_window();
-        self.responded.notify();
+        self.end();
         None
     }
 
@@ -332,11 +343,12 @@ impl ReplySink for LongPollSink {
 fn replacement_error(kind: FrameKind) -> Option<Failure> {
     let reason = "cannot send the response: the forwarding node has too many unread responses";
     match kind {
-        FrameKind::GetReply | FrameKind::ScanReply | FrameKind::FetchValueReply => {
-            Some(Failure::overloaded(reason))
-        }
-        // The batch may have applied writes.
-        FrameKind::BatchReply => Some(Failure::unknown_outcome(reason)),
+        FrameKind::GetReply
+        | FrameKind::ScanReply
+        | FrameKind::FetchValueReply
+        | FrameKind::QueryNodeReply => Some(Failure::overloaded(reason)),
+        // The request may have applied writes.
+        FrameKind::BatchReply | FrameKind::BundleReply => Some(Failure::unknown_outcome(reason)),
         _ => None,
     }
 }

@@ -57,8 +57,10 @@ impl<R: Runtime> IndexLister<R> {
             return Ok(v1::ListIndexesReply::default());
         }
         let owners = survey.ring().shards().map(|(shard, _)| shard).collect();
-        let progress = survey
-            .send_to_shards(owners, |shard, timeout_ms| v1::IndexProgress { shard: shard.0, timeout_ms });
+        let progress = survey.send_to_shards(owners, indexes.len(), |shard, timeout_ms| v1::IndexProgress {
+            shard: shard.0,
+            timeout_ms,
+        });
         let mut shards: Vec<_> = progress.collect().await;
         shards.sort_unstable_by_key(|(shard, _)| *shard);
         Ok(v1::ListIndexesReply {

@@ -18,6 +18,7 @@ mod batch_audit;
 mod batch_plan;
 mod batch_sender;
 mod batching;
+mod bundles;
 #[cfg(test)]
 mod counting_tests;
 mod deadline;

@@ -61,7 +61,7 @@ impl<R: Runtime> LockLister<R> {
         }
         let mut listing = Listing::new(&request);
         let rows = listing.rows_per_shard();
-        let mut results = survey.send_to_shards(shards, |shard, timeout_ms| {
+        let mut results = survey.send_to_shards(shards, rows as usize, |shard, timeout_ms| {
             let step = Some(v1::transaction_step::Step::ListLocks(rows));
             v1::TransactionStep { shard: shard.0, step, timeout_ms, ..Default::default() }
         });

@@ -1,6 +1,8 @@
 //! Read for update over gRPC and REST: locks a batch's keys shard by shard in the order of the ring, or releases them.
-//! The shards' leaders hold the locks; this module has no state.
+//! If a range spans many shards, all but the first are locked at once, with one bundle per node. The shards' leaders
+//! hold the locks; this module has no state.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,15 +10,19 @@ use futures_util::stream::{self, StreamExt as _};
 use krita_node_api::access::Caller;
 use krita_node_base::failure::Failure;
 use krita_proto::batch::Part;
+use krita_proto::bundle::LOCKS_IN_ORDER_MAX;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
-use crate::batching::{Outcomes, PARTS_AT_ONCE, divide, key_of};
+use crate::batching::{Outcomes, divide, key_of};
 use crate::deadline::Deadline;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
+
+/// The most requests in flight for one batch. Those for one node share a bundle.
+const PARTS_AT_ONCE: usize = 4_096;
 
 /// Executes a validated batch of gets that has `lock`.
 ///
@@ -40,15 +46,32 @@ pub(super) async fn read_for_update<R: Runtime>(
     // The parts are in reverse order, so that `pop` yields the next one.
     let mut parts: Vec<_> = plan.all(&*gateway.ring()?).into_iter().rev().collect();
     let mut lock_owner = None;
+    // The responses of the parts that were sent ahead of their turn.
+    let mut early = BTreeMap::new();
     while let Some((range, Part { positions, operations })) = parts.pop() {
         let batch = v1::Batch { operations, timeout_ms, lock: Some(lock.clone()), ..plan.batch(range) };
-        let failure = match execute(gateway, caller, &batch, deadline).await {
+        let response = match early.remove(&range) {
+            Some(response) => response,
+            None => execute(gateway, caller, &batch, deadline, Scope::Part).await,
+        };
+        let failure = match response {
             Ok(reply) => {
                 // The first shard assigns the owner's priority, and the requests to the other shards must use the same
                 // priority.
                 lock_owner = reply.lock_owner.or(lock_owner);
                 lock.owner = lock_owner.or(lock.owner);
                 outcomes.insert_reply(SliceNumber(batch.shard), &positions, reply);
+                if plan.has_ranges
+                    && lock_owner.is_some()
+                    && early.is_empty()
+                    && parts.len() >= LOCKS_IN_ORDER_MAX
+                {
+                    let batches = parts.iter().map(|(range, part)| {
+                        let (operations, lock) = (part.operations.clone(), Some(lock.clone()));
+                        (*range, v1::Batch { operations, timeout_ms, lock, ..plan.batch(*range) })
+                    });
+                    early = execute_all(gateway, caller, batches.collect(), deadline).await;
+                }
                 continue;
             }
             Err(failure) => failure,
@@ -91,7 +114,7 @@ pub(super) async fn release<R: Runtime>(
     while !parts.is_empty() {
         let releases = std::mem::take(&mut parts).into_iter().map(async |(range, part)| {
             let batch = v1::Batch { timeout_ms, lock: Some(release.clone()), ..plan.batch(range) };
-            let moved = match execute(gateway, caller, &batch, deadline).await {
+            let moved = match execute(gateway, caller, &batch, deadline, Scope::FanOut).await {
                 Ok(_) => Ok(None),
                 Err(failure) => gateway.ring_after(failure, deadline).await.map(Some),
             };
@@ -122,8 +145,22 @@ async fn execute<R: Runtime>(
     caller: &Caller,
     batch: &v1::Batch,
     deadline: Deadline,
+    scope: Scope<'static>,
 ) -> Result<v1::BatchReply, Failure> {
-    gateway.execute_part(caller, batch, Some(deadline.left(gateway.runtime())?), Scope::Part).await
+    gateway.execute_part(caller, batch, Some(deadline.left(gateway.runtime())?), scope).await
+}
+
+/// Executes the batches of many parts at once.
+async fn execute_all<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    batches: Vec<(HashRange, v1::Batch)>,
+    deadline: Deadline,
+) -> BTreeMap<HashRange, Result<v1::BatchReply, Failure>> {
+    let requests = batches.into_iter().map(|(range, batch)| async move {
+        (range, execute(gateway, caller, &batch, deadline, Scope::FanOut).await)
+    });
+    stream::iter(requests).buffer_unordered(PARTS_AT_ONCE).collect().await
 }
 
 /// Divides a request into one part for each shard.
@@ -254,6 +291,25 @@ mod tests {
                 (failure.code, failure.contended, failure.operation),
                 (ErrorCode::DeadlineExceeded, true, 1)
             );
+        });
+    }
+
+    #[test]
+    fn range_on_many_shards_is_locked_on_the_first_and_then_on_all_others_at_once() {
+        run("", async |server| {
+            let count = LOCKS_IN_ORDER_MAX + 1;
+            server.backend.set_ring(Some(ShardRing::plain(count as u32)));
+            let granted = v1::BatchReply { lock_owner: Some(OWNER), ..Default::default() };
+            server.backend.respond(&granted);
+            let lock = v1::LockRequest { ranges: vec![v1::LockRange::default()], ..Default::default() };
+            let mut locking = std::pin::pin!(send(&server, &[], lock));
+            assert!(futures_util::FutureExt::now_or_never(locking.as_mut()).is_none());
+            let owners =
+                server.backend.messages::<v1::Batch>().into_iter().map(|batch| batch.lock.unwrap().owner);
+            assert!(owners.eq((0..count).map(|position| (position > 0).then_some(OWNER))));
+            server.backend.take_parked().into_iter().for_each(|responder| responder.message(&granted));
+            assert_eq!(locking.await.unwrap().lock_owner, Some(OWNER));
+            assert_eq!(server.backend.executed().len(), count);
         });
     }
 

@@ -29,6 +29,7 @@ use krita_runtime::{Runtime, TaskClass};
 
 use crate::admission::Admission;
 use crate::backend::{Backend, PeerHandler, unexpected_frame};
+use crate::bundles::{Bundles, Sender};
 use crate::executor::decode_failure;
 use crate::in_flight::{ConnectionSink, InFlight, LargeSink, LongPollSink, REQUEST_BYTES};
 use crate::long_polls::LongPolls;
@@ -64,7 +65,9 @@ struct Session {
     in_flight: Rc<InFlight>,
     /// The memory reservation of the frame that is being handled. It is moved to the frame's request.
     reserved: Cell<Option<Reservation>>,
+    /// The connection's sink or, while the requests of a bundle are started, that of the bundle.
     sink: Rc<dyn ReplySink>,
+    bundles: Rc<Bundles>,
     /// The authenticated sender. For a peer it is [`Caller::Node`], because the peer has already authorized the
     /// requests that it forwards.
     caller: Caller,
@@ -181,11 +184,13 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             is_old.then(|| self.meta.old_clients().register(&hello.client, host, sender.clone()));
         let released = ReleasedClient::of(&hello).filter(|_| !is_node);
         let (reserved, adaptation) = (Cell::new(None), Cell::new(None));
+        let bundles = Bundles::new(in_flight.clone(), self.memory.clone());
         let session = Session {
             sender,
             in_flight,
             reserved,
             sink,
+            bundles,
             caller,
             address,
             peer,
@@ -205,10 +210,14 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         }
     }
 
-    async fn serve_frames(&self, mut receiver: FrameReceiver<R>, session: Session) {
+    async fn serve_frames(&self, mut receiver: FrameReceiver<R>, mut session: Session) {
         let mut frames = 0;
         while !self.lifecycle.is_ending() {
             match receiver.receive_within(&self.memory).await {
+                Ok(Received::Frame(frame, reservation)) if frame.kind == FrameKind::Bundle => {
+                    // Boxed, so that the task of every connection does not carry this future.
+                    Box::pin(self.on_bundle(&mut session, frame, reservation)).await;
+                }
                 Ok(Received::Frame(frame, None)) => self.on_frame(&session, frame),
                 Ok(Received::Frame(frame, reservation)) => {
                     session.reserved.set(reservation);
@@ -329,6 +338,26 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         let responder = self.responder(session, frame, request.changes_data()).measured(measured);
         self.translator.spawn(request, session.audited_caller(), responder);
         true
+    }
+
+    /// Handles each request of a bundle as if it had arrived in a frame of its own.
+    async fn on_bundle(&self, session: &mut Session, frame: Frame, reservation: Option<Reservation>) {
+        session.reserved.set(reservation);
+        let responder = self.responder(session, &frame, false);
+        session.reserved.take();
+        let sender = if session.peer.is_some() { Sender::Node } else { Sender::Client };
+        let Some((gathering, requests)) = session.bundles.on_frame(&self.runtime, sender, &frame, responder)
+        else {
+            return;
+        };
+        let connection_sink = std::mem::replace(&mut session.sink, gathering);
+        for (count, request) in (1u32..).zip(requests) {
+            self.on_frame(session, request);
+            if count.is_multiple_of(FRAMES_PER_TURN) {
+                self.runtime.pause().await;
+            }
+        }
+        session.sink = connection_sink;
     }
 
     /// Translates an old client's admin request from slices to shards.

@@ -1,5 +1,5 @@
-//! Sends one request to every shard's leader, to list the locks or indexes of the cluster. A shard that does not
-//! respond in time is reported as unreachable, and does not fail the listing.
+//! Sends a request to every shard's leader, in one bundle per node, to list the locks or indexes of the cluster. A
+//! shard that does not respond in time is reported as unreachable, and does not fail the listing.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -21,7 +21,9 @@ use crate::executor::{Executor, Scope, decode_reply};
 use crate::index_listing::IndexLister;
 use crate::lock_listing::LockLister;
 
-const SHARDS_AT_ONCE: usize = 128;
+/// The most shards, and the most rows of all their replies, for which one survey waits at once.
+const SHARDS_AT_ONCE: usize = 4_096;
+const ROWS_AT_ONCE: usize = 128 * 1_024;
 
 /// How long one shard may take, so that unavailable shards do not use up the time of the others.
 const SHARD_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -109,24 +111,41 @@ impl<R: Runtime> Survey<'_, R> {
         limit: Duration,
         request: impl FnOnce(u32) -> M,
     ) -> Result<M::Reply, Failure> {
+        self.send_in(Scope::Part, limit, request).await
+    }
+
+    async fn send_in<M: RequestMessage>(
+        &self,
+        scope: Scope<'static>,
+        limit: Duration,
+        request: impl FnOnce(u32) -> M,
+    ) -> Result<M::Reply, Failure> {
         let Surveyor { runtime, executor, backend, .. } = self.surveyor;
         let left = self.deadline.left(runtime)?.min(limit);
         let body = request(u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1)).encode_to_vec().into();
-        let response =
-            executor.execute_with_retries(&**backend, &Caller::Node, M::KIND, body, None, Scope::Part);
+        let response = executor.execute_with_retries(&**backend, &Caller::Node, M::KIND, body, None, scope);
         decode_reply(timeout(runtime, left, response).await.map_err(|_| Failure::deadline())??)
     }
 
     /// Sends a request to each of these shards, and yields each shard with its reply, in any order. The reply is `None`
-    /// if the request failed. `request` builds the message, given the shard and the timeout.
+    /// if the request failed. `request` builds the message, given the shard and the timeout. `rows_max` is the most
+    /// rows in one reply.
     pub(super) fn send_to_shards<M: RequestMessage>(
         &self,
         shards: BTreeSet<ShardNumber>,
+        rows_max: usize,
         request: impl Fn(ShardNumber, u32) -> M + Copy,
     ) -> impl Stream<Item = (ShardNumber, Option<M::Reply>)> {
         let send = move |shard| async move {
-            (shard, self.send(SHARD_TIMEOUT, |timeout_ms| request(shard, timeout_ms)).await.ok())
+            (
+                shard,
+                self.send_in(Scope::FanOut, SHARD_TIMEOUT, |timeout_ms| request(shard, timeout_ms))
+                    .await
+                    .ok(),
+            )
         };
-        stream::iter(shards).map(send).buffer_unordered(SHARDS_AT_ONCE)
+        stream::iter(shards)
+            .map(send)
+            .buffer_unordered((ROWS_AT_ONCE / rows_max.max(1)).clamp(1, SHARDS_AT_ONCE))
     }
 }

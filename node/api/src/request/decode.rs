@@ -72,6 +72,7 @@ impl ShardRequest {
             kind,
             body: body.clone(),
             forwarded,
+            fans_out: false,
             timeout: match timeout_ms {
                 0 => timeout_default,
                 milliseconds => Duration::from_millis(u64::from(milliseconds.min(TIMEOUT_MS_MAX))),
@@ -282,6 +283,7 @@ fn decode_scan(body: &Bytes, ring: &ShardRing) -> Decoded {
         start: scan.start,
         end: scan.end,
         items_max,
+        bytes_max: (scan.bytes_max != 0).then_some(scan.bytes_max as usize),
         keys_only: scan.keys_only,
         scan_id: scan.scan_id,
         applied_index: scan.applied_index,

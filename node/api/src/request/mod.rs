@@ -62,6 +62,8 @@ pub struct ShardRequest {
     pub body: Bytes,
     /// True if another node forwarded the request. It is then not forwarded again.
     pub forwarded: bool,
+    /// True if this core sends such a request to many shards at once. Those for one node then share a bundle.
+    pub fans_out: bool,
     pub timeout: Duration,
     /// The consistency that a read requires.
     pub consistency: v1::Consistency,
@@ -251,6 +253,8 @@ pub struct Scan {
     /// The end of the range, exclusive. Empty means unbounded.
     pub end: Bytes,
     pub items_max: usize,
+    /// A size that the page must not exceed, even if it is then empty.
+    pub bytes_max: Option<usize>,
     pub keys_only: bool,
     /// The id of the scan that this page belongs to; 0 = none.
     pub scan_id: u64,

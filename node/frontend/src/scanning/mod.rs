@@ -11,8 +11,12 @@
 //!
 //! Different shards are read at different times, so a scan is not a snapshot. A key that exists throughout the scan is
 //! returned exactly once, and the writes of one log entry are seen entirely or not at all.
+//!
+//! The requests that are sent together share one bundle per node. [`Pace`] decides how many those are.
 
 mod queries;
+#[cfg(test)]
+mod tests;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -27,7 +31,7 @@ use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::keys::successor;
 use krita_proto::merge::{Fetch, Merge, MergeOptions, Merged};
-use krita_proto::routing::{KEY_BYTES_MAX, RangeDigest};
+use krita_proto::routing::{KEY_BYTES_MAX, RangeDigest, SCAN_ITEMS_DEFAULT};
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_runtime::Runtime;
@@ -124,6 +128,16 @@ enum Fetched {
     Moved(Arc<ShardRing>, Deadline),
 }
 
+/// How a scan bounds the pages that are in flight.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Pace {
+    /// Request a few pages at a time, of any size.
+    Few,
+    /// Request the pages of all parts together, each of at most this many bytes. If an item does not fit, the scan
+    /// continues with `Few`.
+    All { page_bytes_max: u32 },
+}
+
 /// A running scan.
 pub(crate) struct Scanner<R: Runtime> {
     gateway: Rc<Gateway<R>>,
@@ -131,6 +145,11 @@ pub(crate) struct Scanner<R: Runtime> {
     range: ScanRange,
     slice_count: u32,
     merge: Merge,
+    /// The number of parts with which the scan began.
+    part_count: usize,
+    pace: Pace,
+    /// The fewest items to request per page, if the size of the pages is bounded otherwise.
+    page_items_min: u32,
     /// The deadline for replanning. It is set if a part has failed since the last page because its hash range is
     /// moving.
     replans_until: Option<Deadline>,
@@ -173,13 +192,23 @@ impl<R: Runtime> Scanner<R> {
             keys_only: range.keys_only,
             is_resumed: range.scan.is_resumed,
         };
-        let merge = Merge::of_parts(ring.shards().filter(|_| !is_empty).map(|(_, part)| part), &options);
+        let parts: Vec<_> = ring.shards().filter(|_| !is_empty).map(|(_, part)| part).collect();
+        let has_bundles = gateway.feature() >= Feature::NodeFanOut.version();
+        let pace = match has_bundles && parts.len() > fetches_at_once(&range) {
+            true => Pace::All { page_bytes_max: (BYTES_MAX / parts.len()) as u32 },
+            false => Pace::Few,
+        };
+        let page_items_min = if has_bundles { items_for_one_round(range.limit, parts.len()) } else { 1 };
+        let (part_count, merge) = (parts.len(), Merge::of_parts(parts, &options));
         Ok(Self {
             gateway: gateway.clone(),
             caller,
             range,
             slice_count: ring.slice_count(),
             merge,
+            part_count,
+            pace,
+            page_items_min,
             replans_until: None,
             fetching: FuturesUnordered::new(),
             next: None,
@@ -240,9 +269,21 @@ impl<R: Runtime> Scanner<R> {
     }
 
     async fn next_item(&mut self) -> Result<Option<v1::ScanItem>, Failure> {
+        // Only a consumed item or a moved part makes another part need a page, so not every page needs a search.
+        let mut may_need_pages = true;
         loop {
             let merged = self.merge.next_item();
-            self.start_fetches();
+            match self.pace {
+                Pace::All { page_bytes_max } if self.memory == ScanMemory::Available => {
+                    if merged == Merged::Waiting && (may_need_pages || self.fetching.is_empty()) {
+                        for fetch in self.merge.all_fetches() {
+                            self.start_fetch(fetch, page_bytes_max);
+                        }
+                        may_need_pages = false;
+                    }
+                }
+                Pace::All { .. } | Pace::Few => self.start_few_fetches(),
+            }
             match merged {
                 Merged::Item(item) => return Ok(Some(item)),
                 Merged::End => return Ok(None),
@@ -258,57 +299,77 @@ impl<R: Runtime> Scanner<R> {
             match reply? {
                 Fetched::Page(page) => {
                     self.replans_until = None;
+                    if page.items.is_empty() && page.more {
+                        self.pace = Pace::Few;
+                    }
                     self.merge
                         .page(part, page)
                         .map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
                 }
                 Fetched::Moved(ring, deadline) => {
-                    self.replans_until = Some(deadline);
+                    (self.replans_until, may_need_pages) = (Some(deadline), true);
                     self.merge.replan(part, ring.untyped());
                 }
             }
         }
     }
 
-    fn start_fetches(&mut self) {
-        let at_once = if self.range.keys_only { FETCHES_AT_ONCE_KEYS_ONLY } else { FETCHES_AT_ONCE };
-        let at_once = if self.memory == ScanMemory::Exhausted { 1 } else { at_once };
+    fn start_few_fetches(&mut self) {
+        let at_once = if self.memory == ScanMemory::Exhausted { 1 } else { fetches_at_once(&self.range) };
         while self.fetching.len() < at_once
-            && let Some(Fetch { shard: part, start, applied_index }) = self.merge.next_fetch()
+            && let Some(fetch) = self.merge.next_fetch()
         {
-            let (gateway, caller) = (self.gateway.clone(), self.caller.clone());
-            // Send `RESUMED` only if the cluster supports it, because older releases would interpret it as a log index.
-            let is_resumed = applied_index == 0
-                && self.range.scan.is_resumed
-                && gateway.feature() >= Feature::ResumedScans.version();
-            let applied_index = if is_resumed { RESUMED } else { applied_index };
-            let hash_range = self.merge.hash_range(part);
-            let request = v1::Scan {
-                shard: SliceNumber::at(hash_range.first(), self.slice_count).0,
-                hash_range: Some(hash_range.to_wire()),
-                start,
-                end: self.range.end.clone(),
-                items_max: self.merge.page_items(),
-                keys_only: self.range.keys_only,
-                timeout_ms: self.range.timeout_ms,
-                scan_id: self.range.scan.id,
-                applied_index,
-                keep: self.range.scan.retains_views,
-                release: false,
-                consistency: self.range.consistency as i32,
-                ..v1::Scan::default()
-            };
-            let deadline =
-                self.replans_until.unwrap_or_else(|| gateway.deadline(self.range.timeout_ms, None));
-            self.fetching.push(Box::pin(async move {
-                let fetched = match gateway.execute_part(&caller, &request, None, Scope::Part).await {
-                    Ok(page) => Ok(Fetched::Page(page)),
-                    Err(failure) => {
-                        gateway.ring_after(failure, deadline).await.map(|ring| Fetched::Moved(ring, deadline))
-                    }
-                };
-                (part, fetched)
-            }));
+            self.start_fetch(fetch, 0);
         }
     }
+
+    /// Requests a page. If `bytes_max` is 0, the page has at least one item of any size.
+    fn start_fetch(&mut self, Fetch { shard: part, start, applied_index }: Fetch, bytes_max: u32) {
+        let (gateway, caller) = (self.gateway.clone(), self.caller.clone());
+        // Send `RESUMED` only if the cluster supports it, because older releases would interpret it as a log index.
+        let is_resumed = applied_index == 0
+            && self.range.scan.is_resumed
+            && gateway.feature() >= Feature::ResumedScans.version();
+        let applied_index = if is_resumed { RESUMED } else { applied_index };
+        let hash_range = self.merge.hash_range(part);
+        // Without a byte limit, only the merge's estimate bounds the memory of many pages.
+        let is_bounded = bytes_max != 0 || self.part_count <= fetches_at_once(&self.range);
+        let request = v1::Scan {
+            shard: SliceNumber::at(hash_range.first(), self.slice_count).0,
+            hash_range: Some(hash_range.to_wire()),
+            start,
+            end: self.range.end.clone(),
+            items_max: self.merge.page_items().max(if is_bounded { self.page_items_min } else { 1 }),
+            bytes_max,
+            keys_only: self.range.keys_only,
+            timeout_ms: self.range.timeout_ms,
+            scan_id: self.range.scan.id,
+            applied_index,
+            keep: self.range.scan.retains_views,
+            release: false,
+            consistency: self.range.consistency as i32,
+            ..v1::Scan::default()
+        };
+        let deadline = self.replans_until.unwrap_or_else(|| gateway.deadline(self.range.timeout_ms, None));
+        self.fetching.push(Box::pin(async move {
+            let fetched = match gateway.execute_part(&caller, &request, None, Scope::FanOut).await {
+                Ok(page) => Ok(Fetched::Page(page)),
+                Err(failure) => {
+                    gateway.ring_after(failure, deadline).await.map(|ring| Fetched::Moved(ring, deadline))
+                }
+            };
+            (part, fetched)
+        }));
+    }
+}
+
+fn fetches_at_once(range: &ScanRange) -> usize {
+    if range.keys_only { FETCHES_AT_ONCE_KEYS_ONLY } else { FETCHES_AT_ONCE }
+}
+
+/// The items per page with which a scan of `limit` items, and the one that shows whether more follow, very rarely needs
+/// a second page of any part. Keys are hashed, so a part's share is binomially distributed.
+fn items_for_one_round(limit: usize, part_count: usize) -> u32 {
+    let share = limit / part_count.max(1);
+    share.saturating_add(4 * share.isqrt() + 5).min(limit.saturating_add(1)).min(SCAN_ITEMS_DEFAULT) as u32
 }

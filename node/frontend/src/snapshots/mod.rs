@@ -31,8 +31,11 @@ use crate::deadline::Deadline;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 
-/// The maximum number of shard requests in flight while reading keys from a snapshot or closing it.
+/// The maximum number of shard requests in flight while reading keys from a snapshot.
 const REQUESTS_AT_ONCE: usize = 16;
+
+/// The same while closing a snapshot. Releases are small, and those for one node share a bundle.
+const RELEASES_AT_ONCE: usize = 4_096;
 
 /// A snapshot, as decoded from its token. It may already have expired or been closed.
 pub(crate) struct Snapshot {
@@ -153,9 +156,11 @@ impl Snapshot {
         let meter = gateway.meter(FrameKind::Moment, []);
         let releases = self.views.iter().filter(|view| view.held_by != 0).map(|view| async move {
             let request = v1::Scan { release: true, ..self.request(view, view.hash_range) };
-            gateway.execute_part(caller, &request, Some(deadline.left(gateway.runtime())?), Scope::Part).await
+            gateway
+                .execute_part(caller, &request, Some(deadline.left(gateway.runtime())?), Scope::FanOut)
+                .await
         });
-        let mut releases = stream::iter(releases).buffer_unordered(REQUESTS_AT_ONCE);
+        let mut releases = stream::iter(releases).buffer_unordered(RELEASES_AT_ONCE);
         while releases.next().await.is_some() {}
         meter.set_error(None);
     }
