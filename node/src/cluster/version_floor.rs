@@ -13,7 +13,7 @@ use krita_proto::feature::Feature;
 
 use crate::cluster::host::{MetaGroup, ShardRequests};
 
-const SHARDS_AT_ONCE: usize = 256;
+const SHARDS_AT_ONCE: usize = 4_096;
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Makes every later version in the cluster greater than `floor`.

@@ -1,7 +1,8 @@
 //! The fan-out of a request that concerns many shards, on the core that coordinates it.
 //!
 //! 1. [`LeaderCache`] picks a node for each shard.
-//! 2. [`batches`] groups the shards by core, and the caller sends one request for each batch.
+//! 2. [`batches`] groups the shards by core, and the caller sends one request for each batch. The requests that it
+//!    starts together cross the network as one bundle per node; see [`super::bundler`].
 //! 3. [`results`] splits each response into one result per shard.
 //!
 //! The caller decides which failures to retry. It reports them to its cache, and waits for [`RETRY_BACKOFF`].

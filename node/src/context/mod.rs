@@ -16,6 +16,7 @@ use crate::peers::Peers;
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
 
+pub(crate) mod bundler;
 pub(crate) mod compaction;
 pub(crate) mod fan_out;
 pub(crate) mod leader_handle;

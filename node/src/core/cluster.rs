@@ -35,7 +35,7 @@ use crate::cluster::status::StatusReporter;
 use crate::context::Handles;
 use crate::core::Core;
 use crate::replica::Replica;
-use crate::transaction::{send_step, step_message_for_part};
+use crate::transaction::{fan_out_step, step_message_for_part};
 
 /// How long a metadata command may take from its proposal until it is applied.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -124,7 +124,7 @@ impl<R: Runtime> ShardRequests for Rc<Core<R>> {
     ) -> Result<(), Failure> {
         let step = v1::transaction_step::Step::AdvanceClock(floor);
         let message = step_message_for_part(part, &TransactionId::default(), step, timeout);
-        send_step(&self.transactions.host, message).await.map(drop)
+        fan_out_step(&self.transactions.host, message).await.map(drop)
     }
 }
 

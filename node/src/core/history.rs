@@ -139,5 +139,5 @@ async fn send_directly<R: Runtime>(
     limit: Duration,
 ) -> Result<v1::ReadHistoryReply, Failure> {
     let shard = ShardNumber(request.positions.first().map_or(0, |position| position.shard));
-    cores.request(Destination { node, shard }, request, NodeRequest::ReadHistory, limit).await
+    cores.request_alone(Destination { node, shard }, request, NodeRequest::ReadHistory, limit).await
 }

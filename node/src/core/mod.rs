@@ -30,6 +30,8 @@ use krita_node_meta::identity::Identity;
 use krita_runtime::{Mesh, Runtime};
 
 use crate::changes::waiters::Waiters;
+use crate::context::bundler::Bundler;
+use crate::context::fan_out::LeaderCache;
 use crate::context::{Handles, LeaderHandle, LogClock, ReplicaSet};
 use crate::core::cluster::ClusterServices;
 use crate::core::history::HistoryComponents;
@@ -40,7 +42,7 @@ use crate::expiry::Sweeper;
 use crate::hash_tags::HashTags;
 use crate::indexing::Indexer;
 use crate::peers::Peers;
-use crate::query::{Coordinator, QueryService};
+use crate::query::{Coordinator, NodeReader, QueryService};
 use crate::repair::Repair;
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
@@ -80,6 +82,11 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) replication: Replication<R>,
     pub(crate) repair: Repair<R>,
     pub(crate) history: HistoryComponents<R>,
+    pub(crate) shard_cores: ShardCores<R>,
+    pub(crate) bundler: Rc<Bundler<R, ShardCores<R>>>,
+    /// Where the requests of a fan-out go first.
+    pub(crate) shard_leaders: LeaderCache,
+    pub(crate) node_reader: NodeReader<R, ShardCores<R>>,
     pub(crate) query_coordinator: Coordinator<R, ShardCores<R>>,
     pub(crate) query_service: Rc<QueryService<R>>,
     pub(crate) snapshot_coordinator: Rc<SnapshotCoordinator<R, ShardCores<R>>>,
@@ -203,6 +210,10 @@ impl<R: Runtime> Core<R> {
         let (snapshot_coordinator, snapshot_host) =
             (SnapshotCoordinator::prepare(&handles), ShardCores::prepare(&handles));
         Ok(Rc::new_cyclic(|core| Self {
+            shard_cores: shard_cores(core.clone()),
+            bundler: Rc::new(Bundler::new(runtime.clone(), shard_cores(core.clone()))),
+            shard_leaders: LeaderCache::default(),
+            node_reader: NodeReader::new(runtime.clone(), shard_cores(core.clone()), memory.clone()),
             query_coordinator: coordinator(shard_cores(core.clone())),
             query_service,
             snapshot_coordinator: snapshot_coordinator(snapshot_host(core.clone())),

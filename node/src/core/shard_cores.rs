@@ -1,23 +1,27 @@
-//! Sends a request for several shards to the core that owns them, through the mesh or to another node. History readers
-//! and queries use it.
+//! Sends a request for several shards to the core that owns them, through the mesh or to another node, and connects the
+//! bundler to the links. History readers, queries and other fan-outs use it.
 
 use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::{Either, select};
 use krita_net::RequestError;
 use krita_node_api::context::MetaView;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_base::failure::Failure;
-use krita_proto::frame::RequestMessage;
+use krita_proto::feature::Feature;
+use krita_proto::frame::{FrameKind, RequestMessage};
 use krita_proto::sharding::ShardNumber;
+use krita_proto::v1;
 use krita_runtime::{CoreId, Runtime};
 
+use crate::context::bundler::{Links, Response};
 use crate::context::fan_out::{Destination, Topology};
 use crate::context::{Handles, ReplicaSet};
 use crate::core::Core;
-use crate::peers::Peers;
+use crate::peers::{Peers, relay};
 
 /// How often a request checks whether its destination node has gone silent. A long poll would otherwise keep waiting on
 /// that node after an election.
@@ -35,10 +39,16 @@ pub(crate) struct ShardCores<R: Runtime> {
 
 impl<R: Runtime> ShardCores<R> {
     /// Returns a function that builds this component once a reference to the core exists.
-    pub(super) fn prepare(handles: &Handles<'_, R>) -> impl FnOnce(Weak<Core<R>>) -> Self + use<R> {
+    pub(super) fn prepare(handles: &Handles<'_, R>) -> impl Fn(Weak<Core<R>>) -> Self + use<R> {
         let (runtime, replicas) = (handles.runtime.clone(), handles.replicas.clone());
         let (meta, peers) = (handles.meta.clone(), handles.peers.clone());
-        move |core| Self { runtime, replicas, meta, peers, core }
+        move |core| Self {
+            runtime: runtime.clone(),
+            replicas: replicas.clone(),
+            meta: meta.clone(),
+            peers: peers.clone(),
+            core,
+        }
     }
 
     pub(crate) fn core(&self) -> Result<Rc<Core<R>>, Failure> {
@@ -46,7 +56,28 @@ impl<R: Runtime> ShardCores<R> {
     }
 
     /// Sends a request to the node's core that owns the shard. `local` wraps the request if that core is on this node.
+    /// The requests that a task starts together for the cores of another node share a bundle.
     pub(crate) async fn request<Q: RequestMessage>(
+        &self,
+        to: Destination,
+        request: Q,
+        local: fn(Box<Q>) -> NodeRequest,
+        limit: Duration,
+    ) -> Result<Q::Reply, Failure> {
+        let has_bundles = self.meta.feature() >= Feature::NodeFanOut.version();
+        let remote =
+            self.peers.core_of_shard(to.node, to.shard).filter(|_| has_bundles && !self.is_local(to.node));
+        let Some(core) = remote else { return self.request_alone(to, request, local, limit).await };
+        let response = self.core()?.bundler.send(to, Q::KIND, relay::encode(core, &request).into(), limit);
+        let reply = response.await.and_then(|frame| match frame.kind {
+            FrameKind::Error => Err(RequestError::Refused(Box::new(frame.decode()?))),
+            _ => Ok(frame.decode()?),
+        });
+        reply.map_err(|error| failure_of(to.node, error))
+    }
+
+    /// Like [`Self::request`], but never in a bundle, where its response could wait a few milliseconds for others.
+    pub(crate) async fn request_alone<Q: RequestMessage>(
         &self,
         Destination { node, shard }: Destination,
         request: Q,
@@ -57,7 +88,8 @@ impl<R: Runtime> ShardCores<R> {
             let (core, to) = (self.core()?, CoreId(self.core_of(node, shard)));
             return core.ask_core(to, local(Box::new(request)), limit).await;
         }
-        self.await_response(node, self.peers.request(node, shard, &request, limit)).await
+        let reply = self.unless_silent(node, self.peers.request(node, shard, &request, limit)).await;
+        reply.map_err(|error| failure_of(node, error))
     }
 
     /// The core of another node that relays this core's requests. `None` unless that node has several cores.
@@ -74,26 +106,36 @@ impl<R: Runtime> ShardCores<R> {
         request: Q,
         limit: Duration,
     ) -> Result<Q::Reply, Failure> {
-        self.await_response(node, self.peers.request_core(node, Some(core), &request, limit)).await
+        let reply =
+            self.unless_silent(node, self.peers.request_core(node, Some(core), &request, limit)).await;
+        reply.map_err(|error| failure_of(node, error))
     }
 
-    async fn await_response<T>(
+    /// Sends a request that any core of another node can serve.
+    pub(crate) async fn request_any_core<Q: RequestMessage>(
+        &self,
+        node: u32,
+        request: &Q,
+        limit: Duration,
+    ) -> Result<Q::Reply, Failure> {
+        let reply = self.unless_silent(node, self.peers.request_any_core(node, request, limit)).await;
+        reply.map_err(|error| failure_of(node, error))
+    }
+
+    pub(crate) fn is_local(&self, node: u32) -> bool {
+        self.replicas.serving().as_ref().is_some_and(|serving| serving.cluster.node_number == node)
+    }
+
+    /// Waits for a response, but not from a node that has stopped responding.
+    async fn unless_silent<T>(
         &self,
         node: u32,
         response: impl Future<Output = Result<T, RequestError>>,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, RequestError> {
         match select(pin!(response), pin!(self.await_silence(node))).await {
-            Either::Left((Ok(reply), _)) => Ok(reply),
-            Either::Left((Err(RequestError::Refused(error)), _)) => Err(Failure::from_wire(*error)),
-            Either::Left((Err(error), _)) => {
-                Err(Failure::unavailable(format!("cannot reach node {node}: {error}")))
-            }
-            Either::Right(_) => Err(Failure::unavailable(format!("node {node} has stopped responding"))),
+            Either::Left((response, _)) => response,
+            Either::Right(_) => Err(RequestError::Lost("the node has stopped responding".to_owned())),
         }
-    }
-
-    pub(super) fn is_local(&self, node: u32) -> bool {
-        self.replicas.serving().as_ref().is_some_and(|serving| serving.cluster.node_number == node)
     }
 
     /// Completes once the node has stopped responding.
@@ -104,6 +146,28 @@ impl<R: Runtime> ShardCores<R> {
                 return;
             }
         }
+    }
+}
+
+fn failure_of(node: u32, error: RequestError) -> Failure {
+    match error {
+        RequestError::Refused(error) => Failure::from_wire(*error),
+        error => Failure::unavailable(format!("cannot reach node {node}: {error}")),
+    }
+}
+
+impl<R: Runtime> Links for ShardCores<R> {
+    async fn forward(&self, to: Destination, kind: FrameKind, body: &Bytes, limit: Duration) -> Response {
+        self.unless_silent(to.node, self.peers.forward(to.node, to.shard, kind, body, limit)).await
+    }
+
+    async fn send_bundle(
+        &self,
+        node: u32,
+        bundle: &v1::Bundle,
+        limit: Duration,
+    ) -> Result<v1::BundleReply, RequestError> {
+        self.unless_silent(node, self.peers.request_any_core(node, bundle, limit)).await
     }
 }
 

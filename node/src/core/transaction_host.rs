@@ -11,7 +11,7 @@ use krita_node_api::access::Caller;
 use krita_node_api::context::{Lifecycle, MetaView, RunningConfig};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::request::transaction::ScannedRange;
-use krita_node_api::request::{ClientRequest, KeyOperation, KeyOperationExt as _, Write};
+use krita_node_api::request::{ClientRequest, KeyOperation, KeyOperationExt as _, ShardRequest, Write};
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
@@ -56,6 +56,23 @@ pub(crate) struct TransactionHost<R: Runtime> {
 impl<R: Runtime> TransactionHost<R> {
     fn core(&self) -> Result<Rc<Core<R>>, Failure> {
         self.core.upgrade().ok_or_else(|| Failure::not_ready("the node is shutting down"))
+    }
+
+    /// Decodes a request, lets `adjust` change it, and routes it.
+    async fn execute_request(
+        &self,
+        kind: FrameKind,
+        body: Bytes,
+        tenant: Tenant,
+        adjust: impl FnOnce(ShardRequest) -> ShardRequest,
+    ) -> Result<Bytes, Failure> {
+        let request = self.replicas.decode(kind, &body, false, TIMEOUT_DEFAULT);
+        let mut request = adjust(request.expect("transactions send only requests for shards")?);
+        request.set_tenant(tenant);
+        match self.core()?.answer_to(request).await? {
+            (FrameKind::Error, body) => Err(decode_failure(&body)),
+            (_, body) => Ok(body),
+        }
     }
 
     fn check_owns_keys(&self, shard: ShardNumber, operations: &[KeyOperation]) -> Result<(), Failure> {
@@ -195,22 +212,26 @@ impl<R: Runtime> Host for TransactionHost<R> {
         Ok(digests)
     }
 
-    async fn send(&self, kind: FrameKind, body: Bytes, tenant: Tenant) -> Result<Bytes, Failure> {
-        let request = self.replicas.decode(kind, &body, false, TIMEOUT_DEFAULT);
-        let mut request = request.expect("transactions send only requests for shards")?;
-        request.set_tenant(tenant);
-        match self.core()?.answer_to(request).await? {
-            (FrameKind::Error, body) => Err(decode_failure(&body)),
-            (_, body) => Ok(body),
-        }
+    fn send(
+        &self,
+        kind: FrameKind,
+        body: Bytes,
+        tenant: Tenant,
+    ) -> impl Future<Output = Result<Bytes, Failure>> {
+        self.execute_request(kind, body, tenant, |request| request)
+    }
+
+    fn fan_out(
+        &self,
+        kind: FrameKind,
+        body: Bytes,
+        tenant: Tenant,
+    ) -> impl Future<Output = Result<Bytes, Failure>> {
+        self.execute_request(kind, body, tenant, |request| ShardRequest { fans_out: true, ..request })
     }
 
     async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure> {
         self.core()?.ask(&Caller::Node, batch).await
-    }
-
-    async fn scan(&self, scan: &v1::Scan) -> Result<v1::ScanReply, Failure> {
-        self.core()?.ask(&Caller::Node, scan).await
     }
 }
 

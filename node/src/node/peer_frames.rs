@@ -17,6 +17,7 @@ use krita_runtime::{CoreId, Runtime};
 use crate::core::Core;
 use crate::peers::{PeerCore, relay};
 use crate::requests::ask::CoreBackend;
+use crate::requests::queries;
 use crate::requests::router::MeshSink;
 
 impl<R: Runtime> PeerHandler for CoreBackend<R> {
@@ -150,11 +151,16 @@ impl<R: Runtime> PeerHandler for CoreBackend<R> {
                     self.query_service.on_request(query, responder)
                 });
             }
+            (FrameKind::QueryNode, Some(_)) => {
+                decode_then(frame, responder, |query, responder| {
+                    queries::serve_node(&self.0, query, responder)
+                });
+            }
             (FrameKind::CutShards, Some(_)) => {
                 decode_then(frame, responder, |cut, responder| self.cut_service.on_request(cut, responder));
             }
             // A node that is starting knows no members yet, and the sender must try another replica.
-            (FrameKind::QueryShards | FrameKind::CutShards, None) => {
+            (FrameKind::QueryShards | FrameKind::QueryNode | FrameKind::CutShards, None) => {
                 responder.fail(&Failure::not_ready("this node does not know the sender as a member yet"));
             }
             (FrameKind::CompareHashes, Some(_)) => {

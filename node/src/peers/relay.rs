@@ -17,7 +17,7 @@ pub(crate) fn core_of(body: &[u8]) -> Option<CoreId> {
 }
 
 /// Encodes a request that `core` must serve.
-pub(super) fn encode(core: u16, request: &impl Message) -> Vec<u8> {
+pub(crate) fn encode(core: u16, request: &impl Message) -> Vec<u8> {
     let number = u32::from(core).to_le_bytes();
     let mut body = Vec::with_capacity(FIELD_TAG.len() + number.len() + request.encoded_len());
     body.extend_from_slice(&FIELD_TAG);

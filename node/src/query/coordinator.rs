@@ -1,11 +1,12 @@
-//! Serves the pages of queries on the client's core. A page is built in rounds. Each round sends one `QueryShards` to
-//! every core that leads a shard from which [`Merge`] needs more keys. A shard that fails is retried alone, on another
-//! node if that may help. If the ring has changed by then, the page starts again with the new ring, so no key is
-//! counted twice or missed.
+//! Serves the pages of queries on the client's core. A page is built in rounds, and usually needs only one. Each round
+//! sends one `QueryNode` to every node from which [`Merge`] needs more keys. Until all nodes support that, it sends one
+//! `QueryShards` to every such core.
+//!
+//! A shard that fails is retried without the others, on another node if that may help. If the ring has changed by then,
+//! the page starts again with the new ring, so no key is counted twice or missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -20,7 +21,6 @@ use krita_node_base::failure::Failure;
 use krita_node_base::shares::{ScanMemory, ScanShares, ScanSlot};
 use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::MetaState;
-use krita_node_meta::indexes::NamedIndex;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::routing::PAGE_BYTES_MAX;
@@ -28,37 +28,16 @@ use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, Consistency};
 use krita_runtime::{Instant, Runtime};
 
-use crate::context::fan_out::{self, Batch, Destination, LeaderCache, RETRY_BACKOFF, Topology};
+use crate::context::fan_out::{Destination, LeaderCache, RETRY_BACKOFF};
 use crate::context::{Handles, ReplicaSet};
-use crate::query::merge::{EXAMINED_MAX, Merge, Round};
+use crate::query::merge::{EXAMINED_MAX, Level, Merge, Round};
+use crate::query::node_reader::PARTS_MAX;
 use crate::query::plan::{self, Part};
+use crate::query::rounds::{Host, Reads, ShardPart, failure_of_request, timeout_ms};
 use crate::replica::reads::snapshot_ended;
 
 /// Once a page has made progress, it starts no further round after this time or after a third of its timeout.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
-
-/// What the coordinator needs from its core.
-pub(crate) trait Host: Topology {
-    /// Which shard owns which hash range, as far as the core knows. Only called once the core serves.
-    fn ring(&self) -> Arc<ShardRing>;
-
-    /// Sends a request to the core that owns the request's first shard on the given node, which may be this node.
-    async fn send(
-        &self,
-        to: Destination,
-        request: v1::QueryShards,
-        limit: Duration,
-    ) -> Result<v1::QueryShardsReply, Failure>;
-
-    /// The cluster's indexes, by a linearizable read of shard 0.
-    async fn current_indexes(&self, limit: Duration) -> Result<Vec<NamedIndex>, Failure>;
-
-    /// How long a read searches for a leader before it accepts a stale state. `None`: it never does.
-    fn leader_search_max(&self, consistency: Consistency) -> Option<Duration>;
-
-    /// Reports that a shard is read without a quorum after this failure.
-    fn record_fallback(&self, shard: ShardNumber, failure: &Failure);
-}
 
 /// The queries of one core's clients.
 pub(crate) struct Coordinator<R: Runtime, H> {
@@ -78,8 +57,11 @@ struct Page<'a, R: Runtime, H> {
     coordinator: &'a Coordinator<R, H>,
     request: &'a ClientQuery,
     node_number: u32,
-    /// The parts of the page's plan. The merge numbers them from 1.
+    level: Level,
+    /// The parts of the page's plan.
     parts: Vec<Part>,
+    /// The sources of the merge, which numbers them from 1. Each part belongs to exactly one.
+    sources: Vec<Source>,
     /// The ID of the index to use; 0 if there is none.
     index_id: u64,
     times: Times,
@@ -89,6 +71,15 @@ struct Page<'a, R: Runtime, H> {
     fallen_back: BTreeSet<ShardNumber>,
     /// For each shard, whether one of its parts was read from the index.
     used_index: BTreeMap<ShardNumber, bool>,
+}
+
+/// Parts that are read as one stream. At [`Level::Shards`], that is a single part.
+struct Source {
+    node: u32,
+    /// The consistency level to request. It is never `Available`.
+    consistency: Consistency,
+    /// Indexes into the plan; not empty.
+    parts: Vec<usize>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -110,11 +101,14 @@ struct Times {
     grace: Duration,
 }
 
-/// The response for one part.
-struct PartResult {
-    number: u32,
-    from: Destination,
-    result: Result<v1::ShardPage, Failure>,
+/// One source's response in a round. It names parts by their indexes into the plan.
+struct Response {
+    source: u32,
+    /// The page of the parts that have not failed; `None` if all have.
+    page: Option<v1::ShardPage>,
+    failed: BTreeMap<usize, Failure>,
+    /// The parts that were not read from the index.
+    scanned: BTreeSet<usize>,
 }
 
 impl<R: Runtime, H: Host> Coordinator<R, H> {
@@ -139,7 +133,7 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
         let state = self.meta.state().clone().filter(|state| state.feature().0 >= Feature::Queries.version());
         let state = state.ok_or_else(|| Failure::needs_upgrade("queries"))?;
         let parts = match &request.snapshot {
-            None => plan::of_ring(&self.host.ring()),
+            None => plan::of_ring(&self.host.ring(), &request.query.range),
             Some(snapshot) => {
                 snapshot_parts(snapshot, &request.query.range, &self.host.ring(), &cluster, &state)?
             }
@@ -158,7 +152,13 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
             coordinator: self,
             request,
             node_number: cluster.node_number,
+            level: if state.feature().0 >= Feature::NodeFanOut.version() {
+                Level::Nodes
+            } else {
+                Level::Shards
+            },
             parts,
+            sources: Vec::new(),
             index_id: index.map_or(0, |index| index.definition.id.0),
             times,
             failures: BTreeMap::new(),
@@ -225,17 +225,11 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
             if runtime.now() >= self.times.deadline {
                 return Err(failure);
             }
-            let results = self.send(&round).await;
+            let responses = self.send(&round).await;
             self.failures.values_mut().for_each(|failed| *failed = Failed::Earlier);
             let mut last_failure = None;
-            for PartResult { number, from, result } in results {
-                match result {
-                    Ok(page) => {
-                        *self.used_index.entry(from.shard).or_default() |= page.used_index;
-                        merge.receive(&round.until, v1::ShardPage { shard: number, ..page })?;
-                    }
-                    Err(failure) => last_failure = Some(self.prepare_retry(number, from, failure)?),
-                }
+            for response in responses {
+                last_failure = self.receive(&mut merge, &round, response)?.or(last_failure);
             }
             if last_failure.is_some() && self.replan() {
                 merge = self.new_merge();
@@ -251,14 +245,40 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         }
     }
 
-    fn new_merge(&self) -> Merge {
+    /// Groups the parts into sources, and starts the page.
+    fn new_merge(&mut self) -> Merge {
+        self.sources = self.sources_of(0..self.parts.len());
         let ClientQuery { query, items_max, start, .. } = self.request;
-        Merge::new(query.direction, query.output, *items_max, start.clone(), self.parts.len() as u32)
+        let shard_counts = self.sources.iter().map(|source| source.parts.len());
+        Merge::new(query.direction, query.output, *items_max, start.clone(), self.level, shard_counts)
+    }
+
+    /// Groups parts by the node and the consistency level of their next request.
+    fn sources_of(&self, parts: impl Iterator<Item = usize>) -> Vec<Source> {
+        let mut routed: BTreeMap<(u32, Consistency), Vec<usize>> = BTreeMap::new();
+        for index in parts {
+            let part = &self.parts[index];
+            routed.entry((self.node_of(part), self.consistency(part.shard))).or_default().push(index);
+        }
+        let parts_max = match self.level {
+            Level::Shards => 1,
+            Level::Nodes => PARTS_MAX,
+        };
+        let mut sources = Vec::new();
+        for ((node, consistency), parts) in routed {
+            sources.extend(parts.chunks(parts_max).map(|parts| Source {
+                node,
+                consistency,
+                parts: parts.to_vec(),
+            }));
+        }
+        sources
     }
 
     /// Replans the page with the core's current ring. Returns whether the parts have changed.
     fn replan(&mut self) -> bool {
-        let parts = self.request.snapshot.is_none().then(|| plan::of_ring(&self.coordinator.host.ring()));
+        let ClientQuery { query, snapshot, .. } = self.request;
+        let parts = snapshot.is_none().then(|| plan::of_ring(&self.coordinator.host.ring(), &query.range));
         let Some(parts) = parts.filter(|parts| *parts != self.parts) else { return false };
         self.parts = parts;
         self.failures.clear();
@@ -266,8 +286,8 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         true
     }
 
-    fn part(&self, number: u32) -> &Part {
-        &self.parts[number as usize - 1]
+    fn source(&self, number: u32) -> &Source {
+        &self.sources[number as usize - 1]
     }
 
     /// True if every shard preferred a scan to the index, even though the round had the highest work limit. The shards
@@ -275,75 +295,146 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
     fn is_index_useless(&self, round: &Round) -> bool {
         let is_optional = self.request.query.order_by.is_none();
         is_optional
+            && self.level == Level::Shards
             && round.limits.examined_max == EXAMINED_MAX
             && !self.used_index.values().any(|used| *used)
     }
 
-    /// Sends the requests of a round. While some shards are failing, only those are retried.
-    async fn send(&self, round: &Round) -> Vec<PartResult> {
-        let is_failing =
-            |number: &u32| self.failures.get(&self.part(*number).shard) == Some(&Failed::InLastRound);
-        let is_retry = round.shards.iter().any(|(number, _)| is_failing(number));
-        let shards = round.shards.iter().filter(|(number, _)| !is_retry || is_failing(number));
-        let mut requests = Vec::new();
-        for consistency in [Consistency::Linearizable, Consistency::Any] {
-            let parts = shards.clone().map(|(number, after)| (*number, self.part(*number), after));
-            let routed = parts
-                .filter(|(_, part, _)| self.consistency(part.shard) == consistency)
-                .map(|(number, part, after)| (self.destination(part), (number, position(part, after))));
-            let batches = fan_out::batches(&self.coordinator.host, routed);
-            requests.extend(batches.into_iter().map(|batch| self.send_batch(round, consistency, batch)));
+    /// Sends the requests of a round. While some shards are failing, only their sources are retried.
+    async fn send(&self, round: &Round) -> Vec<Response> {
+        let has_failed =
+            |part: &usize| self.failures.get(&self.parts[*part].shard) == Some(&Failed::InLastRound);
+        let is_failing = |number: &u32| self.source(*number).parts.iter().any(has_failed);
+        let is_retry = round.sources.iter().any(|(number, _)| is_failing(number));
+        let asked: Vec<_> =
+            round.sources.iter().filter(|(number, _)| !is_retry || is_failing(number)).collect();
+        match self.level {
+            Level::Nodes => {
+                join_all(asked.iter().map(|(number, after)| self.send_to_node(round, *number, after))).await
+            }
+            Level::Shards => {
+                let levels = [Consistency::Linearizable, Consistency::Any];
+                let requests = levels.map(|consistency| self.send_to_cores(round, consistency, &asked));
+                join_all(requests).await.into_iter().flatten().collect()
+            }
         }
-        join_all(requests).await.into_iter().flatten().collect()
     }
 
-    async fn send_batch(
-        &self,
-        round: &Round,
-        consistency: Consistency,
-        Batch { node, positions }: Batch<(u32, v1::QueryPosition)>,
-    ) -> Vec<PartResult> {
-        let deadline =
-            if consistency == Consistency::Any { self.times.deadline } else { self.times.confirm_by };
-        let left = deadline.since(self.coordinator.runtime.now());
-        let (numbers, positions): (Vec<_>, Vec<_>) = positions.into_iter().unzip();
-        let shards: Vec<_> = positions
-            .iter()
-            .map(|position| Destination { node, shard: ShardNumber(position.shard) })
-            .collect();
-        let query = v1::Query {
-            consistency: consistency.into(),
-            timeout_ms: (left.as_millis() as u32).max(1),
-            ..self.request.for_shards.clone()
-        };
-        let request = v1::QueryShards {
+    async fn send_to_node(&self, round: &Round, number: u32, after: &Position) -> Response {
+        let source = self.source(number);
+        let Reads { query, index_id, limit, .. } = self.reads(round, source.consistency);
+        let request = v1::QueryNode {
             query: Some(query),
-            positions,
-            index_id: self.index_id,
+            index_id,
+            parts: source.parts.iter().map(|part| position(&self.parts[*part], &Position::Start)).collect(),
+            after: after.to_wire(),
+            until: round.until.to_wire(),
             items_max: round.limits.items_max as u32,
             bytes_max: round.limits.bytes_max as u32,
             examined_max: round.limits.examined_max as u32,
-            until: round.until.to_wire(),
         };
-        let reply = self.coordinator.host.send(shards[0], request, left + self.times.grace).await;
-        // NOT_READY must mean that a shard's index is not ready, so a transient failure of the whole request becomes
-        // UNAVAILABLE.
-        let pages = reply.map(|reply| reply.shards).map_err(|failure| {
-            if failure.is_transient() { Failure::unavailable(failure.message) } else { failure }
+        let reply = match self.coordinator.host.send_to_node(source.node, request, limit).await {
+            Ok(reply) => reply,
+            Err(failure) => return self.failed_response(number, &failure_of_request(failure)),
+        };
+        let in_plan = |part: u32| source.parts.get(part as usize).copied();
+        let failed = reply.failed.into_iter().filter_map(|v1::FailedPart { part, error }| {
+            Some((in_plan(part)?, Failure::from_wire(error.unwrap_or_default())))
         });
-        let results = numbers.into_iter().zip(fan_out::results(shards, pages));
-        results.map(|(number, (from, result))| PartResult { number, from, result }).collect()
+        let failed: BTreeMap<usize, Failure> = failed.collect();
+        if reply.page.is_some() == (failed.len() == source.parts.len()) {
+            let failure = Failure::new(ErrorCode::Internal, "a node's page does not match its failed shards");
+            return self.failed_response(number, &failure);
+        }
+        let scanned = match index_id {
+            0 => source.parts.iter().copied().collect(),
+            _ => reply.scanned.into_iter().filter_map(in_plan).collect(),
+        };
+        Response { source: number, page: reply.page, failed, scanned }
     }
 
-    /// Prepares the retry of a failed shard. Returns the failure in `Ok`, or in `Err` if a retry cannot help.
-    fn prepare_retry(
+    /// Reads those of the sources that need this consistency level. Each has one part.
+    async fn send_to_cores(
+        &self,
+        round: &Round,
+        consistency: Consistency,
+        asked: &[&(u32, Position)],
+    ) -> Vec<Response> {
+        let parts = asked.iter().filter_map(|(number, after)| {
+            let source = Some(self.source(*number)).filter(|source| source.consistency == consistency)?;
+            let position = position(&self.parts[source.parts[0]], after);
+            Some(ShardPart { source: *number, node: source.node, position })
+        });
+        let reads = self.reads(round, consistency);
+        let results = reads.send(&self.coordinator.host, parts.collect()).await;
+        let response = |(number, result): (u32, Result<v1::ShardPage, Failure>)| match result {
+            Ok(page) => {
+                let scanned =
+                    self.source(number).parts.iter().copied().filter(|_| !page.used_index).collect();
+                Response { source: number, page: Some(page), failed: BTreeMap::new(), scanned }
+            }
+            Err(failure) => self.failed_response(number, &failure),
+        };
+        results.into_iter().map(response).collect()
+    }
+
+    fn reads<'r>(&self, round: &'r Round, consistency: Consistency) -> Reads<'r> {
+        let deadline =
+            if consistency == Consistency::Any { self.times.deadline } else { self.times.confirm_by };
+        let left = deadline.since(self.coordinator.runtime.now());
+        let query = v1::Query {
+            consistency: consistency.into(),
+            timeout_ms: timeout_ms(left),
+            ..self.request.for_shards.clone()
+        };
+        Reads { round, query, index_id: self.index_id, limit: left + self.times.grace }
+    }
+
+    fn failed_response(&self, source: u32, failure: &Failure) -> Response {
+        let failed = self.source(source).parts.iter().map(|part| (*part, failure.clone())).collect();
+        Response { source, page: None, failed, scanned: BTreeSet::new() }
+    }
+
+    /// Passes a response to the merge, and routes its failed parts again. Returns one of their failures in `Ok`, or in
+    /// `Err` if a retry cannot help.
+    fn receive(
         &mut self,
-        number: u32,
-        from: Destination,
-        failure: Failure,
-    ) -> Result<Failure, Failure> {
+        merge: &mut Merge,
+        round: &Round,
+        response: Response,
+    ) -> Result<Option<Failure>, Failure> {
+        let Response { source: number, mut page, failed, scanned } = response;
+        let (index, node) = (number as usize - 1, self.source(number).node);
+        let mut last_failure = None;
+        if !failed.is_empty() {
+            for (part, failure) in &failed {
+                last_failure = Some(self.prepare_retry(*part, node, failure.clone())?);
+            }
+            let mut moved = self.sources_of(failed.keys().copied());
+            self.sources[index].parts.retain(|part| !failed.contains_key(part));
+            if self.sources[index].parts.is_empty() {
+                self.sources[index] = moved.pop().expect("the failed parts have a source");
+            }
+            if !moved.is_empty() && merge.split(number, moved.iter().map(|source| source.parts.len())) {
+                page = None;
+            }
+            self.sources.append(&mut moved);
+        }
+        if let Some(page) = page {
+            for part in &self.sources[index].parts {
+                *self.used_index.entry(self.parts[*part].shard).or_default() |= !scanned.contains(part);
+            }
+            merge.receive(number, &round.until, page)?;
+        }
+        Ok(last_failure)
+    }
+
+    /// Prepares the retry of a part that has failed on `node`. Returns the failure in `Ok`, or in `Err` if a retry
+    /// cannot help.
+    fn prepare_retry(&mut self, part: usize, node: u32, failure: Failure) -> Result<Failure, Failure> {
         let Coordinator { runtime, host, leaders, .. } = self.coordinator;
-        let part = &mut self.parts[number as usize - 1];
+        let part = &mut self.parts[part];
+        let from = Destination { node, shard: part.shard };
         if part.view.is_some() && matches!(failure.code, ErrorCode::SnapshotEnded | ErrorCode::RangeMoved) {
             let ended = if failure.code == ErrorCode::SnapshotEnded { failure } else { snapshot_ended() };
             return part.try_other_shard().then(Failure::deadline).ok_or(ended);
@@ -379,16 +470,17 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         }
     }
 
-    fn destination(&self, part: &Part) -> Destination {
+    /// The node from which to read the part.
+    fn node_of(&self, part: &Part) -> u32 {
         let (Coordinator { host, leaders, .. }, node, shard) =
             (self.coordinator, self.node_number, part.shard);
         if let Some(view) = &part.view {
-            return Destination { node: view.held_by, shard };
+            return view.held_by;
         }
         let is_local = self.consistency(shard) == Consistency::Any
             && !self.failures.contains_key(&shard)
             && host.voters(shard).contains(&node);
-        if is_local { Destination { node, shard } } else { leaders.leader(host, shard) }
+        if is_local { node } else { leaders.leader(host, shard).node }
     }
 }
 

@@ -1,18 +1,20 @@
-//! Builds one page of a query from the shards' parts, and decides what to request next. A state machine without I/O.
-//! What it calls a shard is one hash range of the page's plan; they are numbered from 1.
+//! Builds one page of a query from the parts of its sources, and decides what to request next. A state machine without
+//! I/O. A *source* is one hash range of the page's plan, or several that one node merges. Sources are numbered from 1.
 //!
-//! Each shard reports up to which position it has examined its keys. The lowest such position is the *frontier*: every
+//! Each source reports up to which position it has examined its keys. The lowest such position is the *frontier*: every
 //! match up to it is known, so it can go into the page. Later matches wait in a buffer, and are dropped with the page.
 //!
-//! Two cases read a part of a shard again, by moving that shard's position back:
+//! Three cases read a part of a source again, by moving that source's position back:
 //!
-//! - A shard omits a value that exceeds its share of the page. It is fetched alone once it is next in order, so the
-//!   buffer never holds a large value of every shard.
-//! - A shard's count covers everything between two positions. If the page ends between them, the shard counts again,
+//! - A source omits a value that exceeds its share of the page. It is fetched alone once it is next in order, so the
+//!   buffer never holds a large value of every source.
+//! - A source's count covers everything between two positions. If the page ends between them, the source counts again,
 //!   up to the end of the page.
+//! - Some of a node's shards fail, and become sources of their own. The node's buffered matches include theirs.
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use krita_engine::Direction;
 use krita_node_api::range::position::Position;
 use krita_node_base::failure::Failure;
@@ -30,48 +32,77 @@ const ROUND_EXAMINED_MAX: usize = 256 * 1_024;
 /// A shard's share of a page is at least this many bytes.
 const SHARD_BYTES_MIN: usize = 4 << 10;
 
-/// The largest share of one shard. It is less than a whole page, so that larger values are omitted: the largest value
+/// The largest share of one source. It is less than a whole page, so that larger values are omitted: the largest value
 /// fits into a frame only on its own.
 const SHARD_BYTES_MAX: usize = PAGE_BYTES_MAX - 1;
 
-/// The most counts per shard that are buffered until the frontier reaches them.
+/// A node's share of a page is at least this many items and bytes. A small page thus takes one round even if a single
+/// node has all of its keys, as it does if they share a hash tag.
+const NODE_ITEMS_MIN: usize = 32;
+const NODE_BYTES_MIN: usize = 64 << 10;
+
+/// The most keys per shard that a node examines for one request.
+pub(super) const NODE_EXAMINED_MAX: usize = 64 * 1_024;
+
+/// The most counts per source that are buffered until the frontier reaches them.
 const COUNTS_MAX: usize = 2;
 
 /// The state of one page.
 pub(super) struct Merge {
     direction: Direction,
     output: QueryOutput,
+    level: Level,
     items_max: usize,
-    /// For each shard, starting at shard 1, the position up to which every match is in the page or in the buffer. No
-    /// entry is before `position`, except while a shard repeats a count.
-    examined_to: Vec<Position>,
-    /// The buffered items and counts, keyed by position (for a count, its end) and by shard.
+    /// The size of the page. If it is less than [`PAGE_BYTES_MAX`], a larger value is omitted and ends the page.
+    bytes_max: usize,
+    sources: Vec<Source>,
+    /// The buffered items and counts, keyed by position (for a count, its end) and by source.
     buffer: BTreeMap<(Position, u32), Buffered>,
     phase: Phase,
     start: Position,
-    /// The page covers `start..position`.
+    /// The page covers `start..position`, and `position <= until`.
     position: Position,
+    until: Position,
     page: v1::QueryReply,
+    /// In an ordered query, the term of each item of the page.
+    terms: Vec<Bytes>,
     page_bytes: usize,
-    /// The matches that the shards have returned, for the estimate of the filter's selectivity.
+    /// The matches that the sources have returned, for the estimate of the filter's selectivity.
     matches: u64,
+}
+
+/// What the sources of a merge are.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Level {
+    Shards,
+    /// Nodes, each of which merges some shards. A further round costs more, so their limits are more generous.
+    Nodes,
 }
 
 /// The next requests.
 pub(super) struct Round {
-    /// Each shard with the position after which it continues.
-    pub(super) shards: Vec<(u32, Position)>,
+    /// Each source with the position after which it continues.
+    pub(super) sources: Vec<(u32, Position)>,
     pub(super) until: Position,
     pub(super) limits: Limits,
 }
 
-/// Bounds one shard's part of a round.
+/// Bounds one source's part of a round.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     pub(super) items_max: usize,
     /// The part ends with the item that reaches this size. A larger value is omitted, unless the limit is a whole page.
     pub(super) bytes_max: usize,
+    /// The keys to examine per shard.
     pub(super) examined_max: usize,
+}
+
+struct Source {
+    /// Every match up to this position is in the page or in the buffer. It is not before the page's position, except
+    /// while the source repeats a count.
+    examined_to: Position,
+    /// The number of hash ranges that the source reads; at least 1.
+    shard_count: usize,
 }
 
 enum Phase {
@@ -83,7 +114,7 @@ enum Phase {
 }
 
 struct Buffered {
-    /// The shard has no other match between this position and the entry's own.
+    /// The source has no other match between this position and the entry's own.
     after: Position,
     content: Content,
 }
@@ -94,40 +125,53 @@ enum Content {
 }
 
 impl Merge {
+    /// Starts a page after `start`. `shard_counts` has the number of hash ranges of each source.
     pub(super) fn new(
         direction: Direction,
         output: QueryOutput,
         items_max: usize,
         start: Position,
-        shard_count: u32,
+        level: Level,
+        shard_counts: impl IntoIterator<Item = usize>,
     ) -> Self {
+        let source = |shard_count| Source { examined_to: start.clone(), shard_count };
+        let sources = shard_counts.into_iter().map(source).collect();
         Self {
             direction,
             output,
+            level,
             items_max,
-            examined_to: vec![start.clone(); shard_count as usize],
+            bytes_max: PAGE_BYTES_MAX,
+            sources,
             buffer: BTreeMap::new(),
             phase: Phase::Reading,
             position: start.clone(),
             start,
+            until: Position::End,
             page: v1::QueryReply::default(),
+            terms: Vec::new(),
             page_bytes: 0,
             matches: 0,
         }
     }
 
+    /// Restricts the page, so that it can be a node's part of a larger one. `until` must be after the start.
+    pub(super) fn within(self, until: Position, bytes_max: usize) -> Self {
+        Self { until, bytes_max: bytes_max.clamp(1, PAGE_BYTES_MAX), ..self }
+    }
+
     /// Plans the next round. Returns `None` if the page is complete.
     pub(super) fn next_round(&self) -> Option<Round> {
-        let (until, limits) = match &self.phase {
-            Phase::Reading => (Position::End, self.limits()),
+        let (until, mut limits) = match &self.phase {
+            Phase::Reading => (self.until.clone(), self.limits()),
             Phase::Fetching(at) => {
-                (at.clone(), Limits { items_max: 1, bytes_max: PAGE_BYTES_MAX, examined_max: EXAMINED_MAX })
+                (at.clone(), Limits { items_max: 1, bytes_max: self.bytes_max, examined_max: EXAMINED_MAX })
             }
             Phase::Closing => (self.position.clone(), self.limits()),
         };
-        let mut buffered = vec![(0, 0); self.examined_to.len()];
-        for ((_, shard), entry) in &self.buffer {
-            let (entries, bytes) = &mut buffered[*shard as usize - 1];
+        let mut buffered = vec![(0, 0); self.sources.len()];
+        for ((_, number), entry) in &self.buffer {
+            let (entries, bytes) = &mut buffered[*number as usize - 1];
             *entries += 1;
             *bytes += match &entry.content {
                 Content::Item(item) if item.omitted => limits.bytes_max,
@@ -135,24 +179,39 @@ impl Merge {
                 Content::Count(_) => 0,
             };
         }
-        let shards = (1..).zip(&self.examined_to).zip(buffered).filter(|((_, after), (entries, bytes))| {
+        let is_reading = matches!(self.phase, Phase::Reading);
+        let asked = (1..).zip(&self.sources).zip(buffered).filter(|((_, source), (entries, bytes))| {
             let has_space = *entries < limits.items_max && *bytes < limits.bytes_max;
-            **after < until && (has_space || !matches!(self.phase, Phase::Reading))
+            source.examined_to < until && (has_space || !is_reading)
         });
-        let shards: Vec<_> = shards.map(|((shard, after), _)| (shard, after.clone())).collect();
-        (!shards.is_empty()).then_some(Round { shards, until, limits })
+        let asked: Vec<(u32, &Source)> = asked.map(|(numbered, _)| numbered).collect();
+        if asked.is_empty() {
+            return None;
+        }
+        if is_reading {
+            // If the next keys are concentrated on a few sources, those must supply all of the missing items.
+            limits.items_max = self.items_max_among(asked.iter().map(|(_, source)| source.shard_count));
+        }
+        let sources =
+            asked.into_iter().map(|(number, source)| (number, source.examined_to.clone())).collect();
+        Some(Round { sources, until, limits })
     }
 
-    /// Buffers a shard's part of a round that read up to `until`.
+    /// Buffers a source's part of a round that read up to `until`.
     ///
     /// # Errors
-    /// The part does not continue where the shard was.
-    pub(super) fn receive(&mut self, until: &Position, part: v1::ShardPage) -> Result<(), Failure> {
+    /// The part does not continue where the source was.
+    pub(super) fn receive(
+        &mut self,
+        source: u32,
+        until: &Position,
+        part: v1::ShardPage,
+    ) -> Result<(), Failure> {
         let examined_to =
             Position::from_wire(self.direction, part.examined_to).unwrap_or_else(|| until.clone());
-        let known = &mut self.examined_to[part.shard as usize - 1];
+        let known = &mut self.sources[source as usize - 1].examined_to;
         if examined_to <= *known || examined_to > *until {
-            let message = format!("shard {} returned a position outside the requested range", part.shard);
+            let message = "a shard returned a position outside the requested range";
             return Err(Failure::new(krita_proto::error::ErrorCode::Internal, message));
         }
         let mut after = std::mem::replace(known, examined_to.clone());
@@ -166,18 +225,45 @@ impl Merge {
                 .map_or_else(|| item.key.clone(), |term| [&term[..], &item.key[..]].concat().into());
             let position = Position::after(self.direction, sort_key);
             let after = std::mem::replace(&mut after, position.clone());
-            self.buffer.insert((position, part.shard), Buffered { after, content: Content::Item(item) });
+            self.buffer.insert((position, source), Buffered { after, content: Content::Item(item) });
         }
         if self.output == QueryOutput::Count && part.count > 0 {
             self.buffer
-                .insert((examined_to, part.shard), Buffered { after, content: Content::Count(part.count) });
+                .insert((examined_to, source), Buffered { after, content: Content::Count(part.count) });
         }
         Ok(())
     }
 
+    /// Moves some of a source's hash ranges to new sources, which get the next numbers. Returns true if the source has
+    /// moved back. Its part of the current round must then be discarded.
+    pub(super) fn split(&mut self, source: u32, shard_counts: impl IntoIterator<Item = usize>) -> bool {
+        let first = self.buffer.iter().find(|((_, of), _)| *of == source);
+        let rewound = first.map(|(_, Buffered { after, content })| match content {
+            Content::Item(_) => after.max(&self.position).clone(),
+            Content::Count(_) => after.clone(),
+        });
+        let has_moved_back = rewound.is_some();
+        if let Some(position) = rewound {
+            self.rewind(source, position);
+        }
+        for shard_count in shard_counts {
+            let remaining = &mut self.sources[source as usize - 1];
+            assert!(shard_count < remaining.shard_count, "a source retains a hash range");
+            remaining.shard_count -= shard_count;
+            let examined_to = remaining.examined_to.clone();
+            self.sources.push(Source { examined_to, shard_count });
+        }
+        has_moved_back
+    }
+
     /// Moves the matches up to the frontier into the page.
     pub(super) fn advance(&mut self) {
-        let frontier = self.examined_to.iter().min().cloned().unwrap_or(Position::End);
+        let lowest = self.sources.iter().map(|source| &source.examined_to).min().unwrap_or(&self.until);
+        let frontier = lowest.max(&self.position).clone();
+        let fetched = match &self.phase {
+            Phase::Fetching(at) if self.bytes_max < PAGE_BYTES_MAX => Some(at.clone()),
+            Phase::Fetching(_) | Phase::Reading | Phase::Closing => None,
+        };
         let frontier = match &self.phase {
             Phase::Fetching(at) if frontier < *at => frontier,
             Phase::Reading | Phase::Fetching(_) => {
@@ -187,21 +273,21 @@ impl Merge {
             Phase::Closing => self.position.clone(),
         };
         while let Some(next) = self.buffer.first_entry().filter(|next| next.key().0 <= frontier) {
-            let ((position, shard), Buffered { after, content }) = next.remove_entry();
+            let ((position, source), Buffered { after, content }) = next.remove_entry();
             match content {
                 Content::Count(count) => self.page.count += count,
                 Content::Item(item) if !self.fits(&item) => return self.close(),
+                // The value exceeds this whole page, so the larger page must fetch it.
+                Content::Item(item) if item.omitted && fetched.as_ref() == Some(&position) => {
+                    self.append(position, item);
+                    return self.close();
+                }
                 Content::Item(item) if item.omitted => {
-                    self.rewind(shard, after.max(self.position.clone()));
+                    self.rewind(source, after.max(self.position.clone()));
                     self.phase = Phase::Fetching(position);
                     return;
                 }
-                Content::Item(item) => {
-                    self.page_bytes += item_bytes(&item);
-                    self.page.count += 1;
-                    self.page.items.push(item);
-                    self.position = position;
-                }
+                Content::Item(item) => self.append(position, item),
             }
         }
         self.position = frontier;
@@ -216,9 +302,9 @@ impl Merge {
             return;
         }
         self.phase = Phase::Closing;
-        for ((_, shard), Buffered { after, content }) in std::mem::take(&mut self.buffer) {
+        for ((_, source), Buffered { after, content }) in std::mem::take(&mut self.buffer) {
             if matches!(content, Content::Count(_)) && after < self.position {
-                self.examined_to[shard as usize - 1] = after;
+                self.sources[source as usize - 1].examined_to = after;
             }
         }
     }
@@ -232,45 +318,98 @@ impl Merge {
         self.page_bytes + buffered.sum::<usize>()
     }
 
+    /// The keys that the sources have examined so far, per shard.
+    pub(super) fn examined_per_shard(&self) -> usize {
+        let shard_count: usize = self.sources.iter().map(|source| source.shard_count).sum();
+        self.page.examined as usize / shard_count.max(1)
+    }
+
     /// The complete page without its cursor, and the position of that cursor.
     pub(super) fn finish(self) -> (v1::QueryReply, Position) {
         (self.page, self.position)
     }
 
+    /// The complete page, as a source's part of a larger one.
+    pub(super) fn into_part(self) -> v1::ShardPage {
+        let v1::QueryReply { items, count, examined, stale, .. } = self.page;
+        let (terms, examined_to) = (self.terms, self.position.to_wire());
+        v1::ShardPage { items, terms, examined_to, count, examined, stale, ..v1::ShardPage::default() }
+    }
+
+    fn append(&mut self, position: Position, item: v1::ScanItem) {
+        let sort_key = position.to_wire();
+        if sort_key.len() > item.key.len() {
+            self.terms.push(sort_key.slice(..sort_key.len() - item.key.len()));
+        }
+        self.page_bytes += item_bytes(&item);
+        self.page.count += 1;
+        self.page.items.push(item);
+        self.position = position;
+    }
+
     fn is_full(&self) -> bool {
-        self.page.items.len() == self.items_max || self.page_bytes >= PAGE_BYTES_MAX
+        self.page.items.len() == self.items_max || self.page_bytes >= self.bytes_max
     }
 
     fn fits(&self, item: &v1::ScanItem) -> bool {
         self.page.items.is_empty()
-            || (!self.is_full() && self.page_bytes + item_bytes(item) <= PAGE_BYTES_MAX)
+            || (!self.is_full() && self.page_bytes + item_bytes(item) <= self.bytes_max)
     }
 
-    /// Moves a shard's position back, and drops its buffered matches.
-    fn rewind(&mut self, shard: u32, position: Position) {
-        self.buffer.retain(|(_, of), _| *of != shard);
-        self.examined_to[shard as usize - 1] = position;
+    /// Moves a source's position back, and drops its buffered matches.
+    fn rewind(&mut self, source: u32, position: Position) {
+        self.buffer.retain(|(_, of), _| *of != source);
+        self.sources[source as usize - 1].examined_to = position;
     }
 
     fn limits(&self) -> Limits {
-        let shard_count = self.examined_to.len();
-        let examined_max = (ROUND_EXAMINED_MAX / shard_count).clamp(EXAMINED_MIN, EXAMINED_MAX);
-        let bytes_max = (2 * PAGE_BYTES_MAX / shard_count).clamp(SHARD_BYTES_MIN, SHARD_BYTES_MAX);
-        if self.output == QueryOutput::Count {
-            return Limits { items_max: COUNTS_MAX, bytes_max, examined_max };
-        }
-        let missing = self.items_max - self.page.items.len();
-        // Keys are hashed, so each shard's share of the next matches is binomially distributed. Add two standard
-        // deviations.
-        let share = missing.div_ceil(shard_count);
-        let items_max = (share + 2 * share.isqrt()).min(missing);
-        let examined_per_match = (self.page.examined / self.matches.max(1)).min(ROUND_EXAMINED_MAX as u64);
-        let expected = (missing as u64 * examined_per_match / shard_count as u64).min(EXAMINED_MAX as u64);
+        let items_max = self.items_max_among(self.sources.iter().map(|source| source.shard_count));
+        let (bytes_min, examined_max) = match (self.level, self.output) {
+            (Level::Shards, _) => (SHARD_BYTES_MIN, self.shard_examined_max(items_max)),
+            (Level::Nodes, QueryOutput::Count) => (NODE_BYTES_MIN, NODE_EXAMINED_MAX),
+            // A node cannot know that the others have already filled the page. Doubling the work of each round bounds
+            // what it examines in vain.
+            (Level::Nodes, QueryOutput::Values | QueryOutput::Keys) => {
+                (NODE_BYTES_MIN, self.examined_per_shard().clamp(EXAMINED_MAX, NODE_EXAMINED_MAX))
+            }
+        };
+        let share = 2 * self.bytes_max / self.sources.len();
         Limits {
             items_max,
-            bytes_max,
-            examined_max: (expected as usize).max(items_max).clamp(EXAMINED_MIN, examined_max),
+            bytes_max: share.clamp(bytes_min, SHARD_BYTES_MAX).min(self.bytes_max),
+            examined_max,
         }
+    }
+
+    /// The items to request from each of these sources.
+    fn items_max_among(&self, shard_counts: impl Iterator<Item = usize>) -> usize {
+        if self.output == QueryOutput::Count {
+            return COUNTS_MAX;
+        }
+        let (largest, total) = shard_counts
+            .fold((0, 0), |(largest, total): (usize, usize), count| (largest.max(count), total + count));
+        let missing = self.items_max - self.page.items.len();
+        // Keys are hashed, so each source's share of the next matches is binomially distributed. Add two standard
+        // deviations for a shard, and five for a node.
+        let share = (missing * largest).div_ceil(total);
+        let wanted = match self.level {
+            Level::Shards => share + 2 * share.isqrt(),
+            Level::Nodes => (share + 5 * share.isqrt()).max(NODE_ITEMS_MIN),
+        };
+        wanted.min(missing)
+    }
+
+    /// The keys that a shard must examine to find its share, given the selectivity so far.
+    fn shard_examined_max(&self, items_max: usize) -> usize {
+        let shard_count = self.sources.len();
+        let examined_max = (ROUND_EXAMINED_MAX / shard_count).clamp(EXAMINED_MIN, EXAMINED_MAX);
+        if self.output == QueryOutput::Count {
+            return examined_max;
+        }
+        let missing = self.items_max - self.page.items.len();
+        let examined_per_match = (self.page.examined / self.matches.max(1)).min(ROUND_EXAMINED_MAX as u64);
+        let expected = (missing as u64 * examined_per_match / shard_count as u64).min(EXAMINED_MAX as u64);
+        (expected as usize).max(items_max).clamp(EXAMINED_MIN, examined_max)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Divides a page of a query into parts, which cover the ring exactly, and finds the shard of each. Plain data.
+//! Divides a page of a query into parts, which cover its keys exactly, and finds the shard of each. Plain data.
 
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
@@ -25,9 +25,10 @@ pub(super) struct View {
     other_shards: Vec<ShardNumber>,
 }
 
-/// One part for each shard.
-pub(super) fn of_ring(ring: &ShardRing) -> Vec<Part> {
-    ring.shards().map(|(shard, hash_range)| Part { shard, hash_range, view: None }).collect()
+/// One part for each shard that can have a key of the range.
+pub(super) fn of_ring(ring: &ShardRing, range: &KeyRange) -> Vec<Part> {
+    let parts = ring.parts(ring.placement().positions(&range.start, &range.end));
+    parts.map(|(shard, hash_range)| Part { shard, hash_range, view: None }).collect()
 }
 
 /// The parts of a snapshot that can have some of `keys`. A snapshot that lists only slices does not name their shards,

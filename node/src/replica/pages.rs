@@ -117,7 +117,7 @@ pub(super) async fn read_page<R: Runtime>(
 }
 
 /// Reads one page of a view. The page ends before it exceeds [`PAGE_BYTES_MAX`] bytes, or after [`PAGE_TIME_MAX`].
-/// Neither limit ends it before its first live key.
+/// Only the request's own `bytes_max` can end it before its first live key.
 async fn page_of<R: Runtime>(
     source: &Rc<ReadSource<R>>,
     view: &ShardView<R>,
@@ -138,8 +138,8 @@ async fn page_of<R: Runtime>(
         let skips_value = scan.keys_only || omitted;
         let value_bytes =
             if skips_value { 0 } else { usize::try_from(slot.value_length()).unwrap_or(usize::MAX) };
-        if !items.is_empty() && (bytes + key.len()).saturating_add(value_bytes) > PAGE_BYTES_MAX {
-            // The page must fit a frame.
+        let grown = (bytes + key.len()).saturating_add(value_bytes);
+        if (!items.is_empty() && grown > PAGE_BYTES_MAX) || scan.bytes_max.is_some_and(|max| grown > max) {
             more = true;
             break;
         }

@@ -42,6 +42,15 @@ pub(super) fn serve<R: Runtime>(
     });
 }
 
+/// Serves another node's request for this node's shards, in a task of its own.
+pub(crate) fn serve_node<R: Runtime>(core: &Rc<Core<R>>, request: v1::QueryNode, responder: Responder) {
+    let Some(cluster) = core.replicas.cluster() else { return responder.fail(&core.replicas.not_serving()) };
+    let owned = core.clone();
+    core.runtime.spawn(TaskClass::Foreground, "query-node", async move {
+        responder.result(owned.node_reader.read(cluster.node_number, request).await);
+    });
+}
+
 impl<R: Runtime> Host for ShardCores<R> {
     fn ring(&self) -> Arc<ShardRing> {
         self.replicas.serving_ring()
@@ -54,6 +63,22 @@ impl<R: Runtime> Host for ShardCores<R> {
         limit: Duration,
     ) -> Result<v1::QueryShardsReply, Failure> {
         self.request(to, request, NodeRequest::QueryShards, limit).await
+    }
+
+    async fn send_to_node(
+        &self,
+        node: u32,
+        request: v1::QueryNode,
+        limit: Duration,
+    ) -> Result<v1::QueryNodeReply, Failure> {
+        match self.is_local(node) {
+            true => {
+                let core = self.core()?;
+                // Boxed, because it is large and most requests go to other nodes.
+                Box::pin(core.node_reader.read(node, request)).await
+            }
+            false => self.request_any_core(node, &request, limit).await,
+        }
     }
 
     async fn current_indexes(&self, limit: Duration) -> Result<Vec<NamedIndex>, Failure> {

@@ -61,6 +61,9 @@ impl<R: Runtime> Core<R> {
         if let Some(removed) = self.replication.node_removal.failure() {
             return responder.fail(&removed);
         }
+        if request.fans_out {
+            return super::fan_out::dispatch(self, request, responder);
+        }
         if let Some(holder) = request.view_holder() {
             return self.take_hop(self.view_finder.first_hop(holder, &request), request, responder);
         }
@@ -485,7 +488,7 @@ const HOPS_MAX: usize = 8;
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The time limit for a forwarded request: its own timeout, plus time for the response to arrive.
-fn limit(request: &ShardRequest) -> Duration {
+pub(super) fn limit(request: &ShardRequest) -> Duration {
     request.timeout + Duration::from_millis(250)
 }
 
@@ -520,7 +523,7 @@ fn leader_lost(node: u32, changes_data: bool) -> Failure {
     if changes_data { Failure::unknown_outcome(message) } else { Failure::unavailable(message) }
 }
 
-fn forward_failure(node: u32, error: &RequestError, changes_data: bool) -> Failure {
+pub(super) fn forward_failure(node: u32, error: &RequestError, changes_data: bool) -> Failure {
     let may_be_applied = match error {
         RequestError::NotSent(_) => false,
         RequestError::Lost(_) | RequestError::Timeout | RequestError::Answer(_) => true,

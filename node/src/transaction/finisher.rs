@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{Either, join_all};
 use krita_node_api::request::ClientRequest;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
@@ -16,11 +16,14 @@ use krita_runtime::{Backoff, Clock as _, Instant, Spawn as _, TaskClass};
 
 use crate::transaction::freezes::Freezes;
 use crate::transaction::host::{Host, HostExt as _, shard_left};
-use crate::transaction::wire::{STEP_TIMEOUT, send_step, step_message};
+use crate::transaction::wire::{STEP_TIMEOUT, fan_out_step, send_step, step_message};
 
 /// How many times a decision is sent before it is left to the resolver, and the pause after each attempt.
 const ATTEMPTS_MAX: u32 = 5;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(512)).with_factor(4);
+
+/// A decision for at least this many participants is sent in bundles. Fewer are rarely on the same node.
+const FAN_OUT_MIN: usize = 3;
 
 pub(super) struct Finisher<H: Host> {
     host: H,
@@ -65,10 +68,15 @@ impl<H: Host> Finisher<H> {
         for attempt in 1..=ATTEMPTS_MAX {
             // A shard is removed only after all its locks are released.
             participants.retain(|shard| !self.host.is_removed(*shard));
+            let fans_out = participants.len() >= FAN_OUT_MIN;
             let requests = participants.iter().map(|shard| {
                 let step = v1::transaction_step::Step::Commit(decision.commits());
                 let message = step_message(*shard, &id, step, STEP_TIMEOUT);
-                send_step(&self.host, v1::TransactionStep { commit_version: decision.version(), ..message })
+                let message = v1::TransactionStep { commit_version: decision.version(), ..message };
+                match fans_out {
+                    true => Either::Left(fan_out_step(&self.host, message)),
+                    false => Either::Right(send_step(&self.host, message)),
+                }
             });
             let mut replies = join_all(requests).await.into_iter();
             participants.retain(

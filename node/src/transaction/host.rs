@@ -141,11 +141,13 @@ pub(crate) trait Host: Clone + 'static {
     /// Sends an encoded request to the leader of its shard, on any node, and returns the encoded response.
     async fn send(&self, kind: FrameKind, body: Bytes, tenant: Tenant) -> Result<Bytes, Failure>;
 
+    /// Like [`Self::send`], for one of many requests that a task starts together. Those for one node share a bundle.
+    async fn fan_out(&self, kind: FrameKind, body: Bytes, tenant: Tenant) -> Result<Bytes, Failure> {
+        self.send(kind, body, tenant).await
+    }
+
     /// Reads keys as a client would.
     async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure>;
-
-    /// Scans as a client would.
-    async fn scan(&self, scan: &v1::Scan) -> Result<v1::ScanReply, Failure>;
 }
 
 /// Conveniences on top of [`Host`].

@@ -52,7 +52,7 @@ pub(crate) use read_for_update::ReadForUpdate;
 pub(crate) use resolver::Resolver;
 pub(crate) use settle::settle_write;
 pub(crate) use snapshot::{SnapshotCoordinator, release_scan};
-pub(crate) use wire::{send, send_step, step_message_for_part};
+pub(crate) use wire::{fan_out_step, send, step_message_for_part};
 
 /// The transaction components of one core, connected to each other.
 pub(crate) struct TransactionService<H: Host> {

@@ -21,7 +21,9 @@ use krita_runtime::{Instant, Rng as _};
 
 use crate::transaction::host::{Host, HostExt as _};
 use crate::transaction::lock_manager::conflict;
-use crate::transaction::wire::{STEP_TIMEOUT, operation_to_wire, range_to_wire, send_step, step_message};
+use crate::transaction::wire::{
+    STEP_TIMEOUT, fan_out_step, operation_to_wire, range_to_wire, send_step, step_message,
+};
 
 /// A transaction's operations on one shard, each with its position in the client's request.
 pub(super) type Part = Vec<(usize, KeyOperation)>;
@@ -143,7 +145,13 @@ pub(super) async fn prepare_all(
         let hash_range = hash_ranges.get(shard).map(|range| range.to_wire());
         let message =
             v1::TransactionStep { lock_owner, hash_range, ..step_message(*shard, &id, step, timeout) };
-        async move { (part, send_step(host, message).await) }
+        // Other transactions send their steps alone, because a vote to abort could wait for the others of its bundle.
+        async move {
+            match hash_range {
+                Some(_) => (part, fan_out_step(host, message).await),
+                None => (part, send_step(host, message).await),
+            }
+        }
     });
     let mut votes: FuturesUnordered<_> = votes.collect();
     let (mut above, mut unavailable) = (0, None::<Failure>);

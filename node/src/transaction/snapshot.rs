@@ -14,7 +14,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use futures_util::{StreamExt as _, stream};
 use krita_node_api::metrics::Limit;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
@@ -37,7 +36,7 @@ use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::pacing::within_share;
 use crate::transaction::prepare::AttemptIds;
 use crate::transaction::resolver::READ_WITHIN;
-use crate::transaction::wire::{send, send_step, step_message_for_part};
+use crate::transaction::wire::{fan_out, send, send_step, step_message_for_part};
 
 /// The shortest pause after a failed attempt, and the pause as a multiple of the attempt's duration. Writers were
 /// blocked during the attempt, and a shard without a leader must not stall the writers of all other shards.
@@ -50,9 +49,6 @@ const STEP_TIMEOUT: Duration = Duration::from_millis(800);
 /// The step timeout after an attempt has timed out. Freezing a shard on another node takes two round trips, so this
 /// suffices for round trips of more than half a second.
 const STEP_TIMEOUT_SLOW: Duration = Duration::from_millis(1_500);
-
-/// How many shards are asked at once to release their views.
-const RELEASES_AT_ONCE: usize = 32;
 
 pub(crate) struct SnapshotCoordinator<H: Host> {
     host: H,
@@ -278,9 +274,6 @@ pub(crate) fn release_scan<H: Host>(host: &H, scan_id: u64, ring: &ShardRing) {
         .map(|(_, part)| v1::Scan { release: true, ..scan_of_part(ring, scan_id, part) })
         .collect();
     host.runtime().spawn(TaskClass::Foreground, "scan-release", async move {
-        let sender = &sender;
-        let releases = requests.iter().map(|request| async move { drop(sender.scan(request).await) });
-        let mut releases = stream::iter(releases).buffer_unordered(RELEASES_AT_ONCE);
-        while releases.next().await.is_some() {}
+        join_all(requests.into_iter().map(|request| fan_out(&sender, request, Tenant::default()))).await;
     });
 }

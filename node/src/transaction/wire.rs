@@ -60,6 +60,25 @@ pub(crate) async fn send_step(
     send(host, step, Tenant::default()).await
 }
 
+/// Like [`send_step`], for one of the steps that a task sends to many shards at once.
+pub(crate) async fn fan_out_step(
+    host: &impl Host,
+    step: v1::TransactionStep,
+) -> Result<v1::TransactionStepReply, Failure> {
+    tracing::trace!(name: events::TRANSACTION_STEP_SENT, shard = step.shard, "sending a transaction step");
+    fan_out(host, step, Tenant::default()).await
+}
+
+/// Like [`send`], for one of the requests that a task sends to many shards at once.
+pub(super) async fn fan_out<M: RequestMessage>(
+    host: &impl Host,
+    request: M,
+    tenant: Tenant,
+) -> Result<M::Reply, Failure> {
+    let response = host.fan_out(M::KIND, request.encode_to_vec().into(), tenant).await?;
+    M::Reply::decode(response).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
+}
+
 /// Sends a request to its shard's leader on behalf of a tenant.
 pub(crate) async fn send<M: RequestMessage>(
     host: &impl Host,

@@ -270,6 +270,7 @@ fn local_request(
         kind,
         body: Bytes::new(),
         forwarded: true,
+        fans_out: false,
         timeout,
         consistency: v1::Consistency::Linearizable,
         is_traced: false,

@@ -100,6 +100,7 @@ fn random_queries_agree_with_a_model_with_and_without_the_index() {
                 timeout_ms: 60_000,
                 ..all()
             };
+            fixture.set_feature(if case % 3 == 0 { Feature::Queries } else { Feature::NodeFanOut });
             fixture.network.latency.set(SECOND * random.below(2) as u32);
             fixture.network.faults.replace((0..8).map(|_| random.chance(0.2)).collect());
             let items = fixture.results(query.clone()).await.items;

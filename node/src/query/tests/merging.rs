@@ -1,4 +1,5 @@
-//! Runs the merge against model shards that stop early, fail, and hold values of all sizes.
+//! Runs the merge against model shards that stop early, fail, and hold values of all sizes. It reads them
+//! directly, or through model nodes that merge their own shards and lose some of them.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_runtime::sim::Random;
 
 use super::*;
-use crate::query::merge::{Limits, Merge, Round, item_bytes};
+use crate::query::merge::{Level, Limits, Merge, Round, item_bytes};
 
 /// A shard's keys in the query's order, each with its value if it matches.
 type Shard = BTreeMap<Position, Option<Bytes>>;
@@ -67,20 +68,50 @@ impl Case {
         part
     }
 
+    fn merge(&self, items_max: usize, start: Position, level: Level, sources: &[Vec<u32>]) -> Merge {
+        Merge::new(self.direction, self.output, items_max, start, level, sources.iter().map(Vec::len))
+    }
+
+    /// The part of a node with these shards.
+    fn part_of_node(&self, shards: &[u32], after: &Position, round: &Round) -> v1::ShardPage {
+        let sources = shards.iter().map(|shard| vec![*shard]).collect::<Vec<_>>();
+        let merge = self.merge(round.limits.items_max, after.clone(), Level::Shards, &sources);
+        let merge = merge.within(round.until.clone(), round.limits.bytes_max);
+        self.complete(merge, Level::Shards, sources).into_part()
+    }
+
     fn page(&self, start: Position) -> (v1::QueryReply, Position) {
-        let mut merge =
-            Merge::new(self.direction, self.output, self.items_max, start, self.shards.len() as u32);
+        let (level, shards_per_source) =
+            [(Level::Shards, 1), (Level::Nodes, 3), (Level::Nodes, 16)][self.random.index(3)];
+        let shards: Vec<u32> = (1..=self.shards.len() as u32).collect();
+        let sources: Vec<Vec<u32>> = shards.chunks(shards_per_source).map(<[u32]>::to_vec).collect();
+        self.complete(self.merge(self.items_max, start, level, &sources), level, sources).finish()
+    }
+
+    /// Runs the rounds of a merge whose sources have these shards.
+    fn complete(&self, mut merge: Merge, level: Level, mut sources: Vec<Vec<u32>>) -> Merge {
         for _ in 0..10_000 {
             if self.random.chance(0.1) {
                 merge.close();
             }
-            let Some(round) = merge.next_round() else { return merge.finish() };
-            for (shard, after) in round.shards.iter().filter(|_| self.random.chance(0.9)) {
-                let part = self.part(*shard, after, &round);
+            let Some(round) = merge.next_round() else { return merge };
+            for (source, after) in round.sources.iter().filter(|_| self.random.chance(0.9)) {
+                let index = *source as usize - 1;
+                if sources[index].len() > 1 && self.random.chance(0.1) {
+                    let failed = sources[index].pop().unwrap();
+                    sources.push(vec![failed]);
+                    if merge.split(*source, [1]) {
+                        continue;
+                    }
+                }
+                let part = match level {
+                    Level::Shards => self.part(sources[index][0], after, &round),
+                    Level::Nodes => self.part_of_node(&sources[index], after, &round),
+                };
                 let has_large_value = part.items.iter().any(|item| item.value.len() > PAGE_BYTES_MAX);
-                let is_alone = round.shards.len() == 1 && part.items.len() == 1;
+                let is_alone = (round.sources.len() == 1 || level == Level::Nodes) && part.items.len() == 1;
                 assert!(!has_large_value || is_alone, "the response could exceed a frame");
-                merge.receive(&round.until, part).unwrap();
+                merge.receive(*source, &round.until, part).unwrap();
             }
             assert!(merge.held_bytes() <= 8 * PAGE_BYTES_MAX, "{}", merge.held_bytes());
             merge.advance();
@@ -125,7 +156,23 @@ fn each_page_has_exactly_the_matches_up_to_its_cursor() {
 #[test]
 fn merge_rejects_a_shard_response_that_makes_no_progress() {
     let start = Position::after(Direction::Forward, "b".into());
-    let mut merge = Merge::new(Direction::Forward, QueryOutput::Keys, 1, start, 1);
+    let mut merge = Merge::new(Direction::Forward, QueryOutput::Keys, 1, start, Level::Shards, [1]);
     let part = v1::ShardPage { shard: 1, examined_to: "b".into(), ..Default::default() };
-    assert_eq!(code(merge.receive(&Position::End, part)), Some(ErrorCode::Internal));
+    assert_eq!(code(merge.receive(1, &Position::End, part)), Some(ErrorCode::Internal));
+}
+
+#[test]
+fn small_page_takes_one_round_even_if_one_node_has_all_of_its_keys() {
+    let items_max = |page_items| {
+        let merge = Merge::new(
+            Direction::Forward,
+            QueryOutput::Keys,
+            page_items,
+            Position::Start,
+            Level::Nodes,
+            [16; 50],
+        );
+        merge.next_round().unwrap().limits.items_max
+    };
+    assert_eq!([20, 32, 1_000].map(items_max), [20, 32, 40]);
 }

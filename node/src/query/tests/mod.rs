@@ -1,5 +1,5 @@
-//! Tests of queries on one simulated core, with the real coordinator and service and two real shards. The tests place
-//! keys in either shard, whatever their hash. `merging` tests the merge alone, with many shards.
+//! Tests of queries on one simulated core, with the real components and two real shards. The tests place keys in
+//! either shard, whatever their hash. `merging` tests the merge alone, with many sources.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -45,6 +45,7 @@ use crate::replication::Replication;
 mod consistency;
 mod indexes;
 mod merging;
+mod nodes;
 mod paging;
 mod transfers;
 
@@ -69,6 +70,8 @@ struct Network {
     latency: Cell<Duration>,
     /// Whether each of the next requests fails.
     faults: RefCell<VecDeque<bool>>,
+    /// The shards in each `QueryNode` that has reached node 1.
+    node_requests: RefCell<Vec<Vec<u32>>>,
     /// This shard serves only stale reads.
     without_quorum: Cell<Option<u32>>,
     fallbacks: Cell<u32>,
@@ -93,16 +96,25 @@ fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
         let (handles, runtime) = (context.handles(), context.runtime.clone());
         let return_reads = return_postponed_reads(&handles, context.opener.postponed_reads());
         runtime.spawn(TaskClass::Foreground, "postponed-reads", return_reads);
-        let (latency, faults, without_quorum, fallbacks, indexes) = Default::default();
+        let (latency, faults, node_requests, without_quorum, fallbacks, indexes) = Default::default();
         let service = Rc::new(QueryService::new(&handles));
         let ring = RefCell::new(Arc::new(ShardRing::plain(2)));
-        let network =
-            Rc::new(Network { runtime, service, ring, latency, faults, without_quorum, fallbacks, indexes });
+        let network = Rc::new(Network {
+            runtime,
+            service,
+            ring,
+            latency,
+            faults,
+            node_requests,
+            without_quorum,
+            fallbacks,
+            indexes,
+        });
         let coordinator = Coordinator::prepare(&handles, MemoryBudget::new(64 << 20))(network.clone());
         let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || 0);
         authorizer.follow(&state_with_tokens(&[("narrow", "d/1", Rights::READ)]));
         let fixture = Fixture { context, network, coordinator, authorizer, transactions: Cell::new(0) };
-        fixture.change_metadata(|state| state.feature = Feature::Queries.version());
+        fixture.set_feature(Feature::NodeFanOut);
         fixture.sleep(2 * SECOND).await;
         test(fixture).await;
     });
@@ -146,6 +158,11 @@ impl Fixture {
         let mut state = MetaState::clone(self.context.meta.state().as_ref().expect("the core serves"));
         change(&mut state);
         self.context.meta.set(Arc::new(state));
+    }
+
+    /// Below [`Feature::NodeFanOut`], the coordinator sends its requests to the cores.
+    fn set_feature(&self, feature: Feature) {
+        self.change_metadata(|state| state.feature = feature.version());
     }
 
     fn replica<T>(&self, shard: u32, change: impl FnOnce(&mut Replica<SimRuntime>) -> T) -> T {
@@ -288,6 +305,21 @@ impl Host for Rc<Network> {
         let (sender, reply) = oneshot::channel();
         self.service.on_request(request, Responder::new(Rc::new(Sink(Cell::new(Some(sender)))), 0, false));
         Ok(v1::QueryShardsReply::decode(reply.await.expect("the service answers")).expect("a valid message"))
+    }
+
+    async fn send_to_node(
+        &self,
+        node: u32,
+        request: v1::QueryNode,
+        _: Duration,
+    ) -> Result<v1::QueryNodeReply, Failure> {
+        if node != 1 || self.faults.borrow_mut().pop_front() == Some(true) {
+            self.runtime.sleep(self.latency.get()).await;
+            return Err(Failure::unavailable("cannot reach the node"));
+        }
+        self.node_requests.borrow_mut().push(request.parts.iter().map(|part| part.shard).collect());
+        let reader = NodeReader::new(self.runtime.clone(), self.clone(), MemoryBudget::new(64 << 20));
+        Box::pin(reader.read(node, request)).await
     }
 
     async fn current_indexes(&self, _: Duration) -> Result<Vec<NamedIndex>, Failure> {

@@ -420,10 +420,6 @@ impl Host for FakeHost {
     async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure> {
         send(self, batch.clone(), Tenant::default()).await
     }
-
-    async fn scan(&self, scan: &v1::Scan) -> Result<v1::ScanReply, Failure> {
-        send(self, scan.clone(), Tenant::default()).await
-    }
 }
 
 impl Shard for ShardState {

@@ -1,0 +1,204 @@
+//! Answers `QueryNode` on any core: reads some of this node's shards through the mesh, and merges them into one page.
+//!
+//! It runs as many rounds as the page needs, so that those do not cross the network. It retries nothing. If a shard
+//! fails, the page starts again without it, and the coordinator decides where to read that shard.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use krita_net::memory::UNMETERED_BYTES;
+use krita_net::{Lane, MemoryBudget};
+use krita_node_api::range::position::Position;
+use krita_node_api::range::query::Query;
+use krita_node_base::events;
+use krita_node_base::failure::Failure;
+use krita_proto::routing::{SCAN_ITEMS_MAX, TIMEOUT_MS_MAX};
+use krita_proto::sharding::ShardNumber;
+use krita_proto::v1;
+use krita_runtime::{Instant, Runtime};
+
+use crate::query::merge::{EXAMINED_MAX, Level, Merge, NODE_EXAMINED_MAX, Round};
+use crate::query::rounds::{Host, Reads, ShardPart, timeout_ms};
+
+/// The most hash ranges in one request.
+pub(super) const PARTS_MAX: usize = 1_024;
+
+/// The most requests in progress on one core.
+const REQUESTS_MAX: usize = 256;
+
+/// Once a page has made progress, it starts no further round after this time or after a quarter of its timeout.
+const READ_TIME_MAX: Duration = Duration::from_millis(250);
+
+pub(crate) struct NodeReader<R: Runtime, H> {
+    runtime: R,
+    host: H,
+    memory: MemoryBudget,
+    in_progress: Cell<usize>,
+}
+
+/// A validated request.
+struct Request {
+    node: u32,
+    query: Query,
+    for_shards: v1::Query,
+    parts: Vec<v1::QueryPosition>,
+    index_id: u64,
+    after: Position,
+    until: Position,
+    items_max: usize,
+    bytes_max: usize,
+    examined_max: usize,
+    close_at: Instant,
+    deadline: Instant,
+}
+
+/// Why an attempt has no page.
+enum Stopped {
+    /// These parts have failed, and the others must be read again.
+    Parts(Vec<v1::FailedPart>),
+    Request(Failure),
+}
+
+/// Counts a request until it is dropped.
+struct InProgress<'a>(&'a Cell<usize>);
+
+impl Drop for InProgress<'_> {
+    fn drop(&mut self) {
+        self.0.update(|count| count - 1);
+    }
+}
+
+impl<R: Runtime, H: Host> NodeReader<R, H> {
+    pub(crate) fn new(runtime: R, host: H, memory: MemoryBudget) -> Self {
+        Self { runtime, host, memory, in_progress: Cell::new(0) }
+    }
+
+    /// Reads the request's shards. `node` is the number of this node.
+    pub(crate) async fn read(&self, node: u32, wire: v1::QueryNode) -> Result<v1::QueryNodeReply, Failure> {
+        if self.in_progress.get() >= REQUESTS_MAX {
+            return Err(Failure::overloaded("too many queries are in progress on a node; retry later"));
+        }
+        let request = self.decode(node, wire)?;
+        self.in_progress.update(|count| count + 1);
+        let _in_progress = InProgress(&self.in_progress);
+        let mut cores = request.parts.iter().map(|part| self.host.core_of(node, ShardNumber(part.shard)));
+        if cores.next().is_some_and(|first| cores.any(|core| core != first)) {
+            tracing::trace!(name: events::CORES_MERGED, parts = request.parts.len(), "merging several cores");
+        }
+        let mut parts: Vec<u32> = (0..request.parts.len() as u32).collect();
+        let mut failed = Vec::new();
+        while !parts.is_empty() {
+            match self.attempt(&request, &parts).await {
+                Ok(reply) => return Ok(v1::QueryNodeReply { failed, ..reply }),
+                Err(Stopped::Request(failure)) => return Err(failure),
+                Err(Stopped::Parts(more)) => {
+                    let removed: BTreeSet<u32> = more.iter().map(|failed| failed.part).collect();
+                    parts.retain(|part| !removed.contains(part));
+                    failed.extend(more);
+                }
+            }
+        }
+        Ok(v1::QueryNodeReply { failed, ..v1::QueryNodeReply::default() })
+    }
+
+    fn decode(&self, node: u32, wire: v1::QueryNode) -> Result<Request, Failure> {
+        let has_parts = (1..=PARTS_MAX).contains(&wire.parts.len());
+        let Some(for_shards) = wire.query.filter(|_| has_parts) else {
+            return Err(Failure::invalid(format!(
+                "the request must have a query and 1 to {PARTS_MAX} parts"
+            )));
+        };
+        let query = Query::from_wire(&for_shards)?;
+        let after = Position::from_wire(query.direction, wire.after).unwrap_or(Position::Start);
+        let until = Position::from_wire(query.direction, wire.until).unwrap_or(Position::End);
+        if after >= until {
+            return Err(Failure::invalid("the request must end after the position at which it starts"));
+        }
+        let timeout = Duration::from_millis(for_shards.timeout_ms.min(TIMEOUT_MS_MAX).into());
+        let now = self.runtime.now();
+        Ok(Request {
+            node,
+            query,
+            for_shards,
+            parts: wire.parts,
+            index_id: wire.index_id,
+            after,
+            until,
+            items_max: (wire.items_max as usize).clamp(1, SCAN_ITEMS_MAX),
+            bytes_max: wire.bytes_max as usize,
+            examined_max: (wire.examined_max as usize).clamp(1, NODE_EXAMINED_MAX),
+            close_at: now + READ_TIME_MAX.min(timeout / 4),
+            deadline: now + timeout,
+        })
+    }
+
+    /// Merges the parts at these positions of the request. Source n of the merge reads `parts[n - 1]`.
+    async fn attempt(&self, request: &Request, parts: &[u32]) -> Result<v1::QueryNodeReply, Stopped> {
+        let Request { query, after, until, .. } = request;
+        let shard_counts = parts.iter().map(|_| 1);
+        let merge = Merge::new(
+            query.direction,
+            query.output,
+            request.items_max,
+            after.clone(),
+            Level::Shards,
+            shard_counts,
+        );
+        let mut merge = merge.within(until.clone(), request.bytes_max);
+        let (mut index_id, mut indexed, mut _held) = (request.index_id, BTreeSet::new(), None);
+        while let Some(round) = merge.next_round() {
+            let mut failed = Vec::new();
+            for (source, result) in self.send(request, parts, &round, index_id).await {
+                let part = parts[source as usize - 1];
+                match result {
+                    Ok(page) => {
+                        indexed.extend(page.used_index.then_some(part));
+                        merge.receive(source, &round.until, page).map_err(Stopped::Request)?;
+                    }
+                    Err(failure) => failed.push(v1::FailedPart { part, error: Some(failure.to_wire()) }),
+                }
+            }
+            if !failed.is_empty() {
+                return Err(Stopped::Parts(failed));
+            }
+            // If every shard preferred a scan to the index at the highest work limit, none needs to try it again.
+            if query.order_by.is_none() && round.limits.examined_max == EXAMINED_MAX && indexed.is_empty() {
+                index_id = 0;
+            }
+            merge.advance();
+            if self.runtime.now() >= request.close_at || merge.examined_per_shard() >= request.examined_max {
+                merge.close();
+            }
+            let bytes = merge.held_bytes();
+            _held = (bytes > UNMETERED_BYTES).then(|| self.memory.charge(Lane::Scans, bytes));
+        }
+        let scanned = parts.iter().copied().filter(|part| request.index_id != 0 && !indexed.contains(part));
+        Ok(v1::QueryNodeReply {
+            page: Some(merge.into_part()),
+            failed: Vec::new(),
+            scanned: scanned.collect(),
+        })
+    }
+
+    async fn send(
+        &self,
+        request: &Request,
+        parts: &[u32],
+        round: &Round,
+        index_id: u64,
+    ) -> Vec<(u32, Result<v1::ShardPage, Failure>)> {
+        let part = |(source, after): &(u32, Position)| {
+            let part = request.parts[parts[*source as usize - 1] as usize].clone();
+            let position = v1::QueryPosition { after: after.to_wire(), ..part };
+            ShardPart { source: *source, node: request.node, position }
+        };
+        // A shard may use up its timeout, and must leave enough time to read the others again without it.
+        let left = request.deadline.since(self.runtime.now());
+        let timeout_ms = timeout_ms(left * 7 / 8);
+        let query = v1::Query { timeout_ms, ..request.for_shards.clone() };
+        let limit = Duration::from_millis(u64::from(timeout_ms) + 1) + left / 16;
+        let reads = Reads { round, query, index_id, limit };
+        reads.send(&self.host, round.sources.iter().map(part).collect()).await
+    }
+}
