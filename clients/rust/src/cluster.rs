@@ -3,9 +3,11 @@
 
 mod any_node;
 pub(crate) mod bundles;
+pub(crate) mod fan_out;
 pub(crate) mod map;
 mod parallel;
 pub(crate) mod routing;
+mod timeout;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -40,10 +42,6 @@ use crate::v1;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::Ring;
 use krita_proto::routing::TIMEOUT_MS_MAX;
-
-/// The minimum timeout for the first replica that a read tries, if any replica may serve the read. If there is enough
-/// time, half of it is reserved for a second replica.
-const FIRST_REPLICA_MS_MIN: u64 = 250;
 
 /// The maximum round-trip time of a request that resolves a write, by both the monotonic and the wall clock. The
 /// request reports the write's age, from which the shard decides whether it would still have a record of the write. The
@@ -286,7 +284,7 @@ impl Cluster {
             CallKind::Read => None,
             CallKind::Write { .. } => Some(self.begin_write(slice, &request, &call).await?),
         };
-        let ended = self.run_attempts(&mut call, slice, &mut request, &mut ticket).await;
+        let ended = self.run_attempts(&mut call, slice, &mut request, &mut ticket, None).await;
         ended.map_err(|error| {
             self.record_unresolved(error, slice, &request, ticket.as_ref(), sent_at, &cluster_id)
         })
@@ -331,17 +329,18 @@ impl Cluster {
         Some((message.clone(), settle))
     }
 
+    /// Sends a request until it has a final outcome. `avoid` is a node that the first attempt should not use.
     async fn run_attempts<'a>(
         &'a self,
         call: &mut Call,
         mut slice: u32,
         request: &mut Request,
         ticket: &mut Option<OpenTicket<'a>>,
+        mut avoid: Option<u32>,
     ) -> Result<Response> {
         let tracer = self.options.tracer.as_ref().filter(|_| request.set_trace());
         let mut tracing = tracer.map(|tracer| Tracing::begin(tracer, request.kind()));
         let bytes = request.bytes();
-        let mut avoid = None;
         let mut last_sent = None;
         let cluster_id = self.id();
         let recipient = cluster_id.clone().map_or(Recipient::Address, Recipient::AnyNode);
@@ -351,11 +350,8 @@ impl Cluster {
                 // The cluster was re-created, so the request's shard no longer exists.
                 return Err(call.abort(now));
             }
-            let Some(mut attempt_ms) = call.attempt_ms_of(bytes, now) else { return Err(call.abort(now)) };
-            if request.takes_any() && call.attempts() == 0 && self.has_second(slice, request, now) {
-                let half = call.deadline().since(now) / 2;
-                attempt_ms = attempt_ms.min(half.max(FIRST_REPLICA_MS_MIN));
-            }
+            let attempt_ms = self.attempt_ms(call, slice, request, bytes, now);
+            let Some(attempt_ms) = attempt_ms else { return Err(call.abort(now)) };
             let target = self.prepare(call, slice, avoid, ticket.as_ref(), request, now);
             let Some(mut target) = target else { return Err(call.abort(now)) };
             request.set_timeout_ms(server_timeout_ms(attempt_ms));

@@ -2,6 +2,8 @@
 //!
 //! The scan has one part for each shard's hash range. If a shard splits during the scan, its part is replaced by one
 //! part per new owner. These parts continue at the first key that has not been returned.
+//!
+//! If the cluster accepts bundles, the parts are read in rounds, with one request per node.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -14,6 +16,7 @@ use krita_proto::routing::SCAN_ITEMS_MAX;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
+use crate::cluster::fan_out::Part;
 use crate::cluster::{Cluster, in_parallel, unexpected};
 use crate::core::call::CallKind;
 use crate::core::merge::{Fetch, Merge, Merged};
@@ -31,10 +34,10 @@ use crate::v1;
 const PAGE_KEYS: u32 = 512;
 const PAGE_VALUES: u32 = 64;
 
-/// The maximum number of concurrent page requests.
+/// The maximum number of concurrent page requests, without bundles.
 const FETCHES_IN_FLIGHT_MAX: usize = 64;
 
-/// The maximum number of concurrent requests that release a scan's views.
+/// The maximum number of concurrent requests that release a scan's views, without bundles.
 const RELEASES_IN_FLIGHT_MAX: usize = 32;
 
 /// A scan in progress. Dropping it releases its resources on the servers.
@@ -45,6 +48,8 @@ pub struct Scan {
     /// reads a snapshot.
     scan_id: u64,
     slice_count: u32,
+    /// Whether the cluster accepted bundles when the scan began.
+    has_bundles: bool,
     /// How many parts of the scan may have returned stale items, counted when the scan ended.
     stale_parts: usize,
     /// A cache of the versions by slice. Each new page resets it.
@@ -70,6 +75,7 @@ impl Scan {
             options,
             scan_id: 0,
             slice_count: 0,
+            has_bundles: false,
             stale_parts: 0,
             versions: OnceLock::new(),
             runtime: None,
@@ -167,6 +173,7 @@ impl Scan {
         let known = |topology: &Topology| (topology.ring().clone(), topology.cluster_id().clone());
         let (ring, cluster_id) = self.cluster.with_topology(&mut call, known).await?;
         (self.cluster_id, self.versions) = (Some(cluster_id), OnceLock::new());
+        self.has_bundles = self.cluster.has_bundles();
         let start = &self.options.start;
         if let Some(pinned) = &self.snapshot {
             pinned.views.check_readable(HashRange::ALL)?;
@@ -193,7 +200,11 @@ impl Scan {
                 return Ok(None);
             }
             if !is_one_page || merged == Merged::Waiting {
-                self.waiting.extend(merge.fetches());
+                self.waiting.extend(if self.has_bundles {
+                    merge.round_of_fetches()
+                } else {
+                    merge.fetches()
+                });
             }
             self.start_fetches();
             match merged {
@@ -210,7 +221,8 @@ impl Scan {
 
     fn start_fetches(&mut self) {
         let Some(merge) = &self.merge else { return };
-        while self.fetching.len() < FETCHES_IN_FLIGHT_MAX
+        let (mut bundled_parts, mut bundled) = (Vec::new(), Vec::new());
+        while (self.has_bundles || self.fetching.len() < FETCHES_IN_FLIGHT_MAX)
             && let Some(Fetch { shard: part, start, applied_index }) = self.waiting.pop()
         {
             let page = v1::Scan {
@@ -229,7 +241,20 @@ impl Scan {
                 Some(pinned) => pinned.views.requests(merge.hash_range(part), &page),
                 None => vec![page_in(merge.hash_range(part), self.slice_count, &page)],
             };
-            self.fetching.spawn(async move { (part, read_pages(&cluster, requests, timeout).await) });
+            if self.has_bundles && requests.len() == 1 {
+                bundled_parts.push(part);
+                bundled.extend(parts_of(&cluster, requests, timeout));
+            } else {
+                self.fetching.spawn(async move { (part, read_pages(&cluster, requests, timeout).await) });
+            }
+        }
+        if bundled.is_empty() {
+            return;
+        }
+        // A scan of one page per shard needs no key beyond its limit, so the nodes can leave those out.
+        let keys_max = self.options.limit.filter(|_| self.is_one_page()).map_or(0, |limit| limit as u32);
+        for (part, response) in bundled_parts.into_iter().zip(self.cluster.start_parts(bundled, keys_max)) {
+            self.fetching.spawn(async move { (part, page_of(response.await)) });
         }
     }
 
@@ -293,20 +318,50 @@ pub(crate) async fn read_pages(
     if requests.len() == 1 {
         return send(cluster.clone(), requests.remove(0), timeout).await;
     }
-    let send_one = move |cluster, request| send(cluster, request, timeout);
-    let pages = in_parallel(requests, FETCHES_IN_FLIGHT_MAX, send_one, cluster).await;
+    let pages = send_all(cluster, requests, FETCHES_IN_FLIGHT_MAX, timeout).await;
     pages.into_iter().collect::<Result<Vec<_>>>().map(join_pages)
 }
 
 /// Releases pinned views. If a release request fails, its view expires later.
 pub(crate) async fn release(cluster: Arc<Cluster>, requests: Vec<v1::Scan>, timeout: Option<Duration>) {
-    let send_one = move |cluster, request| send(cluster, request, timeout);
-    in_parallel(requests, RELEASES_IN_FLIGHT_MAX, send_one, &cluster).await;
+    send_all(&cluster, requests, RELEASES_IN_FLIGHT_MAX, timeout).await;
+}
+
+/// Sends the requests in bundles, or else at most `in_flight_max` at a time.
+async fn send_all(
+    cluster: &Arc<Cluster>,
+    requests: Vec<v1::Scan>,
+    in_flight_max: usize,
+    timeout: Option<Duration>,
+) -> Vec<Result<v1::ScanReply>> {
+    if cluster.has_bundles() {
+        return cluster
+            .run_parts(parts_of(cluster, requests, timeout))
+            .await
+            .into_iter()
+            .map(page_of)
+            .collect();
+    }
+    in_parallel(requests, in_flight_max, move |cluster, request| send(cluster, request, timeout), cluster)
+        .await
 }
 
 async fn send(cluster: Arc<Cluster>, request: v1::Scan, timeout: Option<Duration>) -> Result<v1::ScanReply> {
     let call = cluster.call(CallKind::Read, timeout);
-    match cluster.run(call, CallKind::Read, request.shard, Request::Scan(request)).await? {
+    page_of(cluster.run(call, CallKind::Read, request.shard, Request::Scan(request)).await)
+}
+
+fn parts_of(cluster: &Cluster, requests: Vec<v1::Scan>, timeout: Option<Duration>) -> Vec<Part> {
+    let part = |request: v1::Scan| Part {
+        call: cluster.call(CallKind::Read, timeout),
+        slice: request.shard,
+        request: Request::Scan(request),
+    };
+    requests.into_iter().map(part).collect()
+}
+
+fn page_of(response: Result<Response>) -> Result<v1::ScanReply> {
+    match response? {
         Response::Scan(reply) => Ok(reply),
         other => Err(unexpected(&other)),
     }

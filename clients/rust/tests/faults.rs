@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, missing_docs, reason = "the tests use real clocks and sockets")]
 
 mod bundles;
+mod bundling;
 mod fake;
 mod locks;
 mod querying;
@@ -13,11 +14,10 @@ mod watching;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use fake::{Fake, Fault, refusal, session_refusal};
 use kritaclient::{
     Add, Client, Condition, Error, ErrorCode, Operation, OperationOutcome, ScanOptions, Transaction, v1,
 };
-
-use fake::{Fake, Fault, refusal, session_refusal};
 
 #[tokio::test]
 async fn client_puts_gets_and_deletes_a_key() {

@@ -48,7 +48,8 @@ impl Cluster {
             tickets.push(ticket);
         }
         let mut request = Request::Batch(bundle.to_request(request_ids, consistency));
-        let results = match self.run_attempts(&mut call, bundle.slice(), &mut request, &mut None).await {
+        let results = match self.run_attempts(&mut call, bundle.slice(), &mut request, &mut None, None).await
+        {
             Ok(Response::Batch(reply)) => bundle.results(reply),
             // A response of another kind matches no part.
             Ok(_) => bundle.results(v1::BatchReply::default()),
@@ -95,7 +96,7 @@ impl Cluster {
             if call.is_exhausted() || self.id() != cluster_id {
                 return Err(call.abort(self.now()));
             }
-            self.run_attempts(&mut call, slice, &mut request, &mut ticket).await
+            self.run_attempts(&mut call, slice, &mut request, &mut ticket, None).await
         }
         .await;
         ended.map_err(|error| {

@@ -62,7 +62,18 @@ impl Merge {
 
     /// Returns the pages to request now, each only once. Pass the responses to [`Merge::page`].
     pub fn fetches(&mut self) -> Vec<Fetch> {
-        let mut fetches = self.pages.all_fetches();
+        let fetches = self.pages.all_fetches();
+        self.with_versions(fetches)
+    }
+
+    /// Like [`Merge::fetches`], but when one shard needs a page, it also returns those that the others will need next.
+    /// The requests for one node can then share a bundle. Up to two pages per shard are in memory.
+    pub fn round_of_fetches(&mut self) -> Vec<Fetch> {
+        let fetches = self.pages.round_of_fetches();
+        self.with_versions(fetches)
+    }
+
+    fn with_versions(&self, mut fetches: Vec<Fetch>) -> Vec<Fetch> {
         // After a call of `as_of`, a shard's version is known before its first page arrives.
         for fetch in &mut fetches {
             fetch.applied_index = self.versions.get(&fetch.shard).map_or(0, |version| version.applied_index);

@@ -60,6 +60,8 @@ pub enum Request {
     ListIndexes(v1::ListIndexes),
     /// Checks one batch of a shard's keys against an index.
     VerifyIndex(v1::VerifyIndex),
+    /// Carries requests for several shards of one node; see [`krita_proto::bundle`].
+    Bundle(v1::Bundle),
 }
 
 impl Request {
@@ -90,6 +92,7 @@ impl Request {
             Self::DeleteRange(_) => FrameKind::DeleteRange,
             Self::ListIndexes(_) => FrameKind::ListIndexes,
             Self::VerifyIndex(_) => FrameKind::VerifyIndex,
+            Self::Bundle(_) => FrameKind::Bundle,
         }
     }
 
@@ -120,6 +123,7 @@ impl Request {
             Self::DeleteRange(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
             Self::ListIndexes(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
             Self::VerifyIndex(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
+            Self::Bundle(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
         }
     }
 
@@ -153,6 +157,7 @@ impl Request {
             Self::DeleteRange(message) => of(message),
             Self::ListIndexes(message) => of(message),
             Self::VerifyIndex(message) => of(message),
+            Self::Bundle(message) => of(message),
         }
     }
 
@@ -171,6 +176,7 @@ impl Request {
             | Self::DeleteRange(_)
             | Self::ListIndexes(_)
             | Self::VerifyIndex(_)
+            | Self::Bundle(_)
             | Self::Settle(_)
             | Self::Moment(_)
             | Self::Scan(_)
@@ -212,6 +218,7 @@ impl Request {
             | Self::DeleteRange(_)
             | Self::ListIndexes(_)
             | Self::VerifyIndex(_)
+            | Self::Bundle(_)
             | Self::NodeOrder(_) => return false,
         };
         *trace = true;
@@ -244,6 +251,7 @@ impl Request {
             | Self::DeleteRange(_)
             | Self::ListIndexes(_)
             | Self::VerifyIndex(_)
+            | Self::Bundle(_)
             | Self::NodeOrder(_) => return false,
         };
         consistency == v1::Consistency::Any as i32
@@ -271,7 +279,7 @@ impl Request {
         }
     }
 
-    /// Sets the server-side timeout in milliseconds. Has no effect on status requests.
+    /// Sets the server-side timeout in milliseconds. Has no effect on status requests and bundles.
     pub fn set_timeout_ms(&mut self, milliseconds: u32) {
         match self {
             Self::Put(message) => message.timeout_ms = milliseconds,
@@ -294,7 +302,11 @@ impl Request {
             Self::DeleteRange(message) => message.timeout_ms = milliseconds,
             Self::ListIndexes(message) => message.timeout_ms = milliseconds,
             Self::VerifyIndex(message) => message.timeout_ms = milliseconds,
-            Self::ClusterStatus(_) | Self::NodeStatus(_) | Self::Scrub(_) | Self::NodeOrder(_) => {}
+            Self::ClusterStatus(_)
+            | Self::NodeStatus(_)
+            | Self::Scrub(_)
+            | Self::NodeOrder(_)
+            | Self::Bundle(_) => {}
         }
     }
 }
@@ -346,6 +358,8 @@ pub enum Response {
     ListIndexes(v1::ListIndexesReply),
     /// The response to an index check.
     VerifyIndex(v1::VerifyIndexReply),
+    /// Some of the responses to a bundle.
+    Bundle(v1::BundleReply),
 }
 
 impl Response {
@@ -374,6 +388,7 @@ impl Response {
             FrameKind::DeleteRangeReply => frame.decode().map(Self::DeleteRange),
             FrameKind::ListIndexesReply => frame.decode().map(Self::ListIndexes),
             FrameKind::VerifyIndexReply => frame.decode().map(Self::VerifyIndex),
+            FrameKind::BundleReply => frame.decode().map(Self::Bundle),
             other => unreachable!("no client request has a {other} response"),
         }
     }
@@ -402,6 +417,7 @@ impl Response {
             | Self::DeleteRange(_)
             | Self::ListIndexes(_)
             | Self::VerifyIndex(_)
+            | Self::Bundle(_)
             | Self::NodeOrder(_) => &[],
         }
     }
@@ -438,6 +454,7 @@ impl Response {
             | Self::DeleteRange(_)
             | Self::ListIndexes(_)
             | Self::VerifyIndex(_)
+            | Self::Bundle(_)
             | Self::NodeOrder(_) => None,
         }
     }

@@ -160,6 +160,7 @@ fn anchor(request: &Request) -> Anchor<'_> {
         | Request::Watch(_)
         | Request::Query(_)
         | Request::DeleteRange(_)
+        | Request::Bundle(_)
         | Request::ListIndexes(_) => Anchor::Slice,
     }
 }

@@ -345,6 +345,11 @@ impl Topology {
         }
     }
 
+    /// Returns a target for any core of a member, unless it has failed recently.
+    pub fn node_target(&self, node_number: u32, now: Timestamp) -> Option<Target> {
+        self.target_at(node_number, None).filter(|_| self.is_fit(node_number, now))
+    }
+
     /// Whether the shard has at least two replicas that have not failed recently.
     pub fn has_second_replica(&self, shard: u32, now: Timestamp) -> bool {
         self.place(shard).nodes.iter().filter(|node| self.is_fit(**node, now)).count() > 1

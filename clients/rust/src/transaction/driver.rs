@@ -1,5 +1,6 @@
 //! Performs the I/O of a [`Transaction`] on tokio. The async, blocking and Python APIs are thin layers over it.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -38,6 +39,9 @@ pub struct TransactionAttempt {
     number: u32,
     snapshot: Option<Snapshot>,
 }
+
+/// Lock requests that were sent ahead of their turn, with their responses.
+type EarlyLocks = VecDeque<(Exchange, Result<Response>)>;
 
 /// The state that all attempts share.
 #[derive(Debug)]
@@ -149,7 +153,7 @@ impl TransactionAttempt {
         let mut step = shared.decide(|transaction, context| {
             transaction.attempt(number).map(drop).map(|()| transaction.function_ended(outcome, context))
         })?;
-        let mut snapshot = None;
+        let (mut snapshot, mut early) = (None, EarlyLocks::new());
         loop {
             step = match step {
                 Step::Run(number) => return Ok(Some(Self { shared, number, snapshot })),
@@ -170,7 +174,8 @@ impl TransactionAttempt {
                 Step::Send(exchange) => {
                     // The deadline may have just passed. Send the request anyway, so that a local timeout error is not
                     // mistaken for the commit's response.
-                    let response = shared.send(exchange, shared.remaining().unwrap_or_default()).await;
+                    let timeout = shared.remaining().unwrap_or_default();
+                    let response = shared.send(exchange, None, &mut early, timeout).await;
                     shared.decide(|transaction, context| transaction.received(response, context))
                 }
                 Step::Snapshot { range: KeyRange { start, end }, timeout_ms } => {
@@ -250,11 +255,11 @@ impl TransactionAttempt {
     ) -> Result<()> {
         let shared = &self.shared;
         let _one_at_a_time = shared.locking.lock().await;
-        let mut plan = shared.decide(plan)?;
+        let (mut plan, mut early) = (shared.decide(plan)?, EarlyLocks::new());
         while let Some(exchange) =
             shared.decide(|transaction, context| transaction.next_lock(self.number, &mut plan, context))?
         {
-            let response = shared.send(exchange, shared.remaining()?).await;
+            let response = shared.send(exchange, Some(&plan), &mut early, shared.remaining()?).await;
             shared.decide(|transaction, _| transaction.lock_received(self.number, &mut plan, response))?;
         }
         Ok(())
@@ -293,11 +298,11 @@ impl Shared {
         let mut transaction = self.transaction();
         let cluster = self.client.cluster();
         let decision = cluster.with_context(|context| decide(&mut transaction, context));
-        for release in transaction.take_releases() {
-            // Without a runtime no request was sent, so no lock is held.
-            let Some(runtime) = self.runtime.get() else { break };
+        let releases = transaction.take_releases();
+        // Without a runtime no request was sent, so no lock is held.
+        if let Some(runtime) = self.runtime.get().filter(|_| !releases.is_empty()) {
             let sender = cluster.clone();
-            let release = async move { sender.exchange(release, Some(RELEASE_TIMEOUT)).await };
+            let release = async move { sender.exchange_all(releases, Some(RELEASE_TIMEOUT)).await };
             cluster.lifetime.spawn_release(runtime, release);
         }
         decision
@@ -311,9 +316,30 @@ impl Shared {
         self.remaining().map(|remaining| self.client.with_timeout(remaining))
     }
 
-    async fn send(&self, exchange: Exchange, timeout: Duration) -> Result<Response> {
+    /// Returns the response to a request. With a lock request for a range, it also sends those for the other shards,
+    /// and stores their responses in `early`. `plan` is that of a read's lock request.
+    async fn send(
+        &self,
+        exchange: Exchange,
+        plan: Option<&LockPlan>,
+        early: &mut EarlyLocks,
+        timeout: Duration,
+    ) -> Result<Response> {
         self.runtime.get_or_init(Handle::current);
-        self.client.cluster().exchange(exchange, Some(timeout)).await
+        match early.pop_front() {
+            Some((sent, response)) if sent == exchange => return response,
+            Some(_) | None => early.clear(),
+        }
+        let cluster = self.client.cluster();
+        let upcoming =
+            if cluster.has_bundles() { self.transaction().upcoming_locks(plan) } else { Vec::new() };
+        if upcoming.is_empty() {
+            return cluster.exchange(exchange, Some(timeout)).await;
+        }
+        let exchanges: Vec<Exchange> = std::iter::once(exchange).chain(upcoming).collect();
+        let responses = cluster.exchange_all(exchanges.clone(), Some(timeout)).await;
+        early.extend(exchanges.into_iter().zip(responses));
+        early.pop_front().expect("every request has a response").1
     }
 }
 

@@ -82,6 +82,12 @@ pub(crate) struct World {
     pub(crate) watches: Vec<v1::Watch>,
     /// The replies to the next queries.
     pub(crate) query_pages: VecDeque<v1::QueryReply>,
+    /// The number of requests in each bundle.
+    pub(crate) bundles: Vec<usize>,
+    /// The most responses in one reply to a bundle, to simulate slow shards.
+    pub(crate) responses_max: Option<usize>,
+    /// The responses to bundles that have not been sent yet. A ticket is a position in this list, plus one.
+    unsent: Vec<VecDeque<v1::BundlePart>>,
     /// The queries that were served.
     pub(crate) queries: Vec<v1::Query>,
 }
@@ -221,12 +227,44 @@ impl World {
                     &v1::NodeStatusReply { node: Some(node), state, ..Default::default() },
                 );
             }
+            FrameKind::Bundle => return self.bundle(node, frame, out),
             _ => {
                 let is_open = self.data_request(node, frame, out);
                 self.ring = self.next_ring.take().or(self.ring.take());
                 return is_open;
             }
         }
+        true
+    }
+
+    /// Executes a bundle's requests like single ones, or continues a bundle.
+    fn bundle(&mut self, node: u32, frame: &Frame, out: &mut BytesMut) -> bool {
+        let v1::Bundle { requests, mut ticket, .. } = frame.decode().unwrap();
+        if ticket == 0 {
+            self.bundles.push(requests.len());
+            let mut frames = BytesMut::new();
+            for (position, request) in (0..).zip(requests) {
+                if !self.data_request(node, &request.into_frame(Flags::NONE, position).unwrap(), &mut frames)
+                {
+                    return false;
+                }
+            }
+            let mut reader = FrameReader::new(BODY_BYTES_MAX);
+            reader.feed(&frames);
+            let responses =
+                std::iter::from_fn(|| reader.next_frame().unwrap()).map(|response| v1::BundlePart {
+                    kind: response.kind as u32,
+                    body: response.body,
+                    request: response.correlation as u32,
+                });
+            self.unsent.push(responses.collect());
+            ticket = self.unsent.len() as u64;
+        }
+        let unsent = &mut self.unsent[ticket as usize - 1];
+        let count = unsent.len().min(self.responses_max.unwrap_or(usize::MAX));
+        let responses = unsent.drain(..count).collect();
+        let ticket = if unsent.is_empty() { 0 } else { ticket };
+        send(out, frame.correlation, &v1::BundleReply { responses, ticket });
         true
     }
 

@@ -6,15 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use krita_proto::bundle::LOCKS_IN_ORDER_MAX;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::{HashRange, Ring};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 
-use super::Intent;
 use super::commit::{Commit, Subject};
 use super::exchange::{Exchange, entries};
 use super::scan::KeyRange;
+use super::{Intent, Phase, Transaction};
 use crate::core::message::Response;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
@@ -107,12 +108,26 @@ impl Locks {
         if self.held.id == 0 {
             self.held.id = random.max(1);
         }
+        Some(self.request(shard, keys, &plan.ranges))
+    }
+
+    /// Returns the requests that follow the one in flight, if they should be sent with it: the plan has a range on many
+    /// shards, and the transaction's priority is known.
+    pub(super) fn upcoming(&mut self, plan: &LockPlan) -> Vec<Exchange> {
+        if plan.ranges.is_empty() || plan.shards.len() < LOCKS_IN_ORDER_MAX || self.began_ms.is_none() {
+            return Vec::new();
+        }
+        plan.shards.iter().skip(1).map(|(shard, keys)| self.request(*shard, keys, &plan.ranges)).collect()
+    }
+
+    /// Builds a request, and records that its shard may grant locks.
+    fn request(&mut self, shard: HashRange, keys: &[(Bytes, LockMode)], ranges: &[KeyRange]) -> Exchange {
         self.held.shards.insert(shard);
         let operations = keys.iter().map(|(key, mode)| {
             let get = v1::OperationGet { key: key.clone(), shared: *mode == LockMode::Shared };
             v1::Operation { operation: Some(Wire::Get(get)) }
         });
-        let ranges = plan.ranges.iter().cloned().map(|KeyRange { start, end }| v1::LockRange { start, end });
+        let ranges = ranges.iter().cloned().map(|KeyRange { start, end }| v1::LockRange { start, end });
         let lock = v1::LockRequest {
             owner: Some(self.current_owner()),
             lease_ms: self.lease_ms.clamp(LEASE_MS_MIN, LEASE_MS_MAX) as u32,
@@ -120,10 +135,7 @@ impl Locks {
             release: false,
         };
         let request = v1::Batch { operations: operations.collect(), lock: Some(lock), ..Default::default() };
-        Some(
-            Exchange::lock(shard, request)
-                .advising_add(keys.iter().any(|(_, mode)| *mode == LockMode::Exclusive)),
-        )
+        Exchange::lock(shard, request).advising_add(keys.iter().any(|(_, mode)| *mode == LockMode::Exclusive))
     }
 
     /// Records the response to the plan's request in flight. Returns the keys that it read, and their entries.
@@ -251,6 +263,18 @@ impl Locks {
         }
         if plan.ranges.is_empty() {
             plan.shards.retain(|_, keys| !keys.is_empty());
+        }
+    }
+}
+
+impl Transaction {
+    /// Returns the lock requests that will probably follow the one in flight, if the driver may send them with it.
+    /// `plan` is that of [`Transaction::next_lock`], or `None` for a [`super::Step::Send`]. When the transaction
+    /// later returns an equal request, the driver passes it the response that it already has.
+    pub fn upcoming_locks(&mut self, plan: Option<&LockPlan>) -> Vec<Exchange> {
+        match (plan, &self.phase) {
+            (Some(plan), _) | (None, Phase::Locking(plan)) => self.locks.upcoming(plan),
+            (None, _) => Vec::new(),
         }
     }
 }

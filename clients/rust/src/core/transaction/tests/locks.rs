@@ -48,6 +48,23 @@ fn ranges_are_locked_on_every_shard_in_ascending_order() {
 }
 
 #[test]
+fn range_locks_on_many_shards_can_be_sent_together_once_the_priority_is_known() {
+    let mut driver = Driver { ring: Ring::plain(16), ..Driver::new() };
+    driver.scan(ScanOptions::prefix("g"), &[], Source::Separate);
+    driver.put("g1");
+    driver.returns();
+    driver.conflict(1);
+    assert!(driver.transaction.upcoming_locks(None).is_empty());
+    driver.respond(Ok(granted(0)));
+    let upcoming = driver.transaction.upcoming_locks(None);
+    assert_eq!(upcoming.len(), 14);
+    for exchange in upcoming {
+        driver.respond(Ok(granted(0)));
+        assert_eq!(driver.last, Some(exchange));
+    }
+}
+
+#[test]
 fn range_lock_is_requested_once_per_shard_and_survives_a_split() {
     let ring = Ring::new(64, vec![(0, 7), (1 << 63, 3)]).unwrap();
     let mut driver = Driver { ring, ..Driver::new() };

@@ -1,0 +1,208 @@
+//! Sends reads to many shards with one bundle per node.
+//!
+//! A bundle is only the first attempt of each of its requests. A request that fails in it is retried alone, like any
+//! other call, so it neither fails nor delays the others.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use krita_proto::bundle::{self, Outstanding};
+use krita_proto::feature::Feature;
+use krita_proto::frame::{Frame, FrameKind, HEADER_BYTES};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::{Cluster, in_parallel, server_timeout_ms};
+use crate::core::Timestamp;
+use crate::core::call::{Attempt, Call, CallKind};
+use crate::core::message::{Request, Response, ServerError};
+use crate::core::topology::Target;
+use crate::core::transaction::Exchange;
+use crate::error::Result;
+use crate::transport::AttemptTimeout;
+use crate::v1;
+
+/// A scan or a lock request for one shard. It is safe to repeat.
+pub(crate) struct Part {
+    pub(crate) call: Call,
+    pub(crate) slice: u32,
+    pub(crate) request: Request,
+}
+
+/// A part that is ready for its first attempt.
+struct Encoded {
+    /// The part's position among those that are started together.
+    position: usize,
+    kind: FrameKind,
+    body: Bytes,
+    attempt_ms: u64,
+    deadline: Timestamp,
+}
+
+/// A part's attempt in a bundle.
+struct FirstAttempt {
+    node_number: u32,
+    outcome: oneshot::Receiver<Result<Response, Attempt>>,
+}
+
+/// Receives the outcome of a request of this kind.
+type Waiter = (FrameKind, oneshot::Sender<Result<Response, Attempt>>);
+
+/// A bundle on its way.
+struct Sending {
+    target: Target,
+    bundle: v1::Bundle,
+    outstanding: Outstanding<Waiter>,
+    /// The timeout of each reply.
+    attempt_ms: u64,
+    deadline: Timestamp,
+}
+
+impl Cluster {
+    /// Whether all nodes accept bundles, as far as the client knows.
+    pub(crate) fn has_bundles(&self) -> bool {
+        let state = self.state();
+        state
+            .topology
+            .as_ref()
+            .is_some_and(|topology| topology.feature_version() >= Feature::NodeFanOut.version())
+    }
+
+    /// Runs the parts concurrently, and returns their results in order.
+    pub(crate) async fn run_parts(self: &Arc<Self>, parts: Vec<Part>) -> Vec<Result<Response>> {
+        let started = self.start_parts(parts, 0);
+        in_parallel(started, usize::MAX, |_, response| response, self).await
+    }
+
+    /// Sends lock requests or releases of a transaction concurrently. The client must have a shard map.
+    pub(crate) async fn exchange_all(
+        self: &Arc<Self>,
+        exchanges: Vec<Exchange>,
+        timeout: Option<Duration>,
+    ) -> Vec<Result<Response>> {
+        let slice_count = self.ring().map_or(1, |ring| ring.slice_count());
+        let parts = exchanges.into_iter().map(|exchange| {
+            let call = exchange.call(self.options.retry, self.now(), self.timeout_ms(timeout));
+            let (slice, request) = exchange.into_request(slice_count);
+            Part { call, slice, request }
+        });
+        let parts: Vec<Part> = parts.collect();
+        self.run_parts(parts).await
+    }
+
+    /// Sends the parts that can share a bundle, and returns a future for each part, in order. The other parts are sent
+    /// when their futures are polled. If `keys_max` is not 0, the parts are pages of a scan that ends after that many
+    /// keys.
+    pub(crate) fn start_parts(
+        self: &Arc<Self>,
+        mut parts: Vec<Part>,
+        keys_max: u32,
+    ) -> Vec<impl Future<Output = Result<Response>> + Send + use<>> {
+        let mut by_node: BTreeMap<Target, Vec<Encoded>> = BTreeMap::new();
+        if parts.len() > 1 && self.has_bundles() {
+            self.reconnect_after_suspend(self.clocks());
+            for (position, part) in parts.iter_mut().enumerate() {
+                if let Some((target, encoded)) = self.encode(position, part) {
+                    by_node.entry(target).or_default().push(encoded);
+                }
+            }
+        }
+        let mut firsts: Vec<Option<FirstAttempt>> = parts.iter().map(|_| None).collect();
+        for (target, encoded) in by_node {
+            let bundles = bundle::divide(encoded, |part| part.body.len());
+            for together in bundles.into_iter().filter(|together| together.len() > 1) {
+                let attempt_ms = together.iter().map(|part| part.attempt_ms).max().unwrap_or_default();
+                let deadline = together.iter().map(|part| part.deadline).max().unwrap_or_default();
+                let (bundle, outstanding) = Outstanding::bundle(together.into_iter().map(|part| {
+                    let (waiter, outcome) = oneshot::channel();
+                    firsts[part.position] = Some(FirstAttempt { node_number: target.node_number, outcome });
+                    (part.kind, part.body, (part.kind, waiter))
+                }));
+                let bundle = v1::Bundle { keys_max, ..bundle };
+                let sending = Sending { target: target.clone(), bundle, outstanding, attempt_ms, deadline };
+                // A task of its own fetches all replies, so that the node need not wait for a canceled caller.
+                tokio::spawn(self.clone().send_bundle(sending));
+            }
+        }
+        parts.into_iter().zip(firsts).map(|(part, first)| self.clone().await_part(part, first)).collect()
+    }
+
+    /// Chooses the node for a part's first attempt, and encodes the request. Any core of that node can relay it.
+    fn encode(&self, position: usize, Part { call, slice, request }: &mut Part) -> Option<(Target, Encoded)> {
+        let now = self.now();
+        let attempt_ms = self.attempt_ms(call, *slice, request, request.bytes(), now)?;
+        request.set_timeout_ms(server_timeout_ms(attempt_ms));
+        let holder = match &*request {
+            Request::Scan(scan) => self.state().topology.as_ref()?.node_target(scan.held_by, now),
+            _other => None,
+        };
+        let target = holder.or_else(|| self.prepare(call, *slice, None, None, request, now))?;
+        let mut frame = BytesMut::new();
+        request.encode(&mut frame, 0).ok()?;
+        let (kind, body) = (request.kind(), frame.freeze().slice(HEADER_BYTES..));
+        Some((
+            Target { core: None, ..target },
+            Encoded { position, kind, body, attempt_ms, deadline: call.deadline() },
+        ))
+    }
+
+    async fn send_bundle(self: Arc<Self>, sending: Sending) {
+        let Sending { mut target, mut bundle, mut outstanding, attempt_ms, deadline } = sending;
+        let recipient = self.any_node();
+        let failed = loop {
+            let idle = Duration::from_millis(attempt_ms);
+            let timeout = AttemptTimeout { began: Instant::now(), idle, deadline: self.instant(deadline) };
+            let reply = match self.attempt(&mut target, &recipient, Request::Bundle(bundle), timeout).await {
+                Ok(Response::Bundle(reply)) => reply,
+                Ok(_) => break Attempt::Lost("the response does not match the bundle".to_owned()),
+                Err(attempt) => break attempt,
+            };
+            let next = outstanding.receive(reply, |(kind, waiter), frame| {
+                let outcome = outcome_of(kind, &frame);
+                match &outcome {
+                    Ok(response) => self.succeeded(&target, response, None),
+                    Err(attempt) => self.record_failure(&target, attempt),
+                }
+                let _gone = waiter.send(outcome);
+            });
+            match next {
+                Some(next) => bundle = next,
+                None => return,
+            }
+        };
+        self.record_failure(&target, &failed);
+        for (_, waiter) in outstanding.into_waiters() {
+            let _gone = waiter.send(Err(failed.clone()));
+        }
+    }
+
+    /// Waits for a part's attempt in a bundle, if it has one, and then continues its call as usual.
+    async fn await_part(self: Arc<Self>, part: Part, first: Option<FirstAttempt>) -> Result<Response> {
+        let Part { mut call, mut slice, mut request } = part;
+        let Some(FirstAttempt { node_number, outcome }) = first else {
+            return Box::pin(self.run(call, CallKind::Read, slice, request)).await;
+        };
+        let failed = match outcome.await {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(attempt)) => attempt,
+            Err(_) => Attempt::Lost("the reply to a bundle lacks a response".to_owned()),
+        };
+        // Boxed, so that the futures of successful parts stay small.
+        let mut ticket = None;
+        let retry =
+            Box::pin(self.prepare_retry(&mut call, failed, &mut slice, &mut request, &mut ticket)).await?;
+        let avoid = retry.avoid.then_some(node_number);
+        Box::pin(self.run_attempts(&mut call, slice, &mut request, &mut ticket, avoid)).await
+    }
+}
+
+/// Decodes the response to a request of this kind.
+fn outcome_of(request: FrameKind, frame: &Frame) -> Result<Response, Attempt> {
+    let decoded = match frame.kind {
+        FrameKind::Error => frame.decode().map(|error| Err(Attempt::Refused(ServerError::new(error)))),
+        _ => Response::decode(request.reply().expect("a client sends requests only"), frame).map(Ok),
+    };
+    decoded.unwrap_or_else(|error| Err(Attempt::Lost(error.to_string())))
+}
