@@ -498,6 +498,7 @@ impl Run {
             conflicts: logged.conflicts,
             snapshots: logged.snapshots_installed,
             handoffs: logged.handoffs,
+            node_bundles: logged.bundles,
             moves: self.moves.as_ref().map_or(0, |moves| moves.done.get()),
             swaps: self.moves.as_ref().map_or(0, |moves| moves.swaps.get()),
             opened: logged.opened,

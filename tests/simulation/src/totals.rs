@@ -62,6 +62,8 @@ counts! {
     snapshots,
     /// Node starts that moved shards to new logs.
     handoffs,
+    /// Bundles of requests that nodes sent to each other.
+    node_bundles,
     /// Membership commands that succeeded.
     moves,
     /// Successful membership commands that changed the voters.

@@ -31,6 +31,8 @@ struct Counts {
     opened: BTreeMap<u64, u32>,
     dropped: u64,
     missed_removals: u64,
+    bundles: u64,
+    merges_of_cores: u64,
 }
 
 /// Totals of [`EventLog`].
@@ -44,6 +46,8 @@ pub(crate) struct EventCounts {
     pub(crate) opened: u64,
     pub(crate) dropped: u64,
     pub(crate) missed_removals: u64,
+    pub(crate) bundles: u64,
+    pub(crate) merges_of_cores: u64,
     /// Replicas that were created with an empty state more than once.
     pub(crate) opened_again: Vec<u64>,
     /// Shards and terms that had more than one leader.
@@ -71,6 +75,8 @@ impl EventLog {
             opened: counts.opened.len() as u64,
             dropped: counts.dropped,
             missed_removals: counts.missed_removals,
+            bundles: counts.bundles,
+            merges_of_cores: counts.merges_of_cores,
             opened_again: counts.opened.iter().filter(|(_, times)| **times > 1).map(|(id, _)| *id).collect(),
             double_leaders: counts.leads.iter().filter(|(_, times)| **times > 1).map(|(at, _)| *at).collect(),
         }
@@ -89,6 +95,8 @@ impl Counts {
             events::REPLICA_CREATED => *self.opened.entry(fields.replica).or_default() += 1,
             events::REPLICA_DELETED => self.dropped += 1,
             events::REMOVAL_MISSED => self.missed_removals += 1,
+            events::BUNDLE_SENT => self.bundles += 1,
+            events::CORES_MERGED => self.merges_of_cores += 1,
             _ => {}
         }
     }
@@ -132,7 +140,9 @@ impl<S: Subscriber> Layer<S> for Counter {
 pub(crate) fn listen<T>(event_log: &EventLog, shown: bool, body: impl FnOnce() -> T) -> T {
     // Elections and missed removals are logged at debug level.
     let debug = ["krita_node::replica", "krita_node::replication"].map(|target| (target, LevelFilter::DEBUG));
-    let wanted = Targets::new().with_default(LevelFilter::INFO).with_targets(debug);
+    let trace =
+        ["krita_node::context::bundler", "krita_node::query"].map(|target| (target, LevelFilter::TRACE));
+    let wanted = Targets::new().with_default(LevelFilter::INFO).with_targets(debug).with_targets(trace);
     let counter = Counter(event_log.clone()).with_filter(wanted);
     let counting = tracing_subscriber::registry().with(counter);
     if !shown {

@@ -8,9 +8,11 @@
 //! - `cluster`: the nodes, and the clients' access to them. `traffic`: defines and counts messages and requests.
 //! - `operations`: scans, queries, batches and transactions. `watches`: open polls. `snapshots`: the delay of puts.
 //! - [`batches`]: every kind of batch, in a scenario of its own.
+//! - [`fan_out`]: a scenario of its own, for the other operations that involve every shard.
 
 pub mod batches;
 mod cluster;
+pub mod fan_out;
 mod operations;
 mod snapshots;
 mod table;

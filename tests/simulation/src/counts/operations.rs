@@ -18,7 +18,7 @@ use super::{TAGGED, UNTAGGED};
 use crate::client::Lane;
 
 /// The number of keys under each prefix. One batch writes them.
-const KEYS: usize = 100;
+pub(super) const KEYS: usize = 100;
 
 /// The number of items in a page.
 const PAGE_ITEMS: usize = 20;
@@ -99,7 +99,7 @@ pub(super) fn entries_of(cluster: &Cluster, operation: impl FnOnce()) -> u64 {
     cluster.log_entries() - before
 }
 
-fn key(prefix: &str, number: usize) -> String {
+pub(super) fn key(prefix: &str, number: usize) -> String {
     format!("{prefix}{number:03}")
 }
 
@@ -107,18 +107,18 @@ fn keys(prefix: &str) -> impl Iterator<Item = String> {
     (0..KEYS).map(move |number| key(prefix, number))
 }
 
-fn put_operation(key: &str) -> String {
+pub(super) fn put_operation(key: &str) -> String {
     format!(r#"{{"put":{{"key":"{key}","value":"1"}}}}"#)
 }
 
 /// Writes all keys of a prefix with a plain batch.
-fn put_all(cluster: &Cluster, prefix: &str) {
+pub(super) fn put_all(cluster: &Cluster, prefix: &str) {
     let puts: Vec<String> = keys(prefix).map(|key| put_operation(&key)).collect();
     cluster.rest(&key(prefix, 0), "POST /v1/batch", &format!(r#"{{"operations":[{}]}}"#, puts.join(",")));
 }
 
 /// Returns the first page of a prefix, as JSON.
-fn scan(cluster: &Cluster, prefix: &str) -> String {
+pub(super) fn scan(cluster: &Cluster, prefix: &str) -> String {
     let encoded = prefix.replace('{', "%7B").replace('}', "%7D");
     let page = cluster.rest(prefix, &format!("GET /v1/scan?prefix={encoded}&limit={PAGE_ITEMS}"), "");
     let found = page.split(r#""key":""#).skip(1).filter_map(|item| item.split('"').next());

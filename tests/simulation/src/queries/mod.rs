@@ -28,7 +28,7 @@ use patchers::Patchers;
 /// The violations, as text.
 pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
     let event_log = EventLog::default();
-    trace::listen(&event_log, shown, || run_on(Harness::new(seed, event_log.clone())))
+    trace::listen(&event_log, shown, || run_on(Harness::with_many_shards(seed, event_log.clone())))
 }
 
 pub(crate) fn run_on(mut harness: Harness) -> Result<Counts, String> {

@@ -100,9 +100,18 @@ pub(crate) struct Harness {
 
 impl Harness {
     pub(crate) fn new(seed: u64, event_log: EventLog) -> Self {
+        Self::with_plan(seed, event_log, |plan| plan)
+    }
+
+    /// Like [`Self::new`], with more shards than nodes, and with nodes that usually have several cores.
+    pub(crate) fn with_many_shards(seed: u64, event_log: EventLog) -> Self {
+        Self::with_plan(seed, event_log, |plan| Plan { shards: plan.shards + 2, cores_max: 3, ..plan })
+    }
+
+    fn with_plan(seed: u64, event_log: EventLog, change: fn(Plan) -> Plan) -> Self {
         let random = Random::new(seed ^ 0x7761_7463);
         let joiners = usize::from(random.chance(0.5));
-        let plan = Plan {
+        let plan = change(Plan {
             nodes: 3 + joiners,
             joiners,
             shards: u32::try_from(random.between(2, 4)).expect("the number is small"),
@@ -110,7 +119,7 @@ impl Harness {
             calm_mean: Duration::from_millis(random.between(1_500, 6_000)),
             wall_clock_error_max: clocks::ERROR_MAX,
             ..Plan::draw(&random)
-        };
+        });
         // A replica that moves while another one is corrupt can leave a shard without a quorum.
         let rot = Rot::draw(seed, plan.nodes).filter(|_| joiners == 0);
         let world = Rc::new(World {
@@ -229,6 +238,7 @@ impl Harness {
         }
         let (mut counts, report) = (self.world.counts.take(), self.run.report());
         counts.add("faults", report.faults);
+        counts.add("pages merged from several cores", self.run.event_log.counts().merges_of_cores);
         counts.add("elections", report.elections);
         counts.add("Raft snapshots", report.snapshots);
         counts.add("simulated seconds", self.run.simulation.now().as_secs());

@@ -39,6 +39,22 @@ fn every_kind_of_batch_costs_one_request_and_one_log_entry_per_shard() {
 }
 
 #[test]
+fn operations_on_every_shard_send_one_request_per_node_and_step() {
+    let cores = if seeds::environment("KRITA_LONG").is_some() { 16 } else { 4 };
+    let counts = scale::logged(|| counts::fan_out::measure(1, Size { nodes: 3, cores }));
+    println!("{counts:?}");
+    // One step costs the client's request, and one to each other node.
+    for requests in [counts.count, counts.filtered_query, counts.large_query, counts.range_listing] {
+        assert_eq!(requests, 3, "{counts:?}");
+    }
+    assert_eq!((counts.lock_listing, counts.scan_without_a_node), (3, 2), "{counts:?}");
+    // Each of these sends one more request: to shard 0, to the first shard to lock, or to the coordinator.
+    assert!(counts.index_listing <= 3 + 1 && counts.range_lock <= 2 * 3 + 1, "{counts:?}");
+    // The steps are the scan, the prepare and the commit, which needs no request from the client.
+    assert!(counts.scan_and_commit <= 3 + 3 + 2 + 1, "{counts:?}");
+}
+
+#[test]
 fn size_is_parsed_as_nodes_and_cores() {
     assert_eq!("50x16".parse(), Ok(Size { nodes: 50, cores: 16 }));
     for wrong in ["", "3", "3x", "0x1", "3x0", "3x1025", "3x1x1", "3 x 1"] {

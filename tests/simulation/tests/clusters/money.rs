@@ -16,4 +16,7 @@ fn bank_transfers_conserve_the_total_under_faults() {
     for (seed, (_, bank)) in seeds.iter().zip(&counts) {
         println!("seed {seed}: {bank}");
     }
+    if seeds.len() >= 8 {
+        assert!(counts.iter().any(|(report, _)| report.node_bundles > 0), "no seed sent a bundle");
+    }
 }

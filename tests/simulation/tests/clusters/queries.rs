@@ -18,6 +18,7 @@ fn queries_return_correct_results_while_indexes_are_built_and_dropped() {
             "old indexes found clean",
             "queries by index",
             "ordered queries",
+            "pages merged from several cores",
             "queries of several pages",
             "snapshot comparisons by index",
             "keys that a query had to return",
