@@ -17,7 +17,7 @@ use crate::indexing::worker::Worker;
 pub(super) const KEY_RATE: Rate = Rate::per_second(100_000);
 const BYTE_RATE: Rate = Rate::per_second(100_000_000);
 
-const _: () = assert!(PAGE_ITEMS_MAX <= STEP_ENTRIES_MAX);
+const _: () = assert!(2 * PAGE_ITEMS_MAX <= STEP_ENTRIES_MAX, "a key has up to two entries");
 
 /// Reads and commits the next batch.
 pub(super) async fn build<R: Runtime>(worker: &Worker<R>, id: IndexId) -> Result<(), Failure> {

@@ -118,6 +118,7 @@ async fn verify_page<R: Runtime>(
             if !is_present? {
                 reply.missing += 1;
                 reply.missing_keys.extend(split(entry).map(|(_, _, key)| entry.slice_ref(key)));
+                reply.missing_keys.dedup();
                 reply.missing_keys.truncate(MISSING_KEYS_MAX);
             }
         }

@@ -13,6 +13,7 @@ use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{Definition, IndexId, ShardIndex};
 use krita_node_machine::spaces::INDEXES;
 use krita_proto::keys::successor;
+use krita_proto::placement::KeyPlacement;
 use krita_runtime::Runtime;
 use smallvec::SmallVec;
 
@@ -46,6 +47,7 @@ pub(super) struct IndexedView<R: Runtime> {
     source: Rc<ReadSource<R>>,
     keys: PinnedView<R>,
     indexes: Vec<ShardIndex>,
+    placement: KeyPlacement,
     reading: Rc<Budget>,
     bytes_read: Cell<u64>,
 }
@@ -59,7 +61,8 @@ impl<R: Runtime> IndexedView<R> {
         let source = replica.source().clone();
         let keys = source.store.pinned(source.shard).map_err(failure)?;
         let (indexes, reading) = (indexes.live().to_vec(), reading.clone());
-        Ok(Self { source, keys, indexes, reading, bytes_read: Cell::new(0) })
+        let placement = source.owned.placement();
+        Ok(Self { source, keys, indexes, placement, reading, bytes_read: Cell::new(0) })
     }
 
     /// Combines the indexes of this view with the keys of an earlier view.
@@ -159,7 +162,10 @@ impl<R: Runtime> IndexedView<R> {
         let _memory = self.reading.take(slot.value_length()).await;
         let value = self.source.value(key, slot).await?;
         self.bytes_read.update(|bytes| bytes + slot.value_length());
-        Ok(self.definitions().filter_map(|definition| definition.entry_of(key, &value)).collect())
+        Ok(self
+            .definitions()
+            .flat_map(|definition| definition.entries_of(self.placement, key, &value))
+            .collect())
     }
 }
 

@@ -13,7 +13,7 @@ use krita_node_api::range::query::Query;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
-use krita_node_machine::indexes::IndexId;
+use krita_node_machine::indexes::{IndexId, entry_prefix_for};
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{PAGE_BYTES_MAX, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX};
@@ -178,7 +178,9 @@ impl<R: Runtime> QueryService<R> {
                 return Err(Failure::range_moved(part));
             }
             view.check_readable(&keys)?;
-            let index = self.index_access(request, ShardNumber(position.shard), &view)?;
+            let terms = self.index_terms(request, ShardNumber(position.shard), &view)?;
+            let prefix = terms.map(|_| entry_prefix_for(request.index_id, view.placement(), &query.range));
+            let index = terms.zip(prefix.as_deref()).map(|(terms, prefix)| IndexAccess { prefix, terms });
             let stop_at = self.runtime.now() + READ_TIME_MAX.min(request.timeout / 4);
             let read = ShardRead::new(
                 query,
@@ -262,16 +264,16 @@ impl<R: Runtime> QueryService<R> {
         }
     }
 
-    /// Returns the request's index if the view has all of its entries.
+    /// Returns the terms to read from the request's index, if the view has all of its entries.
     ///
     /// # Errors
     /// The index is not complete in the view, and the query is ordered by it.
-    fn index_access<'a>(
+    fn index_terms<'a>(
         &self,
         request: &'a Request,
         shard: ShardNumber,
         view: &ShardView<R>,
-    ) -> Result<Option<IndexAccess<'a>>, Failure> {
+    ) -> Result<Option<&'a [TermRange]>, Failure> {
         let terms_at = |log_index| {
             self.replicas.inspect_stored(shard, |replica| {
                 let indexes = replica.machine().data()?.indexes();
@@ -282,7 +284,7 @@ impl<R: Runtime> QueryService<R> {
             })?
         };
         match (terms_at(view.keys.applied().0), &request.query.order_by) {
-            (Some(terms), _) => Ok(Some(IndexAccess { id: request.index_id, terms })),
+            (Some(terms), _) => Ok(Some(terms)),
             (None, None) => Ok(None),
             (None, Some(field)) if request.snapshot_id.is_some() && terms_at(u64::MAX).is_some() => {
                 Err(Failure::invalid(format!(

@@ -6,6 +6,8 @@
 //! | Ordered by the index, or for one term | Follow the index entries, which are in the query's order |
 //! | For several terms, in key order | Collect and sort their keys if they are few; otherwise scan |
 //!
+//! A query inside one hash tag reads only the entries of that tag.
+//!
 //! An index entry only nominates a key, and may be stale. The key's value in the view decides, as in a scan.
 
 use std::ops::ControlFlow;
@@ -18,7 +20,6 @@ use krita_node_api::range::position::Position;
 use krita_node_api::range::query::Query;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes;
-use krita_node_machine::indexes::{ID_BYTES, IndexId, entry_key};
 use krita_proto::keys::successor;
 use krita_proto::placement::PlacedRange;
 use krita_proto::routing::PAGE_BYTES_MAX;
@@ -51,7 +52,8 @@ const COLLECTED_BYTES_MAX: usize = 512 << 10;
 /// An index that is ready in the view.
 #[derive(Clone, Copy)]
 pub(super) struct IndexAccess<'a> {
-    pub(super) id: IndexId,
+    /// What precedes the term in the entries to read.
+    pub(super) prefix: &'a [u8],
     /// The ranges of terms to read, ascending and disjoint.
     pub(super) terms: &'a [TermRange],
 }
@@ -130,9 +132,9 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
         let flow = match index {
             None => self.scan(keys.clone()).await?,
             Some(index) if self.query.order_by.is_some() => self.follow_terms(index, keys, sort_keys).await?,
-            Some(IndexAccess { id, terms: [term] }) if term.is_single_term() => {
-                let sort_key_at = ID_BYTES + term.start.len();
-                self.follow_entries(entries_of(id, &term_keys(term, keys)), sort_key_at, keys).await?
+            Some(IndexAccess { prefix, terms: [term] }) if term.is_single_term() => {
+                let sort_key_at = prefix.len() + term.start.len();
+                self.follow_entries(entries_of(prefix, &term_keys(term, keys)), sort_key_at, keys).await?
             }
             Some(index) => self.sort_or_scan(index, keys).await?,
         };
@@ -175,7 +177,8 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
             ranges.reverse();
         }
         for range in ranges {
-            let flow = self.follow_entries(entries_of(index.id, &range), ID_BYTES, keys).await?;
+            let flow =
+                self.follow_entries(entries_of(index.prefix, &range), index.prefix.len(), keys).await?;
             if flow.is_break() {
                 return Ok(flow);
             }
@@ -233,7 +236,7 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
         let entries_max = (COLLECTED_PER_KEY * self.limits.examined_max).max(COLLECTED_MIN) as u64;
         let (mut found, mut bytes) = (Vec::new(), 0);
         for terms in index.terms {
-            let mut entries = entries_of(index.id, &term_keys(terms, keys));
+            let mut entries = entries_of(index.prefix, &term_keys(terms, keys));
             loop {
                 if self.part.examined >= entries_max || bytes >= COLLECTED_BYTES_MAX || self.is_late() {
                     return Ok(None);
@@ -422,6 +425,9 @@ fn term_keys(terms: &TermRange, keys: &KeyRange) -> KeyRange {
 }
 
 /// The entries of an index for a range that [`term_keys`] returned.
-fn entries_of(id: IndexId, range: &KeyRange) -> KeyRange {
-    KeyRange { start: entry_key(id, &range.start, &[]), end: entry_key(id, &range.end, &[]) }
+fn entries_of(prefix: &[u8], range: &KeyRange) -> KeyRange {
+    KeyRange {
+        start: [prefix, &range.start[..]].concat().into(),
+        end: [prefix, &range.end[..]].concat().into(),
+    }
 }

@@ -337,7 +337,9 @@ impl<R: Runtime> PinnedCut<R> {
         }
         if let Some(put) = write.action.value() {
             let indexes = machine.indexes().live().iter();
-            for entry in indexes.filter_map(|index| index.definition.entry_of(key, &put.value)) {
+            for entry in
+                indexes.flat_map(|index| index.definition.entries_of(machine.placement(), key, &put.value))
+            {
                 self.view.keys.insert_index_entry(entry);
             }
         }

@@ -16,7 +16,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::ownership::Ownership;
 use krita_proto::error::ErrorCode;
-use krita_proto::placement::PlacedRange;
+use krita_proto::placement::{KeyPlacement, PlacedRange};
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -141,8 +141,16 @@ impl<R: Runtime> ShardView<R> {
         self.ownership.placement().is_misdirected(scan.part, &scan.start, &scan.end)
     }
 
-    /// The approximate ratio of all keys in the view to the keys in `part`; at least 1.
-    pub(crate) fn keys_per_match(&self, part: HashRange) -> usize {
+    /// How the view's keys are placed.
+    pub(crate) fn placement(&self) -> KeyPlacement {
+        self.ownership.placement()
+    }
+
+    /// The approximate ratio of the view's keys in `range` to those of them that are in `part`; at least 1.
+    pub(crate) fn keys_per_match(&self, part: HashRange, range: &KeyRange) -> usize {
+        if part.covers(self.placement().positions(&range.start, &range.end)) {
+            return 1;
+        }
         let width = self.ownership.range().map_or(0, HashRange::width);
         usize::try_from(width / part.width()).unwrap_or(usize::MAX).max(1)
     }

@@ -9,12 +9,17 @@
 //!
 //! The entries of one index are therefore adjacent, and sorted by term and then by key.
 //!
+//! In a shard that places keys by their hash tags, a key with a tag also has a **tag entry**. After the id, it has the
+//! byte `FF`, with which no term starts, and an 8-byte hash of the key up to the tag's closing brace. The tag entries
+//! of such a prefix are adjacent too, so a query inside a tag does not pass over the entries of other tags.
+//!
 //! [`INDEXES`]: crate::spaces::INDEXES
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::SPACE_KEY_BYTES_MAX;
 use krita_json::{PATH_BYTES_MAX, PATH_DEPTH_MAX, Path, TERM_BYTES_MAX, Term, term_of};
 use krita_proto::keys::prefix_end;
+use krita_proto::placement::{KeyPlacement, common_hash_tag, through_hash_tag};
 use krita_proto::routing::KEY_BYTES_MAX;
 
 use crate::command::step::KeyRange;
@@ -29,7 +34,11 @@ pub const ID_BYTES: usize = size_of::<u64>();
 pub(super) const DEFINITION_BYTES_MAX: usize =
     ID_BYTES + 2 + PREFIX_BYTES_MAX + 2 + 2 * PATH_DEPTH_MAX + PATH_BYTES_MAX;
 
-const _: () = assert!(ID_BYTES + TERM_BYTES_MAX + KEY_BYTES_MAX <= SPACE_KEY_BYTES_MAX);
+/// The byte that follows the id in a tag entry, and the length of that byte and the hash.
+const TAG_ENTRY: u8 = 0xff;
+const TAG_BYTES: usize = 1 + size_of::<u64>();
+
+const _: () = assert!(ID_BYTES + TAG_BYTES + TERM_BYTES_MAX + KEY_BYTES_MAX <= SPACE_KEY_BYTES_MAX);
 
 /// Identifies an index in the cluster. Ids increase, and are never reused. 0 is no index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
@@ -81,6 +90,20 @@ impl Definition {
         Some(entry_key(self.id, term.as_bytes(), key))
     }
 
+    /// All entries that a key with this value must have: that of [`Self::entry_of`], and its tag entry if it has one.
+    pub fn entries_of(
+        &self,
+        placement: KeyPlacement,
+        key: &[u8],
+        value: &[u8],
+    ) -> impl Iterator<Item = Bytes> + use<> {
+        let entry = self.entry_of(key, value);
+        let of_tag = entry.as_ref().filter(|_| placement.uses_tags()).and_then(|entry| {
+            Some([&tag_entry_prefix(self.id, key)?[..], &entry[ID_BYTES..]].concat().into())
+        });
+        entry.into_iter().chain(of_tag)
+    }
+
     pub(crate) fn is_valid(&self) -> bool {
         (IndexId(1)..=IndexId::MAX).contains(&self.id) && self.prefix.len() <= PREFIX_BYTES_MAX
     }
@@ -117,6 +140,21 @@ pub fn entry_prefix(id: IndexId) -> [u8; ID_BYTES] {
     id.0.to_be_bytes()
 }
 
+/// What precedes the term in the entries from which `keys` are read. It selects tag entries if they are inside one tag.
+pub fn entry_prefix_for(id: IndexId, placement: KeyPlacement, keys: &KeyRange) -> Vec<u8> {
+    let is_inside_tag = placement.uses_tags() && common_hash_tag(&keys.start, &keys.end).is_some();
+    is_inside_tag
+        .then(|| tag_entry_prefix(id, &keys.start))
+        .flatten()
+        .unwrap_or_else(|| entry_prefix(id).to_vec())
+}
+
+/// What the tag entry of a key starts with; `None` if the key has no hash tag.
+fn tag_entry_prefix(id: IndexId, key: &[u8]) -> Option<Vec<u8>> {
+    let hash = KeyPlacement::WholeKey.position(through_hash_tag(key)?);
+    Some([&entry_prefix(id)[..], &[TAG_ENTRY], &hash.to_be_bytes()].concat())
+}
+
 /// The entry of a key whose value has this term.
 pub fn entry_key(id: IndexId, term: &[u8], key: &[u8]) -> Bytes {
     [&entry_prefix(id), term, key].concat().into()
@@ -125,6 +163,7 @@ pub fn entry_key(id: IndexId, term: &[u8], key: &[u8]) -> Bytes {
 /// The index, the term and the data key of an entry; `None` if it is malformed.
 pub fn split(entry: &[u8]) -> Option<(IndexId, &[u8], &[u8])> {
     let (id, rest) = entry.split_first_chunk()?;
+    let rest = if rest.first() == Some(&TAG_ENTRY) { rest.get(TAG_BYTES..)? } else { rest };
     let (term, key) = Term::split(rest)?;
     (1..=KEY_BYTES_MAX).contains(&key.len()).then_some((IndexId(u64::from_be_bytes(*id)), term, key))
 }

@@ -21,7 +21,9 @@ mod last_inserts;
 #[cfg(test)]
 mod tests;
 
-pub use entry::{Definition, ID_BYTES, IndexId, PREFIX_BYTES_MAX, entry_key, entry_prefix, split};
+pub use entry::{
+    Definition, ID_BYTES, IndexId, PREFIX_BYTES_MAX, entry_key, entry_prefix, entry_prefix_for, split,
+};
 pub(super) use entry::{put_string, take_string};
 use last_inserts::{EntryHash, LastInserts};
 
@@ -279,6 +281,7 @@ impl Machine {
     /// Appends the index entries to the changes of a command that has just been applied.
     #[inline(never)]
     pub(super) fn add_to_indexes(&mut self, changes: &mut Changes) {
+        let placement = self.placement();
         let Indexes { live, last_write, last_inserts, .. } = &mut self.indexes;
         let mut digest = 0_u64;
         for position in 0..changes.len() {
@@ -288,11 +291,13 @@ impl Machine {
                     continue;
                 }
                 *last_write = self.applied_index;
-                let Some(entry) = value.and_then(|value| definition.entry_of(key, value)) else { continue };
-                let hash = EntryHash::of(&entry);
-                last_inserts.record(hash, self.applied_index);
-                digest = digest.wrapping_add(hash.0);
-                changes.push(insert(entry));
+                let Some(value) = value else { continue };
+                for entry in definition.entries_of(placement, key, value) {
+                    let hash = EntryHash::of(&entry);
+                    last_inserts.record(hash, self.applied_index);
+                    digest = digest.wrapping_add(hash.0);
+                    changes.push(insert(entry));
+                }
             }
         }
         if digest != 0 {

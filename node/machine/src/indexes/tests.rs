@@ -272,3 +272,25 @@ fn invalid_steps_are_rejected() {
         assert_eq!(command, Err(CommandError::InvalidIndexStep));
     }
 }
+
+#[test]
+fn key_with_a_tag_has_a_tag_entry_only_where_keys_are_placed_by_tag() {
+    use krita_proto::placement::KeyPlacement::{HashTag, WholeKey};
+
+    let entries_after_put = |placement, key| {
+        let mut shard = Shard { machine: Machine::default().with_placement(placement), ..Shard::default() };
+        shard.index_step(IndexStep::Add(definition(1)));
+        shard.write(vec![put(key, 7)]);
+        shard.entries()
+    };
+    assert_eq!(entries_after_put(WholeKey, "a/{t}/1"), [entry(1, "a/{t}/1", 7)]);
+    assert_eq!(entries_after_put(HashTag, "a/1"), [entry(1, "a/1", 7)]);
+    let [plain, of_tag] = &entries_after_put(HashTag, "a/{t}/1")[..] else { panic!("two entries") };
+    assert_eq!((plain, split(of_tag)), (&entry(1, "a/{t}/1", 7), split(plain)));
+    assert!(IndexId(1).entries().contains(of_tag) && split(&of_tag[..ID_BYTES + 5]).is_none());
+    let is_read_for = |start: &'static str, end: &'static str| {
+        let keys = crate::command::step::KeyRange { start: start.into(), end: end.into() };
+        of_tag.starts_with(&entry_prefix_for(IndexId(1), HashTag, &keys))
+    };
+    assert!(is_read_for("a/{t}/", "a/{t}0") && !is_read_for("a/{u}/", "a/{u}0"));
+}

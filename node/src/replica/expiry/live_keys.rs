@@ -62,7 +62,7 @@ pub(crate) async fn live_keys<R: Runtime>(
     let end = (!range.end.is_empty()).then_some(&range.end[..]);
     let mut start = after_skipped(&view.skipped.borrow(), part, &range.start);
     let filter = view.filter(part);
-    let expected = items_max.saturating_mul(view.keys_per_match(part)).min(FILTERED_CHUNK_KEYS_MAX);
+    let expected = items_max.saturating_mul(view.keys_per_match(part, range)).min(FILTERED_CHUNK_KEYS_MAX);
     let (mut live, mut examined, mut chunk_keys) = (Vec::new(), 0, items_max.max(expected));
     loop {
         let chunk = view.keys.scan(&start, end, chunk_keys).await.map_err(PageError::Index)?;
