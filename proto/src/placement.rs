@@ -89,6 +89,19 @@ impl KeyPlacement {
             (Self::HashTag, None) | (Self::WholeKey, _) => HashRange::ALL,
         }
     }
+
+    /// The position of the hash tag that all keys have and that all ranges, each a start and an end, are inside. `None`
+    /// if there is no such tag, or if keys are not placed by tag.
+    pub fn position_of_tag<'a>(
+        self,
+        keys: impl IntoIterator<Item = &'a [u8]>,
+        ranges: impl IntoIterator<Item = (&'a [u8], &'a [u8])>,
+    ) -> Option<u64> {
+        let of_ranges = ranges.into_iter().map(|(start, end)| common_hash_tag(start, end));
+        let mut tags = keys.into_iter().map(hash_tag).chain(of_ranges);
+        let first = tags.next().filter(|_| self.uses_tags())??;
+        tags.all(|tag| tag == Some(first)).then(|| ring_position(first))
+    }
 }
 
 /// The hash tag of a key, without its braces.
@@ -162,6 +175,18 @@ mod tests {
             assert!(!tags.is_misdirected(by(tags), key, &end) && !whole.is_misdirected(by(whole), key, &end));
             assert!(!tags.is_misdirected(HashRange::ALL, key, &end));
         }
+    }
+
+    #[test]
+    fn keys_and_ranges_have_one_position_only_if_all_have_the_same_tag() {
+        let position = |keys: &[&'static str], ranges: &[(&'static str, &'static str)]| {
+            let ranges = ranges.iter().map(|(start, end)| (start.as_bytes(), end.as_bytes()));
+            KeyPlacement::HashTag.position_of_tag(keys.iter().map(|key| key.as_bytes()), ranges)
+        };
+        assert_eq!(position(&["a/{t}", "b/{t}"], &[("c/{t}/", "c/{t}0")]), Some(ring_position(b"t")));
+        assert_eq!([position(&["a/{t}", "a/{u}"], &[]), position(&["a/{t}", "t"], &[])], [None; 2]);
+        assert_eq!([position(&["a/{t}"], &[("a/{t}", "")]), position(&[], &[])], [None; 2]);
+        assert_eq!(KeyPlacement::WholeKey.position_of_tag([&b"{t}"[..]], []), None);
     }
 
     proptest! {

@@ -58,8 +58,8 @@ pub trait Backend {
     /// The node and core numbers that identify this core in a request's trace. `None`: the core does not serve yet.
     fn trace_place(&self) -> Option<TracedCore>;
 
-    /// Unpins the views of a finished scan on all shards, in the background.
-    fn release_scan(&self, scan_id: u64);
+    /// Unpins the views of a finished scan of this range, on all shards that can have its keys, in the background.
+    fn release_scan(&self, scan_id: u64, start: &[u8], end: &[u8]);
 
     /// Whether the cluster setting `read_fallback` is on. If so, any replica may serve a read that no leader confirms.
     fn reads_fall_back(&self) -> bool;

@@ -166,14 +166,16 @@ async fn transact<R: Runtime>(
         |operation: &v1::Operation| operation.key().map_or(SliceNumber::NONE, |key| ring.slice_of(key));
     let slices: Vec<SliceNumber> = operations.iter().map(of_key).collect();
     let slice = coordinator_slice(&operations, &coordinator_key, request_id.as_ref(), ring);
+    let is_by_key = request_id.is_none_or(|id| id.coordinate_by_key);
+    let position = position_of_tag(&operations, ring).filter(|_| is_by_key);
     let request = v1::Transact {
-        shard: slice.0,
+        shard: position.map_or(slice, |position| SliceNumber::at(position, ring.slice_count())).0,
         operations,
         request_id,
         timeout_ms,
         lock_owner,
         trace: false,
-        position: None,
+        position,
     };
     let results = gateway.execute_part(caller, &request, limit, Scope::MainPart).await?.results;
     // Only a transaction of gets has results.
@@ -183,6 +185,16 @@ async fn transact<R: Runtime>(
         v1::KeyOutcome { shard: slice.0, outcome, stale_at: 0 }
     });
     Ok(v1::KeyBatchReply { outcomes: outcomes.collect(), lock_owner: None })
+}
+
+/// The position of an atomic batch that is inside one hash tag. Another shard may own the start of its slice.
+fn position_of_tag(operations: &[v1::Operation], ring: &ShardRing) -> Option<u64> {
+    let keys = operations.iter().filter_map(v1::Operation::key).map(|key| &key[..]);
+    let ranges = operations.iter().filter_map(|operation| {
+        let Some(Kind::CheckRange(range)) = &operation.operation else { return None };
+        Some((&range.start[..], &range.end[..]))
+    });
+    ring.placement().position_of_tag(keys, ranges)
 }
 
 /// Returns the slice whose shard coordinates an atomic batch. That shard records the request id, so the slice depends

@@ -41,7 +41,7 @@ pub(super) async fn read_for_update<R: Runtime>(
 ) -> Result<v1::KeyBatchReply, Failure> {
     let v1::KeyBatch { operations, timeout_ms, .. } = request;
     let (deadline, get_count) = (gateway.deadline(timeout_ms, limit), operations.len());
-    let plan = Plan { gets: &operations, has_ranges: !lock.ranges.is_empty(), ring: gateway.ring()? };
+    let plan = Plan { gets: &operations, ranges: lock.ranges.clone(), ring: gateway.ring()? };
     let mut outcomes = Outcomes::new(get_count);
     // The parts are in reverse order, so that `pop` yields the next one.
     let mut parts: Vec<_> = plan.all(&*gateway.ring()?).into_iter().rev().collect();
@@ -61,7 +61,7 @@ pub(super) async fn read_for_update<R: Runtime>(
                 lock_owner = reply.lock_owner.or(lock_owner);
                 lock.owner = lock_owner.or(lock.owner);
                 outcomes.insert_reply(SliceNumber(batch.shard), &positions, reply);
-                if plan.has_ranges
+                if !plan.ranges.is_empty()
                     && lock_owner.is_some()
                     && early.is_empty()
                     && parts.len() >= LOCKS_IN_ORDER_MAX
@@ -94,7 +94,7 @@ pub(super) async fn read_for_update<R: Runtime>(
     Ok(v1::KeyBatchReply { lock_owner, ..plan.reply(outcomes) })
 }
 
-/// Releases the owner's locks on the shards of the batch's keys, or on all shards if it has ranges.
+/// Releases the owner's locks on the shards of the batch's keys and ranges.
 ///
 /// # Errors
 /// A shard failed, and its part has no get whose outcome could report that. The other shards were still contacted.
@@ -109,7 +109,7 @@ pub(super) async fn release<R: Runtime>(
     let deadline = gateway.deadline(timeout_ms, limit);
     let mut outcomes = Outcomes::new(operations.len());
     let release = v1::LockRequest { owner: lock.owner, release: true, ..Default::default() };
-    let plan = Plan { gets: &operations, has_ranges: !lock.ranges.is_empty(), ring: gateway.ring()? };
+    let plan = Plan { gets: &operations, ranges: lock.ranges.clone(), ring: gateway.ring()? };
     let (mut parts, mut unreported) = (plan.all(&*gateway.ring()?), None);
     while !parts.is_empty() {
         let releases = std::mem::take(&mut parts).into_iter().map(async |(range, part)| {
@@ -166,9 +166,8 @@ async fn execute_all<R: Runtime>(
 /// Divides a request into one part for each shard.
 struct Plan<'a> {
     gets: &'a [v1::Operation],
-    /// True if the request has key ranges. A range has keys on every shard, so every shard then gets a part, even one
-    /// without gets.
-    has_ranges: bool,
+    /// Each shard that can have a key of these ranges gets a part, even one without gets.
+    ranges: Vec<v1::LockRange>,
     /// The ring when the request began, for naming slices.
     ring: Arc<ShardRing>,
 }
@@ -186,7 +185,11 @@ impl Plan<'_> {
         positions: &[usize],
     ) -> Vec<(HashRange, Part<v1::Operation>)> {
         let mut parts = divide(ring, range, positions, self.gets);
-        parts.retain(|(_, part)| self.has_ranges || !part.positions.is_empty());
+        let of_ranges = self.ranges.iter().map(|range| ring.placement().positions(&range.start, &range.end));
+        let of_ranges: Vec<HashRange> = of_ranges.collect();
+        parts.retain(|(owned, part)| {
+            !part.positions.is_empty() || of_ranges.iter().any(|range| range.intersection(*owned).is_some())
+        });
         parts
     }
 

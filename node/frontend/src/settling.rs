@@ -3,7 +3,8 @@
 //!
 //! Only the coordinator records the outcome of an atomic batch. By default, the session id determines the coordinator.
 //! If the request id has `coordinate_by_key`, a key determines it, but the id does not say which key. The result "not
-//! applied" is then certain only after every slice has confirmed it.
+//! applied" is then certain only after every slice has confirmed it. Such a batch is anchored at the first position of
+//! its slice, or at its hash tag if it is inside one.
 
 use std::time::Duration;
 
@@ -90,28 +91,25 @@ async fn settle_atomic<R: Runtime>(
     slice_count: u32,
     deadline: Deadline,
 ) -> Result<v1::SettleReply, Failure> {
-    let settle_on = async |caller: &Caller, slice: SliceNumber| {
-        let left = deadline.left(gateway.runtime())?;
-        // The coordinator of an atomic batch is the owner of the slice's first position, even if another shard owns the
-        // key.
-        let position = Some(slice.range(slice_count).first());
-        gateway
-            .execute_within(caller, &v1::Settle { shard: slice.0, position, ..request.clone() }, Some(left))
-            .await
+    let settle_at = async |caller: &Caller, position: u64| {
+        let (shard, left) = (SliceNumber::at(position, slice_count).0, deadline.left(gateway.runtime())?);
+        let request = v1::Settle { shard, position: Some(position), ..request.clone() };
+        gateway.execute_within(caller, &request, Some(left)).await
     };
-    let id = request.request_id.unwrap_or_default();
-    let of_session = session_slice(&id, slice_count);
-    let mut outcome = settle_on(caller, of_session).await;
+    let (id, ring) = (request.request_id.unwrap_or_default(), gateway.ring()?);
+    let anchor_of = |slice: SliceNumber| slice.range(slice_count).first();
+    let of_tag = ring.placement().position_of_tag([&request.key[..]], []).filter(|_| id.coordinate_by_key);
+    let first = of_tag.unwrap_or_else(|| anchor_of(session_slice(&id, slice_count)));
+    let mut outcome = settle_at(caller, first).await;
     if is_conclusive(&outcome) || !id.coordinate_by_key {
         return outcome;
     }
-    let of_key = gateway.ring()?.slice_of(&request.key);
-    let (likely, others): (Vec<SliceNumber>, Vec<SliceNumber>) = SliceNumber::all(slice_count)
-        .filter(|slice| *slice != of_session)
-        .partition(|slice| *slice == of_key);
-    for slices in [likely, others] {
+    let of_key = anchor_of(ring.slice_of(&request.key));
+    let anchors = SliceNumber::all(slice_count).map(anchor_of).filter(|anchor| *anchor != first);
+    let (likely, others): (Vec<u64>, Vec<u64>) = anchors.partition(|anchor| *anchor == of_key);
+    for anchors in [likely, others] {
         // The first request has already authorized and audited the client, so the remaining ones are sent as the node.
-        let settles = slices.into_iter().map(|slice| settle_on(&Caller::Node, slice));
+        let settles = anchors.into_iter().map(|anchor| settle_at(&Caller::Node, anchor));
         let mut results = stream::iter(settles).buffer_unordered(PARTS_AT_ONCE);
         while let Some(result) = results.next().await {
             match result {
@@ -219,6 +217,41 @@ mod tests {
             let responses =
                 [Ok(false), Err(ErrorCode::Overloaded), Err(ErrorCode::UnknownOutcome), Ok(false)];
             assert_eq!(settle_with(&server, &responses).await, Err(ErrorCode::Overloaded));
+        });
+    }
+
+    #[test]
+    fn batch_inside_a_tag_is_coordinated_and_settled_at_the_position_of_the_tag() {
+        run("", async |server| {
+            let ring =
+                krita_proto::sharding::ShardRing::plain(SHARD_COUNT).with_placement(KeyPlacement::HashTag);
+            let position = Some(ring.position(b"{ann}"));
+            server.backend.set_ring(Some(ring));
+            let (gateway, admin) = (server.gateway(), server.admin());
+            let delete = |key: &'static str| {
+                let delete = v1::OperationDelete { key: key.into(), condition: None };
+                v1::Operation { operation: Some(v1::operation::Operation::Delete(delete)) }
+            };
+            for (other_key, coordinate_by_key) in [("b/{ann}", true), ("b/{bob}", true), ("b/{ann}", false)] {
+                server.backend.respond(&v1::TransactReply::default());
+                let operations = vec![delete("a/{ann}"), delete(other_key)];
+                let request_id = Some(v1::RequestId { coordinate_by_key, ..ID });
+                let batch = v1::KeyBatch { operations, atomic: true, request_id, ..Default::default() };
+                crate::batching::batch(&gateway, &admin, batch, None).await.unwrap();
+            }
+            let sent = server.backend.messages::<v1::Transact>();
+            assert_eq!(sent.iter().map(|sent| sent.position).collect::<Vec<_>>(), [position, None, None]);
+        });
+        run("", async |server| {
+            let ring =
+                krita_proto::sharding::ShardRing::plain(SHARD_COUNT).with_placement(KeyPlacement::HashTag);
+            let position = Some(ring.position(b"{ann}"));
+            server.backend.set_ring(Some(ring));
+            server.backend.respond(&v1::SettleReply { applied: true, ..Default::default() });
+            let request = v1::Settle { key: "b/{ann}".into(), request_id: Some(ID), ..Default::default() };
+            let reply = settle(&server.gateway(), &server.admin(), request, Some(true), None).await;
+            let sent = server.backend.messages::<v1::Settle>();
+            assert_eq!((reply.unwrap().applied, sent.len(), sent[0].position), (true, 1, position));
         });
     }
 }

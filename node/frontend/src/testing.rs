@@ -352,7 +352,7 @@ impl Backend for Rc<FakeBackend> {
         None
     }
 
-    fn release_scan(&self, _: u64) {}
+    fn release_scan(&self, _: u64, _: &[u8], _: &[u8]) {}
 
     fn reads_fall_back(&self) -> bool {
         false

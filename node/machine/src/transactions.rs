@@ -10,9 +10,10 @@
 //! 3. The participants **finish**: they apply or discard the prepared writes, and unlock. Once all have finished, the
 //!    coordinator **forgets** the decision.
 //!
-//! A transaction that has **scanned** prepares on every shard, including the coordinator. Each shard locks the ranges,
-//! and only then does its leader read them. The coordinator commits if they contain what the transaction saw. Applying
-//! an entry therefore never reads a range, and all replicas agree. The decision releases the coordinator's own locks.
+//! A transaction that has **scanned** prepares on the coordinator too, and on every shard that can have a key of its
+//! ranges. Each shard locks the ranges, and only then does its leader read them. The coordinator commits if they
+//! contain what the transaction saw. Applying an entry therefore never reads a range, and all replicas agree. The
+//! decision releases the coordinator's own locks.
 //!
 //! Below feature version 17, a snapshot is a transaction that **freezes** every shard: until it ends, only transactions
 //! that prepared earlier can write.

@@ -124,9 +124,10 @@ impl<R: Runtime> Backend for CoreBackend<R> {
         trace_place(self)
     }
 
-    fn release_scan(&self, scan_id: u64) {
+    fn release_scan(&self, scan_id: u64, start: &[u8], end: &[u8]) {
         if let Some(ring) = self.ring() {
-            crate::transaction::release_scan(&self.transactions.host, scan_id, &ring);
+            let positions = ring.placement().positions(start, end);
+            crate::transaction::release_scan(&self.transactions.host, scan_id, &ring, positions);
         }
     }
 

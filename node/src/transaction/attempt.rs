@@ -66,6 +66,10 @@ impl<H: Host> Attempt<'_, H> {
         if self.ring.shard_at(anchor) != shard {
             return Err(Failure::not_owner().into());
         }
+        if transaction.is_atomic_read() && self.is_inside_one_tag() {
+            // The keys are read by one batch, which is atomic without locks.
+            return Box::pin(self.read(0)).await;
+        }
         let operations =
             transaction.operations.iter().cloned().map(|(position, operation)| match operation.action {
                 Action::Get => (position, KeyOperation { action: Action::Check, ..operation }),
@@ -74,8 +78,9 @@ impl<H: Host> Attempt<'_, H> {
         let mut parts = split_by_shard(operations, self.ring);
         let own = parts.remove(&shard).unwrap_or_default();
         self.host.check_disk_space(shard, own.iter().map(|(_, operation)| operation))?;
-        if !transaction.ranges.is_empty() {
-            for (shard, _) in self.ring.shards() {
+        for (_, scanned) in &transaction.ranges {
+            let positions = self.ring.placement().positions(&scanned.range.start, &scanned.range.end);
+            for (shard, _) in self.ring.parts(positions) {
                 parts.entry(shard).or_default();
             }
         }
@@ -105,6 +110,11 @@ impl<H: Host> Attempt<'_, H> {
                 Err(error)
             }
         }
+    }
+
+    fn is_inside_one_tag(&self) -> bool {
+        let keys = self.request.transaction.operations.iter().map(|(_, operation)| &operation.key[..]);
+        self.ring.placement().position_of_tag(keys, []).is_some()
     }
 
     /// The request ID to record in the session. An atomic read is not recorded, because its session could not return
@@ -213,7 +223,7 @@ impl<H: Host> Attempt<'_, H> {
         let began = self.host.now();
         let above = prepare_all(self.host, self.request, self.id, self.ring, parts).await?;
         let results = match self.request.transaction.is_atomic_read() {
-            true => self.read().await?,
+            true => self.read(self.id.number).await?,
             false => Vec::new(),
         };
         if self.id.read_only && self.host.now().since(began) > READ_WITHIN {
@@ -227,9 +237,10 @@ impl<H: Host> Attempt<'_, H> {
         Ok(Commit { operations, writers, above, guard: None, results })
     }
 
-    async fn read(&self) -> AttemptResult {
+    /// Reads the keys of an atomic read. `transaction` is the number under which they are locked, or 0.
+    async fn read(&self, transaction: u64) -> AttemptResult {
         let timeout_ms = timeout_ms(self.request.deadline.since(self.host.now()));
-        let template = v1::Batch { timeout_ms, transaction: self.id.number, ..v1::Batch::default() };
+        let template = v1::Batch { timeout_ms, transaction, ..v1::Batch::default() };
         let keys: Vec<_> = self.request.transaction.operations.iter().map(|(_, get)| &get.key).collect();
         let host = self.host;
         match get_all(self.ring, &keys, template, |batch| async move { host.get(&batch).await }).await {

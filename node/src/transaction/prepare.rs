@@ -122,8 +122,8 @@ impl From<Failure> for AttemptError {
 /// Prepares all parts in parallel, each with all ranges. Returns the version that the commit version must exceed, or 0
 /// if there is no commit version.
 ///
-/// With ranges, `parts` must include every shard of `ring`. Each prepare then names its shard's hash range, so that no
-/// part of the ring is missed.
+/// With ranges, `parts` must include every shard of `ring` that can have one of their keys. Each prepare then names its
+/// shard's hash range, so that no part of the ring is missed.
 ///
 /// A vote to abort ends the phase at once, because other participants may wait for locks.
 pub(super) async fn prepare_all(

@@ -162,7 +162,7 @@ impl<H: Host> SnapshotCoordinator<H> {
             Err(failure) => Err(failure),
         };
         self.finisher.broadcast(id, [numbers(&first), numbers(&others)].concat(), Decision::Abort);
-        let pages = pinned.inspect_err(|_| release_scan(&self.host, scan_id, ring))?;
+        let pages = pinned.inspect_err(|_| release_scan(&self.host, scan_id, ring, HashRange::ALL))?;
         let life_ms = timeout_ms(self.host.snapshot_ttl());
         let hash_tags = ring.placement().uses_tags();
         Ok(v1::MomentReply {
@@ -266,11 +266,11 @@ fn scan_of_part(ring: &ShardRing, scan_id: u64, part: HashRange) -> v1::Scan {
     v1::Scan { shard: slice.0, hash_range: Some(part.to_wire()), scan_id, ..v1::Scan::default() }
 }
 
-/// Releases a scan's views on all shards, in a new task. A view that is missed expires by itself.
-pub(crate) fn release_scan<H: Host>(host: &H, scan_id: u64, ring: &ShardRing) {
+/// Releases a scan's views on the shards of `positions`, in a new task. A view that is missed expires by itself.
+pub(crate) fn release_scan<H: Host>(host: &H, scan_id: u64, ring: &ShardRing, positions: HashRange) {
     let sender = host.clone();
     let requests: Vec<_> = ring
-        .shards()
+        .parts(positions)
         .map(|(_, part)| v1::Scan { release: true, ..scan_of_part(ring, scan_id, part) })
         .collect();
     host.runtime().spawn(TaskClass::Foreground, "scan-release", async move {

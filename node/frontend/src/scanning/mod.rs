@@ -12,6 +12,8 @@
 //! Different shards are read at different times, so a scan is not a snapshot. A key that exists throughout the scan is
 //! returned exactly once, and the writes of one log entry are seen entirely or not at all.
 //!
+//! A scan inside one hash tag reads only that tag's shard.
+//!
 //! The requests that are sent together share one bundle per node. [`Pace`] decides how many those are.
 
 mod queries;
@@ -192,7 +194,8 @@ impl<R: Runtime> Scanner<R> {
             keys_only: range.keys_only,
             is_resumed: range.scan.is_resumed,
         };
-        let parts: Vec<_> = ring.shards().filter(|_| !is_empty).map(|(_, part)| part).collect();
+        let positions = ring.placement().positions(&range.start, &range.end);
+        let parts: Vec<_> = ring.parts(positions).filter(|_| !is_empty).map(|(_, part)| part).collect();
         let has_bundles = gateway.feature() >= Feature::NodeFanOut.version();
         let pace = match has_bundles && parts.len() > fetches_at_once(&range) {
             true => Pace::All { page_bytes_max: (BYTES_MAX / parts.len()) as u32 },
@@ -265,7 +268,7 @@ impl<R: Runtime> Scanner<R> {
         if range.scan.id == 0 {
             return;
         }
-        gateway.backend().release_scan(range.scan.id);
+        gateway.backend().release_scan(range.scan.id, &range.start, &range.end);
     }
 
     async fn next_item(&mut self) -> Result<Option<v1::ScanItem>, Failure> {
@@ -282,6 +285,7 @@ impl<R: Runtime> Scanner<R> {
                         may_need_pages = false;
                     }
                 }
+                Pace::Few if merged != Merged::Waiting && self.is_one_page() => {}
                 Pace::All { .. } | Pace::Few => self.start_few_fetches(),
             }
             match merged {
@@ -312,6 +316,11 @@ impl<R: Runtime> Scanner<R> {
                 }
             }
         }
+    }
+
+    /// Whether the scan probably needs only the first page of its only part, so that a prefetch would be wasted.
+    fn is_one_page(&self) -> bool {
+        self.part_count == 1 && (1..SCAN_ITEMS_DEFAULT).contains(&self.range.limit)
     }
 
     fn start_few_fetches(&mut self) {
