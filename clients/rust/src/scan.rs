@@ -1,7 +1,8 @@
 //! A scan over all shards, ordered by key, fetched page by page as it is read.
 //!
 //! The scan has one part for each shard's hash range. If a shard splits during the scan, its part is replaced by one
-//! part per new owner. These parts continue at the first key that has not been returned.
+//! part per new owner. These parts continue at the first key that has not been returned. A scan inside one hash tag has
+//! a single part, the tag's position.
 //!
 //! If the cluster accepts bundles, the parts are read in rounds, with one request per node.
 
@@ -11,8 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
-use krita_proto::ring::HashRange;
-use krita_proto::routing::SCAN_ITEMS_MAX;
+use krita_proto::routing::{SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
@@ -160,33 +160,40 @@ impl Scan {
     async fn advance(&mut self) -> Result<Option<v1::ScanItem>> {
         self.snapshot.as_deref().map_or(Ok(()), PinnedViews::check_open)?;
         if self.merge.is_none() {
-            let is_one_page =
-                self.options.limit.is_some_and(|limit| limit <= u64::from(items_max(&self.options)));
-            self.begin(!is_one_page).await?;
+            self.begin(false).await?;
         }
         self.next_merged().await
     }
 
-    /// Plans the scan. With `is_pinned`, the shards pin their views until the scan ends.
-    async fn begin(&mut self, is_pinned: bool) -> Result<()> {
+    /// Plans the scan. The shards pin their views until it ends, with `must_pin` or if it may need several pages.
+    async fn begin(&mut self, must_pin: bool) -> Result<()> {
         let mut call = self.cluster.call(CallKind::Read, self.options.timeout);
         let known = |topology: &Topology| (topology.ring().clone(), topology.cluster_id().clone());
         let (ring, cluster_id) = self.cluster.with_topology(&mut call, known).await?;
         (self.cluster_id, self.versions) = (Some(cluster_id), OnceLock::new());
-        self.has_bundles = self.cluster.has_bundles();
+        let placement = self.snapshot.as_ref().map_or(ring.placement(), |pinned| pinned.placement());
+        let positions = placement.positions(&self.options.start, &self.options.end);
+        let is_inside_tag = positions.width() == 1;
+        self.has_bundles = self.cluster.has_bundles() && !is_inside_tag;
+        if is_inside_tag && self.options.page_items == 0 {
+            // The default is small only because a page of every shard is in memory.
+            self.options.page_items = SCAN_ITEMS_DEFAULT as u32;
+        }
         let start = &self.options.start;
         if let Some(pinned) = &self.snapshot {
-            pinned.views.check_readable(HashRange::ALL)?;
-            let parts = pinned.views.parts();
+            pinned.views.check_readable(positions)?;
+            let parts: Vec<_> = pinned.views.parts_in(positions).collect();
             let versions: Vec<u64> = parts.iter().map(|part| part.version).collect();
             let merge = Merge::of_parts(parts.iter().map(|part| part.hash_range), start);
             (self.merge, self.slice_count) =
                 (Some(merge.as_of(&versions, start)), pinned.views.slice_count());
             return Ok(());
         }
-        self.scan_id = if is_pinned { unpredictable()? } else { 0 };
+        let is_one_page =
+            self.options.limit.is_some_and(|limit| limit <= u64::from(items_max(&self.options)));
+        self.scan_id = if must_pin || !is_one_page { unpredictable()? } else { 0 };
         self.slice_count = ring.slice_count();
-        self.merge = Some(Merge::of_parts(ring.shards().map(|(_, range)| range), start));
+        self.merge = Some(Merge::of_parts(ring.parts(positions).map(|(_, range)| range), start));
         self.runtime = Handle::try_current().ok();
         Ok(())
     }

@@ -204,7 +204,7 @@ impl Snapshot {
 
     /// How the snapshot's keys are placed on the ring. It stays the same if the cluster turns on hash tags.
     pub fn placement(&self) -> KeyPlacement {
-        KeyPlacement::from_wire(self.pinned.reply.hash_tags)
+        self.pinned.placement()
     }
 
     /// Like [`Snapshot::get`], and also returns the key's deadline. Expiry is checked as of the snapshot.
@@ -333,6 +333,10 @@ impl Snapshot {
 }
 
 impl PinnedViews {
+    pub(crate) fn placement(&self) -> KeyPlacement {
+        KeyPlacement::from_wire(self.reply.hash_tags)
+    }
+
     /// Fails if the client has released the snapshot.
     pub(crate) fn check_open(&self) -> Result<()> {
         if self.is_released.load(Ordering::Relaxed) {

@@ -4,10 +4,13 @@
 use std::time::Duration;
 
 use krita_proto::error::ErrorCode;
+use krita_proto::ring::slice_at;
 
 use super::Cluster;
 use crate::core::call::CallKind;
 use crate::core::message::{Request, Response};
+use crate::core::routing::position_of_range;
+use crate::core::topology::Topology;
 use crate::error::{Error, Result};
 use crate::v1;
 
@@ -16,7 +19,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Cluster {
     /// Sends a request that is safe to repeat to the leader of a random shard, which spreads the load over nodes and
-    /// cores. It fails over like any other request.
+    /// cores. A request inside one hash tag goes to that tag's shard instead. It fails over like any other request.
     pub(crate) async fn run_anywhere(&self, request: Request, timeout: Option<Duration>) -> Result<Response> {
         let mut call = self.call(CallKind::Read, timeout);
         if matches!(request, Request::DeleteRange(_)) {
@@ -25,7 +28,11 @@ impl Cluster {
             call = call.with_long_attempts();
         }
         let random = self.state().random.next() as u32;
-        let slice = self.with_topology(&mut call, |topology| 1 + random % topology.slice_count()).await?;
+        let slice_of = |topology: &Topology| match position_of_range(topology.ring().placement(), &request) {
+            Some(position) => slice_at(position, topology.slice_count()),
+            None => 1 + random % topology.slice_count(),
+        };
+        let slice = self.with_topology(&mut call, slice_of).await?;
         match self.run(call, CallKind::Read, slice, request).await {
             Err(error) => Err(self.explain_rejection(slice, error).await),
             response => response,

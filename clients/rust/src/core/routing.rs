@@ -34,12 +34,8 @@ pub fn shard_for(ring: &Ring, slice: u32, request: &Request) -> u32 {
     {
         return ring.shard_at(position);
     }
-    // A snapshot inside a hash tag goes to the only shard that it needs.
-    if let Request::Moment(snapshot) = request {
-        let positions = ring.placement().positions(&snapshot.start, &snapshot.end);
-        if positions.width() == 1 {
-            return ring.shard_at(positions.first());
-        }
+    if let Some(position) = position_of_range(ring.placement(), request) {
+        return ring.shard_at(position);
     }
     match anchor(request) {
         Anchor::Key(key) => ring.shard_of(key),
@@ -69,6 +65,24 @@ pub fn anchor_position(placement: KeyPlacement, request: &Request) -> Option<u64
         Anchor::Position(position) => Some(position),
         Anchor::Slice | Anchor::Shard(_) => None,
     }
+}
+
+/// Returns the position of a query, a range delete or a snapshot whose range is inside one hash tag. Any node can serve
+/// such a request, but the leader of the tag's shard needs no other.
+pub(crate) fn position_of_range(placement: KeyPlacement, request: &Request) -> Option<u64> {
+    let (start, end, prefix) = if let Request::Query(query) = request {
+        (&query.start, &query.end, &query.prefix[..])
+    } else if let Request::DeleteRange(delete) = request {
+        (&delete.start, &delete.end, &delete.prefix[..])
+    } else if let Request::Moment(snapshot) = request {
+        (&snapshot.start, &snapshot.end, &[][..])
+    } else {
+        return None;
+    };
+    // Every key with a prefix has the prefix's tag.
+    placement
+        .position_of_tag([prefix], [])
+        .or_else(|| placement.position_of_tag([], [(&start[..], &end[..])]))
 }
 
 /// Like [`anchor_position`], for a cluster without hash tags.
@@ -272,5 +286,24 @@ mod tests {
             requests.map(|request| is_divided(&divided(), 1, &request)),
             [true, false, true, false, false]
         );
+    }
+
+    #[test]
+    fn query_range_delete_and_snapshot_inside_one_tag_go_to_its_shard() {
+        let tag = String::from_utf8(key_on(9).to_vec()).unwrap();
+        let (start, end) = (Bytes::from(format!("a/{{{tag}}}/")), Bytes::from(format!("a/{{{tag}}}0")));
+        let requests = [
+            Request::Query(Box::new(v1::Query { prefix: start.clone(), ..Default::default() })),
+            Request::DeleteRange(v1::DeleteRange {
+                start: start.clone(),
+                end: end.clone(),
+                ..Default::default()
+            }),
+            Request::Moment(v1::Moment { start: start.clone(), end, ..Default::default() }),
+            Request::Query(Box::new(v1::Query { start, ..Default::default() })),
+        ];
+        let shards = |ring: Ring| requests.each_ref().map(|request| shard_for(&ring, 1, request));
+        assert_eq!(shards(divided().with_placement(KeyPlacement::HashTag)), [9, 9, 9, 4]);
+        assert_eq!(shards(divided()), [4; 4]);
     }
 }

@@ -48,7 +48,7 @@ pub struct LockPlan {
     /// The keys to lock, grouped by their shard's hash range. The first entry is the request in flight, or the next
     /// one.
     shards: BTreeMap<HashRange, Vec<(Bytes, LockMode)>>,
-    /// The ranges to lock on every shard.
+    /// The ranges to lock on each of these shards.
     ranges: Vec<KeyRange>,
     intent: Intent,
 }
@@ -89,8 +89,11 @@ impl Locks {
         ranges.retain(|range| !range.is_empty() && !self.covers(range));
         let mut plan = LockPlan { shards: BTreeMap::new(), ranges, intent };
         let Some(ring) = ring else { return plan };
-        if !plan.ranges.is_empty() {
-            plan.shards.extend(ring.shards().map(|(_, owned)| (owned, Vec::new())));
+        for range in &plan.ranges {
+            let positions = ring.placement().positions(&range.start, &range.end);
+            let owned =
+                ring.shards().map(|(_, owned)| owned).filter(|owned| owned.intersection(positions).is_some());
+            plan.shards.extend(owned.map(|owned| (owned, Vec::new())));
         }
         for (key, mode) in keys {
             if self.held.keys.get(&key) < Some(&mode) {
@@ -226,7 +229,10 @@ impl Locks {
                     let position = ring.position(key);
                     self.held.shards.retain(|owned| !owned.contains(position));
                 }
-                Subject::Range(_) => self.held.shards.clear(),
+                Subject::Range(range) => {
+                    let positions = ring.placement().positions(&range.start, &range.end);
+                    self.held.shards.retain(|owned| owned.intersection(positions).is_none());
+                }
             }
         }
     }

@@ -10,6 +10,9 @@
 //! | only read keys | starts with one atomic read of all keys read so far |
 //! | only read, and scanned or keeps reading new keys | reads from a snapshot |
 //!
+//! A transaction that only read inside one hash tag avoids a snapshot of all shards. It takes a snapshot of its range,
+//! or locks if it has read under several prefixes.
+//!
 //! Locks are advisory. The commit validates versions regardless, so a lost lock costs only another attempt.
 //!
 //! An attempt's reads may be mutually inconsistent, so the function may fail on a state that never existed. Its error
@@ -33,6 +36,7 @@ mod attempt;
 mod commit;
 mod exchange;
 mod fence;
+mod footprint;
 mod hot_keys;
 mod locks;
 mod scan;
@@ -52,6 +56,7 @@ pub use self::commit::Commit;
 use self::commit::{Failure, Subject};
 pub use self::exchange::{Exchange, entries_of};
 use self::fence::Fence;
+use self::footprint::Footprint;
 pub use self::hot_keys::HotKeys;
 pub use self::locks::LockPlan;
 use self::locks::{LockMode, Locks};
@@ -173,21 +178,6 @@ impl Stopwatch {
 
     fn resume(&mut self, now: Timestamp) {
         self.running_since.get_or_insert(now);
-    }
-}
-
-/// What earlier attempts accessed, which the next one will probably access too.
-#[derive(Debug, Default)]
-struct Footprint {
-    read: BTreeSet<Bytes>,
-    written: BTreeSet<Bytes>,
-    ranges: Vec<KeyRange>,
-}
-
-impl Footprint {
-    /// The smallest range that covers all reads.
-    fn span(&self) -> Option<KeyRange> {
-        KeyRange::covering(self.read.iter().map(KeyRange::of_key).chain(self.ranges.iter().cloned()))
     }
 }
 
@@ -546,7 +536,7 @@ impl Transaction {
         (self.last_conflict, self.read_error) = (Some(conflict), None);
         self.locks.release();
         self.locks.extend_lease(now.since(self.attempt_began));
-        let strategy = self.remember_attempt(now);
+        let strategy = self.remember_attempt(now, context.ring);
 
         let backoff_ms = (1 << self.conflicts.min(16)).min(BACKOFF_MS_MAX);
         let backoff_ms = match was_locked || self.conflicts == 1 {
@@ -567,7 +557,7 @@ impl Transaction {
     }
 
     /// Replaces the attempt with an empty one, records its footprint, and returns the next attempt's strategy.
-    fn remember_attempt(&mut self, now: Timestamp) -> Strategy {
+    fn remember_attempt(&mut self, now: Timestamp, ring: Option<&Ring>) -> Strategy {
         let attempt = std::mem::take(&mut self.attempt);
         let mut read: BTreeSet<Bytes> = attempt.keys_read().chain(&self.rejected).cloned().collect();
         let ranges: Vec<KeyRange> = attempt.ranges_read().collect();
@@ -584,6 +574,16 @@ impl Transaction {
             read.append(&mut self.footprint.read);
         }
         self.footprint = Footprint { read, written, ranges };
+        if strategy != Strategy::Snapshot || !ring.is_some_and(|ring| self.footprint.is_inside_one_tag(ring))
+        {
+            return strategy;
+        }
+        match (self.footprint.has_one_tagged_prefix(), self.snapshot_scope) {
+            (true, SnapshotScope::AllKeys) => self.snapshot_scope = SnapshotScope::Footprint,
+            // Locks may be denied or lost, so a transaction that keeps conflicting still gets its snapshot.
+            (false, _) if !keeps_conflicting => return Strategy::Lock,
+            (true | false, _) => {}
+        }
         strategy
     }
 

@@ -165,3 +165,36 @@ fn hot_key_that_was_only_read_is_no_longer_locked() {
         driver.expect(expected);
     }
 }
+
+fn driver_with_tags() -> Driver {
+    let ring = Ring::plain(3).with_placement(krita_proto::placement::KeyPlacement::HashTag);
+    Driver { ring, ..Driver::new() }
+}
+
+#[test]
+fn range_inside_a_tag_is_locked_only_on_its_shard() {
+    let mut driver = driver_with_tags();
+    driver.scan(ScanOptions::prefix("{t}g"), &[], Source::Separate);
+    driver.put("{t}g1");
+    driver.returns();
+    driver.conflict(1);
+    assert_eq!(driver.request().0, driver.ring.slice_of(b"{t}"));
+    driver.respond(Ok(granted(0)));
+    driver.expect(&["commit {t}g1=5 [{t}g,{t}h)#0", "lock [{t}g,{t}h)", "run"]);
+}
+
+#[test]
+fn reader_inside_a_tag_is_retried_without_a_snapshot_of_all_shards() {
+    let mut driver = driver_with_tags();
+    driver.scan(ScanOptions::prefix("g{t}a"), &["g{t}a1"], Source::Separate);
+    driver.returns();
+    driver.conflict(0);
+    driver.expect(&["read [g{t}a,g{t}b)#1", "snapshot [g{t}a,g{t}b)"]);
+
+    driver.restart();
+    driver.get("c{t}");
+    driver.scan(ScanOptions::prefix("g{t}a"), &["g{t}a1"], Source::Separate);
+    driver.returns();
+    driver.conflict(1);
+    driver.expect(&["read c{t}@1 [g{t}a,g{t}b)#1", "lock c{t}? [g{t}a,g{t}b)"]);
+}
