@@ -72,7 +72,12 @@ pub(super) struct Idle {
 impl Cluster {
     /// Starts all nodes as founders, and waits until the cluster has been idle without changing its layout.
     pub(super) fn form(seed: u64, size: Size) -> (Self, Idle) {
-        let mut cluster = Self::start(seed, size);
+        Self::form_with(seed, size, "")
+    }
+
+    /// Like [`Self::form`], with further lines in each node's configuration.
+    pub(super) fn form_with(seed: u64, size: Size, settings: &str) -> (Self, Idle) {
+        let mut cluster = Self::start(seed, size, settings);
         loop {
             assert!(cluster.simulation.now() < STABLE_WITHIN, "{size} does not become stable");
             cluster.simulation.run_for(SURVEY_INTERVAL);
@@ -88,7 +93,7 @@ impl Cluster {
         }
     }
 
-    fn start(seed: u64, size: Size) -> Self {
+    fn start(seed: u64, size: Size, settings: &str) -> Self {
         let simulation = Simulation::new(seed, steady_world());
         let nodes: Vec<HostId> =
             (1..=size.nodes).map(|number| simulation.add_host(&format!("node{number}"))).collect();
@@ -102,7 +107,7 @@ impl Cluster {
             // segments take less time to preallocate.
             let config = process::config(&format!(
                 "cluster_name: {CLUSTER_NAME}\nnode_id: node{}\npeers:\n{peers}data_directory: /data\n\
-                 advertised_address: \"{}\"\ninsecure: true\nsegment_bytes: 4MiB\n",
+                 advertised_address: \"{}\"\ninsecure: true\nsegment_bytes: 4MiB\n{settings}",
                 node.0 + 1,
                 address(node),
             ));
@@ -234,7 +239,7 @@ impl Cluster {
     /// is the method and the path.
     ///
     /// # Panics
-    /// Unless the status is 200 or 204.
+    /// Unless the status is one of success.
     pub(super) fn rest(&self, key: &str, target: &str, body: &str) -> String {
         self.rest_with_headers(key, target, "", body)
     }
@@ -255,7 +260,10 @@ impl Cluster {
             stream.read_to_string(&mut response).await.map(|_| response)
         });
         let response = response.unwrap_or_else(|error| panic!("{target}: {error}"));
-        assert!(matches!(response.split(' ').nth(1), Some("200" | "204")), "{target}: {response}");
+        assert!(
+            matches!(response.split(' ').nth(1), Some("200" | "201" | "202" | "204")),
+            "{target}: {response}"
+        );
         response.split_once("\r\n\r\n").expect("a response has a head").1.to_owned()
     }
 }

@@ -9,6 +9,7 @@
 //! - `operations`: scans, queries, batches and transactions. `watches`: open polls. `snapshots`: the delay of puts.
 //! - [`batches`]: every kind of batch, in a scenario of its own.
 //! - [`fan_out`]: a scenario of its own, for the other operations that involve every shard.
+//! - [`tags`]: every operation inside one hash tag, also while all other shards are down.
 
 pub mod batches;
 mod cluster;
@@ -16,6 +17,7 @@ pub mod fan_out;
 mod operations;
 mod snapshots;
 mod table;
+pub mod tags;
 mod traffic;
 mod watches;
 

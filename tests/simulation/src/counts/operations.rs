@@ -127,7 +127,7 @@ pub(super) fn scan(cluster: &Cluster, prefix: &str) -> String {
 }
 
 /// Runs a transaction that scans a page inside the tag, and writes two keys with that tag.
-fn check_out(cluster: &Cluster) {
+pub(super) fn check_out(cluster: &Cluster) {
     let page = scan(cluster, TAGGED);
     let range = page.split_once(r#""check_range":"#).and_then(|(_, rest)| rest.split_inclusive('}').next());
     let range = range.expect("a page has a range check");

@@ -55,6 +55,16 @@ fn operations_on_every_shard_send_one_request_per_node_and_step() {
 }
 
 #[test]
+fn operations_inside_a_tag_need_only_its_shard() {
+    scale::logged(|| counts::tags::operations_inside_a_tag_need_only_its_shard(1));
+}
+
+#[test]
+fn query_inside_a_tag_examines_only_its_entries() {
+    scale::logged(|| counts::tags::query_inside_a_tag_examines_only_its_entries(1));
+}
+
+#[test]
 fn size_is_parsed_as_nodes_and_cores() {
     assert_eq!("50x16".parse(), Ok(Size { nodes: 50, cores: 16 }));
     for wrong in ["", "3", "3x", "0x1", "3x0", "3x1025", "3x1x1", "3 x 1"] {
