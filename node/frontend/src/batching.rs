@@ -459,8 +459,14 @@ mod tests {
     fn coordinator_key_or_else_a_positive_add_selects_the_coordinator() {
         let payment = [put_on(1), add_on(2, -5), add_on(3, 5)];
         for id in (1..20).map(|session| Some(id_by_key(session))).chain([None]) {
-            assert_eq!(coordinator_slice(&payment, &Bytes::new(), id.as_ref(), SHARD_COUNT).0, 3);
-            assert_eq!(coordinator_slice(&payment, &key_on(1), id.as_ref(), SHARD_COUNT).0, 1);
+            assert_eq!(
+                coordinator_slice(&payment, &Bytes::new(), id.as_ref(), &ShardRing::plain(SHARD_COUNT)).0,
+                3
+            );
+            assert_eq!(
+                coordinator_slice(&payment, &key_on(1), id.as_ref(), &ShardRing::plain(SHARD_COUNT)).0,
+                1
+            );
         }
     }
 
@@ -470,7 +476,13 @@ mod tests {
         for session in 1..20_u64 {
             let expected = slice_of(&session.to_be_bytes(), SHARD_COUNT);
             assert_eq!(
-                coordinator_slice(&operations, &Bytes::new(), Some(&id(session)), SHARD_COUNT).0,
+                coordinator_slice(
+                    &operations,
+                    &Bytes::new(),
+                    Some(&id(session)),
+                    &ShardRing::plain(SHARD_COUNT)
+                )
+                .0,
                 expected
             );
         }
