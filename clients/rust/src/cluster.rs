@@ -325,7 +325,7 @@ impl Cluster {
         let (message, UnresolvedWrite { slice, position, key, id, sent_at }) = state.unresolved.find(id)?;
         let age_ms = self.clocks().since(*sent_at).max(1);
         let (shard, position, key) = (*slice, *position, key.clone());
-        let settle = v1::Settle { shard, key, position, request_id: Some(*id), age_ms, timeout_ms: 0 };
+        let settle = v1::Settle { shard, key, position, request_id: Some(*id), age_ms, ..Default::default() };
         Some((message.clone(), settle))
     }
 

@@ -57,7 +57,8 @@ pub(super) enum Next {
     Send(Vec<Part>),
     /// Wait for a newer ring, and then divide the part again with [`Plan::fit`].
     Refit,
-    Fail(Failure),
+    /// Apply the part through `divided_writes`.
+    Divide,
 }
 
 impl<'a> Plan<'a> {
@@ -104,7 +105,7 @@ impl<'a> Plan<'a> {
                     |position| Part { slice: part.slice, positions: vec![position], record: Record::OfWrite };
                 Next::Send(writes.into_iter().map(alone).chain(gets).collect())
             }
-            (Record::OfBatch, Identity::RequestId) if gets.is_none() => Next::Fail(needs_idempotency_key()),
+            (Record::OfBatch, Identity::RequestId) if gets.is_none() || is_divided(failure) => Next::Divide,
             (Record::None | Record::OfBatch | Record::OfWrite, _) => Next::Refit,
         }
     }
@@ -135,7 +136,8 @@ impl<'a> Plan<'a> {
     }
 }
 
-fn needs_idempotency_key() -> Failure {
+/// The error of a cluster that cannot yet divide writes that have a request id.
+pub(super) fn needs_idempotency_key() -> Failure {
     Failure::invalid(format!(
         "cannot apply these writes under one request id: they are on several shards, which allows only puts \
          and adds without return_value, of at most {TRANSACTION_BYTES_MAX} bytes. This attempt was not applied: send \
@@ -147,7 +149,6 @@ fn needs_idempotency_key() -> Failure {
 mod tests {
     use bytes::Bytes;
     use krita_node_api::rejection::was_divided;
-    use krita_proto::error::ErrorCode;
     use krita_proto::ring::HashRange;
     use krita_proto::routing::ring_position;
     use krita_proto::sharding::ShardNumber;
@@ -207,12 +208,12 @@ mod tests {
     }
 
     #[test]
-    fn writes_with_a_request_id_are_not_retried_after_range_moved() {
+    fn writes_with_a_request_id_are_divided_after_range_moved() {
         let (operations, moved) = (operations(), Failure::range_moved(HashRange::ALL));
         let next = |positions: &[usize]| {
             Plan::new(&operations, Identity::RequestId).after_move(&part(positions, Record::OfBatch), &moved)
         };
         assert!(matches!(next(&[0, 1, 2]), Next::Refit), "the gets may be the cause");
-        assert!(matches!(next(&[0, 2]), Next::Fail(failure) if failure.code == ErrorCode::InvalidArgument));
+        assert!(matches!(next(&[0, 2]), Next::Divide));
     }
 }

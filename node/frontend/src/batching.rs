@@ -9,6 +9,7 @@ use bytes::Bytes;
 use krita_node_api::access::Caller;
 use krita_node_api::access::events::of_batch;
 use krita_node_api::metrics::is_served;
+use krita_node_api::request::long_poll::to_milliseconds;
 use krita_node_base::failure::Failure;
 use krita_proto::batch::Part;
 use krita_proto::counter::{self, COUNTER_BYTES_MAX};
@@ -31,7 +32,7 @@ use crate::batch_sender::{PartReply, Sender};
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 use crate::settling::{atomic_id, session_slice};
-use crate::{batch_plan, idempotency, locking};
+use crate::{batch_plan, divided_writes, idempotency, locking};
 
 /// The maximum number of requests that one batch has in flight.
 pub(super) const PARTS_AT_ONCE: usize = 64;
@@ -64,8 +65,7 @@ fn worst_error(reply: &v1::KeyBatchReply) -> Option<ErrorCode> {
     errors.min_by_key(|code| is_served(*code))
 }
 
-/// Executes a batch like [`batch`], without counting it in the metrics.
-pub(super) async fn execute_batch<R: Runtime>(
+async fn execute_batch<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,
     mut request: v1::KeyBatch,
@@ -85,6 +85,34 @@ pub(super) async fn execute_batch<R: Runtime>(
         None if request.atomic => transact(gateway, caller, request, limit, &ring).await,
         None => execute_by_slice(gateway, caller, request, limit).await,
     }
+}
+
+/// Executes a native batch of gets on any shards, atomically unless it may be stale. Locks are advisory, so a
+/// read for update is a plain read, which the reply reports by its missing owner.
+pub(super) async fn get_together<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    batch: v1::Batch,
+) -> Result<v1::BatchReply, Failure> {
+    let v1::Batch { operations, timeout_ms, consistency, lock, .. } = batch;
+    let mut reply = v1::BatchReply::default();
+    if operations.is_empty() || lock.is_some_and(|lock| lock.release) {
+        return Ok(reply);
+    }
+    let atomic = operations.len() > 1 && consistency == v1::Consistency::Linearizable as i32;
+    let request = v1::KeyBatch { operations, timeout_ms, consistency, atomic, ..Default::default() };
+    for v1::KeyOutcome { outcome, stale_at, .. } in
+        Box::pin(execute_batch(gateway, caller, request, None)).await?.outcomes
+    {
+        match outcome {
+            Some(Outcome::Result(result)) => reply.results.push(result),
+            Some(Outcome::Error(error)) => return Err(Failure { hint: None, ..Failure::from_wire(error) }),
+            None => return Err(Failure::unavailable("a shard did not return a key; retry")),
+        }
+        (reply.stale, reply.applied_index) =
+            (reply.stale || stale_at != 0, reply.applied_index.max(stale_at));
+    }
+    Ok(reply)
 }
 
 /// Executes a single add. Returns the sum, if `return_value` is set, and the key's new version.
@@ -260,17 +288,23 @@ async fn execute_by_slice<R: Runtime>(
     let plan = Plan::new(operations, identity);
     let mut parts = plan.parts(&ring);
     while !parts.is_empty() {
-        let (round, mut moved) = (std::mem::take(&mut parts), Vec::new());
+        let (round, mut moved, mut divided) = (std::mem::take(&mut parts), Vec::new(), Vec::new());
         let finish = |part: batch_plan::Part, result: Result<PartReply, Failure>| match result {
             Ok(reply) => outcomes.insert_part(&part, reply),
             Err(failure) if failure.code == ErrorCode::RangeMoved => match plan.after_move(&part, &failure) {
                 Next::Send(replacements) => parts.extend(replacements),
                 Next::Refit => moved.push((part, failure)),
-                Next::Fail(failure) => outcomes.fail_part(&part, failure),
+                Next::Divide => divided.push(part),
             },
             Err(failure) => outcomes.fail_part(&part, failure),
         };
         sender.send_all(&ring, round, finish).await;
+        for part in divided {
+            match Box::pin(apply_divided(gateway, caller, &request, &part, deadline)).await {
+                Ok(reply) => outcomes.insert_reply(part.slice, &part.positions, reply),
+                Err(failure) => outcomes.fail_part(&part, failure),
+            }
+        }
         let Some((_, failure)) = moved.first() else { continue };
         let newer = gateway.ring_after(failure.clone(), deadline).await;
         for (part, _) in moved {
@@ -282,6 +316,26 @@ async fn execute_by_slice<R: Runtime>(
         ring = newer.unwrap_or(ring);
     }
     Ok(audited.into_reply())
+}
+
+/// Applies a part that has a request id, and whose writes no shard can execute together.
+async fn apply_divided<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    request: &v1::KeyBatch,
+    part: &batch_plan::Part,
+    deadline: Deadline,
+) -> Result<v1::BatchReply, Failure> {
+    if gateway.feature() < Feature::ShardBatches.version() {
+        return Err(batch_plan::needs_idempotency_key());
+    }
+    let batch = v1::Batch {
+        operations: part.positions.iter().map(|position| request.operations[*position].clone()).collect(),
+        request_id: request.request_id,
+        timeout_ms: to_milliseconds(deadline.left(gateway.runtime())?).max(1),
+        ..Default::default()
+    };
+    divided_writes::apply(gateway, caller, batch, gateway.ring()?.placement()).await
 }
 
 /// Divides a hash range by shard, in ring order, and assigns each operation at `positions` to the part that contains

@@ -22,6 +22,7 @@ mod bundles;
 #[cfg(test)]
 mod counting_tests;
 mod deadline;
+mod divided_writes;
 pub mod executor;
 mod gateway;
 mod grpc;

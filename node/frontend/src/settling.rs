@@ -20,6 +20,7 @@ use krita_runtime::Runtime;
 
 use crate::batching::PARTS_AT_ONCE;
 use crate::deadline::Deadline;
+use crate::divided_writes::settling::follow_marker;
 use crate::gateway::Gateway;
 
 /// A constant that is mixed into the session id of an atomic batch, so that it differs from the sessions of other
@@ -51,7 +52,7 @@ pub(super) async fn settle<R: Runtime>(
     let slice_count = gateway.slice_count()?;
     let id = request.request_id.unwrap_or_default();
     if request.shard != 0 || id.session == 0 || atomic == Some(false) {
-        return gateway.execute_within(caller, &request, limit).await.map_err(|failure| {
+        return settle_plain(gateway, caller, &request, limit).await.map_err(|failure| {
             match failure.code == ErrorCode::RangeMoved {
                 true => Failure::invalid(
                     "cannot settle without a key: the request may have written to several shards; set key to the \
@@ -67,7 +68,7 @@ pub(super) async fn settle<R: Runtime>(
     if atomic == Some(true) {
         return settle_atomic(gateway, caller, &of_batch, slice_count, deadline).await;
     }
-    let single = gateway.execute_within(caller, &request, limit).await;
+    let single = settle_plain(gateway, caller, &request, limit).await;
     if is_conclusive(&single) {
         return single;
     }
@@ -80,6 +81,17 @@ pub(super) async fn settle<R: Runtime>(
         )),
         Err(failure) => Err(failure),
     }
+}
+
+/// Settles a write that is not an atomic batch.
+async fn settle_plain<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    request: &v1::Settle,
+    limit: Option<Duration>,
+) -> Result<v1::SettleReply, Failure> {
+    let at_home = gateway.execute_within(caller, request, limit).await?;
+    Box::pin(follow_marker(gateway, request, at_home)).await
 }
 
 /// Settles an atomic batch. Asks the two likely coordinators first, and all other shards only if neither of them

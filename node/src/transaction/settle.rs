@@ -72,7 +72,8 @@ async fn outcome(
         scope: Some(HashRange::at(settle.position)),
         receipt: None,
     };
-    let step = Step::Refuse { operation: FailedOperation::Settled, current_version: 0 };
+    let operation = if settle.divides { FailedOperation::Divided } else { FailedOperation::Settled };
+    let step = Step::Refuse { operation, current_version: 0 };
     // Settling is idempotent, so every failure is retryable.
     let outcome = host.execute(shard, request, Vec::new(), step, deadline).await;
     let outcome = outcome.map_err(|failure| Failure::unavailable(failure.message))?;
@@ -84,13 +85,9 @@ async fn outcome(
     if is_uncertain && !matches!(outcome, Outcome::Applied(_)) {
         return Err(Failure::not_owner());
     }
-    let condition_failed = match &outcome {
-        Outcome::ConditionFailed { operation, .. } => *operation != FailedOperation::Settled,
-        _ => false,
-    };
-    let reply = |applied, version| {
-        Ok(v1::SettleReply { applied, version, served_by: Some(served_by), condition_failed })
-    };
+    let divided = matches!(outcome, Outcome::ConditionFailed { operation: FailedOperation::Divided, .. });
+    let reply =
+        |applied, version| Ok(v1::SettleReply { applied, version, served_by: Some(served_by), divided });
     match &outcome {
         Outcome::Applied(results) => {
             reply(true, results.iter().map(|result| result.version).max().unwrap_or(0))
@@ -98,7 +95,7 @@ async fn outcome(
         Outcome::ConditionFailed { .. } | Outcome::AddFailed { .. } | Outcome::PatchFailed { .. } => {
             reply(false, 0)
         }
-        Outcome::SessionUnknown if never_registered => reply(false, 0),
+        Outcome::SessionUnknown if never_registered && !settle.divides => reply(false, 0),
         _ => Err(host.refusal(shard, &outcome)),
     }
 }

@@ -795,6 +795,9 @@ pub struct Settle {
     /// divides the slice and `key` is not the write's first key.
     #[prost(fixed64, optional, tag = "6")]
     pub position: ::core::option::Option<u64>,
+    /// Set by nodes, from feature version 17: unless the write has an outcome, record that it is divided into parts.
+    #[prost(bool, tag = "7")]
+    pub divide: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SettleReply {
@@ -806,9 +809,10 @@ pub struct SettleReply {
     pub version: u64,
     #[prost(message, optional, tag = "3")]
     pub served_by: ::core::option::Option<ServedBy>,
-    /// The write reached the shard before it was settled, and one of its conditions failed.
+    /// The write was divided into parts with request ids of their own, so `applied` says nothing about it. Nodes find
+    /// the parts, and never return this to the sender of such a write.
     #[prost(bool, tag = "4")]
-    pub condition_failed: bool,
+    pub divided: bool,
 }
 /// One result per operation, in order.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -327,7 +327,8 @@ fn decode_settle(body: &Bytes, ring: &ShardRing) -> Decoded {
         return Err(Failure::invalid("only a write with a request id can be settled"));
     }
     let age = (settle.age_ms != 0).then(|| Duration::from_millis(settle.age_ms));
-    let operation = ShardOperation::Settle(Settle { request_id, key: settle.key, position, age });
+    let operation =
+        ShardOperation::Settle(Settle { request_id, key: settle.key, position, age, divides: settle.divide });
     Ok(Checked::new(route, operation, settle.timeout_ms))
 }
 

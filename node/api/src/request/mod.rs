@@ -227,6 +227,8 @@ pub struct Settle {
     pub position: u64,
     /// How long ago the write was first sent, if the client reported that.
     pub age: Option<Duration>,
+    /// Whether to record the write as divided into parts, instead of as refused.
+    pub divides: bool,
 }
 
 /// A request for a snapshot.

@@ -5,21 +5,11 @@
 //! level 1 also assumes that one shard owns each slice. Most of their requests are still valid, because a node routes
 //! by its own map. The translator executes the others as several requests, as the REST front end would.
 //!
-//! | Module | Purpose |
-//! |---|---|
-//! | [`plan`] | Divides a batch of writes into parts that one request can apply |
-//! | [`writes`] | Applies the parts at most once |
-//! | [`sessions`] | Derives the parts' request ids from the client's |
-//! | [`settling`] | Finds the outcome of such a write |
-//! | [`reads`] | Gets, scans and snapshots |
+//! Writes go through [`divided_writes`], and scans and snapshots through [`reads`].
 
-mod plan;
 mod reads;
-mod sessions;
-mod settling;
 #[cfg(test)]
 mod tests;
-mod writes;
 
 use std::rc::Rc;
 
@@ -35,9 +25,9 @@ use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::{Runtime, TaskClass};
 use prost::Message as _;
 
-use crate::batching::is_get;
+use crate::batching::{get_together, is_get};
+use crate::divided_writes::{self, RegistrationLimits, settling};
 use crate::gateway::Gateway;
-use sessions::RegistrationLimits;
 
 /// The start of the name that the released `kritactl` and `kritaclient` send in their hello.
 const COMMAND_LINE_NAME: &str = "kritaclient-commands";
@@ -151,11 +141,15 @@ impl<R: Runtime> Translator<R> {
 
     async fn execute(&self, request: Translated, caller: &Caller, responder: Responder) {
         let gateway = &*self.gateway;
+        let write = async |mut batch: v1::Batch| {
+            let log_time_ms = gateway.management().log_time_ms();
+            batch.request_id = batch.request_id.map(|id| self.limits.restore(id, log_time_ms));
+            divided_writes::apply(gateway, caller, batch, KeyPlacement::WholeKey).await
+        };
         let write_one = async |operation, request_id, timeout_ms| {
             let operations = vec![v1::Operation { operation: Some(operation) }];
             let batch = v1::Batch { operations, request_id, timeout_ms, ..Default::default() };
-            let result =
-                writes::apply(gateway, &self.limits, caller, batch).await?.results.pop().unwrap_or_default();
+            let result = write(batch).await?.results.pop().unwrap_or_default();
             Ok(v1::WriteReply { version: result.version, existed: result.existed, ..Default::default() })
         };
         match request {
@@ -167,11 +161,9 @@ impl<R: Runtime> Translator<R> {
                 let delete = Kind::Delete(v1::OperationDelete { key, condition });
                 responder.result(write_one(delete, request_id, timeout_ms).await);
             }
-            Translated::Writes(batch) => {
-                responder.result(writes::apply(gateway, &self.limits, caller, batch).await)
-            }
-            Translated::Gets(batch) => responder.result(reads::get(gateway, caller, batch).await),
-            Translated::Settle(settle) => responder.result(settling::settle(gateway, caller, settle).await),
+            Translated::Writes(batch) => responder.result(write(batch).await),
+            Translated::Gets(batch) => responder.result(get_together(gateway, caller, batch).await),
+            Translated::Settle(settle) => responder.result(settling::settle(gateway, caller, &settle).await),
             Translated::Scan(scan) => responder.result(reads::scan(gateway, caller, scan).await),
             Translated::Snapshot(request) => {
                 responder.result(reads::snapshot(gateway, caller, request).await)

@@ -13,11 +13,9 @@ use krita_proto::ring::HashRange;
 use krita_proto::routing::{PAGE_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX};
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
-use krita_proto::v1::key_outcome::Outcome;
 use krita_runtime::Runtime;
 
 use super::{is_tagged, part_of};
-use crate::batching;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 
@@ -33,34 +31,6 @@ pub(super) struct MergedPage {
     items_max: usize,
     /// If set, a shard may have unread keys above this one. It is empty if they may be anywhere in the range.
     complete_to: Option<Bytes>,
-}
-
-/// Executes a batch of gets, atomically unless it may be stale. Locks are advisory, so a read for update is a plain
-/// read, which the reply reports by its missing owner.
-pub(super) async fn get<R: Runtime>(
-    gateway: &Gateway<R>,
-    caller: &Caller,
-    batch: v1::Batch,
-) -> Result<v1::BatchReply, Failure> {
-    let v1::Batch { operations, timeout_ms, consistency, lock, .. } = batch;
-    let mut reply = v1::BatchReply::default();
-    if operations.is_empty() || lock.is_some_and(|lock| lock.release) {
-        return Ok(reply);
-    }
-    let atomic = operations.len() > 1 && consistency == v1::Consistency::Linearizable as i32;
-    let request = v1::KeyBatch { operations, timeout_ms, consistency, atomic, ..Default::default() };
-    for v1::KeyOutcome { outcome, stale_at, .. } in
-        Box::pin(batching::execute_batch(gateway, caller, request, None)).await?.outcomes
-    {
-        match outcome {
-            Some(Outcome::Result(result)) => reply.results.push(result),
-            Some(Outcome::Error(error)) => return Err(Failure { hint: None, ..Failure::from_wire(error) }),
-            None => return Err(Failure::unavailable("a shard did not return a key; retry")),
-        }
-        (reply.stale, reply.applied_index) =
-            (reply.stale || stale_at != 0, reply.applied_index.max(stale_at));
-    }
-    Ok(reply)
 }
 
 /// The key with a hash tag that is the whole range of a scan. A client reads one key of a snapshot that way.

@@ -163,6 +163,7 @@ pub(crate) async fn settle<R: Runtime>(
         age_ms: 0,
         timeout_ms: call.query.timeout_ms()?,
         position: None,
+        divide: false,
     };
     let settled = settling::settle(gateway, &call.caller, request, atomic, None).await?;
     // An atomic batch has no single version: its keys may have different ones.

@@ -1,4 +1,4 @@
-//! Derives the request ids of a translated write's parts from the client's request id.
+//! Derives the request ids of a divided write's parts from the client's request id.
 //!
 //! A client registers a session with its first write, and then stops sending the registration limit. The derived
 //! sessions must register on other shards later, so the core remembers the limit. Sending the original limit is always
@@ -8,6 +8,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
+use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 use twox_hash::XxHash3_64;
 
@@ -27,23 +28,26 @@ pub(super) enum PartSession {
 
 /// The registration limits of sessions that are still allowed to register.
 #[derive(Default)]
-pub(super) struct RegistrationLimits(RefCell<BTreeMap<u64, u64>>);
+pub(crate) struct RegistrationLimits(RefCell<BTreeMap<u64, u64>>);
 
 impl PartSession {
-    pub(super) fn request_id(self, of_client: v1::RequestId) -> v1::RequestId {
+    /// A REST client uses one id in many slices, so the result also depends on `home`, the slice of the marker.
+    pub(super) fn request_id(self, of_client: v1::RequestId, home: SliceNumber) -> v1::RequestId {
         let seed = match self {
             Self::First => 1,
             Self::Last => 2,
             Self::Middle(rank) => 3 + rank,
         };
-        let session = XxHash3_64::oneshot_with_seed(seed, &of_client.session.to_le_bytes()).max(1);
+        let session =
+            XxHash3_64::oneshot_with_seed((seed << 32) | u64::from(home.0), &of_client.session.to_le_bytes())
+                .max(1);
         v1::RequestId { session, ..of_client }
     }
 }
 
 impl RegistrationLimits {
     /// Returns the request id with its session's limit, if that is known.
-    pub(super) fn restore(&self, id: v1::RequestId, log_time_ms: u64) -> v1::RequestId {
+    pub(crate) fn restore(&self, id: v1::RequestId, log_time_ms: u64) -> v1::RequestId {
         let mut limits = self.0.borrow_mut();
         if id.register_until_ms == 0 {
             return v1::RequestId { register_until_ms: limits.get(&id.session).copied().unwrap_or(0), ..id };

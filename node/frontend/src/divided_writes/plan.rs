@@ -1,4 +1,4 @@
-//! Divides the writes of a released client's batch into parts that one request can apply, wherever the shards end.
+//! Divides the writes of a batch into parts that one request can apply, wherever the shards end.
 //!
 //! A part either has one position, or can run as a transaction. The plan depends only on the batch and the placement,
 //! so every retry has the same parts.

@@ -1,18 +1,25 @@
-//! Applies a released client's writes to keys that are not where the client expects them, at most once.
+//! Applies writes that have one request id but belong to several shards, or to another shard than their sender thinks,
+//! at most once. They come from released clients, and from REST and gRPC batches whose slice is divided.
 //!
-//! The client records and settles a write in the slice that it has computed. The write first leaves a **marker** there:
-//! a failed condition under the client's request id. Its [parts](super::plan) then go to their real shards, under
-//! [derived ids](super::sessions). A retry repeats all steps, and each returns its recorded outcome.
+//! The sender retries and settles the writes at their anchor, their *home*. They first leave a **marker** there, which
+//! records the request id as divided. Their [parts](plan) then go to the real shards, under [derived ids](sessions). A
+//! retry repeats all steps, and each returns its recorded outcome. [`settling`] follows the marker to the parts.
 //!
 //! Conditional parts go first, so a failed condition usually leaves nothing applied. Any failure after the first part
 //! is an unknown outcome, because the client takes every other error to mean that nothing was applied.
 
+mod plan;
+mod sessions;
+pub(crate) mod settling;
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use krita_node_api::access::Caller;
 use krita_node_api::access::events::of_batch;
+use krita_node_api::rejection::was_settled;
 use krita_node_api::request::{batch_operation, check_distinct};
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
@@ -22,19 +29,16 @@ use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
-use super::plan::{self, Part};
-use super::sessions::{PartSession, RegistrationLimits};
-use super::{is_tagged, reads};
-use crate::batching::{PARTS_AT_ONCE, is_get, key_of};
+use self::plan::Part;
+use self::sessions::PartSession;
+pub(crate) use self::sessions::RegistrationLimits;
+use crate::batching::{self, PARTS_AT_ONCE, is_get, key_of};
 use crate::deadline::Deadline;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 
 /// A write with several parts starts only if its sessions can register for at least this long, in milliseconds.
 const REGISTRATION_LEFT_MIN_MS: u64 = 5_000;
-
-/// A version that no key can reach.
-const VERSION_OF_NO_KEY: u64 = (1 << 53) - 1;
 
 /// One attempt of a write.
 struct Attempt<'a, R: Runtime> {
@@ -43,14 +47,18 @@ struct Attempt<'a, R: Runtime> {
     ring: &'a ShardRing,
     operations: &'a [v1::Operation],
     deadline: Deadline,
+    /// The position at which the sender expects the session.
+    home: u64,
+    /// Whether the first write really has that position.
+    is_at_home: bool,
 }
 
-/// Executes a batch that has a write.
-pub(super) async fn apply<R: Runtime>(
+/// Executes a batch that has a write. `of_sender` is the placement by which its sender has computed the anchor.
+pub(crate) async fn apply<R: Runtime>(
     gateway: &Gateway<R>,
-    limits: &RegistrationLimits,
     caller: &Caller,
     batch: v1::Batch,
+    of_sender: KeyPlacement,
 ) -> Result<v1::BatchReply, Failure> {
     let operations = &batch.operations[..];
     validate(operations)?;
@@ -58,8 +66,11 @@ pub(super) async fn apply<R: Runtime>(
     gateway.auditor().record_if_denied(caller, || of_batch(operations), allowed)?;
     let (ring, log_time_ms) = (gateway.ring()?, gateway.management().log_time_ms());
     let deadline = gateway.deadline(batch.timeout_ms, None);
-    let attempt = Attempt { gateway, caller, ring: &ring, operations, deadline };
-    let id = batch.request_id.filter(|id| id.session != 0).map(|id| limits.restore(id, log_time_ms));
+    let first_write = operations.iter().find(|operation| !is_get(operation)).expect("the batch has a write");
+    let home = of_sender.position(key_of(first_write));
+    let is_at_home = home == ring.position(key_of(first_write));
+    let attempt = Attempt { gateway, caller, ring: &ring, operations, deadline, home, is_at_home };
+    let id = batch.request_id.filter(|id| id.session != 0);
     let parts = plan::parts(ring.placement(), operations);
     let cannot_register = |id: v1::RequestId| id.register_until_ms < log_time_ms + REGISTRATION_LEFT_MIN_MS;
     if parts.len() > 1 && id.is_some_and(cannot_register) {
@@ -74,9 +85,9 @@ pub(super) async fn apply<R: Runtime>(
     let gets: Vec<usize> = (0..operations.len()).filter(|index| is_get(&operations[*index])).collect();
     let read =
         v1::Batch { operations: attempt.select(&gets), timeout_ms: batch.timeout_ms, ..Default::default() };
-    store(&gets, reads::get(gateway, caller, read).await?.results);
-    for (part, found) in attempt.write(&parts, id).await? {
-        store(&part.indexes, found);
+    store(&gets, batching::get_together(gateway, caller, read).await?.results);
+    for (indexes, found) in attempt.write(&parts, id).await? {
+        store(&indexes, found);
     }
     Ok(v1::BatchReply { results, ..Default::default() })
 }
@@ -93,22 +104,31 @@ fn validate(operations: &[v1::Operation]) -> Result<(), Failure> {
 }
 
 impl<R: Runtime> Attempt<'_, R> {
-    /// Applies all parts, and returns the results of each.
-    async fn write<'p>(
+    /// Applies all parts, and returns the indexes and the results of each.
+    async fn write(
         &self,
-        parts: &'p [Part],
+        parts: &[Part],
         id: Option<v1::RequestId>,
-    ) -> Result<Vec<(&'p Part, Vec<v1::OperationResult>)>, Failure> {
-        let send = async |part: &'p Part, session: PartSession| {
-            Ok((part, self.send(part, id.map(|id| session.request_id(id))).await?))
+    ) -> Result<Vec<(Vec<usize>, Vec<v1::OperationResult>)>, Failure> {
+        let home = SliceNumber::at(self.home, self.ring.slice_count());
+        let send = async |part: &Part, session: PartSession| {
+            let id = id.map(|id| session.request_id(id, home));
+            Ok((part.indexes.clone(), self.send(&part.indexes, id).await?))
         };
-        let has_tag = self.operations.iter().any(|operation| is_tagged(self.ring, key_of(operation)));
-        if let ([only], false) = (parts, has_tag) {
-            // The write's anchor is where the client expects it, so it needs no marker.
-            return Ok(vec![(only, self.send(only, id).await?)]);
-        }
-        if let Some(id) = id {
-            self.leave_marker(id).await?;
+        let is_whole = match id {
+            _ if self.is_at_home && parts.len() == 1 => true,
+            Some(id) => !self.leave_marker(id, home).await?,
+            None => false,
+        };
+        if is_whole {
+            // If the id already has an outcome at home, the shard repeats it.
+            if !self.is_at_home {
+                return Err(was_settled());
+            }
+            let writes: Vec<usize> =
+                (0..self.operations.len()).filter(|at| !is_get(&self.operations[*at])).collect();
+            let results = self.send(&writes, id).await?;
+            return Ok(vec![(writes, results)]);
         }
         let (last, earlier) = parts.split_last().expect("the batch has a write");
         let Some((first, middle)) = earlier.split_first() else {
@@ -129,34 +149,25 @@ impl<R: Runtime> Attempt<'_, R> {
         Ok(applied)
     }
 
-    /// Records a failed condition under the client's id, at the anchor that the client has computed. Fails if the write
-    /// has been settled, or its session is unknown there.
-    async fn leave_marker(&self, id: v1::RequestId) -> Result<(), Failure> {
-        let first_write = self.operations.iter().find(|operation| !is_get(operation));
-        let key = Bytes::copy_from_slice(key_of(first_write.expect("the batch has a write")));
-        let position = KeyPlacement::WholeKey.position(&key);
-        let never = v1::Condition { condition: Some(v1::condition::Condition::IfVersion(VERSION_OF_NO_KEY)) };
-        let delete = v1::operation::Operation::Delete(v1::OperationDelete { key, condition: Some(never) });
-        let marker = v1::Transact {
-            shard: SliceNumber::at(position, self.ring.slice_count()).0,
-            position: Some(position),
-            operations: vec![v1::Operation { operation: Some(delete) }],
+    /// Records the id as divided. Returns false if it already has another outcome.
+    async fn leave_marker(&self, id: v1::RequestId, home: SliceNumber) -> Result<bool, Failure> {
+        let marker = v1::Settle {
+            shard: home.0,
+            position: Some(self.home),
             request_id: Some(id),
+            divide: true,
             ..Default::default()
         };
         let left = self.deadline.left(self.gateway.runtime())?;
-        match self.gateway.execute_part(&Caller::Node, &marker, Some(left), Scope::Part).await {
-            Err(failure) if failure.code != ErrorCode::ConditionFailed => Err(failure),
-            Ok(_) | Err(_) => Ok(()),
-        }
+        Ok(self.gateway.execute_part(&Caller::Node, &marker, Some(left), Scope::Part).await?.divided)
     }
 
     async fn send(
         &self,
-        part: &Part,
+        indexes: &[usize],
         request_id: Option<v1::RequestId>,
     ) -> Result<Vec<v1::OperationResult>, Failure> {
-        let batch = v1::Batch { operations: self.select(&part.indexes), request_id, ..Default::default() };
+        let batch = v1::Batch { operations: self.select(indexes), request_id, ..Default::default() };
         let left = self.deadline.left(self.gateway.runtime())?;
         match self.gateway.execute_part(self.caller, &batch, Some(left), Scope::Part).await {
             Ok(reply) => Ok(reply.results),
@@ -164,7 +175,7 @@ impl<R: Runtime> Attempt<'_, R> {
                 Err(Failure::unavailable(failure.message))
             }
             Err(failure) => {
-                let index = part.indexes.get(failure.operation as usize).copied().unwrap_or(0);
+                let index = indexes.get(failure.operation as usize).copied().unwrap_or(0);
                 Err(Failure { operation: index as u32, hint: None, ..failure })
             }
         }

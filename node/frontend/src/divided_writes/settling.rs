@@ -1,0 +1,142 @@
+//! Settles a write that may have been divided. The client names the slice that it has computed, and not always a
+//! position.
+//!
+//! If that slice has the write's marker, the parts can be anywhere. Every slice is then asked for the last part, and
+//! for the first.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt as _};
+use krita_node_api::access::Caller;
+use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
+use krita_proto::sharding::{ShardRing, SliceNumber};
+use krita_proto::v1;
+use krita_runtime::Runtime;
+
+use super::sessions::PartSession;
+use crate::batching::PARTS_AT_ONCE;
+use crate::deadline::Deadline;
+use crate::executor::Scope;
+use crate::gateway::Gateway;
+
+/// How long a settle request may register a session, in milliseconds of log time.
+const REGISTRATION_MS: u64 = 20_000;
+
+/// The search for one write.
+struct Search<'a, R: Runtime> {
+    gateway: &'a Gateway<R>,
+    request: &'a v1::Settle,
+    ring: Arc<ShardRing>,
+    deadline: Deadline,
+}
+
+/// Returns whether a write was applied; if not, it never will be.
+pub(crate) async fn settle<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    request: &v1::Settle,
+) -> Result<v1::SettleReply, Failure> {
+    let at_home = match gateway.execute_part(caller, request, None, Scope::Part).await {
+        Err(failure) if failure.code == ErrorCode::RangeMoved => {
+            let (home, id) = (SliceNumber(request.shard), request.request_id.unwrap_or_default());
+            // The node decodes a request before it authorizes it, so authorize the client for one part of the slice.
+            let position = Some(home.range(gateway.slice_count()?).first());
+            match gateway
+                .execute_part(caller, &v1::Settle { position, ..request.clone() }, None, Scope::Part)
+                .await
+            {
+                Err(failure) if failure.code != ErrorCode::UnknownOutcome => return Err(failure),
+                Ok(_) | Err(_) => {}
+            }
+            Search::new(gateway, request)?.settle_in(&[home], id).await?
+        }
+        result => result?,
+    };
+    follow_marker(gateway, request, at_home).await
+}
+
+/// Returns the outcome of a write, given the reply of the shard that has its session. The request for that reply must
+/// have authorized the client.
+pub(crate) async fn follow_marker<R: Runtime>(
+    gateway: &Gateway<R>,
+    request: &v1::Settle,
+    at_home: v1::SettleReply,
+) -> Result<v1::SettleReply, Failure> {
+    if !at_home.divided {
+        return Ok(at_home);
+    }
+    let (search, id) = (Search::new(gateway, request)?, request.request_id.unwrap_or_default());
+    let home = match (request.shard, request.position) {
+        (0, None) => search.ring.slice_of(&request.key),
+        (0, Some(position)) => SliceNumber::at(position, search.ring.slice_count()),
+        (slice, _) => SliceNumber(slice),
+    };
+    let slices: Vec<SliceNumber> = SliceNumber::all(search.ring.slice_count()).collect();
+    let find = async |part: PartSession| search.settle_in(&slices, part.request_id(id, home)).await;
+    let last = find(PartSession::Last).await?;
+    if !last.applied && find(PartSession::First).await?.applied {
+        return Err(Failure::unknown_outcome(
+            "the batch's keys are on several shards, and only some of its writes were applied",
+        ));
+    }
+    Ok(last)
+}
+
+impl<'a, R: Runtime> Search<'a, R> {
+    fn new(gateway: &'a Gateway<R>, request: &'a v1::Settle) -> Result<Self, Failure> {
+        Ok(Self {
+            gateway,
+            request,
+            ring: gateway.ring()?,
+            deadline: gateway.deadline(request.timeout_ms, None),
+        })
+    }
+
+    /// Settles a request id on every shard of these slices.
+    async fn settle_in(&self, slices: &[SliceNumber], id: v1::RequestId) -> Result<v1::SettleReply, Failure> {
+        let so_far = self.ask_all(slices, id).await?;
+        if so_far.applied || so_far.divided {
+            return Ok(so_far);
+        }
+        // No shard has applied the write, but a delayed copy may have a restored registration limit. Register the
+        // session, so that every shard records the refusal.
+        let register_until_ms = self.gateway.management().log_time_ms() + REGISTRATION_MS;
+        self.ask_all(slices, v1::RequestId { register_until_ms, ..id }).await
+    }
+
+    /// Returns the reply of a shard that has recorded the write. If there is none, every shard must have responded.
+    async fn ask_all(&self, slices: &[SliceNumber], id: v1::RequestId) -> Result<v1::SettleReply, Failure> {
+        let parts = slices.iter().flat_map(|slice| self.ring.parts(slice.range(self.ring.slice_count())));
+        let requests = parts.map(|(_, part)| async move {
+            let settle = v1::Settle {
+                shard: SliceNumber::at(part.first(), self.ring.slice_count()).0,
+                position: Some(part.first()),
+                request_id: Some(id),
+                key: Bytes::new(),
+                ..self.request.clone()
+            };
+            let left = self.deadline.left(self.gateway.runtime())?;
+            self.gateway.execute_part(&Caller::Node, &settle, Some(left), Scope::Part).await
+        });
+        let mut replies = stream::iter(requests).buffer_unordered(PARTS_AT_ONCE);
+        let mut outcome = Ok(v1::SettleReply::default());
+        while let Some(reply) = replies.next().await {
+            match reply {
+                Ok(reply) if reply.applied || reply.divided => return Ok(reply),
+                Ok(_) => {}
+                // A shard whose request failed may still know the outcome, so prefer its error to an unknown outcome.
+                Err(failure) if outcome.is_ok() || failure.code != ErrorCode::UnknownOutcome => {
+                    outcome = Err(Failure { hint: None, ..failure });
+                }
+                Err(_) => {}
+            }
+        }
+        // A shard that was split meanwhile may have passed the record on to one that was not asked.
+        if outcome.is_ok() && *self.gateway.ring()? != *self.ring {
+            return Err(Failure::unavailable("a hash range has moved to another shard; retry"));
+        }
+        outcome
+    }
+}

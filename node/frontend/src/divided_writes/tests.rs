@@ -1,0 +1,121 @@
+//! Tests of divided writes, against a fake backend.
+
+use bytes::Bytes;
+use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
+use krita_proto::placement::KeyPlacement;
+use krita_proto::sharding::{ShardRing, SliceNumber};
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Kind;
+
+use super::sessions::{PartSession, RegistrationLimits};
+use super::{plan, settling};
+use crate::testing::{LOG_TIME_MS, SHARD_COUNT, TestServer, run};
+
+const ID: v1::RequestId = v1::RequestId {
+    session: 7,
+    sequence: 1,
+    lowest_unacknowledged: 1,
+    register_until_ms: LOG_TIME_MS + 20_000,
+    coordinate_by_key: false,
+};
+
+fn tagged_ring() -> ShardRing {
+    ShardRing::plain(SHARD_COUNT).with_placement(KeyPlacement::HashTag)
+}
+
+fn put(key: &'static str, condition: Option<v1::Condition>) -> v1::Operation {
+    v1::Operation {
+        operation: Some(Kind::Put(v1::OperationPut { key: key.into(), value: Bytes::new(), condition })),
+    }
+}
+
+fn delete(key: &'static str) -> v1::Operation {
+    v1::Operation { operation: Some(Kind::Delete(v1::OperationDelete { key: key.into(), condition: None })) }
+}
+
+fn fail(server: &TestServer, code: ErrorCode) {
+    server.backend.respond(&Failure::new(code, "scripted").to_wire());
+}
+
+fn succeed(server: &TestServer) {
+    server.backend.respond(&v1::BatchReply { results: vec![Default::default()], ..Default::default() });
+}
+
+async fn delete_two_tags(server: &TestServer, id: v1::RequestId) -> Result<v1::BatchReply, Failure> {
+    server.backend.set_ring(Some(tagged_ring()));
+    let operations = vec![delete("{ann}"), delete("{bob}")];
+    let batch = v1::Batch { operations, request_id: Some(id), ..Default::default() };
+    super::apply(&server.gateway(), &server.admin(), batch, KeyPlacement::WholeKey).await
+}
+
+#[test]
+fn puts_share_a_part_and_conditional_parts_come_first() {
+    let absent = Some(v1::Condition { condition: Some(v1::condition::Condition::IfVersion(0)) });
+    let operations = [delete("a{1}"), put("b{1}", None), put("{2}", None), put("{3}", absent)];
+    let parts = plan::parts(KeyPlacement::HashTag, &operations);
+    let parts: Vec<_> = parts.iter().map(|part| (&part.indexes[..], part.is_conditional)).collect();
+    assert_eq!(parts, [(&[2, 3][..], true), (&[0, 1][..], false)]);
+}
+
+#[test]
+fn write_leaves_a_marker_and_then_applies_its_parts_under_derived_ids() {
+    run("", async |server| {
+        server.backend.respond(&v1::SettleReply { divided: true, ..Default::default() });
+        (0..2).for_each(|_| succeed(&server));
+        assert_eq!(delete_two_tags(&server, ID).await.unwrap().results.len(), 2);
+        assert_eq!(server.backend.executed(), [FrameKind::Settle, FrameKind::Batch, FrameKind::Batch]);
+        assert_eq!(server.backend.messages::<v1::Settle>()[0].request_id, Some(ID));
+        let home = SliceNumber(server.backend.messages::<v1::Settle>()[0].shard);
+        let ids: Vec<_> =
+            server.backend.messages::<v1::Batch>().iter().map(|batch| batch.request_id).collect();
+        assert_eq!(
+            ids,
+            [PartSession::First, PartSession::Last].map(|session| Some(session.request_id(ID, home)))
+        );
+    });
+}
+
+#[test]
+fn failure_after_the_first_part_is_an_unknown_outcome() {
+    run("", async |server| {
+        server.backend.respond(&v1::SettleReply { divided: true, ..Default::default() });
+        succeed(&server);
+        fail(&server, ErrorCode::Overloaded);
+        let failure = delete_two_tags(&server, ID).await.unwrap_err();
+        assert_eq!((failure.code, failure.log_time_ms), (ErrorCode::UnknownOutcome, 0));
+    });
+}
+
+#[test]
+fn write_with_several_parts_needs_a_session_that_can_register() {
+    run("", async |server| {
+        let failure =
+            delete_two_tags(&server, v1::RequestId { register_until_ms: 0, ..ID }).await.unwrap_err();
+        assert_eq!((failure.log_time_ms, server.backend.executed()), (LOG_TIME_MS, vec![]));
+    });
+}
+
+#[test]
+fn registration_limit_is_restored_for_later_writes() {
+    let (limits, later) = (RegistrationLimits::default(), v1::RequestId { register_until_ms: 0, ..ID });
+    assert_eq!(limits.restore(later, LOG_TIME_MS), later);
+    assert_eq!([limits.restore(ID, LOG_TIME_MS), limits.restore(later, LOG_TIME_MS)], [ID; 2]);
+}
+
+#[test]
+fn settle_searches_other_slices_only_if_it_finds_a_marker() {
+    run("", async |server| {
+        let (gateway, caller) = (server.gateway(), server.admin());
+        let request = v1::Settle { shard: 1, request_id: Some(ID), ..Default::default() };
+        server.backend.respond(&v1::SettleReply::default());
+        assert!(!settling::settle(&gateway, &caller, &request).await.unwrap().applied);
+        assert_eq!(server.backend.executed().len(), 1);
+
+        server.backend.respond(&v1::SettleReply { divided: true, ..Default::default() });
+        (1..SHARD_COUNT).for_each(|_| server.backend.respond(&v1::SettleReply::default()));
+        server.backend.respond(&v1::SettleReply { applied: true, version: 9, ..Default::default() });
+        assert_eq!(settling::settle(&gateway, &caller, &request).await.unwrap().version, 9);
+    });
+}
