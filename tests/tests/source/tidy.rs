@@ -16,11 +16,12 @@ const WIDTH_MAX: usize = 120;
 const TABLE_WIDTH_MAX: usize = 150;
 
 /// Files that may call `sleep`, each with its reason.
-const MAY_SLEEP: [(&str, &str); 10] = [
+const MAY_SLEEP: [(&str, &str); 11] = [
     ("bin/client/src/control/compact.rs", "a command that polls a node until its compaction has ended"),
     ("bin/client/src/control/jobs.rs", "a command that polls a job until it has ended"),
     ("bin/client/src/control/may_stop.rs", "a command that waits up to a second for replicas to catch up"),
     ("bin/client/src/control/backup/feature.rs", "it polls a new cluster's feature version, within a bound"),
+    ("bin/client/src/control/backup/storage/lock.rs", "it polls another process's lease, within a bound"),
     ("bin/client/src/control/by_hand.rs", "a command that polls nodes until they serve, within a bound"),
     (
         "bin/client/src/control/recover.rs",

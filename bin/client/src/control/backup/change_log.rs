@@ -6,13 +6,13 @@
 //! key in that snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use bytes::Bytes;
 use kritaclient::{Error, ErrorCode, KeyPlacement};
 
-use super::manifest::{PART, ShardCopy};
+use super::manifest::ShardCopy;
 use super::part::{Part, PartWriter, Record};
+use super::storage::{Folder, in_parallel};
 use super::versions::Versions;
 use crate::failure::Failure;
 
@@ -60,7 +60,7 @@ pub(super) trait End {
 /// The changes that were made during one backup.
 pub(super) struct ChangeLog<'f, S> {
     stream: S,
-    folder: &'f Path,
+    folder: &'f Folder,
     /// The version at which the log starts. File names include it, so that an earlier attempt's parts are never
     /// overwritten.
     start_version: u64,
@@ -84,7 +84,7 @@ impl<'f, S: ChangeStream> ChangeLog<'f, S> {
     /// Starts the log. The log records all later changes to the pages that are copied after this call returns.
     pub(super) fn start(
         mut stream: S,
-        folder: &'f Path,
+        folder: &'f Folder,
         slice_count: usize,
         placement: KeyPlacement,
     ) -> Result<Self, Failure> {
@@ -192,16 +192,15 @@ impl<'f, S: ChangeStream> ChangeLog<'f, S> {
 
     /// Writes each slice's buffer as one part.
     fn flush(&mut self) -> Result<(), Failure> {
-        for (slice, log) in (1u32..).zip(&mut self.slices) {
-            let Some(first_key) = log.buffer.keys().next() else { continue };
-            let file = format!("{PART}{slice:04}-after-{}-{:04}", self.start_version, log.parts.len() + 1);
-            let written = PartWriter::create(self.folder, file, first_key).and_then(|mut part| {
-                log.buffer.values().try_for_each(|record| part.write(record))?;
-                part.finish()
-            });
-            log.parts.push(written.map_err(|error| super::unwritable(self.folder, &error))?);
-            log.buffer.clear();
-        }
+        let (folder, start_version) = (self.folder, self.start_version);
+        in_parallel((1u32..).zip(&mut self.slices).collect(), |(slice, log)| -> Result<(), Failure> {
+            let Some(first_key) = log.buffer.keys().next() else { return Ok(()) };
+            let label = format!("{slice:04}-after-{start_version}-{:04}", log.parts.len() + 1);
+            let mut part = PartWriter::create(folder, &label, first_key)?;
+            std::mem::take(&mut log.buffer).into_values().try_for_each(|record| part.write(&record))?;
+            log.parts.push(part.finish()?);
+            Ok(())
+        })?;
         self.buffered_bytes = 0;
         Ok(())
     }
@@ -214,13 +213,13 @@ fn buffered_bytes(record: &Record) -> usize {
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
-    use std::fs;
 
     use kritaclient::{ErrorCode, HashRange};
     use proptest::prelude::*;
 
-    use super::super::manifest::path_of;
     use super::super::merged::Merged;
+    use super::super::storage::Keys;
+    use super::super::storage::tests::Scratch;
     use super::*;
 
     /// Three shards share two slices, so each slice is divided between two shards.
@@ -282,10 +281,9 @@ mod tests {
             first in prop::collection::vec(4u64..20, SHARDS as usize),
             second in prop::collection::vec(20u64..40, SHARDS as usize),
             first_reads in 0u32..4,
-            seed: u64,
         ) {
-            let folder = std::env::temp_dir().join(format!("krita-change-log-{}-{seed:x}", std::process::id()));
-            fs::create_dir_all(&folder).unwrap();
+            let scratch = Scratch::new();
+            let folder = scratch.folder(Keys::default());
             let placement = KeyPlacement::WholeKey;
             let mut log = ChangeLog::start(Writes(&writes, 0), &folder, SLICES as usize, placement).unwrap();
             log.flush().unwrap();
@@ -304,10 +302,9 @@ mod tests {
             prop_assert_eq!(&copies[1].spans, &[cut.versions().span_of(2)]);
             let all_keys = (0..8).map(|key| cut.record(vec![key].into()).unwrap());
             let expected: Vec<Record> = all_keys.filter(|record| record.value.is_some()).collect();
-            let parts = copies.iter().flat_map(|copy| &copy.parts).map(|part| (path_of(&folder, part), part));
-            let mut merged = Merged::new(parts.collect(), true).unwrap();
+            let parts = copies.iter().flat_map(|copy| &copy.parts);
+            let mut merged = Merged::new(&folder, parts, true).unwrap();
             let restored: Vec<Record> = std::iter::from_fn(|| merged.next_before(None).unwrap()).collect();
-            fs::remove_dir_all(&folder).unwrap();
             prop_assert_eq!(restored, expected);
         }
     }

@@ -5,7 +5,6 @@
 //! enough: if a data directory and its clock were rolled back, the same version can be reused for another value.
 
 use std::ops::RangeInclusive;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
@@ -14,10 +13,10 @@ use bytes::Bytes;
 use kritaclient::blocking::Snapshot;
 use kritaclient::{Error, HashRange, SnapshotPage, v1, value_checksum};
 
-use super::manifest::{PART, ShardCopy, Span, path_of};
+use super::manifest::{ShardCopy, Span};
 use super::merged::Merged;
 use super::part::{PartWriter, Record};
-use super::unwritable;
+use super::storage::{self, Folder, in_parallel};
 use super::versions::Versions;
 use crate::failure::Failure;
 
@@ -25,6 +24,9 @@ use crate::failure::Failure;
 /// limits the work that a killed command loses.
 const PART_BYTES: u64 = 64 << 20;
 const PART_TIME: Duration = Duration::from_millis(500);
+
+/// A stream also closes its parts when they hold this much memory together, as they do until they are uploaded.
+const BUFFERED_BYTES_MAX: u64 = 16 << 20;
 
 /// Reads pages of keys from a snapshot of the cluster.
 pub(super) trait PageSource {
@@ -46,7 +48,7 @@ pub(super) struct Copying<'c, M> {
     /// The shards' versions when the copy started. No page of `snapshot` is older.
     pub(super) versions: &'c Versions,
     pub(super) slices: RangeInclusive<u32>,
-    pub(super) folder: &'c Path,
+    pub(super) folder: &'c Folder,
     /// Called with the number of keys processed since the last call.
     pub(super) on_progress: &'c (dyn Fn(u64) + Sync),
     pub(super) save: &'c Save<'c>,
@@ -107,7 +109,9 @@ impl<M: PageSource> Copying<'_, M> {
             slices.iter_mut().try_for_each(|slice| slice.remove_before(next.as_deref()))?;
             (self.on_progress)(keys_in(&slices) - keys_before);
             let Some(next) = next else { break };
-            let is_large = slices.iter().any(|slice| slice.out.bytes() >= PART_BYTES);
+            let open = || slices.iter().filter_map(|slice| slice.out.part.as_ref());
+            let is_large = open().any(|part| part.bytes() >= PART_BYTES)
+                || open().map(PartWriter::buffered_bytes).sum::<u64>() >= BUFFERED_BYTES_MAX;
             if is_large || saved_at.elapsed() >= PART_TIME * slices.len() as u32 {
                 self.save_all(&mut slices, Some(&next))?;
                 (saved_to, saved_at) = (next.clone(), Instant::now());
@@ -121,8 +125,9 @@ impl<M: PageSource> Copying<'_, M> {
 
     /// Closes the parts, and records that all keys before `end` have been copied.
     fn save_all(&self, slices: &mut [SliceCopy<'_>], end: Option<&Bytes>) -> Result<(), Failure> {
+        let open = slices.iter_mut().filter_map(|slice| Some((slice.out.part.take()?, &mut slice.copy)));
+        in_parallel(open.collect(), |(part, copy)| part.finish().map(|part| copy.parts.push(part)))?;
         for slice in slices {
-            slice.out.close(&mut slice.copy)?;
             slice.copy.spans = slice.earlier.spans_after(end, &slice.now)?;
             (self.save)(slice.out.slice, &slice.copy)?;
         }
@@ -170,9 +175,8 @@ enum ItemOutcome {
 }
 
 impl<'c> SliceCopy<'c> {
-    fn open(folder: &'c Path, slice: u32, copy: ShardCopy, now: Span) -> Result<Self, Failure> {
-        let paths = copy.parts.iter().map(|part| (path_of(folder, part), part));
-        let before = Merged::new(paths.collect(), false).map_err(suggest_full_backup)?;
+    fn open(folder: &'c Folder, slice: u32, copy: ShardCopy, now: Span) -> Result<Self, Failure> {
+        let before = Merged::new(folder, &copy.parts, false).map_err(suggest_full_backup)?;
         let has_fallen = |span: &Span| span.applied_index > now.applied_index || span.lowest() > now.lowest();
         let was_rolled_back = copy.spans.iter().any(has_fallen);
         let out = Output { folder, slice, part: None };
@@ -223,8 +227,10 @@ fn is_same(known: &Record, item: &v1::ScanItem, is_fresh: bool) -> bool {
 }
 
 /// Extends an error from reading an earlier part with the advice to take a full backup.
-fn suggest_full_backup(failure: Failure) -> Failure {
-    let reason = failure.message().unwrap_or_default();
+fn suggest_full_backup(reason: storage::Error) -> Failure {
+    if !reason.is_about_file() {
+        return reason.into();
+    }
     Failure::Refused(format!(
         "{reason}; `kritactl backup create --full` makes a full backup, which needs no earlier files"
     ))
@@ -269,32 +275,21 @@ fn from_base64(text: &str) -> Result<Bytes, Failure> {
 
 /// The part that is being written.
 struct Output<'c> {
-    folder: &'c Path,
+    folder: &'c Folder,
     slice: u32,
     part: Option<PartWriter>,
 }
 
 impl Output<'_> {
     fn write(&mut self, copy: &ShardCopy, record: &Record) -> Result<(), Failure> {
-        let named = |error| unwritable(self.folder, &error);
         let writer = match &mut self.part {
             Some(writer) => writer,
             None => {
-                let file = format!("{PART}{:04}-{:04}", self.slice, copy.parts.len() + 1);
-                self.part.insert(PartWriter::create(self.folder, file, &record.key).map_err(named)?)
+                let label = format!("{:04}-{:04}", self.slice, copy.parts.len() + 1);
+                self.part.insert(PartWriter::create(self.folder, &label, &record.key)?)
             }
         };
-        writer.write(record).map_err(named)
-    }
-
-    fn bytes(&self) -> u64 {
-        self.part.as_ref().map_or(0, |writer| writer.bytes)
-    }
-
-    fn close(&mut self, copy: &mut ShardCopy) -> Result<(), Failure> {
-        let finished = self.part.take().map(PartWriter::finish).transpose();
-        copy.parts.extend(finished.map_err(|error| unwritable(self.folder, &error))?);
-        Ok(())
+        Ok(writer.write(record)?)
     }
 }
 

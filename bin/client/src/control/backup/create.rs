@@ -1,10 +1,8 @@
 //! `backup create`: copies the cluster into a new backup, or resumes an interrupted one.
 //!
-//! The backup is written to `NAME.part` and renamed once it is complete. It is incremental if the directory has an
-//! earlier backup of the same cluster. If the copy outlasts one snapshot, a change log makes it consistent.
+//! The backup is a [`Draft`] until it is complete. It is incremental if the location has an earlier backup of the same
+//! cluster. If the copy outlasts one snapshot, a change log makes it consistent.
 
-use std::fs::{self, File, TryLockError};
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Instant, SystemTime};
@@ -17,15 +15,16 @@ use serde_json::json;
 
 use super::change_log::ChangeLog;
 use super::copying::{Copying, PageSource};
-use super::draft::Draft;
+use super::draft::{self, Draft};
 use super::feature::require_snapshots;
-use super::inspect::{backups_in, has_backup_name};
+use super::listing::{backups_in, has_backup_name};
 use super::live::{AllChanges, SuccessiveSnapshots};
-use super::manifest::{MANIFEST, Manifest, ShardCopy, UNFINISHED, has_all, path_of};
+use super::manifest::{MANIFEST, Manifest, ShardCopy, has_all};
 use super::merged::Merged;
 use super::metadata::Metadata;
+use super::storage::{self, ErrorKind, Folder, Lock};
 use super::versions::Versions;
-use super::{REQUEST_TIMEOUT, SHARDS_AT_ONCE, private_folder, sync_folder};
+use super::{REQUEST_TIMEOUT, SHARDS_AT_ONCE, with_outcome};
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;
@@ -43,54 +42,19 @@ const SNAPSHOTS_MAX: u32 = 500;
 /// How many times the change log may be lost, for example because a disk is full, before the backup fails.
 const CHANGE_LOGS_MAX: u32 = 3;
 
+/// The file of the lock that a command holds while it adds or removes backups.
+const LOCK: &str = ".lock";
+
 pub(super) fn create(
-    folder: &Path,
+    folder: &Folder,
     is_full: bool,
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
-    let named = |error| Failure::Refused(format!("cannot write to {}: {error}", folder.display()));
-    if folder.join(MANIFEST).is_file() {
-        let reason = "is itself a backup; pass the directory that contains it";
-        return Err(Failure::Refused(format!("{} {reason}", folder.display())));
-    }
-    private_folder(folder).map_err(named)?;
-    let _lock = lock_directory(folder)?;
     let client = target.client()?.with_timeout(target.explicit_timeout().unwrap_or(REQUEST_TIMEOUT));
-    let cluster = require_snapshots(&client)?;
-    let cluster_id = hex::encode(&cluster.cluster_id);
-    let (unfinished, manifest) = match starting_point(folder, &cluster_id, is_full)? {
-        Some(start) => start,
-        None => {
-            let manifest = Manifest::new(cluster.cluster_name, cluster_id, 0);
-            (folder.join(format!("{}{UNFINISHED}", name_of(SystemTime::now()))), manifest)
-        }
-    };
-    let backup = BackupRun { client, draft: Draft::begin(unfinished, manifest, Instant::now())?, is_full };
-    let time = backup.copy(cluster.feature)?;
-    let taken_at = humantime::format_rfc3339_seconds(time).to_string();
-    let metadata = Metadata::read(&backup.client)?;
-    if let Err(inaccessible) = &metadata {
-        let reason = inaccessible.reason();
-        note::say(format_args!(
-            "note: the backup contains keys only, no roles, tokens or settings: {reason}"
-        ));
-    }
-    let (manifest, unfinished) = backup.draft.complete(taken_at, metadata.ok())?;
-    let complete = free_name(folder, &name_of(time));
-    fs::rename(&unfinished, &complete).map_err(named)?;
-    sync_folder(folder).map_err(named)?;
-    record(&backup.client);
-    let last = backups_in(folder)?.complete.into_iter().rfind(|path| has_backup_name(path));
-    if let Some(last) = last.filter(|last| *last != complete) {
-        note::say(format_args!(
-            "note: {} has a later timestamp than this backup, so a clock was wrong; \
-             the newest backup is not the last one in name order",
-            last.display()
-        ));
-    }
-    let (path, keys) = (complete.display().to_string(), manifest.keys);
-    let bytes: u64 = manifest.own_parts().map(|part| part.bytes).sum();
+    let (manifest, backup) = back_up(folder, is_full, &client)?;
+    let (path, keys) = (backup.to_string(), manifest.keys);
+    let bytes: u64 = manifest.own_files().map(|file| file.bytes).sum();
     let needs = manifest.builds_on();
     print.result(
         |out| {
@@ -105,9 +69,47 @@ pub(super) fn create(
             Ok(())
         },
         || json!({ "backup": path, "taken_at": manifest.taken_at, "keys": keys, "bytes": bytes, "needs": needs,
-                   "metadata": manifest.metadata.is_some() }),
+                   "metadata": manifest.metadata.is_some(), "encrypted": folder.keys().encrypts() }),
     )?;
     Ok(())
+}
+
+/// Adds a backup to `folder`, encrypted to the folder's recipients. Returns its complete manifest and its directory.
+fn back_up(folder: &Folder, is_full: bool, client: &Client) -> Result<(Manifest, Folder), Failure> {
+    if folder.has(MANIFEST)? {
+        return Err(Failure::Refused(format!(
+            "{folder} is itself a backup; pass the directory that contains it"
+        )));
+    }
+    folder.create()?;
+    let lock = folder.lock(LOCK, "backup")?;
+    let cluster = require_snapshots(client)?;
+    let cluster_id = hex::encode(&cluster.cluster_id);
+    let (resumed, manifest) = starting_point(folder, &cluster_id, is_full, &lock)?;
+    let manifest = manifest.unwrap_or_else(|| Manifest::new(cluster.cluster_name, cluster_id, 0));
+    let unfinished = resumed.map_or_else(|| draft::new_folder(folder, SystemTime::now()), Ok)?;
+    let draft = Draft::begin(unfinished, manifest, &lock, Instant::now())?;
+    let backup = BackupRun { client, draft, is_full };
+    let time = backup.copy(cluster.feature)?;
+    let metadata = Metadata::read(client)?;
+    if let Err(inaccessible) = &metadata {
+        let reason = inaccessible.reason();
+        note::say(format_args!(
+            "note: the backup contains keys only, no roles, tokens or settings: {reason}"
+        ));
+    }
+    let (manifest, complete) = backup.draft.complete(time, metadata.ok())?;
+    record(client);
+    // The backup is complete, so a failed listing must not fail the command.
+    let all = backups_in(folder).map(|backups| backups.complete).unwrap_or_default();
+    let last = all.into_iter().rfind(|backup| has_backup_name(&backup.name()));
+    if let Some(last) = last.filter(|last| last.name() != complete.name()) {
+        note::say(format_args!(
+            "note: {last} has a later timestamp than this backup, so a clock was wrong; \
+             the newest backup is not the last one in name order"
+        ));
+    }
+    Ok((manifest, complete))
 }
 
 /// Reports the backup to the cluster, which exports the backup's time as a metric. A failed report does not fail the
@@ -122,105 +124,127 @@ fn record(client: &Client) {
     }
 }
 
-/// Locks the directory against a concurrent backup.
-fn lock_directory(folder: &Path) -> Result<File, Failure> {
-    let path = folder.join(".lock");
-    let named = |error| Failure::Refused(format!("cannot write to {}: {error}", path.display()));
-    let file = super::private_file(&path).map_err(named)?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => {
-            Err(Failure::Refused(format!("another backup is in progress in {}", folder.display())))
-        }
-        // Some network shares do not support locks. A backup without a lock is better than no backup.
-        Err(TryLockError::Error(error)) => {
-            let folder = folder.display();
-            note::say(format_args!(
-                "note: cannot lock {folder} ({error}); do not start another backup to it until this one ends"
-            ));
-            Ok(file)
-        }
-    }
-}
-
-/// Chooses the directory and manifest to start from: an interrupted backup, or a new one based on the last complete
-/// backup. `None` means a full backup. Removes interrupted backups that cannot be resumed.
+/// Chooses what to start from. Returns the directory of an interrupted backup if there is one to resume, and the
+/// initial manifest unless the backup starts from nothing. Removes interrupted backups that cannot be resumed.
 ///
 /// With `is_full`, nothing is reused, because the cluster may have lost data since the earlier backups.
 fn starting_point(
-    folder: &Path,
+    folder: &Folder,
     cluster_id: &str,
     is_full: bool,
-) -> Result<Option<(PathBuf, Manifest)>, Failure> {
-    let backups = backups_in(folder)?;
-    for path in backups.unfinished {
-        // Backups of other clusters are left alone.
-        let of_cluster = Manifest::read(&path).ok().filter(|manifest| manifest.cluster_id == cluster_id);
-        let Some(manifest) = of_cluster else { continue };
-        let Some(reason) = reason_to_restart(&path, &manifest, is_full) else {
-            note::say(format_args!("note: resuming the interrupted backup {}", path.display()));
-            let shards = manifest.shards.clone();
-            return Ok(Some((path, manifest.continued(shards))));
-        };
-        note::say(format_args!("note: removing the interrupted backup {}: {reason}", path.display()));
-        let named = |error| Failure::Refused(format!("cannot remove {}: {error}", path.display()));
-        fs::remove_dir_all(&path).map_err(named)?;
-    }
-    let of_cluster = |path: &PathBuf| {
-        let manifest = Manifest::read(path).ok()?;
-        (manifest.cluster_id == cluster_id).then_some((path.clone(), manifest))
+    lock: &Lock,
+) -> Result<(Option<Folder>, Option<Manifest>), storage::Error> {
+    // Backups of other clusters are left alone.
+    let of_cluster = |read| -> Result<Option<Manifest>, storage::Error> {
+        Ok(storage::Error::unless_unusable(read)?.filter(|it: &Manifest| it.cluster_id == cluster_id))
     };
-    let last = backups.complete.iter().rev().find_map(of_cluster).filter(|_| !is_full);
-    let Some((path, last)) = last else { return Ok(None) };
-    let is_intact = has_all(&path, last.parts());
-    if !is_intact || last.builds_on().len() >= CHAIN_MAX {
-        let reason = if is_intact {
-            "the chain of incremental backups has reached its limit"
-        } else {
-            "files of the last backup are missing"
-        };
-        note::say(format_args!("note: making a full backup: {reason}"));
-        return Ok(None);
+    let backups = backups_in(folder)?;
+    let (mut complete, mut interrupted) = (backups.complete, Vec::new());
+    for backup in backups.unfinished {
+        let Some(stored) = of_cluster(draft::read(&backup))? else { continue };
+        match draft::conclude_if_committed(&backup, lock)? {
+            true => complete.push(backup),
+            false => interrupted.push((backup, stored)),
+        }
     }
-    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let shards = last.as_base(&name);
-    let manifest = last.continued(shards);
-    Ok(Some((folder.join(format!("{}{UNFINISHED}", name_of(SystemTime::now()))), manifest)))
-}
-
-/// Returns why an interrupted backup cannot be resumed, or `None` if it can. For example, the directory may have been
-/// copied incompletely from another disk.
-fn reason_to_restart(path: &Path, manifest: &Manifest, is_full: bool) -> Option<&'static str> {
-    let has_base = || has_all(path, manifest.parts().filter(|part| part.file.contains('/')));
-    let has_own = || has_all(path, manifest.own_parts());
-    match is_full {
-        true => Some("--full starts from scratch"),
-        false if !has_base() => Some("a backup that it depends on is missing"),
-        false if !has_own() => Some("some of its files are missing or truncated"),
-        false => None,
+    complete.sort_by_key(Folder::name);
+    let read = |backup: Folder| Ok(of_cluster(Manifest::read(&backup))?.map(|stored| (backup, stored)));
+    let last: Result<_, storage::Error> =
+        complete.into_iter().rev().find_map(|it| read(it).transpose()).transpose();
+    let last = last?;
+    // A job that has lost its flags must not publish the data.
+    if let Some((backup, _)) =
+        last.as_ref().filter(|(_, last)| last.is_encrypted() && !folder.keys().encrypts())
+    {
+        let advice = "pass --recipient or --recipients-file, or use another location for unencrypted backups";
+        return Err(storage::Error::new(
+            ErrorKind::Key,
+            format!("the last backup, {backup}, is encrypted; {advice}"),
+        ));
+    }
+    for (backup, stored) in interrupted {
+        match resumable(&backup, stored.clone(), is_full)? {
+            Ok(manifest) => {
+                note::say(format_args!("note: resuming the interrupted backup {backup}"));
+                let shards = manifest.shards.clone();
+                return Ok((Some(backup), Some(manifest.continued(shards))));
+            }
+            Err(reason) => {
+                note::say(format_args!("note: removing the interrupted backup {backup}: {reason}"));
+                draft::discard(&backup, stored, lock)?;
+            }
+        }
+    }
+    let Some((backup, stored)) = last.filter(|_| !is_full) else { return Ok((None, None)) };
+    match extensible(&backup, stored)? {
+        Ok(last) => {
+            let shards = last.as_base(&backup.name());
+            Ok((None, Some(last.continued(shards))))
+        }
+        Err(reason) => {
+            note::say(format_args!("note: making a full backup: {reason}"));
+            Ok((None, None))
+        }
     }
 }
 
-/// The directory name for a backup taken at `time`. Some systems do not allow colons in names.
-fn name_of(time: SystemTime) -> String {
-    humantime::format_rfc3339_seconds(time).to_string().replace(':', "-")
+/// The complete manifest of an earlier backup, or the reason why the new backup cannot use it.
+type Usable = Result<Manifest, &'static str>;
+
+/// Checks that an interrupted backup can be resumed. For example, the directory may have been copied incompletely from
+/// another disk.
+fn resumable(backup: &Folder, stored: Manifest, is_full: bool) -> Result<Usable, storage::Error> {
+    Ok(if is_full {
+        Err("--full starts from scratch")
+    } else if !has_all(backup, stored.parts().filter(|part| part.owner().is_some()))? {
+        Err("a backup that it depends on is missing")
+    } else if !has_all(backup, stored.own_parts())? {
+        Err("some of its files are missing or truncated")
+    } else if !draft::can_complete(backup)? {
+        Err("it was copied from another place")
+    } else {
+        readable(backup, stored)?
+    })
 }
 
-fn free_name(folder: &Path, name: &str) -> PathBuf {
-    let names = std::iter::once(name.to_owned()).chain((2..).map(|number| format!("{name}-{number}")));
-    let mut paths = names.map(|name| folder.join(name));
-    paths.find(|path| !path.exists()).expect("there are enough numbers")
+/// Checks that a complete backup can be the base of an incremental one.
+fn extensible(backup: &Folder, stored: Manifest) -> Result<Usable, storage::Error> {
+    Ok(if stored.builds_on().len() >= CHAIN_MAX {
+        Err("the chain of incremental backups has reached its limit")
+    } else if !has_all(backup, stored.parts())? {
+        Err("files of the last backup are missing")
+    } else {
+        readable(backup, stored)?
+    })
+}
+
+/// Checks that this command can read an earlier backup's keys, and that the recipients can read its values.
+fn readable(backup: &Folder, stored: Manifest) -> Result<Usable, storage::Error> {
+    let keys = backup.keys();
+    if !stored.has_recipients_of(keys) {
+        return Ok(Err(match stored.is_encrypted() {
+            true => "the recipients have changed",
+            false => "the earlier backup is not encrypted",
+        }));
+    }
+    match stored.unredacted(backup) {
+        Err(error) if error.kind() == ErrorKind::Key => Ok(Err(match keys.has_catalog_key() {
+            true => "the earlier backup was not made with this catalog key",
+            false => "only with --catalog-key can an encrypted backup be incremental or resumed",
+        })),
+        read => Ok(storage::Error::unless_unusable(read)?.ok_or("the earlier backup's manifest is corrupt")),
+    }
 }
 
 /// A backup that is being made.
-struct BackupRun {
-    client: Client,
-    draft: Draft,
+struct BackupRun<'r> {
+    client: &'r Client,
+    draft: Draft<'r>,
     /// Whether `--full` was given. With that flag, an interrupted backup is never resumed.
     is_full: bool,
 }
 
-impl BackupRun {
+impl BackupRun<'_> {
     /// Copies a consistent state of all shards, and returns its time. Each attempt continues from the previous
     /// attempt's copy. The first attempt uses a single snapshot. If that expires, later attempts use a change log if
     /// the cluster supports it.
@@ -236,6 +260,7 @@ impl BackupRun {
             };
             let error = match copied {
                 Err(Failure::Krita(error)) => error,
+                Err(failure @ Failure::Exit { .. }) => return Err(self.interrupted(failure)),
                 copied => return copied,
             };
             attempts += 1;
@@ -244,13 +269,20 @@ impl BackupRun {
                 matches!(error, Error::SnapshotEnded(_) | Error::Unavailable(_) | Error::HistoryGone(_));
             let attempts_max = if uses_change_log { 1 + CHANGE_LOGS_MAX } else { SNAPSHOTS_MAX };
             if !may_retry || stalled == STALLED_SNAPSHOTS_MAX || attempts == attempts_max {
-                let but = if self.is_full { " without --full" } else { "" };
-                let folder = self.draft.folder.display();
-                let done =
-                    format!("the partial backup is in {folder}; run the same command{but} to resume it");
-                return Err(Failure::Interrupted { error, done });
+                return Err(self.interrupted(error.into()));
             }
         }
+    }
+
+    /// Extends an error with how to go on.
+    fn interrupted(&self, failure: Failure) -> Failure {
+        let folder = &self.draft.folder;
+        let advice = match folder.keys().encrypts() && !folder.keys().has_catalog_key() {
+            true => "again to replace it",
+            false if self.is_full => "without --full to resume it",
+            false => "to resume it",
+        };
+        with_outcome(failure, &format!("the partial backup is in {folder}; run the same command {advice}"))
     }
 
     fn copy_one_snapshot(&self, progress: &Progress, steps: &AtomicU64) -> Result<SystemTime, Failure> {
@@ -265,8 +297,8 @@ impl BackupRun {
         let (slice_count, placement) =
             (status.shards.len(), kritaclient::KeyPlacement::from_wire(status.hash_tags));
         let mut log =
-            ChangeLog::start(AllChanges::start(&self.client)?, &self.draft.folder, slice_count, placement)?;
-        let (snapshots, versions) = SuccessiveSnapshots::start(&self.client)?;
+            ChangeLog::start(AllChanges::start(self.client)?, &self.draft.folder, slice_count, placement)?;
+        let (snapshots, versions) = SuccessiveSnapshots::start(self.client)?;
         log.check_placement(&versions)?;
         thread::scope(|scope| {
             let copying = scope.spawn(|| self.copy_shards(&snapshots, &versions, progress, steps));
@@ -304,7 +336,7 @@ impl BackupRun {
                 let Some(slices) = streams.get(next.fetch_add(1, Ordering::Relaxed)).cloned() else { break };
                 let save = |slice: u32, copy: &ShardCopy| {
                     steps.fetch_add(1, Ordering::Relaxed);
-                    self.draft.update(slice as usize - 1, copy, Instant::now())
+                    Ok(self.draft.update(slice as usize - 1, copy, Instant::now())?)
                 };
                 let at = |more| progress.at(seen.fetch_add(more, Ordering::Relaxed) + more);
                 let indexes = *slices.start() as usize - 1..*slices.end() as usize;
@@ -337,51 +369,21 @@ impl BackupRun {
         }
         self.draft.manifest().keys = keys.into_inner();
         // Save the progress even after a failure, so that the next attempt or command resumes from it.
-        self.draft.write(Instant::now())?;
-        ended
+        let saved = self.draft.write(Instant::now());
+        ended.and(saved.map_err(Failure::from))
     }
 }
 
-fn count_keys(folder: &Path, shards: &[ShardCopy]) -> Result<u64, Failure> {
-    let mut keys = 0;
-    for shard in shards {
-        let mut merged =
-            Merged::new(shard.parts.iter().map(|part| (path_of(folder, part), part)).collect(), false)?;
+fn count_keys(folder: &Folder, shards: &[ShardCopy]) -> Result<u64, storage::Error> {
+    let count = |shard: &ShardCopy| {
+        let (mut merged, mut keys) = (Merged::new(folder, &shard.parts, false)?, 0);
         while merged.next_before(None)?.is_some() {
             keys += 1;
         }
-    }
-    Ok(keys)
+        Ok(keys)
+    };
+    storage::in_parallel(shards.iter().collect(), count).map(|counts| counts.into_iter().sum())
 }
 
 #[cfg(test)]
-mod tests {
-    use super::super::part::Part;
-    use super::*;
-
-    #[test]
-    fn only_intact_backups_are_resumed() {
-        let folder = std::env::temp_dir().join(format!("krita-backup-begun-{}", std::process::id()));
-        let path = folder.join("2026-12-22T02-00-00Z.part");
-        let part = |file: &str| {
-            let at = path.join(file);
-            fs::create_dir_all(at.parent().unwrap()).unwrap();
-            fs::write(&at, "whole").unwrap();
-            Part { file: file.to_owned(), first_key: String::new(), bytes: 5, sha256: String::new() }
-        };
-        let mut manifest = Manifest::new("c".to_owned(), "1".to_owned(), 1);
-        manifest.shards[0].parts = vec![part("shard-0001-0001"), part("shard-0001-0002")];
-        fs::create_dir_all(&path).unwrap();
-        manifest.save(&path).unwrap();
-        let resumed = |is_full| starting_point(&folder, "1", is_full).unwrap().map(|(path, _)| path);
-        assert_eq!(resumed(false), Some(path.clone()));
-        assert_eq!(reason_to_restart(&path, &manifest, true), Some("--full starts from scratch"));
-
-        fs::write(path.join("shard-0001-0002"), "who").unwrap();
-        let reason = reason_to_restart(&path, &manifest, false);
-        assert_eq!(reason, Some("some of its files are missing or truncated"));
-        assert_eq!(resumed(false), None);
-        assert!(!path.exists());
-        fs::remove_dir_all(folder).unwrap();
-    }
-}
+mod tests;

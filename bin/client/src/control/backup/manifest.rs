@@ -1,31 +1,35 @@
 //! The manifest, which lists the contents of a backup.
 //!
-//! A backup is a directory named after its snapshot's time. It contains `manifest.json`, the parts, and `SHA256SUMS`,
-//! which is written last and works with `sha256sum --check`. The name of an unfinished backup ends in `.part`.
+//! A backup is a directory named after its time. It contains `manifest.json`, the parts, and `SHA256SUMS`, which is
+//! written last and works with `sha256sum --check`.
+//!
+//! The stored manifest of an encrypted backup is *redacted*: it has only what listing and verifying need, and carries
+//! the complete manifest as an encrypted field. Being one file, the two are always replaced together.
 
-use std::collections::BTreeSet;
-use std::fs;
-use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::collections::{BTreeMap, BTreeSet};
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::metadata::Metadata;
-use super::part::{Part, digest_of_text};
-use crate::failure::Failure;
+use super::part::Part;
+use super::storage::{Audience, Error, ErrorKind, Folder, Keys, StoredFile, sha256_of};
 
 /// The format version that this release writes. Format 2 lacks deadlines and feeds. Format 1 also lacks metadata and
 /// checksums.
 const FORMAT: u32 = 3;
 
+/// The format version of a redacted manifest, which an older release must not take for a complete one.
+const REDACTED_FORMAT: u32 = 4;
+
 pub(super) const MANIFEST: &str = "manifest.json";
 pub(super) const SUMS: &str = "SHA256SUMS";
 
-/// The prefix of the file names of parts.
+/// The prefixes of the file names of parts and of their catalogs.
 pub(super) const PART: &str = "shard-";
-
-/// The suffix of an unfinished backup's directory name.
-pub(super) const UNFINISHED: &str = ".part";
+pub(super) const CATALOG: &str = "catalog-";
 
 /// The contents of `manifest.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -41,6 +45,19 @@ pub(super) struct Manifest {
     pub(super) metadata: Option<Metadata>,
     /// One copy per slice. Index 0 is slice 1.
     pub(super) shards: Vec<ShardCopy>,
+    /// Present if and only if this manifest is redacted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) encryption: Option<Encryption>,
+}
+
+/// What a redacted manifest has in place of keys and metadata.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Encryption {
+    /// The fingerprints of the recipients.
+    recipients: BTreeSet<String>,
+    has_metadata: bool,
+    /// The complete manifest as an age file, in base64.
+    manifest: String,
 }
 
 /// The copy of one slice.
@@ -84,52 +101,119 @@ impl Manifest {
             keys: 0,
             metadata: None,
             shards: vec![ShardCopy::default(); slice_count],
+            encryption: None,
         }
     }
 
-    /// Reads a backup's manifest. Verifies its checksum if the backup is complete.
+    /// Reads a complete backup's manifest and verifies its checksum. The manifest is redacted if the backup is
+    /// encrypted.
     ///
     /// # Errors
     /// The manifest is unreadable or corrupt, or has a newer format.
-    pub(super) fn read(folder: &Path) -> Result<Self, Failure> {
-        let path = folder.join(MANIFEST);
-        let wrong = |reason: String| Failure::Refused(format!("{}: {reason}", path.display()));
-        let text = fs::read_to_string(&path).map_err(|error| wrong(error.to_string()))?;
-        if !is_unfinished(folder) {
-            let sums =
-                fs::read_to_string(folder.join(SUMS)).map_err(|error| wrong(format!("{SUMS}: {error}")))?;
-            if !sums.lines().any(|line| line == sum_line(&digest_of_text(&text), MANIFEST)) {
-                return Err(wrong(format!("it is corrupt: its checksum does not match {SUMS}")));
-            }
+    pub(super) fn read(backup: &Folder) -> Result<Self, Error> {
+        let (text, file) = (backup.read(MANIFEST)?, backup.child(MANIFEST));
+        let sums = backup.read(SUMS)?;
+        let line = sum_line(&sha256_of(&text), MANIFEST);
+        if !String::from_utf8_lossy(&sums).lines().any(|found| found == line) {
+            return Err(corrupt(&file, &format!("it is corrupt: its checksum does not match {SUMS}")));
         }
-        Self::parse(&text).map_err(wrong)
+        let manifest = Self::parse(&text).map_err(|reason| corrupt(&file, &reason))?;
+        // Earlier releases restored in spite of changes to the other lines, so that stays possible for their formats.
+        if manifest.is_encrypted() && sums != manifest.sums(&text) {
+            return Err(corrupt(
+                &backup.child(SUMS),
+                &format!("it is corrupt: it does not match {MANIFEST}"),
+            ));
+        }
+        Ok(manifest)
     }
 
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let manifest: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    pub(super) fn parse(text: &[u8]) -> Result<Self, String> {
+        let manifest: Self = serde_json::from_slice(text).map_err(|error| error.to_string())?;
         match manifest.krita_backup {
-            1..=FORMAT => Ok(manifest),
+            1..=REDACTED_FORMAT => Ok(manifest),
             newer => Err(format!(
-                "the backup has format {newer}, and this kritactl reads up to {FORMAT}; use a newer release"
+                "the backup has format {newer}, and this kritactl reads up to {REDACTED_FORMAT}; use a newer release"
             )),
         }
     }
 
-    /// Writes `manifest.json` atomically.
-    pub(super) fn save(&self, folder: &Path) -> io::Result<()> {
-        let text = serde_json::to_string_pretty(self).map_err(io::Error::other)? + "\n";
-        write_atomically(folder, MANIFEST, &text)
+    /// Returns the text to store, which is redacted if the keys have recipients.
+    pub(super) fn encode(&self, keys: &Keys) -> Result<Bytes, Error> {
+        let text_of =
+            |manifest: &Self| serde_json::to_string_pretty(manifest).expect("its keys are text") + "\n";
+        let complete = text_of(self);
+        let Some(encrypted) = keys.encrypt(complete.as_bytes(), Audience::Catalog)? else {
+            return Ok(complete.into());
+        };
+        let (recipients, manifest) = (keys.fingerprints(), BASE64_STANDARD.encode(encrypted));
+        let encryption = Some(Encryption { recipients, has_metadata: self.metadata.is_some(), manifest });
+        Ok(text_of(&Self { encryption, ..self.redacted() }).into())
     }
 
-    /// Writes the final manifest, then `SHA256SUMS`.
-    pub(super) fn complete(&self, folder: &Path) -> io::Result<()> {
-        self.save(folder)?;
-        let text = fs::read_to_string(folder.join(MANIFEST))?;
-        let mut sums = sum_line(&digest_of_text(&text), MANIFEST) + "\n";
-        for part in self.own_parts() {
-            sums += &(sum_line(&part.sha256, &part.file) + "\n");
+    /// Returns the complete manifest of `backup`, decrypting it if this one is redacted.
+    pub(super) fn unredacted(mut self, backup: &Folder) -> Result<Self, Error> {
+        let Some(encryption) = self.encryption.take() else { return Ok(self) };
+        let wrong = |reason: &str| corrupt(&backup.child(MANIFEST), reason);
+        let encrypted =
+            BASE64_STANDARD.decode(encryption.manifest).map_err(|error| wrong(&error.to_string()))?;
+        let complete =
+            Self::parse(&backup.keys().decrypt(&encrypted, backup)?).map_err(|reason| wrong(&reason))?;
+        match complete.redacted() == self {
+            true => Ok(complete),
+            false => Err(wrong("it is corrupt: it does not match its encrypted copy")),
         }
-        write_atomically(folder, SUMS, &sums)
+    }
+
+    /// Returns what anyone may read of an encrypted backup. Every field is named, so that a new one needs a decision.
+    fn redacted(&self) -> Self {
+        let span = |span: &Span| Span {
+            end: None,
+            applied_index: span.applied_index,
+            applied_index_min: span.applied_index_min,
+            is_fresh: false,
+        };
+        let part = |part: &Part| Part {
+            file: part.file.clone(),
+            first_key: String::new(),
+            bytes: part.bytes,
+            sha256: part.sha256.clone(),
+            catalog: part.catalog.clone(),
+        };
+        let copy = |copy: &ShardCopy| ShardCopy {
+            spans: copy.spans.iter().map(span).collect(),
+            parts: copy.parts.iter().map(part).collect(),
+        };
+        Self {
+            krita_backup: REDACTED_FORMAT,
+            cluster_name: self.cluster_name.clone(),
+            cluster_id: self.cluster_id.clone(),
+            taken_at: self.taken_at.clone(),
+            keys: self.keys,
+            metadata: None,
+            shards: self.shards.iter().map(copy).collect(),
+            encryption: None,
+        }
+    }
+
+    /// Whether this is the stored manifest of an encrypted backup.
+    pub(super) fn is_encrypted(&self) -> bool {
+        self.encryption.is_some()
+    }
+
+    /// Whether the backup of this stored manifest is encrypted to exactly the recipients of `keys`, if any.
+    pub(super) fn has_recipients_of(&self, keys: &Keys) -> bool {
+        self.encryption.as_ref().map(|it| it.recipients.clone()).unwrap_or_default() == keys.fingerprints()
+    }
+
+    pub(super) fn has_metadata(&self) -> bool {
+        self.encryption.as_ref().map_or(self.metadata.is_some(), |encryption| encryption.has_metadata)
+    }
+
+    /// Returns the contents of `SHA256SUMS`, given the stored text of this manifest.
+    pub(super) fn sums(&self, text: &[u8]) -> Bytes {
+        let files = self.own_files().map(|file| sum_line(&file.sha256, &file.file) + "\n");
+        std::iter::once(sum_line(&sha256_of(text), MANIFEST) + "\n").chain(files).collect::<String>().into()
     }
 
     /// Returns the initial manifest of a new backup that builds on this backup's parts, as listed in `shards`.
@@ -148,12 +232,17 @@ impl Manifest {
 
     /// The parts in this backup's own directory.
     pub(super) fn own_parts(&self) -> impl Iterator<Item = &Part> {
-        self.parts().filter(|part| !part.file.contains('/'))
+        self.parts().filter(|part| part.owner().is_none())
+    }
+
+    /// The parts and catalogs in this backup's own directory.
+    pub(super) fn own_files(&self) -> impl Iterator<Item = StoredFile> {
+        self.own_parts().flat_map(Part::files)
     }
 
     /// The names of the earlier backups that this backup depends on.
     pub(super) fn builds_on(&self) -> BTreeSet<&str> {
-        self.parts().filter_map(|part| part.file.split_once('/')).map(|(name, _)| name).collect()
+        self.parts().filter_map(Part::owner).collect()
     }
 
     /// Returns this backup's slices as the base of an incremental backup in a sibling directory. The paths of the parts
@@ -169,35 +258,26 @@ impl Manifest {
     }
 }
 
-/// The path of a part of the backup in `folder`.
-pub(super) fn path_of(folder: &Path, part: &Part) -> PathBuf {
-    match part.file.split_once('/') {
-        None => folder.join(&part.file),
-        Some((name, file)) => folder.with_file_name(name).join(file),
+/// Whether the files of these parts exist with the right lengths. Does not verify checksums.
+pub(super) fn has_all<'p>(backup: &Folder, parts: impl Iterator<Item = &'p Part>) -> Result<bool, Error> {
+    let mut by_owner: BTreeMap<Option<&str>, Vec<&Part>> = BTreeMap::new();
+    parts.for_each(|part| by_owner.entry(part.owner()).or_default().push(part));
+    for parts in by_owner.into_values() {
+        let entries = Error::unless_unusable(parts[0].folder(backup).list())?.unwrap_or_default();
+        let lengths: BTreeMap<String, _> =
+            entries.into_iter().map(|entry| (entry.name, entry.bytes)).collect();
+        if !parts.into_iter().flat_map(Part::files).all(|it| lengths.get(&it.file) == Some(&Some(it.bytes))) {
+            return Ok(false);
+        }
     }
+    Ok(true)
 }
 
-/// Whether these parts exist with the right lengths. Does not verify checksums.
-pub(super) fn has_all<'p>(backup: &Path, mut parts: impl Iterator<Item = &'p Part>) -> bool {
-    parts.all(|part| fs::metadata(path_of(backup, part)).is_ok_and(|found| found.len() == part.bytes))
-}
-
-/// Whether a backup is in progress or was interrupted.
-pub(super) fn is_unfinished(folder: &Path) -> bool {
-    folder.extension().is_some_and(|extension| extension == &UNFINISHED[1..])
+pub(super) fn corrupt(file: &Folder, reason: &str) -> Error {
+    Error::new(ErrorKind::Corrupt, format!("{file}: {reason}"))
 }
 
 /// Formats a line in the format of `sha256sum`.
 fn sum_line(digest: &str, file: &str) -> String {
     format!("{digest}  {file}")
-}
-
-/// Replaces a file atomically and durably.
-fn write_atomically(folder: &Path, name: &str, text: &str) -> io::Result<()> {
-    let (path, new) = (folder.join(name), folder.join(format!("{name}.new")));
-    let mut file = super::private_file(&new)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(new, path)?;
-    super::sync_folder(folder)
 }

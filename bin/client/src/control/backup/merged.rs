@@ -2,22 +2,18 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
-use std::path::PathBuf;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 
-use super::part::{BUFFER_BYTES, Part, PartReader, Record};
-use crate::failure::Failure;
-
-/// The most parts that are read with large buffers at once. The others get small buffers, to limit memory use.
-const LARGE_BUFFERS_MAX: usize = 64;
-const SMALL_BUFFER_BYTES: usize = 16 * 1024;
+use super::part::{Part, PartReader, Record};
+use super::storage::{Error, ErrorKind, Folder, StoredFile};
 
 /// The read state of one part.
 struct Run {
-    path: PathBuf,
+    folder: Folder,
+    stored: StoredFile,
     /// The part's reader. It is `None` until the merge reaches the part's first key, and again after the part's last
     /// key.
     reader: Option<PartReader>,
@@ -31,30 +27,32 @@ pub(super) struct Merged {
     /// The next key of each unfinished run. Among equal keys, the latest run comes first.
     heads: BinaryHeap<Reverse<(Bytes, Reverse<usize>)>>,
     wants_values: bool,
-    /// The number of runs that have a reader.
-    being_read: usize,
     next: Option<Record>,
 }
 
 impl Merged {
-    /// Merges `parts`, which are ordered oldest first, each with its path.
-    pub(super) fn new(parts: Vec<(PathBuf, &Part)>, wants_values: bool) -> Result<Self, Failure> {
-        let (runs, heads) = (Vec::new(), BinaryHeap::new());
-        let mut merged = Self { runs, heads, wants_values, being_read: 0, next: None };
-        for (index, (path, part)) in parts.into_iter().enumerate() {
+    /// Merges these parts of `backup`, which are ordered oldest first.
+    pub(super) fn new<'p>(
+        backup: &Folder,
+        parts: impl IntoIterator<Item = &'p Part>,
+        wants_values: bool,
+    ) -> Result<Self, Error> {
+        let mut merged = Self { runs: Vec::new(), heads: BinaryHeap::new(), wants_values, next: None };
+        for (index, part) in parts.into_iter().enumerate() {
             let first = BASE64_STANDARD.decode(&part.first_key);
             let first = first.map_err(|error| {
-                Failure::Refused(format!("the manifest is corrupt: invalid first key: {error}"))
+                Error::new(ErrorKind::Corrupt, format!("the manifest is corrupt: invalid first key: {error}"))
             })?;
             merged.heads.push(Reverse((first.into(), Reverse(index))));
-            merged.runs.push(Run { path, reader: None, head: None });
+            let (folder, stored) = (part.folder(backup), part.file_for(wants_values));
+            merged.runs.push(Run { folder, stored, reader: None, head: None });
         }
         merged.next = merged.find()?;
         Ok(merged)
     }
 
     /// Returns the next record if its key is before `end`. `None` means no bound.
-    pub(super) fn next_before(&mut self, end: Option<&[u8]>) -> Result<Option<Record>, Failure> {
+    pub(super) fn next_before(&mut self, end: Option<&[u8]>) -> Result<Option<Record>, Error> {
         let is_before = |record: &Record| end.is_none_or(|end| record.key[..] < *end);
         if !self.next.as_ref().is_some_and(is_before) {
             return Ok(None);
@@ -68,7 +66,7 @@ impl Merged {
         self.next.as_ref().filter(|record| record.key[..] == *key)
     }
 
-    fn find(&mut self) -> Result<Option<Record>, Failure> {
+    fn find(&mut self) -> Result<Option<Record>, Error> {
         while let Some(Reverse((key, Reverse(index)))) = self.heads.pop() {
             let latest = self.advance(index, &key)?;
             // Skip the older records of the same key.
@@ -86,32 +84,26 @@ impl Merged {
     }
 
     /// Returns the head of a run, which must have this key, and reads the run's next record.
-    fn advance(&mut self, index: usize, key: &Bytes) -> Result<Record, Failure> {
+    fn advance(&mut self, index: usize, key: &Bytes) -> Result<Record, Error> {
         let run = &mut self.runs[index];
-        let unreadable = |path: &PathBuf, reason: String| {
-            Failure::Refused(format!("cannot read {}: {reason}", path.display()))
-        };
-        let read_error = |error: std::io::Error| unreadable(&run.path, error.to_string());
+        let file = || run.folder.child(&run.stored.file);
+        let corrupt = |reason| Error::new(ErrorKind::Corrupt, format!("cannot read {}: {reason}", file()));
+        let read_error = |error| Error::of_reading(file(), error);
         let mut reader = match run.reader.take() {
             Some(reader) => reader,
             None => {
-                let is_one_of_few = self.being_read < LARGE_BUFFERS_MAX;
-                let buffer_bytes = if is_one_of_few { BUFFER_BYTES } else { SMALL_BUFFER_BYTES };
-                let mut reader =
-                    PartReader::open(&run.path, self.wants_values, buffer_bytes).map_err(read_error)?;
-                self.being_read += 1;
+                let opened = PartReader::of(run.folder.reader(&run.stored)?, self.wants_values);
+                let mut reader = opened.map_err(read_error)?;
                 run.head = reader.next().map_err(read_error)?;
                 reader
             }
         };
         let head = run.head.take().filter(|head| head.key == *key);
-        let head = head.ok_or_else(|| unreadable(&run.path, "it does not match the manifest".to_owned()))?;
+        let head = head.ok_or_else(|| corrupt("it does not match the manifest"))?;
         run.head = reader.next().map_err(read_error)?;
         match &run.head {
-            None => self.being_read -= 1,
-            Some(next) if next.key <= head.key => {
-                return Err(unreadable(&run.path, "its keys are out of order".to_owned()));
-            }
+            None => {}
+            Some(next) if next.key <= head.key => return Err(corrupt("its keys are out of order")),
             Some(next) => {
                 self.heads.push(Reverse((next.key.clone(), Reverse(index))));
                 run.reader = Some(reader);
@@ -126,21 +118,22 @@ mod tests {
     use std::fs;
 
     use super::super::part::PartWriter;
+    use super::super::storage::Keys;
+    use super::super::storage::tests::Scratch;
     use super::*;
 
-    /// A number of parts that exceeds the number of large buffers.
-    const PARTS: usize = LARGE_BUFFERS_MAX + 10;
+    const PARTS: usize = 74;
 
     #[test]
     fn merge_keeps_no_file_open() {
-        let folder = std::env::temp_dir().join(format!("krita-backup-merged-{}", std::process::id()));
-        fs::create_dir_all(&folder).unwrap();
+        let scratch = Scratch::new();
+        let folder = scratch.folder(Keys::default());
         // The key ranges of all parts overlap, and each part also has one unique key.
         let keys = |index: usize| [format!("a{index:03}"), "b".to_owned(), "c".to_owned()];
         let parts: Vec<Part> = (0..PARTS)
             .map(|index| {
-                let file = format!("shard-0001-{index:04}");
-                let mut writer = PartWriter::create(&folder, file, keys(index)[0].as_bytes()).unwrap();
+                let label = format!("0001-{index:04}");
+                let mut writer = PartWriter::create(&folder, &label, keys(index)[0].as_bytes()).unwrap();
                 for key in keys(index) {
                     let value = vec![index as u8; 1000].into();
                     writer.write(&Record::new(key.into(), index as u64, value)).unwrap();
@@ -149,23 +142,21 @@ mod tests {
             })
             .collect();
         for wants_values in [true, false] {
-            let paths = parts.iter().map(|part| (folder.join(&part.file), part)).collect();
-            let mut merged = Merged::new(paths, wants_values).unwrap();
+            let mut merged = Merged::new(&folder, &parts, wants_values).unwrap();
             for index in 0..PARTS {
                 let found = merged.next_before(None).unwrap().unwrap();
                 assert_eq!((found.key, found.version), (keys(index)[0].clone().into(), index as u64));
             }
             let open = fs::read_dir("/proc/self/fd").into_iter().flatten();
             let open = open.filter_map(|file| fs::read_link(file.ok()?.path()).ok());
-            assert_eq!(open.filter(|file| file.starts_with(&folder)).count(), 0);
+            assert_eq!(open.filter(|file| file.starts_with(scratch.join(""))).count(), 0);
             for key in ["b", "c"] {
                 let found = merged.next_before(None).unwrap().unwrap();
                 assert_eq!((&found.key[..], found.version), (key.as_bytes(), PARTS as u64 - 1));
                 assert_eq!(found.value.unwrap().len(), if wants_values { 1000 } else { 0 });
             }
             assert_eq!(merged.next_before(None).unwrap(), None);
-            assert_eq!(merged.being_read, 0);
+            assert!(merged.runs.iter().all(|run| run.reader.is_none()));
         }
-        fs::remove_dir_all(&folder).unwrap();
     }
 }

@@ -1,11 +1,13 @@
-//! `kritactl backup`: saves a consistent snapshot of the cluster to files, and restores it.
+//! `kritactl backup`: saves a consistent snapshot of the cluster to a directory or a bucket, and restores it.
 //!
 //! | module | purpose |
 //! |---|---|
+//! | [`storage`] | directories and buckets, locks and encryption |
 //! | [`part`] | a file with some keys of a slice |
 //! | [`merged`] | reads several of them as one |
 //! | [`manifest`] | lists the contents of a backup |
-//! | [`draft`] | the manifest while a backup is being made |
+//! | [`draft`] | a backup while it is being made, and how it becomes complete |
+//! | [`listing`] | finds the backups in a location |
 //! | [`versions`] | relates a snapshot's shards to the slices, by which a backup is organized |
 //! | [`copying`] | copies what has changed in a shard |
 //! | [`change_log`], [`live`] | complete a copy that takes longer than one snapshot lasts |
@@ -19,26 +21,29 @@ mod create;
 mod draft;
 mod feature;
 mod inspect;
+mod listing;
 mod live;
 mod manifest;
 mod merged;
 mod metadata;
 mod part;
 mod restore;
+mod storage;
 mod versions;
 
-use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 
 use crate::connection::Target;
 use crate::failure::Failure;
+use crate::note;
 use crate::output::Printer;
 use manifest::Manifest;
 use part::PartReader;
+use storage::{Folder, Keys, Location};
 
 /// The number of shards that are copied or restored concurrently.
 const SHARDS_AT_ONCE: usize = 8;
@@ -48,19 +53,16 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether these bytes parse as the manifest of a backup.
 pub fn reads_manifest(file: &[u8]) -> bool {
-    let manifest = std::str::from_utf8(file).ok().and_then(|text| Manifest::parse(text).ok());
-    manifest.is_some_and(|manifest| manifest.builds_on().len() <= manifest.parts().count())
+    Manifest::parse(file).is_ok_and(|manifest| manifest.builds_on().len() <= manifest.parts().count())
 }
 
 /// Whether these bytes parse as a part file of a backup.
 pub fn reads_part(file: &[u8]) -> bool {
     let is_read = |wants_values| -> io::Result<()> {
-        let mut part = PartReader::of(io::BufReader::new(io::Cursor::new(file)), wants_values)?;
+        let mut part = PartReader::of(file, wants_values)?;
         while part.next()?.is_some() {}
         Ok(())
     };
-    // A reader that skips values does not detect a truncated last value. The commands detect that by checking a part's
-    // length and digest first.
     is_read(false).is_ok() && is_read(true).is_ok()
 }
 
@@ -69,37 +71,51 @@ pub fn reads_part(file: &[u8]) -> bool {
 pub enum Backup {
     /// Back up a consistent snapshot of the cluster into a new subdirectory.
     #[command(after_help = "\
-If the directory already has a complete backup of this cluster, the new backup is incremental and depends on it. An
+If the location already has a complete backup of this cluster, the new backup is incremental and depends on it. An
 interrupted backup is resumed. The cluster stays writable. With an admin token, the backup also contains
-roles, token digests and cluster settings. Backups are not encrypted.
+roles, token digests and cluster settings.
+
+A bucket's credentials, region and endpoint come from the usual AWS variables, profiles and roles. With a recipient,
+the backup is encrypted in the age format; it is then incremental or resumed only with --catalog-key.
 
 Examples:
   kritactl backup create /var/backups/krita
-  kritactl backup create /var/backups/krita --full")]
+  kritactl backup create /var/backups/krita --full
+  kritactl backup create s3://bucket/krita --recipients-file recipients.txt --catalog-key catalog.key")]
     Create {
-        /// The directory that holds the backups; created if missing.
-        folder: PathBuf,
+        /// Where the backups are kept: a directory, which is created if missing, or s3://BUCKET/PATH.
+        location: Location,
         /// Make a full backup that depends on no earlier one.
         #[arg(long)]
         full: bool,
+        #[command(flatten)]
+        encryption: EncryptionOptions,
     },
-    /// List the backups in a directory, oldest first.
-    #[command(after_help = "Examples:\n  kritactl backup list /var/backups/krita -o table")]
+    /// List the backups in a directory or a bucket, oldest first.
+    #[command(after_help = "\
+Encrypted backups are listed without a key.
+
+Examples:
+  kritactl backup list /var/backups/krita -o table
+  kritactl backup list s3://bucket/krita")]
     List {
-        /// The directory that holds the backups.
-        folder: PathBuf,
+        /// Where the backups are kept: a directory or s3://BUCKET/PATH.
+        location: Location,
     },
     /// Verify the checksums of a backup and of the backups that it depends on.
     #[command(after_help = "\
 Exits with 11 if a file is corrupt or missing. `sha256sum --check SHA256SUMS` in a backup's directory verifies that
-directory alone, without Krita.
+directory alone, without Krita. An encrypted backup needs no key; with --identity, it is also decrypted.
 
 Examples:
   kritactl backup verify /var/backups/krita
-  kritactl backup verify /var/backups/krita/2026-12-22T02-00-00Z")]
+  kritactl backup verify /var/backups/krita/2026-12-22T02-00-00Z
+  kritactl backup verify s3://bucket/krita --identity key.txt")]
     Verify {
-        /// One backup, or the directory that holds them all.
-        path: PathBuf,
+        /// One backup, or where they are all kept: a directory or s3://BUCKET/PATH.
+        location: Location,
+        #[command(flatten)]
+        decryption: DecryptionOptions,
     },
     /// Restore a backup into a cluster with any number of nodes and shards.
     #[command(after_help = "\
@@ -109,10 +125,11 @@ are restored too; existing ones are never replaced.
 
 Examples:
   kritactl backup restore /var/backups/krita/2026-12-22T02-00-00Z --dry-run
-  kritactl backup restore /var/backups/krita/2026-12-22T02-00-00Z")]
+  kritactl backup restore /var/backups/krita/2026-12-22T02-00-00Z
+  kritactl backup restore s3://bucket/krita --identity key.txt")]
     Restore {
-        /// The backup's directory.
-        backup: PathBuf,
+        /// One backup, or where they are all kept, to restore the last one: a directory or s3://BUCKET/PATH.
+        location: Location,
         /// Merge the backup's keys into existing data, overwriting keys of the same name. Restores keys only.
         #[arg(long)]
         #[arg(visible_alias = "merge")]
@@ -123,7 +140,44 @@ Examples:
         /// Verify the backup and show what would be restored; change nothing.
         #[arg(long)]
         dry_run: bool,
+        #[command(flatten)]
+        decryption: DecryptionOptions,
     },
+}
+
+/// The flags of a command that writes backups.
+#[derive(Args, Debug)]
+pub struct EncryptionOptions {
+    /// Encrypt to this age public key. Can be repeated; any one of the private keys can decrypt.
+    #[arg(short, long, value_name = "KEY")]
+    recipient: Vec<String>,
+    /// Encrypt to the age public keys in this file, one per line. Can be repeated.
+    #[arg(short = 'R', long, value_name = "FILE")]
+    recipients_file: Vec<PathBuf>,
+    /// Make encrypted backups incremental and resumable with this key, which decrypts the names of keys but no
+    /// values; created if missing.
+    #[arg(long, value_name = "FILE")]
+    catalog_key: Option<PathBuf>,
+}
+
+impl EncryptionOptions {
+    fn keys(&self) -> Result<Keys, storage::Error> {
+        Keys::for_writing(&self.recipient, &self.recipients_file, self.catalog_key.as_deref())
+    }
+}
+
+/// The flags of a command that reads backups.
+#[derive(Args, Debug)]
+pub struct DecryptionOptions {
+    /// Decrypt with the age private keys in this file. Can be repeated.
+    #[arg(short, long, value_name = "FILE")]
+    identity: Vec<PathBuf>,
+}
+
+impl DecryptionOptions {
+    fn keys(&self) -> Result<Keys, storage::Error> {
+        Keys::for_reading(&self.identity)
+    }
 }
 
 /// Runs a `backup` subcommand.
@@ -133,71 +187,44 @@ pub(super) fn run(
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
     match command {
-        Backup::Create { folder, full } => create::create(folder, *full, &target()?, print),
-        Backup::List { folder } => inspect::list(folder, print),
-        Backup::Verify { path } => inspect::verify(path, print),
-        Backup::Restore { backup, mix, resume, dry_run } => {
+        Backup::Create { location, full, encryption } => {
+            let target = target()?;
+            create::create(&open(location, encryption.keys()?)?, *full, &target, print)
+        }
+        Backup::List { location } => inspect::list(&open(location, Keys::default())?, print),
+        Backup::Verify { location, decryption } => {
+            inspect::verify(&open(location, decryption.keys()?)?, print)
+        }
+        Backup::Restore { location, mix, resume, dry_run, decryption } => {
             let mode = match (mix, resume) {
                 (true, _) => restore::Mode::Mix,
                 (false, true) => restore::Mode::Resume,
                 (false, false) => restore::Mode::IntoEmpty,
             };
-            restore::restore(backup, restore::RestoreOptions { mode, dry_run: *dry_run }, &target()?, print)
+            let (options, target) = (restore::RestoreOptions { mode, dry_run: *dry_run }, target()?);
+            restore::restore(&open(location, decryption.keys()?)?, options, &target, print)
         }
     }
 }
 
-fn unwritable(folder: &Path, error: &io::Error) -> Failure {
-    Failure::Refused(format!("cannot write to {}: {error}", folder.display()))
-}
-
-/// Creates or truncates a file. A new file is readable only by its owner.
-fn private_file(path: &Path) -> io::Result<File> {
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    options.open(path)
-}
-
-/// Creates a directory and its missing parents, accessible only to their owner.
-fn private_folder(path: &Path) -> io::Result<()> {
-    let mut builder = fs::DirBuilder::new();
-    builder.recursive(true);
-    #[cfg(unix)]
-    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    builder.create(path)
-}
-
-/// Syncs a directory, so that its entries are durable. Some network shares do not support this, which is not an error.
-fn sync_folder(path: &Path) -> io::Result<()> {
-    if !cfg!(unix) {
-        return Ok(());
+fn open(location: &Location, keys: Keys) -> Result<Folder, storage::Error> {
+    if let Some(path) = location.mistaken_directory() {
+        let path = path.display();
+        note::say(format_args!(
+            "note: an earlier release took this URL for the local directory {path}; pass that path to use its backups"
+        ));
     }
-    ignore_unsupported(File::open(path).and_then(|folder| folder.sync_all()))
+    Folder::open(location, keys)
 }
 
-fn ignore_unsupported(result: io::Result<()>) -> io::Result<()> {
-    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
-    match result {
-        Err(error) if matches!(error.kind(), InvalidInput | Unsupported | PermissionDenied) => Ok(()),
-        result => result,
-    }
-}
-
-#[cfg(all(test, target_os = "linux"))]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unsupported_directory_sync_is_not_an_error() {
-        let folder = Path::new("/proc/self");
-        assert!(File::open(folder).unwrap().sync_all().is_err(), "procfs rejects fsync, as some shares do");
-        sync_folder(folder).unwrap();
-    }
-
-    #[test]
-    fn directory_sync_failure_on_a_full_disk_is_an_error() {
-        assert!(ignore_unsupported(Err(io::ErrorKind::StorageFull.into())).is_err());
+/// Extends a failure with what the command has done, and how to continue. The exit code stays the same.
+fn with_outcome(failure: Failure, done: &str) -> Failure {
+    match (failure.message(), failure) {
+        (_, Failure::Krita(error)) => Failure::Interrupted { error, done: done.to_owned() },
+        (Some(reason), Failure::Exit { code, .. }) => {
+            Failure::Exit { code, message: Some(format!("{reason}; {done}")) }
+        }
+        (Some(reason), _) => Failure::Refused(format!("{reason}; {done}")),
+        (None, other) => other,
     }
 }

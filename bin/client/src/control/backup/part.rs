@@ -16,26 +16,28 @@
 //! computes them from the values.
 //!
 //! The manifest records each part's length and SHA-256.
+//!
+//! A part may have a *catalog*: a second file that starts with "krita-c1" and has the same records with empty values.
+//! The next backup reads that instead of the part, so it downloads no values and needs no key that decrypts them.
 
-use std::fs::{self, File};
-use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
-use std::path::{Path, PathBuf};
+use std::io::{self, Read};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use kritaclient::value_checksum;
-use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
+use super::manifest::{CATALOG, PART};
+use super::storage::{Audience, Error, Folder, Reader, StoredFile, Writer, unique_id};
+
 const MARK: &[u8; 8] = b"krita-b3";
+const CATALOG_MARK: &[u8; 8] = b"krita-c1";
 const REMOVED: u32 = u32::MAX;
 
 /// A node's limits on the size of keys and values. A greater length in a part means corruption.
 const KEY_BYTES_MAX: u32 = 4 * 1024;
 const VALUE_BYTES_MAX: u32 = 16 * 1024 * 1024;
-
-pub(super) const BUFFER_BYTES: usize = 256 * 1024;
 
 /// The format versions of a part. Each version adds one field to the records.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,104 +80,112 @@ pub(super) struct Part {
     pub(super) first_key: String,
     pub(super) bytes: u64,
     pub(super) sha256: String,
+    /// The part's catalog, which is in the same directory as the part.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) catalog: Option<StoredFile>,
 }
 
-/// Writes a part.
+impl Part {
+    /// The earlier backup whose directory has the part; `None` if it is in this backup's own directory.
+    pub(super) fn owner(&self) -> Option<&str> {
+        self.file.split_once('/').map(|(name, _)| name)
+    }
+
+    /// The directory that has this part of `backup`.
+    pub(super) fn folder(&self, backup: &Folder) -> Folder {
+        self.owner().map_or_else(|| backup.clone(), |name| backup.parent().child(name))
+    }
+
+    /// The file with the values, named within [`Part::folder`].
+    pub(super) fn data(&self) -> StoredFile {
+        let file = self.file.split_once('/').map_or(&*self.file, |(_, file)| file).to_owned();
+        StoredFile { file, bytes: self.bytes, sha256: self.sha256.clone() }
+    }
+
+    /// The file with the values, and the catalog.
+    pub(super) fn files(&self) -> impl Iterator<Item = StoredFile> + use<> {
+        std::iter::once(self.data()).chain(self.catalog.clone())
+    }
+
+    /// The smallest file that has what a reader wants.
+    pub(super) fn file_for(&self, wants_values: bool) -> StoredFile {
+        self.catalog.clone().filter(|_| !wants_values).unwrap_or_else(|| self.data())
+    }
+}
+
+/// Writes a part, and its catalog if the next backup will need one.
 pub(super) struct PartWriter {
-    out: BufWriter<File>,
-    digest: Context,
-    file: String,
+    data: Writer,
+    catalog: Option<Writer>,
     first_key: String,
-    pub(super) bytes: u64,
 }
 
 impl PartWriter {
-    pub(super) fn create(folder: &Path, file: String, first_key: &[u8]) -> io::Result<Self> {
-        let out = BufWriter::with_capacity(BUFFER_BYTES, super::private_file(&folder.join(&file))?);
-        let first_key = BASE64_STANDARD.encode(first_key);
-        let mut part = Self { out, digest: Context::new(&SHA256), file, first_key, bytes: 0 };
-        part.put(MARK)?;
-        Ok(part)
+    /// `label` distinguishes the part from the other listed parts of the backup.
+    pub(super) fn create(folder: &Folder, label: &str, first_key: &[u8]) -> Result<Self, Error> {
+        let (is_remote, keys) = (folder.local_path().is_none(), folder.keys());
+        // In a bucket, a command that has lost its lock may still be writing. It must not hit its successor's parts.
+        let label = if is_remote { format!("{label}-{}", unique_id()) } else { label.to_owned() };
+        let mut data = folder.writer(&format!("{PART}{label}"), Audience::Data)?;
+        data.write(MARK)?;
+        let has_catalog = if keys.encrypts() { keys.has_catalog_key() } else { is_remote };
+        let catalog =
+            has_catalog.then(|| folder.buffered_writer(&format!("{CATALOG}{label}"), Audience::Catalog));
+        let mut catalog = catalog.transpose()?;
+        catalog.iter_mut().try_for_each(|catalog| catalog.write(CATALOG_MARK))?;
+        Ok(Self { data, catalog, first_key: BASE64_STANDARD.encode(first_key) })
     }
 
-    fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.digest.update(bytes);
-        self.bytes += bytes.len() as u64;
-        self.out.write_all(bytes)
+    pub(super) fn write(&mut self, record: &Record) -> Result<(), Error> {
+        let value = record.value.as_deref();
+        write_record(&mut self.data, record, value)?;
+        self.catalog.iter_mut().try_for_each(|catalog| write_record(catalog, record, value.map(|_| &[][..])))
     }
 
-    pub(super) fn write(&mut self, record: &Record) -> io::Result<()> {
-        let length = |bytes: &Bytes| u32::try_from(bytes.len()).map_err(io::Error::other);
-        let mut header = [0; 16];
-        header[..4].copy_from_slice(&length(&record.key)?.to_le_bytes());
-        header[4..8].copy_from_slice(&record.value.as_ref().map_or(Ok(REMOVED), length)?.to_le_bytes());
-        header[8..].copy_from_slice(&record.version.to_le_bytes());
-        self.put(&header)?;
-        self.put(&record.checksum.to_le_bytes())?;
-        self.put(&record.deadline_ms.to_le_bytes())?;
-        self.put(&record.key)?;
-        self.put(record.value.as_ref().map_or(&[], |value| &value[..]))
+    pub(super) fn bytes(&self) -> u64 {
+        self.data.bytes()
+    }
+
+    /// The memory that the part holds until it is finished.
+    pub(super) fn buffered_bytes(&self) -> u64 {
+        self.data.buffered_bytes() + self.catalog.as_ref().map_or(0, Writer::buffered_bytes)
     }
 
     /// Makes the part durable, and returns its entry for the manifest.
-    pub(super) fn finish(self) -> io::Result<Part> {
-        let Self { out, digest, file, first_key, bytes } = self;
-        out.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
-        Ok(Part { file, first_key, bytes, sha256: hex::encode(digest.finish().as_ref()) })
+    pub(super) fn finish(self) -> Result<Part, Error> {
+        let StoredFile { file, bytes, sha256 } = self.data.finish()?;
+        let catalog = self.catalog.map(Writer::finish).transpose()?;
+        Ok(Part { file, first_key: self.first_key, bytes, sha256, catalog })
     }
 }
 
-/// A file that is open only during each read. A chain of incremental backups can have more parts than the limit on open
-/// files.
-pub(super) struct ReopeningFile {
-    path: PathBuf,
-    at: u64,
+fn write_record(out: &mut Writer, record: &Record, value: Option<&[u8]>) -> Result<(), Error> {
+    let length = |bytes: &[u8]| u32::try_from(bytes.len()).expect("a response is smaller than 4 GiB");
+    let mut header = [0; 28];
+    header[..4].copy_from_slice(&length(&record.key).to_le_bytes());
+    header[4..8].copy_from_slice(&value.map_or(REMOVED, length).to_le_bytes());
+    header[8..16].copy_from_slice(&record.version.to_le_bytes());
+    header[16..20].copy_from_slice(&record.checksum.to_le_bytes());
+    header[20..].copy_from_slice(&record.deadline_ms.to_le_bytes());
+    [&header, &record.key[..], value.unwrap_or_default()].into_iter().try_for_each(|bytes| out.write(bytes))
 }
 
-impl Read for ReopeningFile {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut file = File::open(&self.path)?;
-        file.seek(SeekFrom::Start(self.at))?;
-        let read = file.read(buffer)?;
-        self.at += read as u64;
-        Ok(read)
-    }
-}
-
-impl Seek for ReopeningFile {
-    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        let (from, distance) = match to {
-            SeekFrom::Start(at) => (at, 0),
-            SeekFrom::Current(distance) => (self.at, distance),
-            SeekFrom::End(distance) => (fs::metadata(&self.path)?.len(), distance),
-        };
-        self.at = from.checked_add_signed(distance).ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(self.at)
-    }
-}
-
-/// Reads a part from its beginning.
-pub(super) struct PartReader<F = ReopeningFile> {
-    from: BufReader<F>,
+/// Reads a part or a catalog from its beginning.
+pub(super) struct PartReader<F = Reader> {
+    from: F,
     wants_values: bool,
     format: Format,
 }
 
-impl PartReader {
-    pub(super) fn open(path: &Path, wants_values: bool, buffer_bytes: usize) -> io::Result<Self> {
-        let file = ReopeningFile { path: path.to_owned(), at: 0 };
-        Self::of(BufReader::with_capacity(buffer_bytes, file), wants_values)
-    }
-}
-
-impl<F: Read + Seek> PartReader<F> {
-    pub(super) fn of(mut from: BufReader<F>, wants_values: bool) -> io::Result<Self> {
+impl<F: Read> PartReader<F> {
+    pub(super) fn of(mut from: F, wants_values: bool) -> io::Result<Self> {
         let mut mark = [0; 8];
         from.read_exact(&mut mark)?;
         let format = match &mark {
             b"krita-b1" => Format::Plain,
             b"krita-b2" => Format::Checksums,
             MARK => Format::Deadlines,
+            CATALOG_MARK if !wants_values => Format::Deadlines,
             _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "it is not a backup file")),
         };
         Ok(Self { from, wants_values, format })
@@ -209,10 +219,8 @@ impl<F: Read + Seek> PartReader<F> {
             length if self.format == Format::Plain => {
                 return Ok(Some(Record::new(key, version, self.take(length)?)));
             }
-            length if self.wants_values => Some(self.take(length)?),
             length => {
-                self.from.seek_relative(i64::from(length))?;
-                Some(Bytes::new())
+                Some(self.take(length)?).map(|value| if self.wants_values { value } else { Bytes::new() })
             }
         };
         Ok(Some(Record { key, version, checksum, deadline_ms: u64::from_le_bytes(deadline), value }))
@@ -223,29 +231,4 @@ impl<F: Read + Seek> PartReader<F> {
         self.from.read_exact(&mut bytes)?;
         Ok(bytes.into())
     }
-}
-
-/// A file's length and SHA-256. Calls `on_progress` with the size of each read.
-pub(super) fn digest_of(path: &Path, mut on_progress: impl FnMut(u64)) -> io::Result<(u64, String)> {
-    let mut file = File::open(path)?;
-    let mut digest = Context::new(&SHA256);
-    let mut buffer = vec![0; BUFFER_BYTES];
-    let mut length = 0;
-    loop {
-        match file.read(&mut buffer) {
-            Ok(0) => return Ok((length, hex::encode(digest.finish().as_ref()))),
-            Ok(read) => {
-                digest.update(&buffer[..read]);
-                length += read as u64;
-                on_progress(read as u64);
-            }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-    }
-}
-
-/// The SHA-256 of `text`, in hexadecimal.
-pub(super) fn digest_of_text(text: &str) -> String {
-    hex::encode(ring::digest::digest(&SHA256, text.as_bytes()).as_ref())
 }

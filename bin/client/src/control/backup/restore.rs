@@ -1,6 +1,5 @@
 //! `backup restore`: verifies a backup, advances the cluster's versions, writes the keys, and then adds the metadata.
 
-use std::path::Path;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -11,11 +10,13 @@ use kritaclient::v1::cluster_change::Change;
 use kritaclient::{Error, ScanOptions};
 use serde_json::json;
 
-use super::inspect::{Verifier, resolve_backup_path};
-use super::manifest::{Manifest, ShardCopy, path_of};
+use super::inspect::verified_for_restore;
+use super::listing::backup_to_restore;
+use super::manifest::{Manifest, ShardCopy};
 use super::merged::Merged;
 use super::metadata::{Counts, Metadata, Plan};
-use super::{REQUEST_TIMEOUT, SHARDS_AT_ONCE};
+use super::storage::Folder;
+use super::{REQUEST_TIMEOUT, SHARDS_AT_ONCE, with_outcome};
 use crate::chunks::{self, ChunkWriter};
 use crate::connection::{OnTimeout, Target};
 use crate::control::changes;
@@ -46,16 +47,14 @@ pub(super) enum Mode {
 }
 
 pub(super) fn restore(
-    backup: &Path,
+    location: &Folder,
     options: RestoreOptions,
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
-    let backup = resolve_backup_path(backup)?;
-    if let Some(problem) = Verifier::default().problems_of(&backup).into_iter().next() {
-        return Err(Failure::Refused(format!("{problem}; nothing was restored")));
-    }
-    let manifest = Manifest::read(&backup)?;
+    let backup = backup_to_restore(location)?;
+    let manifest =
+        verified_for_restore(&backup).map_err(|error| with_outcome(error.into(), "nothing was restored"))?;
     let client = target.client()?.with_timeout(target.explicit_timeout().unwrap_or(REQUEST_TIMEOUT));
     let is_empty = client.scan(ScanOptions::default().keys_only().limit(1)).next().transpose()?.is_none();
     if !is_empty && options.mode == Mode::IntoEmpty {
@@ -101,7 +100,7 @@ pub(super) fn restore(
     print.result(
         |out| writeln!(out, "{verb} {keys} keys as of {taken_at}"),
         || {
-            let backup = backup.display().to_string();
+            let backup = backup.to_string();
             json!({ "backup": backup, "taken_at": taken_at, "keys": keys, "dry_run": options.dry_run,
                     "metadata": counts })
         },
@@ -181,7 +180,7 @@ fn advance_versions(client: &Client, floor: u64) -> Result<(), Failure> {
 
 /// Writes all keys that have not expired, and returns their number.
 fn put_all(
-    backup: &Path,
+    backup: &Folder,
     manifest: &Manifest,
     mode: Mode,
     client: &Client,
@@ -219,24 +218,17 @@ fn interrupted(failure: Failure, done: u64, mode: Mode) -> Failure {
     let flag = if mode == Mode::Mix { "--mix" } else { "--resume" };
     let done =
         format!("{done} keys were restored; run the command again with {flag} to complete the restore");
-    match failure {
-        Failure::Krita(error) => Failure::Interrupted { error, done },
-        other => match other.message() {
-            Some(reason) => Failure::Refused(format!("{reason}; {done}")),
-            None => other,
-        },
-    }
+    with_outcome(failure, &done)
 }
 
 /// Writes a shard's keys, except those that have expired by `now_ms`. Returns the number of expired keys.
 fn put_shard(
-    backup: &Path,
+    backup: &Folder,
     shard: &ShardCopy,
     writer: &mut ChunkWriter<'_, impl Fn(u64)>,
     now_ms: u64,
 ) -> Result<u64, Failure> {
-    let parts = shard.parts.iter().map(|part| (path_of(backup, part), part)).collect();
-    let mut keys = Merged::new(parts, true)?;
+    let mut keys = Merged::new(backup, &shard.parts, true)?;
     let mut expired = 0;
     while let Some(record) = keys.next_before(None)? {
         // Skip an expired key, because writing it would remove a newer key of the same name.

@@ -2,12 +2,12 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::fs;
 use std::sync::Mutex;
 
 use kritaclient::{ErrorCode, KeyPlacement, slice_of};
 use proptest::prelude::*;
 
+use super::super::storage::tests::{Scratch, in_memory};
 use super::*;
 
 /// The number of keys per page.
@@ -85,7 +85,7 @@ fn halves(low: u64, high: u64) -> Versions {
 /// Copies all streams on top of `copies`. Also returns the slices that the manifest would list, before and after each
 /// step.
 fn copy_all(
-    folder: &Path,
+    folder: &Folder,
     snapshot: &FakeSnapshot,
     copies: &[ShardCopy],
 ) -> (Result<Copied, Failure>, Vec<Vec<ShardCopy>>) {
@@ -108,7 +108,7 @@ fn copy_all(
     (copied, saved.into_inner().unwrap())
 }
 
-fn restored_keys(folder: &Path, copies: &[ShardCopy]) -> Keys {
+fn restored_keys(folder: &Folder, copies: &[ShardCopy]) -> Keys {
     let of_slice = |(slice, copy)| {
         let keys = keys_of(folder, copy);
         assert!(keys.keys().all(|key| slice_of(key, SLICES) == slice));
@@ -117,9 +117,8 @@ fn restored_keys(folder: &Path, copies: &[ShardCopy]) -> Keys {
     (1..).zip(copies).flat_map(of_slice).collect()
 }
 
-fn keys_of(folder: &Path, copy: &ShardCopy) -> Keys {
-    let parts = copy.parts.iter().map(|part| (path_of(folder, part), part)).collect();
-    let mut merged = Merged::new(parts, true).expect("the parts are readable");
+fn keys_of(folder: &Folder, copy: &ShardCopy) -> Keys {
+    let mut merged = Merged::new(folder, &copy.parts, true).expect("the parts are readable");
     let mut keys = Keys::new();
     while let Some(record) = merged.next_before(None).expect("the parts are readable") {
         keys.insert(record.key, (record.version, record.value.expect("the merge omits removed keys")));
@@ -134,9 +133,9 @@ fn accounts(value: &'static str) -> Keys {
 
 /// Backs up `first`, then backs up `second` incrementally as a new command would. Returns the second backup's result
 /// and the keys that it would restore.
-fn incremental(name: &str, first: &FakeSnapshot, second: &FakeSnapshot) -> (Copied, Keys) {
-    let folder = std::env::temp_dir().join(format!("krita-backup-{name}-{}", std::process::id()));
-    fs::create_dir_all(&folder).unwrap();
+fn incremental(first: &FakeSnapshot, second: &FakeSnapshot) -> (Copied, Keys) {
+    // In a bucket, the second backup reads the catalogs of the first.
+    let folder = in_memory(storage::Keys::default());
     let mut copies = vec![ShardCopy::default(); SLICES as usize];
     let [_, copied] = [first, second].map(|snapshot| {
         let (copied, saved) = copy_all(&folder, snapshot, &copies);
@@ -144,14 +143,13 @@ fn incremental(name: &str, first: &FakeSnapshot, second: &FakeSnapshot) -> (Copi
         copied.unwrap()
     });
     let restored = restored_keys(&folder, &copies);
-    fs::remove_dir_all(&folder).unwrap();
     (copied, restored)
 }
 
 #[test]
 fn unchanged_values_are_not_transferred_again() {
     let [first, second] = [10, 12].map(|version| FakeSnapshot::new(&accounts("monday"), version));
-    let (copied, restored) = incremental("unchanged", &first, &second);
+    let (copied, restored) = incremental(&first, &second);
     assert_eq!((copied.rolled_back, second.values_sent.get(), restored), (0, 0, second.keys));
 }
 
@@ -159,7 +157,7 @@ fn unchanged_values_are_not_transferred_again() {
 fn changed_value_is_copied_even_if_its_version_is_unchanged() {
     let (first, second) =
         (FakeSnapshot::new(&accounts("mistake"), 10), FakeSnapshot::new(&accounts("tuesday"), 10));
-    let (copied, restored) = incremental("same-versions", &first, &second);
+    let (copied, restored) = incremental(&first, &second);
     assert_eq!((copied.keys, copied.rolled_back > 0, restored), (10, true, second.keys));
 }
 
@@ -167,7 +165,7 @@ fn changed_value_is_copied_even_if_its_version_is_unchanged() {
 fn shard_is_reported_as_rolled_back_if_its_version_decreased() {
     let (first, second) =
         (FakeSnapshot::new(&accounts("monday"), 20), FakeSnapshot::new(&accounts("monday"), 15));
-    let (copied, restored) = incremental("fell", &first, &second);
+    let (copied, restored) = incremental(&first, &second);
     assert_eq!((copied.rolled_back, restored), (3, second.keys));
 }
 
@@ -175,7 +173,7 @@ fn shard_is_reported_as_rolled_back_if_its_version_decreased() {
 fn values_are_compared_if_the_node_sends_no_checksums() {
     let first = FakeSnapshot::new(&accounts("mistake"), 10);
     let second = FakeSnapshot { reports_checksums: false, ..FakeSnapshot::new(&accounts("tuesday"), 10) };
-    assert_eq!(incremental("older-node", &first, &second).1, second.keys);
+    assert_eq!(incremental(&first, &second).1, second.keys);
 }
 
 #[test]
@@ -183,7 +181,7 @@ fn a_key_that_was_copied_without_its_deadline_is_copied_again() {
     let deadline = Some(v1::Deadline { at_ms: 99, ..Default::default() });
     let first = FakeSnapshot::new(&accounts("monday"), 10);
     let second = FakeSnapshot { deadline, ..FakeSnapshot::new(&accounts("monday"), 10) };
-    let (copied, _) = incremental("deadline", &first, &second);
+    let (copied, _) = incremental(&first, &second);
     assert_eq!((copied.rolled_back, second.values_sent.get()), (0, 10));
 }
 
@@ -191,7 +189,7 @@ fn a_key_that_was_copied_without_its_deadline_is_copied_again() {
 fn shard_is_read_once_for_all_of_its_slices() {
     let second =
         FakeSnapshot { pages_left: Cell::new(10 / PAGE + 1), ..FakeSnapshot::new(&accounts("tuesday"), 20) };
-    assert_eq!(incremental("once", &FakeSnapshot::new(&Keys::new(), 0), &second).1, second.keys);
+    assert_eq!(incremental(&FakeSnapshot::new(&Keys::new(), 0), &second).1, second.keys);
 }
 
 #[test]
@@ -201,15 +199,26 @@ fn shards_that_share_a_slice_at_different_versions_are_not_reported_as_rolled_ba
     let keys = |version: u64| Keys::from([(key.clone(), (version, version.to_string().into()))]);
     let first = FakeSnapshot { versions: halves(10, 90), ..FakeSnapshot::new(&keys(10), 0) };
     let second = FakeSnapshot { versions: halves(11, 90), ..FakeSnapshot::new(&keys(11), 0) };
-    assert_eq!(incremental("divided", &first, &second), (Copied { keys: 1, rolled_back: 0 }, keys(11)));
-    assert_eq!(incremental("divided-fell", &second, &first).0.rolled_back, 2);
+    assert_eq!(incremental(&first, &second), (Copied { keys: 1, rolled_back: 0 }, keys(11)));
+    assert_eq!(incremental(&second, &first).0.rolled_back, 2);
+}
+
+#[test]
+fn parts_for_a_bucket_are_uploaded_before_they_exceed_their_memory_limit() {
+    let value = Bytes::from(vec![0; 1 << 20]);
+    let keys: Keys = (0..24).map(|number| (format!("key{number:02}").into(), (1, value.clone()))).collect();
+    let copies = vec![ShardCopy::default(); SLICES as usize];
+    let (_, saved) = copy_all(&in_memory(storage::Keys::default()), &FakeSnapshot::new(&keys, 1), &copies);
+    let first_upload: u64 =
+        saved[SLICES as usize].iter().flat_map(|copy| &copy.parts).map(|part| part.bytes).sum();
+    assert!((1..=BUFFERED_BYTES_MAX + ((PAGE as u64) << 20)).contains(&first_upload), "{first_upload}");
 }
 
 #[test]
 fn backup_omits_leases() {
     let deadline = Some(v1::Deadline { at_ms: 99, lease: true, ..Default::default() });
     let second = FakeSnapshot { deadline, ..FakeSnapshot::new(&accounts("holder"), 10) };
-    let (copied, restored) = incremental("leases", &FakeSnapshot::new(&accounts("monday"), 10), &second);
+    let (copied, restored) = incremental(&FakeSnapshot::new(&accounts("monday"), 10), &second);
     assert_eq!((copied, restored), (Copied { keys: 0, rolled_back: 0 }, Keys::new()));
 }
 
@@ -222,8 +231,8 @@ proptest! {
         seed: u64,
         reports_checksums: bool,
     ) {
-        let folder = std::env::temp_dir().join(format!("krita-backup-test-{}-{seed:x}", std::process::id()));
-        fs::create_dir_all(&folder).expect("a folder can be made");
+        let scratch = Scratch::new();
+        let folder = scratch.folder(storage::Keys::default());
         let (mut keys, mut applied_index, mut copies) = (Keys::new(), 0, vec![ShardCopy::default(); 3]);
         let last = rounds.len() - 1;
         for (round, (changes, pages, lost)) in rounds.into_iter().enumerate() {
@@ -257,14 +266,12 @@ proptest! {
                 Err(other) => prop_assert!(false, "{:?}", other),
             }
         }
-        fs::remove_dir_all(&folder).expect("the directory is removable");
     }
 }
 
 #[test]
 fn incremental_backup_moves_tagged_keys_to_their_new_slices() {
-    let folder = std::env::temp_dir().join(format!("krita-backup-tags-{}", std::process::id()));
-    fs::create_dir_all(&folder).unwrap();
+    let folder = in_memory(storage::Keys::default());
     let keys = |first: u64| -> Keys {
         (0..12)
             .map(|number| (format!("order/{{ann}}/{number:02}").into(), (first + number, "1".into())))
@@ -284,5 +291,4 @@ fn incremental_backup_moves_tagged_keys_to_their_new_slices() {
         stored.iter().filter(|keys| !keys.is_empty()).count()
     });
     assert!(slices_used[0] > 1 && slices_used[1] == 1, "{slices_used:?}");
-    fs::remove_dir_all(&folder).unwrap();
 }

@@ -1,0 +1,289 @@
+//! The HTTP client under `object_store`. It limits the time of each request, reads the whole response, retries, and
+//! turns an error response into a typed [`Fault`].
+//!
+//! `object_store` could retry too, but not a listing or a conditional write whose response is cut off, and it reports
+//! a server's error code only as text. Every request is safe to repeat: a repeated conditional write fails, and its
+//! caller then compares the object.
+
+use std::error::Error;
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::StreamExt;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
+};
+use object_store::{ClientOptions, RetryConfig};
+use reqwest::{Certificate, Url};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::super::random;
+use super::settings::Settings;
+
+/// The attempts per request, unless `AWS_MAX_ATTEMPTS` is set. The pauses between them add up to about 20 seconds.
+const ATTEMPTS_MAX: u32 = 10;
+const PAUSE_FIRST: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(8);
+
+/// The attempts per request if the server has never responded, or the last request has used up its attempts. This makes
+/// a wrong endpoint, and the cleanup after a failure, quick.
+const FEW_ATTEMPTS_MAX: u32 = 3;
+
+/// No attempt starts later than this after the first, because a signature is valid for only 15 minutes.
+const RETRY_TIME_MAX: Duration = Duration::from_secs(180);
+
+/// An upload may take the idle timeout plus the time that it needs at this rate.
+const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 32 << 10;
+
+/// The largest response is a manifest.
+const RESPONSE_BYTES_MAX: usize = 1 << 30;
+
+/// Why a request has failed.
+#[derive(Debug)]
+pub(super) enum Fault {
+    Rejected(Rejection),
+    NoResponse { reason: String, was_connected: bool },
+}
+
+/// An error response.
+#[derive(Debug)]
+pub(super) struct Rejection {
+    pub(super) status: u16,
+    /// The S3 error code, such as `NoSuchBucket`, or nothing.
+    pub(super) code: String,
+    message: String,
+    /// The bucket's region, if the server names it.
+    pub(super) region: Option<String>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Http {
+    client: HttpClient,
+    attempts_max: u32,
+    idle_timeout: Duration,
+    health: Arc<Mutex<Health>>,
+}
+
+/// How the last request has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Health {
+    Untried,
+    Responding,
+    Failing,
+}
+
+impl Http {
+    /// A client for S3 or STS. It uses the proxy from the usual variables, except for a loopback address.
+    pub(super) fn new(server: &Url, settings: &Settings) -> Result<Self, String> {
+        let builder = builder(server, settings)?.connect_timeout(Duration::from_secs(5));
+        let builder = if is_loopback(server) { builder.no_proxy() } else { builder };
+        Self::build(builder, settings.attempts_max()?.unwrap_or(ATTEMPTS_MAX), Duration::from_secs(30))
+    }
+
+    /// A client for the credentials service of a container or an instance, which responds at once if it exists.
+    pub(super) fn for_metadata(server: &Url, settings: &Settings) -> Result<Self, String> {
+        let builder = builder(server, settings)?.connect_timeout(Duration::from_secs(1)).no_proxy();
+        Self::build(builder, 2, Duration::from_secs(2))
+    }
+
+    fn build(
+        builder: reqwest::ClientBuilder,
+        attempts_max: u32,
+        idle_timeout: Duration,
+    ) -> Result<Self, String> {
+        let client = builder.build().map_err(|error| {
+            format!(
+                "cannot set up TLS: {}; install CA certificates, or set AWS_CA_BUNDLE",
+                root_cause(&error)
+            )
+        })?;
+        let health = Arc::new(Mutex::new(Health::Untried));
+        Ok(Self { client: HttpClient::new(client), attempts_max, idle_timeout, health })
+    }
+
+    /// Returns a successful response, whose body is in memory.
+    pub(super) async fn send(&self, request: HttpRequest) -> Result<HttpResponse, Fault> {
+        let health = || self.health.lock().unwrap_or_else(PoisonError::into_inner);
+        let (began, mut attempts, mut pause) = (Instant::now(), 0, PAUSE_FIRST);
+        loop {
+            attempts += 1;
+            let fault = match self.attempt(request.clone()).await {
+                Err(fault) if fault.is_transient() => fault,
+                result => {
+                    *health() = Health::Responding;
+                    return result;
+                }
+            };
+            let is_hopeless = match *health() {
+                Health::Untried => matches!(fault, Fault::NoResponse { was_connected: false, .. }),
+                Health::Responding => false,
+                Health::Failing => true,
+            };
+            let is_exhausted = attempts >= self.attempts_max || began.elapsed() >= RETRY_TIME_MAX;
+            if is_exhausted || is_hopeless && attempts >= FEW_ATTEMPTS_MAX {
+                *health() = Health::Failing;
+                return Err(fault);
+            }
+            // The jitter keeps concurrent requests from returning together.
+            sleep(pause / 2 + pause * (random() % 512) as u32 / 1024).await;
+            pause = PAUSE_MAX.min(pause * 2);
+        }
+    }
+
+    async fn attempt(&self, request: HttpRequest) -> Result<HttpResponse, Fault> {
+        let upload_time =
+            Duration::from_secs(request.body().content_length() as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
+        let cut = |reason: &str| Fault::NoResponse { reason: reason.to_owned(), was_connected: true };
+        let timed_out = |_| cut("the request timed out");
+        let response = timeout(self.idle_timeout + upload_time, self.client.execute(request)).await;
+        let (head, body) = response.map_err(timed_out)??.into_parts();
+        let (mut chunks, mut body) = (body.bytes_stream(), Vec::new());
+        while let Some(chunk) = timeout(self.idle_timeout, chunks.next()).await.map_err(timed_out)? {
+            body.extend_from_slice(&chunk?);
+            if body.len() > RESPONSE_BYTES_MAX {
+                return Err(cut("the response is too large"));
+            }
+        }
+        if head.status.is_success() {
+            return Ok(HttpResponse::from_parts(head, body.into()));
+        }
+        let body = String::from_utf8_lossy(&body);
+        let region = head.headers.get("x-amz-bucket-region").and_then(|region| region.to_str().ok());
+        let region = region.or(element(&body, "Region")).filter(|region| Settings::is_region(region));
+        let printable = |name| -> String {
+            element(&body, name).unwrap_or_default().chars().filter(|c| !c.is_control()).take(300).collect()
+        };
+        Err(Fault::Rejected(Rejection {
+            status: head.status.as_u16(),
+            code: printable("Code"),
+            message: printable("Message"),
+            region: region.map(str::to_owned),
+        }))
+    }
+}
+
+#[async_trait]
+impl HttpService for Http {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        self.send(request).await.map_err(|fault| HttpError::new(HttpErrorKind::Unknown, fault))
+    }
+}
+
+impl HttpConnector for Http {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.clone()))
+    }
+}
+
+/// Turns off the retries of `object_store`.
+pub(super) fn no_retries() -> RetryConfig {
+    RetryConfig { max_retries: 0, ..RetryConfig::default() }
+}
+
+fn builder(server: &Url, settings: &Settings) -> Result<reqwest::ClientBuilder, String> {
+    // This fails only if the provider is already installed.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let builder = reqwest::Client::builder()
+        .user_agent(concat!("kritactl/", env!("CARGO_PKG_VERSION")))
+        .redirect(reqwest::redirect::Policy::none())
+        .http1_only();
+    match (server.scheme(), settings.get("AWS_CA_BUNDLE", "ca_bundle")) {
+        // Plain HTTP must work on a machine without CA certificates.
+        ("http", _) => Ok(builder.tls_certs_only([])),
+        (_, None) => Ok(builder),
+        (_, Some(path)) => {
+            let unusable = |reason: String| format!("cannot use the CA bundle {path}: {reason}");
+            let pem = std::fs::read(settings.path(path)).map_err(|error| unusable(error.to_string()))?;
+            match Certificate::from_pem_bundle(&pem) {
+                Ok(certificates) if !certificates.is_empty() => Ok(builder.tls_certs_only(certificates)),
+                Ok(_) | Err(_) => Err(unusable("it must hold certificates in PEM format".to_owned())),
+            }
+        }
+    }
+}
+
+pub(super) fn is_loopback(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+}
+
+/// The text of the first XML element of this name. The elements that we read have no attributes.
+pub(super) fn element<'x>(xml: &'x str, name: &str) -> Option<&'x str> {
+    Some(xml.split_once(&format!("<{name}>"))?.1.split_once(&format!("</{name}>"))?.0.trim())
+}
+
+fn causes<'e>(error: &'e (dyn Error + 'static)) -> impl Iterator<Item = &'e (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |error| (*error).source())
+}
+
+/// The message of the innermost error.
+pub(super) fn root_cause(error: &(dyn Error + 'static)) -> String {
+    causes(error).last().unwrap_or(error).to_string()
+}
+
+impl Fault {
+    pub(super) fn in_error(error: &object_store::Error) -> Option<&Self> {
+        causes(error).find_map(|cause| cause.downcast_ref())
+    }
+
+    fn is_transient(&self) -> bool {
+        match self {
+            Self::Rejected(rejection) => rejection.is_transient(),
+            Self::NoResponse { .. } => true,
+        }
+    }
+}
+
+impl From<HttpError> for Fault {
+    fn from(error: HttpError) -> Self {
+        let is_connect =
+            |cause: &(dyn Error + 'static)| cause.downcast_ref().is_some_and(reqwest::Error::is_connect);
+        let was_connected = !causes(&error).any(is_connect);
+        Self::NoResponse { reason: root_cause(&error), was_connected }
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Rejected(rejection) => rejection.fmt(out),
+            Self::NoResponse { reason, .. } => reason.fmt(out),
+        }
+    }
+}
+
+impl Error for Fault {}
+
+impl Rejection {
+    pub(super) fn in_error(error: &object_store::Error) -> Option<&Self> {
+        match Fault::in_error(error)? {
+            Fault::Rejected(rejection) => Some(rejection),
+            Fault::NoResponse { .. } => None,
+        }
+    }
+
+    pub(super) fn is_transient(&self) -> bool {
+        let by_code =
+            ["RequestTimeout", "ConditionalRequestConflict", "OperationAborted"].contains(&&*self.code);
+        (by_code || matches!(self.status, 408 | 429 | 500 | 502..=504)) && !self.is_full()
+    }
+
+    pub(super) fn is_expiry(&self) -> bool {
+        ["ExpiredToken", "TokenRefreshRequired"].contains(&&*self.code)
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.status == 507 || self.code.ends_with("QuotaExceeded")
+    }
+}
+
+impl fmt::Display for Rejection {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "HTTP {}", self.status)?;
+        let mut details = [&self.code, &self.message].into_iter().filter(|detail| !detail.is_empty());
+        details.try_for_each(|detail| write!(out, ": {}", detail.trim_end_matches('.')))
+    }
+}
