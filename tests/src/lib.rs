@@ -16,6 +16,7 @@ pub mod process;
 pub mod python;
 pub mod release;
 pub mod rest;
+pub mod s3;
 pub mod scenarios;
 pub mod seeds;
 pub mod serializability;

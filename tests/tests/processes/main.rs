@@ -8,6 +8,7 @@ mod auto_sharding;
 mod backups;
 mod bench;
 mod browser;
+mod buckets;
 mod by_hand;
 mod calls;
 mod certificates;

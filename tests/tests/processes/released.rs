@@ -10,6 +10,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use krita_tests::process::{CommandResult, TestDirectory, command_path, end, free_ports, run, wait_until};
+use krita_tests::s3::{BUCKET, S3Server};
 use krita_tests::source::root;
 use serde_json::{Value, json};
 
@@ -157,30 +158,45 @@ fn format_3_backups_can_be_extended_incrementally_and_restored() {
     continue_and_restore(WITH_METADATA, "backups/2026-12-26T23-00-40Z");
 }
 
-/// Verifies the release's chain of two backups, extends it with an incremental backup, and restores it.
+/// Verifies the release's chain of two backups, extends it with an incremental backup, and restores it. Does
+/// the same with a copy of the chain in a bucket.
 fn continue_and_restore(commit: &str, last_backup: &str) {
     let release = root().join("tests/released").join(commit);
     let (directory, port) = (TestDirectory::new("released-backups"), free_ports(1));
     let folder = directory.path();
     unpack(&release.join("clean.tar.gz"), folder);
     unpack(&release.join("backups.tar.gz"), folder);
+    let (server, url) = (S3Server::start(), format!("s3://{BUCKET}/copy"));
+    let mut locations = vec!["backups"];
+    if let Some(server) = &server {
+        server.upload(&folder.join("backups"), "copy");
+        locations.push(&url);
+    }
+    let control = |arguments: &[&str]| {
+        let mut command = command("kritactl", folder, port, arguments);
+        server.iter().for_each(|server| _ = server.configure(&mut command));
+        run(&mut command, &[])
+    };
     let mut node = start(folder, port);
-    let created = control(folder, port, &["backup", "create", "backups", "-o", "json"]);
+    let created: Vec<_> =
+        locations.iter().map(|at| control(&["backup", "create", at, "-o", "json"])).collect();
     end(&mut node);
-    let created: Value = serde_json::from_str(&created.expect(0).text()).expect("it is JSON");
-    assert_eq!(
-        (&created["bytes"], created["needs"].as_array().map(Vec::len)),
-        (&0.into(), Some(2)),
-        "{created}"
-    );
-    control(folder, port, &["backup", "verify", "backups"]).expect(0);
+    for (location, created) in locations.iter().zip(created) {
+        let created = created.expect(0).json();
+        assert_eq!(
+            (&created["bytes"], created["needs"].as_array().map(Vec::len)),
+            (&0.into(), Some(2)),
+            "{created}"
+        );
+        control(&["backup", "verify", location]).expect(0);
+    }
 
     let wanted = fs::read_to_string(release.join("clean.txt")).expect("it exists");
     let wanted: Vec<String> = wanted.lines().map(without_version).collect();
-    for backup in [last_backup, created["backup"].as_str().expect("a path")] {
+    for backup in std::iter::once(last_backup).chain(locations) {
         fs::remove_dir_all(folder.join("krita-data")).expect("it exists");
         let mut node = start(folder, port);
-        let restored = control(folder, port, &["backup", "restore", backup]);
+        let restored = control(&["backup", "restore", backup]);
         let found: Vec<String> = exported(folder, port).iter().map(|line| without_version(line)).collect();
         let metadata = (commit == WITH_METADATA).then(|| metadata(folder, port));
         end(&mut node);
