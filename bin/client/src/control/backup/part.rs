@@ -219,9 +219,8 @@ impl<F: Read> PartReader<F> {
             length if self.format == Format::Plain => {
                 return Ok(Some(Record::new(key, version, self.take(length)?)));
             }
-            length => {
-                Some(self.take(length)?).map(|value| if self.wants_values { value } else { Bytes::new() })
-            }
+            length if self.wants_values => Some(self.take(length)?),
+            length => self.take(length).map(|_| Some(Bytes::new()))?,
         };
         Ok(Some(Record { key, version, checksum, deadline_ms: u64::from_le_bytes(deadline), value }))
     }

@@ -17,7 +17,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`location`] | parses the argument that names a directory or a bucket |
-//! | [`file`] | streams a data file, with its checksum and encryption |
+//! | [`mod@file`] | streams a data file, with its checksum and encryption |
 //! | [`keys`] | age recipients and identities |
 //! | [`lock`] | excludes concurrent writers |
 //! | [`directory`], [`s3`] | the two back ends |

@@ -251,7 +251,9 @@ impl Source {
             _ => None,
         };
         let proof = proof.ok_or_else(|| {
-            format!("the AWS profile {name} has a role_arn, but no source_profile or credential_source with credentials")
+            format!(
+                "the AWS profile {name} has a role_arn, but no source_profile or credential_source that works"
+            )
         })?;
         let [session, external_id] =
             ["role_session_name", "external_id"].map(|name| get(name).map(str::to_owned));
@@ -433,7 +435,8 @@ mod tests {
     fn incomplete_settings_are_errors_and_not_skipped() {
         assert!(chosen(KEYS, &[("AWS_ACCESS_KEY_ID", "id")]).contains("its secret access key is not"));
         assert!(chosen("[default]\nsso_session = work\n", &[]).contains("export-credentials"));
-        let cycle = "[default]\nrole_arn = a\nsource_profile = b\n[profile b]\nrole_arn = b\nsource_profile = default\n";
+        let cycle = "[default]\nrole_arn = a\nsource_profile = b\n\
+                     [profile b]\nrole_arn = b\nsource_profile = default\n";
         assert!(chosen(cycle, &[]).contains("no source_profile"));
     }
 }
