@@ -94,6 +94,8 @@ export interface Overview {
   node_id: string;
   time_ms: number;
   last_backup_ms: number | null;
+  continuous_backup: boolean;
+  recovery_point_ms: number | null;
   health: { status: Health; summary: string; findings: Finding[] };
   shards: { total: number; without_leader: number; under_replicated: number };
   metadata: { current: boolean; age_ms: number | null };

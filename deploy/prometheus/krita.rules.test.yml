@@ -450,6 +450,38 @@ tests:
               summary: "A hash tag exceeds shard_bytes_max, and its shard cannot split it"
               action: "Run kritactl status, which names the tag. Spread its keys over several tags."
 
+  - name: a stalled archiver and a gap in the archive each raise an alert, and a lagging node does not
+    interval: 1m
+    input_series:
+      - series: 'krita_recovery_point_age_seconds{job="stalled", instance="a"}'
+        values: "0+60x10"
+      - series: 'krita_recovery_point_age_seconds{job="fresh", instance="b"}'
+        values: "2x10"
+      - series: 'krita_recovery_point_age_seconds{job="fresh", instance="lagging"}'
+        values: "0+60x10"
+      - series: 'krita_last_archive_gap_timestamp_seconds{job="stalled", instance="a"}'
+        values: "0x400"
+      - series: 'krita_last_archive_gap_timestamp_seconds{job="fresh", instance="b"}'
+        values: "0 60x399"
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: KritaRecoveryPointTooOld
+        exp_alerts:
+          - exp_labels: { severity: page, job: stalled }
+            exp_annotations:
+              summary: "Continuous backup is 10m 0s behind"
+              action: "Check the log of kritactl backup continuous. If you have stopped it permanently, run it with --disable."
+      - eval_time: 10m
+        alertname: KritaArchiveGap
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: fresh }
+            exp_annotations:
+              summary: "Continuous backup has lost changes, so some times cannot be restored"
+              action: "Run kritactl backup list to see the gap. The log of kritactl backup continuous has the cause."
+      - eval_time: 6h30m
+        alertname: KritaArchiveGap
+        exp_alerts: []
+
   - name: backup age is the newest that any node reports, and a missing backup has its own alert
     interval: 4m
     input_series:

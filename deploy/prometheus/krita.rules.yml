@@ -242,3 +242,21 @@ groups:
         annotations:
           summary: "The cluster has no recorded backup"
           action: "Schedule kritactl backup create."
+
+      # Both metrics are absent unless continuous backup is enabled.
+      - alert: KritaRecoveryPointTooOld
+        expr: min by (job) (krita_recovery_point_age_seconds) > 60
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "Continuous backup is {{ $value | humanizeDuration }} behind"
+          action: "Check the log of kritactl backup continuous. If you have stopped it permanently, run it with --disable."
+
+      - alert: KritaArchiveGap
+        expr: time() - (max by (job) (krita_last_archive_gap_timestamp_seconds) > 0) < 6 * 3600
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Continuous backup has lost changes, so some times cannot be restored"
+          action: "Run kritactl backup list to see the gap. The log of kritactl backup continuous has the cause."

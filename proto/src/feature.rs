@@ -101,6 +101,8 @@ features! {
     IdleLinks = 17,
     /// A snapshot cuts each shard at a version, instead of freezing it.
     SnapshotCuts = 17,
+    /// The cluster keeps its history for a continuous backup, with values of every size, and records the recovery point.
+    ContinuousBackup = 17,
     /// The setting `balance_cores`, and clusters that are formed with it.
     CoreBalance = 17,
 }

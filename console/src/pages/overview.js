@@ -62,7 +62,13 @@ function diskTile({ members }) {
 }
 
 /** @param {Overview} overview */
-function jobsTile({ jobs, last_backup_ms: backupMs, time_ms: nowMs }) {
-  const note = backupMs === null ? 'No backup recorded' : `Last backup ${duration(nowMs - backupMs)} ago`;
-  return tile('/jobs', 'Running jobs', count(jobs.filter(isActive).length), note);
+function jobsTile(overview) {
+  return tile('/jobs', 'Running jobs', count(overview.jobs.filter(isActive).length), backupNote(overview));
+}
+
+/** @param {Overview} overview */
+function backupNote({ continuous_backup: isOn, recovery_point_ms: pointMs, last_backup_ms: backupMs, time_ms: nowMs }) {
+  if (pointMs) return `Recovery point ${duration(Math.max(0, nowMs - pointMs))} ago`;
+  if (isOn) return 'No recovery point yet';
+  return backupMs === null ? 'No backup recorded' : `Last backup ${duration(nowMs - backupMs)} ago`;
 }

@@ -61,6 +61,10 @@ pub enum MetaChange {
     AdvanceVersions(u64),
     /// Records that a backup has completed.
     RecordBackup,
+    /// Enables continuous backup with this retention in milliseconds, or disables it with 0.
+    SetArchive(u64),
+    /// Records the progress of continuous backup.
+    ReportArchive(v1::MetaArchiveProgress),
     /// Creates, changes or deletes a feed.
     Feed(FeedChange),
     /// Creates or drops a secondary index.
@@ -123,6 +127,8 @@ impl MetaChange {
                 Err(Failure::invalid(format!("the version to advance to must be between 1 and {CLOCK_MAX}")))
             }
             Wire::RecordBackup(_) => Ok(Self::RecordBackup),
+            Wire::SetArchive(retain_ms) => Ok(Self::SetArchive(retain_ms)),
+            Wire::ReportArchive(progress) => Ok(Self::ReportArchive(progress)),
             Wire::CreateFeed(feed) => Ok(Self::Feed(FeedChange::Create(Feed::from_wire(feed)))),
             Wire::UpdateFeed(feed) => Ok(Self::Feed(FeedChange::Update(Feed::from_wire(feed)))),
             Wire::DeleteFeed(prefix) => Ok(Self::Feed(FeedChange::Delete(prefix))),
@@ -147,6 +153,8 @@ impl MetaChange {
             | Self::RestoreToken(..)
             | Self::AdvanceVersions(_)
             | Self::RecordBackup
+            | Self::SetArchive(_)
+            | Self::ReportArchive(_)
             | Self::Feed(_)
             | Self::Index(_)
             | Self::Reshard(_)
@@ -185,6 +193,14 @@ impl MetaChange {
             // response reports no change.
             Self::RecordBackup => Ok((state.feature().0 >= Feature::BackupTime.version())
                 .then_some(Command::RecordBackup { at_ms: now_ms })),
+            Self::SetArchive(retain_ms) => {
+                Ok(Some(Command::SetArchive { retain_ms: *retain_ms, at_ms: now_ms }))
+            }
+            // A time in the future would hide a stalled archiver.
+            Self::ReportArchive(progress) => Ok(Some(Command::ReportArchive {
+                recovery_point_ms: progress.recovery_point_ms.min(now_ms),
+                last_gap_ms: progress.last_gap_ms.min(now_ms),
+            })),
             Self::Move { shard, from, to } => move_command(state, *shard, *from, *to),
             Self::Trial(change) => change.command(state, now_ms),
             Self::Member(number, to) => {

@@ -179,6 +179,20 @@ pub enum Command {
         /// The log time at which the backup completed.
         at_ms: u64,
     },
+    /// Enables or disables continuous backup.
+    SetArchive {
+        /// The longest time for which changes are retained for the archiver; 0 disables continuous backup.
+        retain_ms: u64,
+        /// The log time of the change.
+        at_ms: u64,
+    },
+    /// Records the progress of continuous backup.
+    ReportArchive {
+        /// The latest time that can be restored; 0 if there is none.
+        recovery_point_ms: u64,
+        /// When the archiver last lost changes; 0 if it has not.
+        last_gap_ms: u64,
+    },
     /// Creates a feed, or changes its retention.
     PutFeed(Feed),
     /// Deletes a feed.
@@ -291,6 +305,7 @@ impl Command {
             Self::UseToken { .. } => Feature::TokenTerms.version(),
             Self::RecordBackup { .. } => Feature::BackupTime.version(),
             Self::SetTagPhase { .. } => Feature::HashTags.version(),
+            Self::SetArchive { .. } | Self::ReportArchive { .. } => Feature::ContinuousBackup.version(),
             Self::FailTransfer { .. } => Feature::TransferFailures.version(),
             Self::PutFeed(_) | Self::DeleteFeed { .. } => Feature::Watch.version(),
             Self::CreateIndex(_) | Self::DropIndex(_) => Feature::Queries.version(),

@@ -40,6 +40,7 @@ mod apply_jobs;
 mod apply_members;
 mod apply_shards;
 mod apply_transfers;
+pub(crate) mod archive;
 pub mod change;
 pub mod change_access;
 mod command;

@@ -13,6 +13,7 @@ use krita_raft::ReplicaId;
 use prost::Message;
 
 use crate::access::{AccessRole, Token};
+use crate::archive::Archive;
 use crate::feeds::{Feed, Feeds};
 use crate::hash_tags::TagSwitch;
 use crate::identity::{ClusterId, NodeUuid};
@@ -66,12 +67,13 @@ impl MetaState {
         to_wire(self)
     }
 
-    /// A message with only the members, the jobs and the time of the last backup. It is small for any number of shards.
+    /// A message with only the members, the jobs and the state of backups. It is small for any number of shards.
     pub fn to_summary(&self) -> v1::MetaSnapshot {
         v1::MetaSnapshot {
             members: self.members.values().map(member_to_wire).collect(),
             jobs: self.jobs.values().map(job_to_wire).collect(),
             last_backup_ms: self.last_backup_ms,
+            archive: self.archive.state(),
             ..Default::default()
         }
     }
@@ -114,6 +116,7 @@ fn to_wire(state: &MetaState) -> v1::MetaSnapshot {
         nodes_numbered: state.nodes_numbered,
         jobs_numbered: state.jobs_numbered,
         last_backup_ms: state.last_backup_ms,
+        archive: state.archive.state(),
         feeds: state.feeds().iter().map(Feed::to_wire).collect(),
         indexes: state.indexes.all().iter().map(NamedIndex::to_wire).collect(),
         last_index_id: state.indexes.last_id().0,
@@ -219,6 +222,7 @@ fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
         roles,
         tokens,
         last_backup_ms: m.last_backup_ms,
+        archive: Archive::from_wire(m.archive).ok_or(SnapshotError("its archive exceeds a limit"))?,
         feeds,
         recent_transfers: recent_transfers.ok_or(INVALID_TRANSFER)?,
         tag_switch: TagSwitch {

@@ -7,6 +7,7 @@ use krita_proto::sharding::SliceNumber;
 use krita_raft::ReplicaId;
 
 use crate::access::{AccessRole, Token};
+use crate::archive::Archive;
 use crate::command::Command;
 use crate::feeds::{Feed, Feeds};
 use crate::grid::Grid;
@@ -59,6 +60,8 @@ pub struct MetaState {
     pub last_backup_ms: u64,
     /// The prefixes whose changes are always recorded.
     pub feeds: Feeds,
+    /// The state of continuous backup.
+    pub archive: Archive,
     /// The declarations of the secondary indexes.
     pub indexes: IndexCatalog,
     /// The last transfers that changed the ring, oldest first; at most RECENT_TRANSFERS_MAX.
@@ -129,6 +132,7 @@ impl MetaState {
             tokens: BTreeMap::new(),
             last_backup_ms: 0,
             feeds: Feeds::default(),
+            archive: Archive::default(),
             indexes: IndexCatalog::default(),
             recent_transfers: Vec::new(),
             tag_switch: TagSwitch::default(),
@@ -198,6 +202,10 @@ impl MetaState {
             Command::PutToken { name, expected, terms } => self.put_token(at, name, *expected, terms),
             Command::DeleteToken { name, expected } => self.delete_token(name, *expected),
             Command::UseToken { name, expected, at_ms } => self.use_token(at, name, *expected, *at_ms),
+            Command::SetArchive { retain_ms, at_ms } => self.archive.set(*retain_ms, *at_ms),
+            Command::ReportArchive { recovery_point_ms, last_gap_ms } => {
+                Ok(self.archive.report(*recovery_point_ms, *last_gap_ms))
+            }
             Command::PutFeed(feed) => self.feeds.put(feed),
             Command::DeleteFeed { prefix } => self.feeds.delete(prefix),
             Command::CreateIndex(index) => self.indexes.create(index),

@@ -185,6 +185,10 @@ fn to_wire(command: &Command) -> Wire {
         Command::SetTagPhase { phase, attempt, at_ms } => {
             Wire::SetTagPhase(v1::MetaSetTagPhase { phase: phase as u32, attempt, at_ms })
         }
+        Command::SetArchive { retain_ms, at_ms } => Wire::SetArchive(v1::MetaSetArchive { retain_ms, at_ms }),
+        Command::ReportArchive { recovery_point_ms, last_gap_ms } => {
+            Wire::ReportArchive(v1::MetaArchiveProgress { recovery_point_ms, last_gap_ms })
+        }
         Command::RecordBackup { at_ms } => Wire::RecordBackup(v1::MetaRecordBackup { at_ms }),
         Command::UseToken { name, expected, at_ms } => {
             Wire::UseToken(v1::MetaUseToken { name, expected: expected.0, at_ms })
@@ -290,6 +294,10 @@ fn from_wire(wire: Wire) -> Result<Command, CommandError> {
         Wire::SetTagPhase(m) => {
             let phase = TagPhase::from_number(m.phase).ok_or(Unknown("invalid phase of hash tags"))?;
             Command::SetTagPhase { phase, attempt: m.attempt, at_ms: m.at_ms }
+        }
+        Wire::SetArchive(m) => Command::SetArchive { retain_ms: m.retain_ms, at_ms: m.at_ms },
+        Wire::ReportArchive(m) => {
+            Command::ReportArchive { recovery_point_ms: m.recovery_point_ms, last_gap_ms: m.last_gap_ms }
         }
         Wire::RecordBackup(m) => Command::RecordBackup { at_ms: m.at_ms },
         Wire::UseToken(m) => {

@@ -148,6 +148,7 @@ impl<R: Runtime> StatusReporter<R> {
             status.hash_tags = cluster.ring().placement().uses_tags();
             status.replication_factor = replication_factor(&cluster.state);
             status.replication_factor_target = factor::target(&cluster.state) as u32;
+            status.archive = cluster.state.archive.status(self.clock.now_ms());
             status.problems.extend(self.meta.gossip_view().problems(self.runtime.now()));
         }
         let config = self.running.status();

@@ -8,7 +8,6 @@ use krita_node_base::wire::Payload;
 use krita_node_machine::Machine;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::Step;
-use krita_node_machine::history::History;
 use krita_node_meta::replicated::command_of;
 use krita_raft::{Entry, EntryKind, Index, Position, Term};
 use krita_runtime::Runtime;
@@ -185,9 +184,9 @@ impl<R: Runtime> Replica<R> {
                 let Some(mut versions) = read_ahead.state_for(store, shard, &command) else {
                     return Ok(false);
                 };
-                let recordings = machine.history().recordings();
-                if !recordings.is_empty()
-                    && !read_ahead.add_touched(store, shard, &command, recordings, &mut versions)
+                let history = machine.history();
+                if !history.recordings().is_empty()
+                    && !read_ahead.add_touched(store, shard, &command, history, &mut versions)
                 {
                     return Ok(false);
                 }
@@ -290,8 +289,8 @@ fn plan_read<R: Runtime>(
     let commands = entries.iter().filter(|entry| entry.kind == EntryKind::Command);
     let payloads = commands.map(|entry| &entry.payload.0);
     let wanted = read_ahead.plan(state.store(), state.engine_shard(), payloads.clone());
-    match state.history().map(History::recordings) {
-        Some(recordings) if !recordings.is_empty() => wanted.with_touched(payloads, recordings),
+    match state.history() {
+        Some(history) if !history.recordings().is_empty() => wanted.with_touched(payloads, history),
         Some(_) | None => wanted,
     }
 }

@@ -94,6 +94,65 @@ pub fn cursors_survive_repeated_splits_and_merges(seed: u64) {
     }
 }
 
+/// With continuous backup, overwritten values of any size stay readable through a split, a merge and a restart.
+pub fn archived_history_keeps_large_values(seed: u64) {
+    let scene = WatchCluster::start(seed, 1);
+    let values: Vec<Bytes> =
+        (0..).zip([70_000, 1_200_000, 200_000, 1]).map(|(byte, bytes)| vec![byte; bytes].into()).collect();
+    let written = values.clone();
+    let cursor = scene.on_node(0, async move |node| {
+        let cursor = start_archive(node).await;
+        let position = Some(HashRange::of_slice(2, SHARDS).first() + 1);
+        let mut transfers = [
+            (Change::Split(v1::ClusterSplit { shard: 2, position }), 3),
+            (Change::Merge(v1::ClusterMerge { shard: 3, neighbour: 2 }), 0),
+        ]
+        .into_iter();
+        let (setting, value) = (Setting::ClientLevelMin.number(), CLIENT_LEVEL_HASH_RANGES.into());
+        change(node, Change::Setting(v1::ClusterSetting { setting, value })).await;
+        for value in written {
+            let put = v1::Put { key: key(2, 0), value, ..Default::default() };
+            call(node, Request::Put(put)).await.expect("the put succeeds");
+            if let Some((transfer, shards)) = transfers.next() {
+                change(node, transfer).await;
+                await_shards(node, shards).await;
+            }
+        }
+        cursor
+    });
+    scene.restart(0);
+    let changes = scene.changes_after(0, &cursor).expect("the cursor is valid");
+    assert!(changes.iter().map(|change| &change.value).eq(&values), "a value is omitted or wrong");
+}
+
+/// The history outlasts its usual retention while the archiver is down, but not the limit of the outage.
+pub fn history_waits_for_the_archiver_within_a_limit(seed: u64) {
+    let scene = WatchCluster::start(seed, 1);
+    let cursor = scene.on_node(0, start_archive);
+    scene.on_node(0, async |node| put(node, key(1, 0)).await);
+    for (hours, expected) in [(3, Ok(vec![key(1, 0)])), (24, Err(ErrorCode::HistoryGone))] {
+        scene.restart(hours * 60 * MINUTE_MS);
+        scene.simulation.run_for(AFTER_GRACE);
+        assert_eq!(scene.keys_after(0, &cursor), expected);
+    }
+}
+
+/// With continuous backup, an election leaves versions less than a second ahead, so they tell the time of a write.
+pub fn archived_versions_stay_close_to_the_time(seed: u64) {
+    let scene = WatchCluster::start(seed, 1);
+    scene.on_node(0, async |node| {
+        let cursor = start_archive(node).await;
+        node.runtime.sleep(5 * SECOND).await;
+        put(node, key(1, 0)).await;
+        poll(node, all_keys(Some(From::Cursor(cursor)))).await.expect("the cursor is valid");
+    });
+    scene.restart(0);
+    scene.on_node(0, async |node| {
+        let ahead = put(node, key(2, 0)).await;
+        assert!(ahead < put(node, key(1, 0)).await + 1_000_000);
+    });
+}
+
 /// A watch that starts at a version a minute ahead of the cluster is rejected, both for a range and for one key.
 pub fn future_version_is_rejected(seed: u64) {
     WatchCluster::start(seed, 1).on_node(0, async |node| {
@@ -218,15 +277,19 @@ impl WatchCluster {
 
     /// The keys of all changes after a cursor.
     fn keys_after(&self, position: usize, cursor: &str) -> Result<Vec<Bytes>, ErrorCode> {
+        Ok(self.changes_after(position, cursor)?.into_iter().map(|change| change.key).collect())
+    }
+
+    fn changes_after(&self, position: usize, cursor: &str) -> Result<Vec<v1::Change>, ErrorCode> {
         let mut cursor = cursor.to_owned();
         self.on_node(position, async move |node| {
-            let mut keys = Vec::new();
+            let mut changes = Vec::new();
             loop {
                 let reply = poll(node, all_keys(Some(From::Cursor(cursor)))).await?;
                 if reply.changes.is_empty() && reply.unavailable_shards.is_empty() {
-                    return Ok(keys);
+                    return Ok(changes);
                 }
-                keys.extend(reply.changes.into_iter().map(|change| change.key));
+                changes.extend(reply.changes);
                 cursor = reply.cursor;
             }
         })
@@ -255,6 +318,13 @@ pub(crate) async fn poll(node: &mut NodeClient, request: v1::Watch) -> Result<v1
 /// Returns the first cursor of a watch of all keys.
 async fn start_watch(node: &mut NodeClient) -> String {
     poll(node, all_keys(None)).await.expect("the watch starts").cursor
+}
+
+/// Enables continuous backup for outages of up to a day, and returns the first cursor of a watch of all keys.
+async fn start_archive(node: &mut NodeClient) -> String {
+    change(node, Change::SetArchive(86_400_000)).await;
+    node.runtime.sleep(2 * SECOND).await;
+    start_watch(node).await
 }
 
 /// Puts a key, and returns its new version.

@@ -28,6 +28,12 @@ impl Watch {
         self.watch.cursor()
     }
 
+    /// See [`crate::Watch::current_version`].
+    #[doc(hidden)]
+    pub fn current_version(&mut self, timeout: Duration) -> Result<u64> {
+        self.runtime.block_on(self.watch.current_version(timeout))
+    }
+
     /// See [`crate::Watch::pause`].
     pub fn pause(&self) -> Option<&Pause> {
         self.watch.pause()

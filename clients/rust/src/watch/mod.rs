@@ -72,8 +72,15 @@ impl Client {
         };
         let first = self.cluster().lifetime.until_closed(poller.fetch_first(self)).await?;
         let position = if first.changes.is_empty() { Some(first.cursor.clone()) } else { start_cursor };
-        let mut watch =
-            Watch { poller, position, latest: Progress::default(), unread: None, fetch: None, failure: None };
+        let mut watch = Watch {
+            poller,
+            position,
+            latest: Progress::default(),
+            unread: None,
+            fetch: None,
+            failure: None,
+            wanted: 0,
+        };
         watch.accept(first);
         Ok(watch)
     }
@@ -140,6 +147,8 @@ pub struct Watch {
     fetch: Option<Fetch>,
     /// The error that ended the watch.
     failure: Option<Error>,
+    /// Until the watch has resolved this version, its requests ask the node to catch up, and do not wait for changes.
+    wanted: u64,
 }
 
 type Fetch = Pin<Box<dyn Future<Output = Result<WatchPage>> + Send>>;
@@ -187,6 +196,17 @@ impl Watch {
         self.latest.pause.as_ref()
     }
 
+    /// Returns a version that is at least that of every write acknowledged before the call, and makes the resolved
+    /// version of later pages reach it, even if no key changes. A continuous backup derives its recovery point from it.
+    #[doc(hidden)]
+    pub async fn current_version(&mut self, timeout: Duration) -> Result<u64> {
+        let mut poller = self.poller.clone();
+        poller.options.timeout = Some(timeout);
+        let page = poller.cluster.lifetime.until_closed(poller.fetch(WatchFrom::Now, 0)).await?;
+        self.wanted = page.resolved_version;
+        Ok(page.resolved_version)
+    }
+
     /// Fetches a page, unless part of the latest one is unread.
     fn poll_unread(&mut self, context: &mut Context<'_>) -> Poll<Result<()>> {
         if let Some(error) = &self.failure {
@@ -199,7 +219,7 @@ impl Watch {
         if self.unread.is_some() {
             return Poll::Ready(Ok(()));
         }
-        let fetch = self.fetch.get_or_insert_with(|| self.poller.fetch_after(&self.latest));
+        let fetch = self.fetch.get_or_insert_with(|| self.poller.fetch_after(&self.latest, self.wanted));
         let fetched = ready!(fetch.as_mut().poll(context));
         self.fetch = None;
         match fetched {
@@ -289,11 +309,13 @@ impl Poller {
         }
     }
 
-    fn fetch_after(&self, latest: &Progress) -> Fetch {
+    fn fetch_after(&self, latest: &Progress, wanted: u64) -> Fetch {
         let (poller, from) = (self.clone(), WatchFrom::Cursor(latest.cursor.clone()));
         let is_paused = latest.pause.is_some();
         let interval = self.options.progress_interval;
         let wait = if is_paused || latest.had_changes { interval.min(ACTIVE_WAIT_MAX) } else { interval };
+        let wait_ms =
+            if latest.resolved_version < wanted && !is_paused { 0 } else { long_poll_ms(wait).max(1) };
         // A request that the caller stops polling could block the client's other calls, for example in the middle of
         // a refresh of the shard map. So it runs in a task, which is aborted when the set is dropped.
         let mut task = JoinSet::new();
@@ -301,7 +323,7 @@ impl Poller {
             if is_paused {
                 tokio::time::sleep(PAUSE_BACKOFF).await;
             }
-            poller.cluster.lifetime.until_closed(poller.fetch(from, long_poll_ms(wait).max(1))).await
+            poller.cluster.lifetime.until_closed(poller.fetch(from, wait_ms)).await
         });
         Box::pin(async move { joined(task.join_next().await.expect("the set has a task")) })
     }

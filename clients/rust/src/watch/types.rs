@@ -196,7 +196,7 @@ impl Change {
     }
 
     /// Whether this is a put whose value was omitted. That happens if the value is larger than 64 KiB and has since
-    /// been overwritten or deleted. A later change has the key's current state.
+    /// been overwritten or deleted, unless continuous backup is enabled. A later change has the key's current state.
     pub fn is_value_omitted(&self) -> bool {
         self.kind == ChangeKind::Put && self.value.is_none()
     }

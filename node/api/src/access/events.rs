@@ -156,6 +156,12 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
         }
         Some(Change::AdvanceVersions(floor)) => changing("advance versions", floor.to_string()),
         Some(Change::RecordBackup(_)) => changing("backup create", ""),
+        Some(Change::SetArchive(0)) => changing("backup continuous", "disable"),
+        Some(Change::SetArchive(retain_ms)) => {
+            changing("backup continuous", format!("for {} s", retain_ms / 1000))
+        }
+        // The archiver sends it every few seconds.
+        Some(Change::ReportArchive(_)) => reading(changing("progress of continuous backup", "")),
         Some(Change::CreateFeed(feed)) => changing("feed create", with_retention(&feed)),
         Some(Change::UpdateFeed(feed)) => changing("feed update", with_retention(&feed)),
         Some(Change::DeleteFeed(prefix)) => {

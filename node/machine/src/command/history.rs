@@ -4,7 +4,8 @@
 //! ```text
 //! offset  size  field, little-endian
 //!      0     1  step: 30 = record, 31 = stop idle recordings, 32 = reserve, 33 = advance, 34 = trim;
-//!               since feature version 16: 35 = stop the recordings that ended before a time
+//!               since feature version 16: 35 = stop the recordings that ended before a time;
+//!               since feature version 17: 36 = start archiving, 37 = stop archiving
 //!  record:
 //!      1     -  the ranges, as in a prepare with ranges
 //!  reserve, advance and trim:
@@ -25,7 +26,7 @@ use crate::versions::VERSION_MAX;
 pub const RECORD_RANGES_MAX: usize = 64;
 
 /// The step numbers of [`HistoryStep`].
-pub(super) const STEPS: RangeInclusive<u8> = RECORD..=STOP_ENDED_BEFORE;
+pub(super) const STEPS: RangeInclusive<u8> = RECORD..=STOP_ARCHIVING;
 
 const RECORD: u8 = 30;
 const STOP_IDLE: u8 = 31;
@@ -33,6 +34,8 @@ const RESERVE: u8 = 32;
 const ADVANCE: u8 = 33;
 const TRIM: u8 = 34;
 const STOP_ENDED_BEFORE: u8 = 35;
+const START_ARCHIVING: u8 = 36;
+const STOP_ARCHIVING: u8 = 37;
 
 /// A command that concerns the history, and changes no key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -50,6 +53,8 @@ pub enum HistoryStep {
     Advance(u64),
     /// Drops the changes up to this version.
     Trim(u64),
+    /// Sets [`History::is_archived`](crate::history::History::is_archived).
+    SetArchived(bool),
 }
 
 impl HistoryStep {
@@ -65,6 +70,7 @@ impl HistoryStep {
             }
             Self::Record(_)
             | Self::StopIdle
+            | Self::SetArchived(_)
             | Self::StopEndedBefore(_)
             | Self::Reserve(_)
             | Self::Advance(_)
@@ -76,7 +82,7 @@ impl HistoryStep {
     pub(super) fn fields_bytes(&self) -> usize {
         match self {
             Self::Record(ranges) => 2 + ranges.iter().map(KeyRange::encoded_bytes).sum::<usize>(),
-            Self::StopIdle => 0,
+            Self::StopIdle | Self::SetArchived(_) => 0,
             Self::StopEndedBefore(_) | Self::Reserve(_) | Self::Advance(_) | Self::Trim(_) => {
                 size_of::<u64>()
             }
@@ -91,6 +97,8 @@ impl HistoryStep {
                 return ranges.iter().for_each(|range| range.encode(out));
             }
             Self::StopIdle => return out.put_u8(STOP_IDLE),
+            Self::SetArchived(true) => return out.put_u8(START_ARCHIVING),
+            Self::SetArchived(false) => return out.put_u8(STOP_ARCHIVING),
             Self::StopEndedBefore(time_ms) => (STOP_ENDED_BEFORE, time_ms),
             Self::Reserve(version) => (RESERVE, version),
             Self::Advance(version) => (ADVANCE, version),
@@ -108,6 +116,7 @@ impl HistoryStep {
                 Self::Record((0..count).map(|_| KeyRange::decode(reader)).collect::<Result<_, _>>()?)
             }
             STOP_IDLE => Self::StopIdle,
+            START_ARCHIVING | STOP_ARCHIVING => Self::SetArchived(step == START_ARCHIVING),
             STOP_ENDED_BEFORE => Self::StopEndedBefore(reader.u64("end time")?),
             RESERVE => Self::Reserve(reader.u64("version")?),
             ADVANCE => Self::Advance(reader.u64("version")?),

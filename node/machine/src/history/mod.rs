@@ -9,6 +9,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Change;
 use krita_proto::ring::HashRange;
+use krita_proto::routing::VALUE_BYTES_MAX;
 use smallvec::SmallVec;
 
 use crate::command::history::HistoryStep;
@@ -21,6 +22,7 @@ use crate::{Applied, Cause, KeyVersions, Machine, MachineError, Outcome};
 mod buckets;
 mod flatten;
 mod periods;
+mod pieces;
 mod record;
 mod recordings;
 #[cfg(test)]
@@ -29,6 +31,7 @@ mod transfer;
 
 pub use buckets::{Buckets, Retention};
 use periods::Periods;
+pub use pieces::{LargeValue, is_piece};
 use record::Event;
 pub use record::{
     Assembler, COPIED_VALUE_BYTES_MAX, HistoryRecord, Position, STORED_RECORD_BYTES_MAX, records_in,
@@ -45,6 +48,9 @@ pub(super) const HISTORY_BYTES_MAX: usize =
 /// time.
 const RECOVERY_SKIP_MS: u64 = 60_000;
 
+/// The bit of the encoded ceiling that stores [`History::is_archived`]. No version has it.
+const ARCHIVED: u64 = 1 << 63;
+
 /// What a shard knows about its history, apart from the records.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct History {
@@ -55,6 +61,7 @@ pub struct History {
     ceiling: u64,
     latest: u64,
     changes_total: u64,
+    is_archived: bool,
 }
 
 impl History {
@@ -97,6 +104,16 @@ impl History {
         self.changes_total
     }
 
+    /// Whether a continuous backup reads the history. It then keeps values of every size.
+    pub fn is_archived(&self) -> bool {
+        self.is_archived
+    }
+
+    /// The length of the longest value of which the history keeps a copy.
+    pub fn value_bytes_max(&self) -> usize {
+        if self.is_archived { VALUE_BYTES_MAX } else { COPIED_VALUE_BYTES_MAX }
+    }
+
     /// Encodes the history's section of the machine state: floor, ceiling, latest version and number of changes (u64
     /// each, little-endian), then the recordings, the buckets, and the periods if there are any. `None` if the shard
     /// has never been watched.
@@ -105,7 +122,8 @@ impl History {
             return None;
         }
         let mut out = BytesMut::new();
-        for field in [self.floor, self.ceiling, self.latest, self.changes_total] {
+        let ceiling = if self.is_archived { self.ceiling | ARCHIVED } else { self.ceiling };
+        for field in [self.floor, ceiling, self.latest, self.changes_total] {
             out.put_u64_le(field);
         }
         self.recordings.encode(&mut out);
@@ -141,9 +159,11 @@ impl History {
     }
 
     fn read(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
+        let (floor, ceiling) = (reader.u64("floor")?, reader.u64("ceiling")?);
         Ok(Self {
-            floor: reader.u64("floor")?,
-            ceiling: reader.u64("ceiling")?,
+            floor,
+            ceiling: ceiling & !ARCHIVED,
+            is_archived: ceiling & ARCHIVED != 0,
             latest: reader.u64("latest version")?,
             changes_total: reader.u64("number of changes")?,
             recordings: Recordings::decode(reader)?,
@@ -190,6 +210,7 @@ impl Machine {
             HistoryStep::StopEndedBefore(time_ms) => history.stop_ended_before(time_ms.min(now_ms)),
             HistoryStep::Reserve(ceiling) => history.ceiling = history.ceiling.max(ceiling),
             HistoryStep::Advance(promised) => self.clock.advance_to(promised),
+            HistoryStep::SetArchived(is_archived) => history.is_archived = is_archived,
             HistoryStep::Trim(through) => {
                 history.floor = history.floor.max(through.min(history.buckets.newest()));
                 history.buckets.trim(history.floor);
@@ -225,7 +246,8 @@ impl Machine {
             // and between shards.
             _ => self.state_hash,
         };
-        let mut bytes = 0;
+        let (mut bytes, count) = (0, events.len());
+        pieces::divide_large_values(&mut events);
         for (ordinal, (key, event)) in (0..).zip(&events) {
             let position = Position {
                 version: applied.version,
@@ -239,7 +261,7 @@ impl Machine {
         }
         self.history.buckets.add(applied.version, bytes, self.log_time_ms);
         self.history.periods.on_recorded(applied.version);
-        self.history.changes_total += events.len() as u64;
+        self.history.changes_total += count as u64;
         // The size is not hashed, because it can differ: a replica whose copy of a value is corrupt records a touch
         // without the value.
         self.mix(self.history.changes_total, 30 << 32, &[]);
@@ -251,7 +273,7 @@ impl Machine {
         match change {
             Change::Put { key, value, deadline, .. } | Change::Computed { key, value, deadline, .. } => {
                 let key = recorded(key)?;
-                let value = (value.len() <= COPIED_VALUE_BYTES_MAX).then(|| value.clone());
+                let value = (value.len() <= self.history.value_bytes_max()).then(|| value.clone());
                 Some((key, Event::Put { value, deadline: *deadline }))
             }
             Change::Touch { key, deadline } => {

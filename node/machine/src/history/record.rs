@@ -16,7 +16,8 @@
 //!     28     1  chunk, from 0
 //!
 //! record, little-endian:
-//!      0     1  kind: 1 = put, 2 = put without its value, 3 = delete, 4 = expire; plus 128 if a deadline follows
+//!      0     1  kind: 1 = put, 2 = put without its value, 3 = delete, 4 = expire; plus 128 if a deadline follows;
+//!               since feature version 17: 5 = a piece of a large value
 //!      1     2  key length
 //!      3     4  value length
 //!      7    12  if announced: the deadline in log time (8), and the TTL of a lease or 0 (4)
@@ -38,7 +39,7 @@ use crate::command::{CommandError, OPERATIONS_MAX, Reader};
 use crate::spaces::HISTORY;
 use crate::versions::VERSION_MAX;
 
-/// The history holds its own copy of values up to this size.
+/// A record holds a copy of a value up to this size. See `pieces` for larger ones.
 pub const COPIED_VALUE_BYTES_MAX: usize = 64 << 10;
 
 /// The maximum total size of the keys and values of one record's items, in bytes.
@@ -57,6 +58,7 @@ const PUT: u8 = 1;
 const PUT_OMITTED: u8 = 2;
 const DELETE: u8 = 3;
 const EXPIRE: u8 = 4;
+const PIECE: u8 = 5;
 const HAS_DEADLINE: u8 = 128;
 
 const CORRUPT: MachineError = MachineError("a history record is corrupt");
@@ -204,6 +206,8 @@ pub(super) enum Event {
     },
     Delete,
     Expire,
+    /// A part of the value of a put in the same transaction.
+    Piece(Bytes),
 }
 
 /// Returns the inserts that store an event, and their size.
@@ -217,6 +221,7 @@ pub(super) fn inserts(
         Event::Put { value: None, deadline } => (PUT_OMITTED, &[][..], *deadline),
         Event::Delete => (DELETE, &[][..], Deadline::NONE),
         Event::Expire => (EXPIRE, &[][..], Deadline::NONE),
+        Event::Piece(piece) => (PIECE, &piece[..], Deadline::NONE),
     };
     assert!(value.len() <= COPIED_VALUE_BYTES_MAX, "a larger value is omitted");
     let length = HEADER_BYTES + if deadline.is_none() { 0 } else { DEADLINE_BYTES } + key.len() + value.len();
@@ -358,6 +363,7 @@ fn decode(position: Position, record: &Bytes) -> Result<Option<v1::Change>, Comm
         PUT_OMITTED => (ChangeKind::Put, true),
         DELETE => (ChangeKind::Delete, false),
         EXPIRE => (ChangeKind::Expire, false),
+        PIECE => (ChangeKind::Unspecified, false),
         _ => return Ok(None),
     };
     let change = v1::Change {

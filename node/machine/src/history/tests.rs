@@ -136,3 +136,34 @@ fn new_raft_term_does_not_change_a_shard_that_was_never_watched() {
     machine.start_after_recovery();
     assert_eq!((machine.history.encode(), machine), (None, Machine::new()));
 }
+
+#[test]
+fn archived_history_keeps_a_large_value_in_pieces() {
+    let value: Bytes = (0..3 * COPIED_VALUE_BYTES_MAX).map(|at| (at % 251) as u8).collect();
+    let mut machine = recording();
+    for (is_archived, pieces) in [(false, 0), (true, 4), (false, 0)] {
+        step(&mut machine, HistoryStep::SetArchived(is_archived));
+        let puts =
+            vec![Operation::put("a".into(), value.clone(), Condition::None), put("b", Condition::None)];
+        let records = apply(&mut machine, WriteCommand::new(NOW_MS, RequestId::default(), puts));
+        let kinds: Vec<_> = records.iter().map(|record| (is_piece(record), record.value_omitted)).collect();
+        assert_eq!(kinds, [vec![(false, true), (false, false)], vec![(true, false); pieces]].concat());
+        let mut joined = LargeValue::default();
+        let twice = records[2..].iter().flat_map(|piece| [piece, piece]);
+        assert_eq!(
+            twice.map(|piece| joined.push(&piece.value)).find(Option::is_some).flatten(),
+            is_archived.then(|| value.clone())
+        );
+    }
+    assert_eq!(machine.history().changes_total(), 6);
+}
+
+#[test]
+fn take_over_continues_archiving() {
+    let (mut source, mut target) = (recording(), recording());
+    step(&mut source, HistoryStep::SetArchived(true));
+    let mut handover = source.history_handover(HashRange::ALL);
+    handover.set_feature(Feature::ContinuousBackup.version());
+    target.take_over_history(&Handover::decode(&handover.encode()).unwrap(), None);
+    assert!(target.history().is_archived());
+}

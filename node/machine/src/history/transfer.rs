@@ -21,6 +21,9 @@ pub const HANDOVER_BYTES_MAX: usize = size_of::<u64>() + periods::ENCODED_BYTES_
 /// The last byte of an encoded [`Handover`] if the target must flatten the periods.
 const FLATTENS: u8 = 1;
 
+/// That byte if the source's history is also archived.
+const FLATTENS_ARCHIVED: u8 = 3;
+
 /// What the source of a transfer knows about the history of the range.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Handover {
@@ -28,21 +31,25 @@ pub struct Handover {
     periods: Periods,
     /// Whether the target must flatten the periods; see [`Feature::FlatPeriods`].
     flattens: bool,
+    /// The target must keep large values from the take-over on, even if its leader has not learned that yet.
+    is_archived: bool,
 }
 
 impl Handover {
     /// Selects the newest form that all replicas can apply at this feature version.
     pub fn set_feature(&mut self, feature: u32) {
         self.flattens = feature >= Feature::FlatPeriods.version();
+        // The source has applied an entry of a later feature version, even if this node has not learned of it yet.
+        self.flattens |= self.is_archived;
     }
 
-    /// The ceiling (u64, little-endian), then the periods, and then the byte 1 if the target must flatten them.
+    /// The ceiling (u64, little-endian), then the periods, and then the byte 1 or 3 if the target must flatten them.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_u64_le(self.ceiling);
         self.periods.encode(&mut out);
         if self.flattens {
-            out.put_u8(FLATTENS);
+            out.put_u8(if self.is_archived { FLATTENS_ARCHIVED } else { FLATTENS });
         }
         out.freeze()
     }
@@ -55,8 +62,10 @@ impl Handover {
         let ceiling = reader.u64("ceiling").ok().filter(|ceiling| *ceiling <= VERSION_MAX)?;
         let periods = Periods::decode(&mut reader)?;
         let flattens = !reader.is_at_end();
-        let is_known = !flattens || reader.u8("form").ok()? == FLATTENS;
-        (is_known && reader.is_at_end()).then_some(Self { ceiling, periods, flattens })
+        let form = if flattens { reader.u8("form").ok()? } else { FLATTENS };
+        let is_archived = form == FLATTENS_ARCHIVED;
+        let is_known = form == FLATTENS || is_archived;
+        (is_known && reader.is_at_end()).then_some(Self { ceiling, periods, flattens, is_archived })
     }
 }
 
@@ -114,7 +123,8 @@ impl Machine {
     /// Builds the handover of a sealed range for the target. This replica's floor must be at least as high as the floor
     /// of every view from which records were exported.
     pub fn history_handover(&self, range: HashRange) -> Handover {
-        Handover { ceiling: self.history.ceiling, periods: self.history.periods_of(range), flattens: false }
+        let History { ceiling, is_archived, .. } = self.history;
+        Handover { ceiling, periods: self.history.periods_of(range), flattens: false, is_archived }
     }
 
     /// Continues the source's recordings, and keeps the source's promises to readers. The shard's clock must already
@@ -124,6 +134,7 @@ impl Machine {
         let (version, placement, history) = (self.version(), self.placement(), &mut self.history);
         history.periods = history.periods_with(handover, owned_before, version, placement);
         history.recordings.restart(version);
+        history.is_archived |= handover.is_archived;
         for period in handover.periods.iter().filter(|period| period.until == OPEN) {
             period
                 .recordings

@@ -1,5 +1,6 @@
 //! The interface through which watches start recordings and read the changes of many shards in order.
 
+use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::history::RECORD_RANGES_MAX;
 use krita_node_machine::command::step::KeyRange;
@@ -33,6 +34,9 @@ pub(crate) trait History {
     /// Ensures that every later write in `part` gets a version greater than `version`. This advances the shards'
     /// clocks, so `version` must be below the log time, or a version that some shard has reached.
     async fn promise(&self, part: HashRange, version: u64, deadline: Instant) -> Result<(), HistoryError>;
+
+    /// Returns the value that a change omits, or `None` if the history has no copy. Only an archived history has one.
+    async fn large_value(&self, change: &v1::Change) -> Result<Option<Bytes>, HistoryError>;
 
     /// Creates a reader of 1 to [`RANGES_MAX`] ranges, which may overlap. It sends nothing until it is polled.
     fn reader(&self, part: HashRange, ranges: Vec<RangeAfter>) -> Self::Reader;

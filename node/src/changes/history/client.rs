@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
@@ -13,6 +14,7 @@ use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Clock as _, Instant, timeout};
 
 use crate::changes::history::api::{History, HistoryError, RANGES_MAX, RangeAfter};
+use crate::changes::history::large_values;
 use crate::changes::history::page::{part_from_wire, position_to_wire};
 use crate::changes::history::reader::Reader;
 use crate::changes::history::router::{Host, Router};
@@ -112,6 +114,10 @@ impl<H: Host> History for HistoryClient<H> {
     async fn promise(&self, part: HashRange, version: u64, deadline: Instant) -> Result<(), HistoryError> {
         let resolve = v1::ReadHistory { resolve: version, ..request(HistoryMode::Resolve) };
         self.send_to_all(vec![part], resolve, u64::MAX, deadline).await.map(drop)
+    }
+
+    async fn large_value(&self, change: &v1::Change) -> Result<Option<Bytes>, HistoryError> {
+        large_values::read(&self.router, change).await
     }
 
     fn reader(&self, part: HashRange, ranges: Vec<RangeAfter>) -> Reader<H> {

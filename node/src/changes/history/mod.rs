@@ -20,6 +20,7 @@
 pub(crate) mod api;
 mod client;
 pub(crate) mod export;
+mod large_values;
 #[cfg(test)]
 pub(crate) mod manual_transfer;
 mod merge;

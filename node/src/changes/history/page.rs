@@ -2,7 +2,7 @@
 
 use krita_engine::PinnedView;
 use krita_node_base::failure::Failure;
-use krita_node_machine::history::{Assembler, History, Position};
+use krita_node_machine::history::{Assembler, History, Position, is_piece};
 use krita_node_machine::spaces::HISTORY;
 use krita_proto::error::ErrorCode;
 use krita_proto::placement::PlacedRange;
@@ -31,13 +31,26 @@ pub(super) struct ShardPage {
     changes: Vec<v1::Change>,
     bytes_left: usize,
     is_full: bool,
+    /// Whether the page has the pieces of large values instead of the changes.
+    wants_pieces: bool,
     /// The part of the ring to read. `None` if the shard has never stored the history of another part.
     filter: Option<PlacedRange>,
 }
 
 impl ShardPage {
     pub(super) fn new(next: Position, bytes_max: usize) -> Self {
-        Self { next, changes: Vec::new(), bytes_left: bytes_max, is_full: false, filter: None }
+        Self {
+            next,
+            changes: Vec::new(),
+            bytes_left: bytes_max,
+            is_full: false,
+            wants_pieces: false,
+            filter: None,
+        }
+    }
+
+    pub(super) fn of_pieces(next: Position, bytes_max: usize) -> Self {
+        Self { wants_pieces: true, ..Self::new(next, bytes_max) }
     }
 
     pub(super) fn next(&self) -> Position {
@@ -141,6 +154,7 @@ impl ShardPage {
         if ranges
             .iter()
             .any(|RangeAfter { range, after }| change.version > *after && range.contains(&change.key))
+            && is_piece(&change) == self.wants_pieces
             && self.filter.is_none_or(|part| part.contains_key(&change.key))
         {
             self.bytes_left = self.bytes_left.saturating_sub(size_of_change(&change));

@@ -79,6 +79,7 @@ enum Mode {
     Resolve,
     Fetch,
     Wait,
+    Pieces,
 }
 
 /// The progress of a request on one shard.
@@ -155,7 +156,7 @@ impl<R: Runtime> HistoryService<R> {
             }
             let is_complete = match request.mode {
                 Mode::Wait => shards.iter().any(is_ready),
-                Mode::Start | Mode::Resolve | Mode::Fetch => shards.iter().all(is_ready),
+                Mode::Start | Mode::Resolve | Mode::Fetch | Mode::Pieces => shards.iter().all(is_ready),
             };
             if is_complete {
                 break;
@@ -189,7 +190,7 @@ impl<R: Runtime> HistoryService<R> {
                 // Inspect the shard once more. Writes to other keys did not wake the request, but the reader needs
                 // their versions to report progress.
                 Mode::Wait => self.advance(request, shard).await.err(),
-                Mode::Fetch => None,
+                Mode::Fetch | Mode::Pieces => None,
             };
         }
         // The leader of a quiescent group does not notice by itself that it is cut off.
@@ -210,7 +211,8 @@ impl<R: Runtime> HistoryService<R> {
         };
         // The view was pinned together with the check, so a trim during the scan does not affect it.
         let Some(view) = view else { return Ok(()) };
-        shard.page.fill(&self.runtime, &view, &request.ranges, shard.resolved.version).await
+        let last = if request.mode == Mode::Pieces { request.target } else { u64::MAX };
+        shard.page.fill(&self.runtime, &view, &request.ranges, shard.resolved.version.min(last)).await
     }
 
     /// Does the part of [`Self::advance`] that needs the replica. Returns a view if there may be changes to read.
@@ -262,7 +264,9 @@ impl ShardRead {
             || match request.mode {
                 Mode::Start => self.recording == Recording::Active,
                 Mode::Resolve => self.resolved.clock >= request.target,
-                Mode::Fetch => self.page.is_full() || self.page.next().version > request.target,
+                Mode::Fetch | Mode::Pieces => {
+                    self.page.is_full() || self.page.next().version > request.target
+                }
                 Mode::Wait => self.page.is_full() || !self.page.is_empty(),
             }
     }
@@ -279,6 +283,10 @@ impl ShardRead {
         self.page.set_filter(history.filter(self.part)?);
         match request.mode {
             Mode::Start => self.start_recording(request, &mut history, stamp)?,
+            Mode::Pieces => {
+                self.page.check(history.replicated(), self.part, &request.ranges)?;
+                self.recording = Recording::Active;
+            }
             Mode::Resolve | Mode::Fetch | Mode::Wait => {
                 self.page.check(history.replicated(), self.part, &request.ranges)?;
                 self.recording = Recording::Active;
@@ -294,11 +302,11 @@ impl ShardRead {
         history.wake_read(request.id, wake_on, request.notify.clone());
         match request.mode {
             Mode::Start | Mode::Resolve => Ok(None),
-            Mode::Fetch | Mode::Wait if self.page.next().version > newest.min(resolved) => {
+            Mode::Fetch | Mode::Wait | Mode::Pieces if self.page.next().version > newest.min(resolved) => {
                 self.page.skip_through(resolved);
                 Ok(None)
             }
-            Mode::Fetch | Mode::Wait => replica
+            Mode::Fetch | Mode::Wait | Mode::Pieces => replica
                 .store()
                 .pinned(replica.engine_shard())
                 .map(Some)
@@ -368,6 +376,7 @@ fn decode(id: u64, slice_count: u32, wire: v1::ReadHistory) -> Option<(Request, 
         HistoryMode::Resolve => Mode::Resolve,
         HistoryMode::Fetch => Mode::Fetch,
         HistoryMode::Wait => Mode::Wait,
+        HistoryMode::Pieces => Mode::Pieces,
     };
     let is_valid = (1..=BATCH_SHARDS_MAX).contains(&wire.positions.len())
         && wire.ranges.len() <= RANGES_MAX
@@ -376,12 +385,13 @@ fn decode(id: u64, slice_count: u32, wire: v1::ReadHistory) -> Option<(Request, 
         return None;
     }
     let bytes_max = (wire.page_bytes_max as usize).min(REPLY_BYTES_MAX / wire.positions.len());
+    let new_page = if mode == Mode::Pieces { ShardPage::of_pieces } else { ShardPage::new };
     let shards = wire.positions.into_iter().map(|requested| {
         let part = requested_part(ShardNumber(requested.shard), requested.hash_range.as_ref(), slice_count)?;
         Some(ShardRead {
             requested,
             part,
-            page: ShardPage::new(position_from_wire(&requested)?, bytes_max),
+            page: new_page(position_from_wire(&requested)?, bytes_max),
             resolved: Resolved { version: 0, clock: 0, blocked_by: None },
             latest: 0,
             recording: Recording::Unknown,

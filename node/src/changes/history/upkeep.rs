@@ -44,8 +44,10 @@ pub(crate) struct HistoryUpkeep<R: Runtime> {
 
 /// The history settings from the cluster's metadata.
 struct Policy {
+    /// A continuous backup counts as a feed of all keys.
     feeds: Vec<KeyRange>,
-    /// The longest retention among the default and those of all feeds.
+    is_archived: bool,
+    /// The longest retention among the default, those of all feeds, and what a continuous backup still needs.
     retain_ms: u64,
     /// How long a recording continues after its last poll: the default retention. Feeds do not depend on polls.
     record_ms: u64,
@@ -87,7 +89,7 @@ impl<R: Runtime> HistoryUpkeep<R> {
         else {
             return;
         };
-        let (policy, share) = (Policy::of(&state, stamp.feature), Share::of(&state));
+        let (policy, share) = (Policy::of(&state, stamp.feature, stamp.clock_ms), Share::of(&state));
         let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return };
         for replica in serving.replicas.values_mut().filter(|replica| replica.is_leader()) {
@@ -128,15 +130,19 @@ impl<R: Runtime> HistoryUpkeep<R> {
 }
 
 impl Policy {
-    fn of(state: &MetaState, feature: u32) -> Self {
-        let feeds = state.feeds().iter();
+    fn of(state: &MetaState, feature: u32, now_ms: u64) -> Self {
+        let (feeds, is_archived) = (state.feeds().iter(), state.archive.state().is_some());
         let default_ms = state.settings().get(Setting::HistoryRetainMs);
         Self {
             feeds: feeds
                 .clone()
                 .map(|feed| KeyRange { start: feed.prefix.clone(), end: prefix_end(&feed.prefix) })
+                .chain(is_archived.then(KeyRange::default))
                 .collect(),
-            retain_ms: feeds.map(|feed| feed.retain_ms).fold(default_ms, u64::max),
+            is_archived,
+            retain_ms: feeds
+                .map(|feed| feed.retain_ms)
+                .fold(default_ms.max(state.archive.retain_ms(now_ms)), u64::max),
             record_ms: default_ms,
             feature,
         }
@@ -155,6 +161,11 @@ impl Policy {
         // that the target has imported.
         let is_transferring = ownership.stage().moving_range().is_some();
         let has_keys = ownership.is_plain() || ownership.range().is_some() || is_transferring;
+        // A leader that has just started may not know yet that continuous backup is enabled.
+        if has_keys && self.is_archived != history.is_archived() && (self.is_archived || has_led(TRIM_GRACE))
+        {
+            return Some(HistoryStep::SetArchived(self.is_archived));
+        }
         let recordings = history.recordings();
         let feeds = recordings.due(self.feeds.iter().filter(|_| has_keys), now_ms);
         if !feeds.is_empty() {

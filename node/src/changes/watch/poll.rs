@@ -374,7 +374,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
         Ok(page)
     }
 
-    /// Supplies an omitted value if the key still has the change's version.
+    /// Supplies an omitted value if the key still has the change's version, or the history has a copy.
     async fn read_value(&self, tail: &Tail, item: &mut Item) -> Result<(), Interrupt> {
         let _turn = self.hub.turn_to_read(tail).await?;
         let (key, version) = (&item.change().key, item.change().version);
@@ -386,8 +386,12 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
             timeout_ms: self.scan_timeout_ms(),
         };
         let found = scan::page(self.scanner, request).await?.items.pop();
-        if let Some(found) = found.filter(|found| found.version == version) {
-            item.set_value(found.value);
+        let value = match found.filter(|found| found.version == version) {
+            Some(found) => Some(found.value),
+            None => self.hub.history.large_value(item.change()).await?,
+        };
+        if let Some(value) = value {
+            item.set_value(value);
         }
         Ok(())
     }

@@ -142,6 +142,10 @@ impl History for Fake {
         Ok(())
     }
 
+    async fn large_value(&self, _: &v1::Change) -> Result<Option<Bytes>, HistoryError> {
+        Ok(None)
+    }
+
     fn reader(&self, part: HashRange, mut ranges: Vec<RangeAfter>) -> FakeReader {
         self.0.readers.update(|readers| readers + 1);
         let range = ranges.remove(0);

@@ -138,6 +138,7 @@ impl<'a> LedHistory<'a> {
             last,
             version: self.machine.version(),
             ceiling: self.replicated().ceiling(),
+            is_archived: self.replicated().is_archived(),
             pending_ms,
         }
     }

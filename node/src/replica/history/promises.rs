@@ -21,6 +21,10 @@ use krita_raft::Index;
 /// How far ahead of log time a ceiling is reserved. After an election, versions can be this far ahead of log time.
 const RESERVED_MS: u64 = 4_000;
 
+/// The same for an archived history. A restore converts a time to a version, and must not miss a write that was
+/// acknowledged a second earlier.
+const ARCHIVED_RESERVED_MS: u64 = 800;
+
 /// How far a ceiling is reserved beyond a version that is already ahead of log time. Such versions grow by one per
 /// command, so the reserve lasts a long time, and repeated elections advance them only a little.
 const RESERVED_VERSIONS: u64 = 200_000;
@@ -33,6 +37,7 @@ pub(super) struct LogState {
     /// The version of the last command applied.
     pub(super) version: u64,
     pub(super) ceiling: u64,
+    pub(super) is_archived: bool,
     /// The log time of the entry after `applied`; 0 if there is none, or it is not known.
     pub(super) pending_ms: u64,
 }
@@ -81,8 +86,9 @@ impl Promises {
     /// The ceiling to propose so that `target` can be promised. Returns `None` if `target` needs no new promise, or if
     /// at most half of the current reservation is used.
     pub(super) fn ceiling_to_reserve(&self, target: u64, now_ms: u64, log: LogState) -> Option<u64> {
+        let reserved_ms = if log.is_archived { ARCHIVED_RESERVED_MS } else { RESERVED_MS };
         let ahead =
-            |part: u64| version_at(now_ms + RESERVED_MS / part).max(target + RESERVED_VERSIONS / part);
+            |part: u64| version_at(now_ms + reserved_ms / part).max(target + RESERVED_VERSIONS / part);
         let is_needed = target > self.promised.max(log.version);
         (is_needed && self.reserved.max(log.ceiling) < ahead(2)).then(|| ahead(1))
     }
@@ -142,8 +148,14 @@ mod tests {
     use super::*;
 
     const NOW_MS: u64 = 1_000_000;
-    const IDLE: LogState =
-        LogState { applied: Index(5), last: Index(5), version: 100, ceiling: 9_000, pending_ms: 0 };
+    const IDLE: LogState = LogState {
+        applied: Index(5),
+        last: Index(5),
+        version: 100,
+        ceiling: 9_000,
+        is_archived: false,
+        pending_ms: 0,
+    };
 
     fn resolved(promises: &mut Promises, log: LogState) -> u64 {
         promises.resolve(log, &Transactions::default(), [].iter()).version

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use krita_engine::{ReadError, ShardId, Store};
 use krita_node_machine::command::{Action, WriteCommand};
-use krita_node_machine::history::{COPIED_VALUE_BYTES_MAX, Recordings};
+use krita_node_machine::history::History;
 use krita_runtime::Runtime;
 
 use super::{ByKey, KeyState, READS_AT_ONCE, ReadAhead, WINDOW_ENTRIES_MAX, Wanted};
@@ -30,10 +30,10 @@ impl ReadAhead {
         store: &Store<R>,
         shard: ShardId,
         command: &WriteCommand,
-        recordings: &Recordings,
+        history: &History,
         state: &mut KeyState<'_>,
     ) -> bool {
-        for (key, bytes_max) in recorded_touches(command, recordings) {
+        for (key, bytes_max) in recorded_touches(command, history) {
             let Some(slot) = store.slot_now(shard, key).filter(|slot| slot.value_length() <= bytes_max)
             else {
                 continue;
@@ -58,13 +58,13 @@ impl Wanted {
     pub(crate) fn with_touched<'a>(
         mut self,
         payloads: impl Iterator<Item = &'a Bytes>,
-        recordings: &Recordings,
+        history: &History,
     ) -> Self {
         let mut bytes = 0;
         for command in
             payloads.take(WINDOW_ENTRIES_MAX).map_while(|payload| WriteCommand::decode(payload).ok())
         {
-            for (key, bytes_max) in recorded_touches(&command, recordings) {
+            for (key, bytes_max) in recorded_touches(&command, history) {
                 self.touched.push((key.clone(), bytes_max));
                 bytes += bytes_max;
             }
@@ -104,12 +104,12 @@ pub(super) async fn read<R: Runtime>(
 /// The recorded keys that a command touches, each with the length of the longest value that is copied.
 fn recorded_touches<'a>(
     command: &'a WriteCommand,
-    recordings: &'a Recordings,
+    history: &'a History,
 ) -> impl Iterator<Item = (&'a Bytes, u64)> {
     let touches =
         command.operations().iter().filter(|operation| matches!(operation.action, Action::Touch { .. }));
-    let bytes_max = COPIED_VALUE_BYTES_MAX.min(TOUCHED_BYTES_MAX / touches.clone().count().max(1));
+    let bytes_max = history.value_bytes_max().min(TOUCHED_BYTES_MAX / touches.clone().count().max(1));
     touches
-        .filter(|operation| recordings.contains(&operation.key))
+        .filter(|operation| history.recordings().contains(&operation.key))
         .map(move |operation| (&operation.key, bytes_max as u64))
 }

@@ -36,3 +36,18 @@ fn version_of_a_shard_that_is_ahead_is_accepted() {
 fn event_source_survives_a_restart() {
     for_each_seed(scripts::event_source_survives_a_restart);
 }
+
+#[test]
+fn archived_history_keeps_large_values() {
+    for_each_seed(scripts::archived_history_keeps_large_values);
+}
+
+#[test]
+fn history_waits_for_the_archiver_within_a_limit() {
+    for_each_seed(scripts::history_waits_for_the_archiver_within_a_limit);
+}
+
+#[test]
+fn archived_versions_stay_close_to_the_time() {
+    for_each_seed(scripts::archived_versions_stay_close_to_the_time);
+}

@@ -23,6 +23,10 @@ pub(crate) struct ClusterOverview<'a> {
     time_ms: u64,
     feature_version: Option<u32>,
     last_backup_ms: Option<NonZeroU64>,
+    /// Whether continuous backup is enabled.
+    continuous_backup: bool,
+    /// The latest time that continuous backup can restore, in milliseconds since 1970.
+    recovery_point_ms: Option<NonZeroU64>,
     health: Diagnosis,
     shards: Shards,
     metadata: Metadata,
@@ -113,6 +117,8 @@ impl<'a> ClusterOverview<'a> {
             time_ms: overview.time_ms,
             feature_version: metadata.map(|metadata| metadata.feature_version),
             last_backup_ms: summary.and_then(|state| NonZeroU64::new(state.last_backup_ms)),
+            continuous_backup: summary.is_some_and(|state| state.archive.is_some()),
+            recovery_point_ms: summary.and_then(|state| NonZeroU64::new(state.archive?.recovery_point_ms)),
             health: diagnose(overview),
             shards: Shards { total, without_leader, under_replicated },
             metadata: Metadata {
