@@ -67,6 +67,7 @@ mod linux {
     pub(super) fn checks(subject: &Subject) -> Vec<Check> {
         let mut checks = vec![kernel(), io_uring(), memlock(subject.cores), open_files(), disk(subject)];
         checks.extend(copies_on_write(&subject.data_directory));
+        checks.push(super::super::encryption::check(&subject.data_directory));
         checks
     }
 

@@ -5,6 +5,8 @@
 //! changes nothing.
 
 mod certificates;
+#[cfg(target_os = "linux")]
+mod encryption;
 mod machine;
 mod pairs;
 mod peers;
