@@ -243,7 +243,7 @@ groups:
           summary: "The cluster has no recorded backup"
           action: "Schedule kritactl backup create."
 
-      # Both metrics are absent unless continuous backup is enabled.
+      # Both metrics are 0 unless continuous backup is enabled.
       - alert: KritaRecoveryPointTooOld
         expr: min by (job) (krita_recovery_point_age_seconds) > 60
         for: 5m

@@ -101,7 +101,7 @@ features! {
     IdleLinks = 17,
     /// A snapshot cuts each shard at a version, instead of freezing it.
     SnapshotCuts = 17,
-    /// The cluster keeps its history for a continuous backup, with values of every size, and records the recovery point.
+    /// The history of a continuous backup has values of every size, and shard 0 records its recovery point.
     ContinuousBackup = 17,
     /// The setting `balance_cores`, and clusters that are formed with it.
     CoreBalance = 17,

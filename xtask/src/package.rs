@@ -123,7 +123,9 @@ fn fill_release(root: &Path, programs: &Path, release: &Path) -> Result<(), Stri
     }
     // Omit the timestamp, so that the files are reproducible.
     succeed(Command::new("gzip").args(["--best", "--no-name", "--recursive"]).arg(&manual))?;
-    copy(&root.join("deploy/kritad.service"), &release.join("lib/systemd/system/kritad.service"))?;
+    for unit in ["kritad.service", "krita-backup.service"] {
+        copy(&root.join("deploy").join(unit), &release.join("lib/systemd/system").join(unit))?;
+    }
     copy(&root.join("deploy/Containerfile"), &release.join("Containerfile"))?;
     copy_manual(root, release)
 }

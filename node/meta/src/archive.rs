@@ -1,4 +1,4 @@
-//! Continuous backup as the cluster sees it: whether it is enabled, and how far the archiver has come. Part of shard 0's
+//! Continuous backup as the cluster sees it: whether it is enabled, and its recovery point. Part of shard 0's
 //! state. The leader of each data shard reads it, and keeps the history that the archiver still needs.
 
 use krita_proto::v1;

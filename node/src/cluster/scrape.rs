@@ -218,10 +218,9 @@ impl<R: Runtime> Scraper<R> {
             let (ahead_ms, _) = median_ahead_ms(self.peers.clocks_ahead_ms());
             sample.add_fraction(Id::ClockOffset, &[], -ahead_ms as f64 / 1e3);
             sample.add(Id::LastBackup, &[], serving.cluster.state.last_backup_ms / 1_000);
-            if let Some(archive) = serving.cluster.state.archive.status(self.clock.now_ms()) {
-                sample.add_fraction(Id::RecoveryPointAge, &[], archive.age_ms as f64 / 1e3);
-                sample.add(Id::LastArchiveGap, &[], archive.last_gap_ms / 1_000);
-            }
+            let archive = serving.cluster.state.archive.status(self.clock.now_ms()).unwrap_or_default();
+            sample.add_fraction(Id::RecoveryPointAge, &[], archive.age_ms as f64 / 1e3);
+            sample.add(Id::LastArchiveGap, &[], archive.last_gap_ms / 1_000);
             let node_id = serving.cluster.identity().node_id;
             sample.add(Id::NodeInfo, &[&config.cluster_name, &node_id], 1);
         }

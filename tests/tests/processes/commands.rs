@@ -474,6 +474,7 @@ fn doctor_runs_every_check(world: &World) {
         "memlock",
         "open files",
         "disk",
+        "encryption",
         "clock",
         "certificates",
         "token",

@@ -16,6 +16,7 @@ mod cluster;
 mod commands;
 mod compact;
 mod configurations;
+mod continuous_backup;
 mod denied;
 mod descriptors;
 mod desk;

@@ -1,12 +1,15 @@
 //! The part of `kritactl status` that concerns the whole cluster: splits that are waiting, oversized hash tags, old
-//! clients and the replication factor. These advisories do not make a node unhealthy.
+//! clients, the replication factor and the recovery point. These advisories do not make a node unhealthy.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
+use std::num::NonZeroU64;
+use std::time::Duration;
 
 use kritaclient::{MemberHealth, v1};
 use serde_json::{Value, json};
 
+use super::cert::timestamp;
 use super::survey::listed;
 
 /// The advisories that the members report.
@@ -21,6 +24,8 @@ pub(super) struct Advisories<'a> {
     low_factor: Option<(u32, u32)>,
     /// Whether the cluster has several nodes, but only one replica of each shard.
     is_unreplicated: bool,
+    /// The newest report on continuous backup.
+    archive: Option<v1::ArchiveStatus>,
 }
 
 impl<'a> Advisories<'a> {
@@ -39,11 +44,23 @@ impl<'a> Advisories<'a> {
             is_unreplicated: members.len() > 1
                 && reports().any(|(_, status)| status.replication_factor_target == 1),
             low_factor: factors.filter(|(factor, target)| factor < target).min(),
+            archive: reports().filter_map(|(_, status)| status.archive).max_by_key(|it| it.recovery_point_ms),
         }
     }
 
     /// Writes the advisories as text, or nothing if there are none.
     pub(super) fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
+        if let Some(v1::ArchiveStatus { recovery_point_ms, age_ms, last_gap_ms }) = self.archive {
+            let age = humantime::format_duration(Duration::from_secs(age_ms / 1_000));
+            match recovery_point_ms {
+                0 => write!(out, "continuous backup: no recovery point yet, after {age}")?,
+                _ => write!(out, "continuous backup: the recovery point is {age} old")?,
+            }
+            match last_gap_ms {
+                0 => writeln!(out)?,
+                _ => writeln!(out, "; the last gap ended at {}", timestamp(last_gap_ms / 1_000))?,
+            }
+        }
         if let Some((factor, target)) = self.low_factor {
             writeln!(out, "the replication factor is {factor}, below its target of {target}")?;
         }
@@ -93,6 +110,11 @@ impl<'a> Advisories<'a> {
 
     /// Adds one field per advisory to the command's result.
     pub(super) fn add_to(&self, result: &mut Value) {
+        if let Some(v1::ArchiveStatus { recovery_point_ms, age_ms, last_gap_ms }) = self.archive {
+            let [recovery_point_ms, last_gap_ms] = [recovery_point_ms, last_gap_ms].map(NonZeroU64::new);
+            result["continuous_backup"] = json!({ "recovery_point_ms": recovery_point_ms, "age_ms": age_ms,
+                                                  "last_gap_ms": last_gap_ms });
+        }
         if let Some((factor, target)) = self.low_factor {
             result["replication_factor"] = json!({ "current": factor, "target": target });
         }

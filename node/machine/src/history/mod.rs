@@ -116,7 +116,7 @@ impl History {
 
     /// Encodes the history's section of the machine state: floor, ceiling, latest version and number of changes (u64
     /// each, little-endian), then the recordings, the buckets, and the periods if there are any. `None` if the shard
-    /// has never been watched.
+    /// has never been watched. The ceiling includes [`ARCHIVED`].
     pub(super) fn encode(&self) -> Option<Bytes> {
         if *self == Self::default() {
             return None;

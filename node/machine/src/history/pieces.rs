@@ -1,4 +1,4 @@
-//! How an archived history keeps a value that is too large for one record: the change's own record omits it, and further
+//! How an archived history keeps a value too large for one record: the change's own record omits it, and further
 //! records of the same transaction hold its **pieces**. Those are trimmed and transferred like any record. Readers skip
 //! them, and ask for them only when the key no longer has the value, so no page or buffer grows.
 //!

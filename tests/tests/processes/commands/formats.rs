@@ -163,6 +163,9 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         ("backup-list", vec!["backup", "list", &backups], b"", OK),
         ("backup-verify", vec!["backup", "verify", &backups], b"", OK),
         ("backup-restore", vec!["backup", "restore", &backup, "--mix", "--dry-run"], b"", OK),
+        ("backup-prune", vec!["backup", "prune", &backups, "--keep", "30d"], b"", OK),
+        // Only this form ends by itself; see `continuous_backup.rs`.
+        ("backup-continuous", vec!["backup", "continuous", "--disable"], b"", OK),
         ("feed-create", vec!["feed", "create", "fed/", "--retain", "2h"], b"", OK),
         ("feed-update", vec!["feed", "update", "fed/", "--retain", "3h"], b"", OK),
         ("feed-list", vec!["feed", "list"], b"", OK),

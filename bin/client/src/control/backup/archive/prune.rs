@@ -1,0 +1,256 @@
+//! `backup prune`: deletes the backups and the archived changes that are not needed to restore a recent time.
+//!
+//! A file is deleted only after everything that refers to it, so an interrupted run leaves nothing broken, and the next
+//! run completes it. The command holds the lock that a backup needs, so no backup starts to depend on one that is being
+//! deleted. An archiver only appends to the end of the newest timeline, which is never deleted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::thread;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use serde_json::json;
+
+use super::super::create::LOCK;
+use super::super::listing::{DELETING, backups_in, being_deleted, has_backup_name};
+use super::super::manifest::{MANIFEST, Manifest, SUMS};
+use super::super::storage::{Error, ErrorKind, Folder, Lock};
+use super::super::{draft, with_outcome};
+use super::timeline::{DESCRIPTION, Timeline};
+use super::{Archive, chunk, format_time, names_in};
+use crate::failure::Failure;
+use crate::note;
+use crate::output::Printer;
+
+const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What was deleted, or would be.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub(super) struct Pruned {
+    pub(super) backups: Vec<String>,
+    pub(super) chunks: u64,
+    pub(super) bytes: u64,
+}
+
+pub(in super::super) fn run(
+    location: &Folder,
+    keep: Duration,
+    dry_run: bool,
+    print: &mut Printer<'_>,
+) -> Result<(), Failure> {
+    if location.has(MANIFEST)? {
+        let reason = format!("{location} is itself a backup; pass the directory that contains it");
+        return Err(Failure::Refused(reason));
+    }
+    if location.list()?.is_empty() {
+        return Err(Failure::Refused(format!("no backup found in {location}")));
+    }
+    let lock = if dry_run { None } else { Some(wait_for_lock(location)?) };
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(keep);
+    let since_ms = since.as_millis() as u64;
+    let Pruned { backups, chunks, bytes } = prune(location, since_ms, lock.as_ref())
+        .map_err(|error| with_outcome(error.into(), "the retained backups are intact"))?;
+    let (verb, since) = (if dry_run { "would delete" } else { "deleted" }, format_time(since_ms));
+    print.result(
+        |out| {
+            backups.iter().try_for_each(|backup| writeln!(out, "{verb} {backup}"))?;
+            let count = backups.len();
+            writeln!(out, "{verb} {count} backups and {chunks} chunks, {bytes} bytes; nothing after {since} needs them")
+        },
+        || json!({ "backups": backups, "chunks": chunks, "bytes": bytes, "keep_since": since, "dry_run": dry_run }),
+    )?;
+    Ok(())
+}
+
+fn wait_for_lock(location: &Folder) -> Result<Lock, Error> {
+    let mut is_announced = false;
+    loop {
+        match location.lock(LOCK, "backup") {
+            Err(error) if error.kind() == ErrorKind::Locked => {
+                if !std::mem::replace(&mut is_announced, true) {
+                    note::say(format_args!("note: {error}; waiting for it to end"));
+                }
+                thread::sleep(LOCK_POLL_INTERVAL);
+            }
+            locked => return locked,
+        }
+    }
+}
+
+/// Deletes what is not needed to restore any time from `since_ms` on. Without a lock, only counts it.
+pub(super) fn prune(location: &Folder, since_ms: u64, lock: Option<&Lock>) -> Result<Pruned, Error> {
+    let Archive { mut timelines, unreadable } = Archive::open(location)?;
+    if let Some((_, error)) = unreadable.into_iter().next() {
+        return Err(undecidable(&error));
+    }
+    if let Some(error) = timelines.iter().find_map(|timeline| timeline.problems.first()) {
+        return Err(undecidable(error));
+    }
+    // The newest window stays, however old it is. So do later timelines, because an archiver may be writing one.
+    let newest = timelines.iter().rposition(|timeline| timeline.window().is_some());
+    let later = timelines.split_off(newest.unwrap_or(timelines.len().saturating_sub(1)));
+    let (old, mut kept): (Vec<_>, Vec<_>) =
+        timelines.into_iter().partition(|it| it.head.end.time_ms < since_ms);
+    kept.extend(later);
+    let first_needed = |timeline: &Timeline| {
+        timeline.bases.iter().rposition(|base| base.usable_from.time_ms <= since_ms).unwrap_or(0)
+    };
+    let bases = kept.iter().flat_map(|timeline| &timeline.bases[first_needed(timeline)..]);
+    let backups = unneeded_backups(location, bases.map(|base| base.backup.clone()).collect(), since_ms)?;
+
+    let mut deletion = Deletion { lock, pruned: Pruned::default() };
+    for timeline in &old {
+        deletion.timeline(timeline)?;
+    }
+    for timeline in &kept {
+        deletion.start_of(timeline, first_needed(timeline))?;
+    }
+    deletion.backups(location, backups)?;
+    Ok(deletion.pruned)
+}
+
+/// Selects the backups to delete. It keeps the `bases`, the backups since a time, the newest of each cluster, and
+/// the backups that any of these or an unfinished backup depend on.
+fn unneeded_backups(
+    location: &Folder,
+    bases: BTreeSet<String>,
+    since_ms: u64,
+) -> Result<BTreeSet<String>, Error> {
+    let backups = backups_in(location)?;
+    let (mut needed, mut newest, mut dependencies) = (bases, BTreeMap::new(), BTreeMap::new());
+    let dependencies_of =
+        |manifest: &Manifest| manifest.builds_on().into_iter().map(str::to_owned).collect::<Vec<_>>();
+    for backup in &backups.unfinished {
+        needed.extend(Error::unless_unusable(draft::read(backup))?.iter().flat_map(dependencies_of));
+    }
+    for backup in &backups.complete {
+        let manifest = Manifest::read(backup).map_err(|error| undecidable(&error))?;
+        let taken_at = humantime::parse_rfc3339(&manifest.taken_at).ok();
+        // A backup's time is rounded down to seconds.
+        let is_old = taken_at
+            .is_some_and(|at| at + Duration::from_secs(1) <= UNIX_EPOCH + Duration::from_millis(since_ms));
+        // A backup that the operator has renamed is never deleted.
+        if !is_old || !has_backup_name(&backup.name()) {
+            needed.insert(backup.name());
+        }
+        dependencies.insert(backup.name(), dependencies_of(&manifest));
+        let last = newest.entry(manifest.cluster_id).or_insert((None, String::new()));
+        *last = last.clone().max((taken_at, backup.name()));
+    }
+    needed.extend(newest.into_values().map(|(_, name)| name));
+    // A backup that is kept for another's sake is listed too, so it must stay restorable.
+    let mut unvisited: Vec<String> = needed.into_iter().collect();
+    while let Some(name) = unvisited.pop() {
+        unvisited.extend(dependencies.remove(&name).unwrap_or_default());
+    }
+    Ok(dependencies.into_keys().chain(being_deleted(location)?).collect())
+}
+
+/// The error for a file without which it is unknown what is needed.
+fn undecidable(error: &Error) -> Error {
+    match error.is_about_file() {
+        true => Error::new(
+            error.kind(),
+            format!("cannot tell what is still needed: {error}; repair or remove it"),
+        ),
+        false => error.clone(),
+    }
+}
+
+struct Deletion<'l> {
+    /// `None` in a dry run.
+    lock: Option<&'l Lock>,
+    pruned: Pruned,
+}
+
+impl Deletion<'_> {
+    /// Deletes a whole timeline. Without its bases it has no window, and the next run finds it by its description.
+    fn timeline(&mut self, timeline: &Timeline) -> Result<(), Error> {
+        let is_base = |name: &str| name.starts_with("base-");
+        self.files(&timeline.folder, is_base)?;
+        self.chunks(timeline, u64::MAX)?;
+        self.files(&timeline.folder, |name| !is_base(name) && name != DESCRIPTION)?;
+        self.files(&timeline.folder, |name| name == DESCRIPTION)?;
+        self.remove_if_empty(&timeline.folder);
+        Ok(())
+    }
+
+    /// Deletes what precedes one of a timeline's bases.
+    fn start_of(&mut self, timeline: &Timeline, first_needed: usize) -> Result<(), Error> {
+        let Some(base) = timeline.bases.get(first_needed) else { return Ok(()) };
+        let first_file = base.file();
+        self.files(&timeline.folder, |name| name.starts_with("base-") && *name < *first_file)?;
+        let superseded = timeline.metadata.windows(2).filter(|pair| pair[1].0 <= base.usable_from.time_ms);
+        let superseded: BTreeSet<&str> = superseded.map(|pair| &*pair[0].1.file).collect();
+        self.files(&timeline.folder, |name| superseded.contains(name))?;
+        // A chunk that ends exactly at the base may be the last one, which marks the end of the timeline.
+        self.chunks(timeline, base.after)
+    }
+
+    /// Deletes the chunks that end before a version.
+    fn chunks(&mut self, timeline: &Timeline, before: u64) -> Result<(), Error> {
+        for folder in chunk::folders(&timeline.folder)? {
+            let (old, kept): (Vec<_>, Vec<_>) =
+                chunk::list(&folder)?.into_iter().partition(|it| it.end.version < before);
+            // The archiver may just have created a folder that has no chunk yet.
+            let is_past = before == u64::MAX || !old.is_empty();
+            self.pruned.chunks += old.len() as u64;
+            self.remove(&folder, old.into_iter().map(|it| (it.stored.file, it.stored.bytes)).collect())?;
+            if !kept.is_empty() {
+                break;
+            }
+            if is_past {
+                self.remove_if_empty(&folder);
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes backups. One write hides them all, before any loses a file.
+    fn backups(&mut self, location: &Folder, names: BTreeSet<String>) -> Result<(), Error> {
+        if let Some(lock) = self.lock.filter(|_| !names.is_empty()) {
+            lock.confirm()?;
+            location
+                .replace(DELETING, names.iter().map(|name| format!("{name}\n")).collect::<String>().into())?;
+        }
+        for name in &names {
+            let backup = location.child(name);
+            // Only the link is the location's, not the directory to which it points.
+            if backup.local_path().is_some_and(|path| path.is_symlink()) {
+                self.remove(location, vec![(name.clone(), 0)])?;
+                continue;
+            }
+            self.files(&backup, |name| name == SUMS)?;
+            self.files(&backup, |name| name != SUMS)?;
+            self.remove_if_empty(&backup);
+        }
+        if self.lock.is_some() && !names.is_empty() {
+            // A directory that has foreign subdirectories remains, and stays hidden.
+            let remaining = names_in(location)?.into_iter().filter(|name| names.contains(name));
+            match remaining.map(|name| name + "\n").collect::<String>() {
+                none if none.is_empty() => location.remove(vec![DELETING.to_owned()])?,
+                remaining => location.replace(DELETING, remaining.into())?,
+            }
+        }
+        self.pruned.backups = names.into_iter().collect();
+        Ok(())
+    }
+
+    fn files(&mut self, folder: &Folder, is_deleted: impl Fn(&str) -> bool) -> Result<(), Error> {
+        let entries = Error::unless_missing(folder.list())?.unwrap_or_default().into_iter();
+        let files = entries.filter(|it| is_deleted(&it.name)).filter_map(|it| Some((it.name, it.bytes?)));
+        self.remove(folder, files.collect())
+    }
+
+    fn remove(&mut self, folder: &Folder, files: Vec<(String, u64)>) -> Result<(), Error> {
+        self.pruned.bytes += files.iter().map(|(_, bytes)| bytes).sum::<u64>();
+        let Some(lock) = self.lock.filter(|_| !files.is_empty()) else { return Ok(()) };
+        lock.confirm()?;
+        folder.remove(files.into_iter().map(|(name, _)| name).collect())
+    }
+
+    fn remove_if_empty(&self, folder: &Folder) {
+        if self.lock.is_some() {
+            folder.remove_if_empty();
+        }
+    }
+}
