@@ -1919,6 +1919,22 @@ pub struct NodeStatusReply {
     /// As `ClusterStatusReply.hash_tags`.
     #[prost(bool, tag = "41")]
     pub hash_tags: bool,
+    /// Set while continuous backup is enabled.
+    #[prost(message, optional, tag = "50")]
+    pub archive: ::core::option::Option<ArchiveStatus>,
+}
+/// The state of continuous backup, as far as a node knows.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ArchiveStatus {
+    /// The latest time that can be restored, in milliseconds since 1970; 0 = there is none yet.
+    #[prost(uint64, tag = "1")]
+    pub recovery_point_ms: u64,
+    /// The age of the recovery point, or the time since continuous backup was enabled if there is none yet.
+    #[prost(uint64, tag = "2")]
+    pub age_ms: u64,
+    /// When the archiver last lost changes, in milliseconds since 1970; 0 = never.
+    #[prost(uint64, tag = "3")]
+    pub last_gap_ms: u64,
 }
 /// A client that knows only slices, with the number of its connections from one host.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2544,7 +2560,7 @@ pub struct MetaCommand {
     pub feature: u32,
     #[prost(
         oneof = "meta_command::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 30"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 30, 40, 41"
     )]
     pub command: ::core::option::Option<meta_command::Command>,
 }
@@ -2608,6 +2624,10 @@ pub mod meta_command {
         RemoveShard(super::MetaRemoveShard),
         #[prost(message, tag = "30")]
         SetTagPhase(super::MetaSetTagPhase),
+        #[prost(message, tag = "40")]
+        SetArchive(super::MetaSetArchive),
+        #[prost(message, tag = "41")]
+        ReportArchive(super::MetaArchiveProgress),
     }
 }
 /// A key prefix whose changes are recorded whether or not it is watched.
@@ -2985,6 +3005,38 @@ pub struct MetaRecordBackup {
     #[prost(uint64, tag = "1")]
     pub at_ms: u64,
 }
+/// The state of continuous backup. Since feature version 17. Times are log time, in milliseconds since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaArchive {
+    /// The longest time for which changes are retained until they are archived, disk space permitting.
+    #[prost(uint64, tag = "1")]
+    pub retain_ms: u64,
+    /// When continuous backup was enabled.
+    #[prost(uint64, tag = "2")]
+    pub enabled_ms: u64,
+    /// The latest time that can be restored; 0 = none has been reported.
+    #[prost(uint64, tag = "3")]
+    pub recovery_point_ms: u64,
+    /// When the archiver last started a timeline because it had lost changes; 0 = never.
+    #[prost(uint64, tag = "4")]
+    pub last_gap_ms: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaSetArchive {
+    /// See MetaArchive; 0 disables continuous backup.
+    #[prost(uint64, tag = "1")]
+    pub retain_ms: u64,
+    #[prost(uint64, tag = "2")]
+    pub at_ms: u64,
+}
+/// An archiver's report. The fields are those of MetaArchive; 0 leaves a field unchanged.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaArchiveProgress {
+    #[prost(uint64, tag = "1")]
+    pub recovery_point_ms: u64,
+    #[prost(uint64, tag = "2")]
+    pub last_gap_ms: u64,
+}
 /// The complete cluster metadata, as stored in snapshots. Every list is sorted and has no duplicates.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MetaSnapshot {
@@ -3048,6 +3100,9 @@ pub struct MetaSnapshot {
     /// The log time at which hash tags were turned on; 0 if they are off, or have always been on.
     #[prost(uint64, tag = "32")]
     pub hash_tags_since_ms: u64,
+    /// Set while continuous backup is enabled.
+    #[prost(message, optional, tag = "40")]
+    pub archive: ::core::option::Option<MetaArchive>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaMember {
@@ -3275,7 +3330,7 @@ pub struct ClusterChange {
     pub timeout_ms: u32,
     #[prost(
         oneof = "cluster_change::Change",
-        tags = "1, 2, 3, 4, 5, 11, 6, 7, 8, 9, 10, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31"
+        tags = "1, 2, 3, 4, 5, 11, 6, 7, 8, 9, 10, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 40, 41"
     )]
     pub change: ::core::option::Option<cluster_change::Change>,
 }
@@ -3366,6 +3421,13 @@ pub mod cluster_change {
         Split(super::ClusterSplit),
         #[prost(message, tag = "31")]
         Merge(super::ClusterMerge),
+        /// Enables continuous backup: the cluster records all changes with their values, and retains them until they are
+        /// archived, but at most for this many milliseconds. 0 disables it. Requires admin permission on all keys.
+        #[prost(uint64, tag = "40")]
+        SetArchive(u64),
+        /// Records the progress of continuous backup. Requires admin permission on all keys.
+        #[prost(message, tag = "41")]
+        ReportArchive(super::MetaArchiveProgress),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4798,6 +4860,8 @@ pub enum HistoryMode {
     Fetch = 3,
     /// Reply once any shard has a change.
     Wait = 4,
+    /// Like FETCH, but return the pieces of large values instead of the changes, and none beyond `resolve`.
+    Pieces = 5,
 }
 impl HistoryMode {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -4811,6 +4875,7 @@ impl HistoryMode {
             Self::Resolve => "HISTORY_MODE_RESOLVE",
             Self::Fetch => "HISTORY_MODE_FETCH",
             Self::Wait => "HISTORY_MODE_WAIT",
+            Self::Pieces => "HISTORY_MODE_PIECES",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -4821,6 +4886,7 @@ impl HistoryMode {
             "HISTORY_MODE_RESOLVE" => Some(Self::Resolve),
             "HISTORY_MODE_FETCH" => Some(Self::Fetch),
             "HISTORY_MODE_WAIT" => Some(Self::Wait),
+            "HISTORY_MODE_PIECES" => Some(Self::Pieces),
             _ => None,
         }
     }

@@ -43,7 +43,7 @@ const SNAPSHOTS_MAX: u32 = 500;
 const CHANGE_LOGS_MAX: u32 = 3;
 
 /// The file of the lock that a command holds while it adds or removes backups.
-const LOCK: &str = ".lock";
+pub(super) const LOCK: &str = ".lock";
 
 pub(super) fn create(
     folder: &Folder,
@@ -75,7 +75,11 @@ pub(super) fn create(
 }
 
 /// Adds a backup to `folder`, encrypted to the folder's recipients. Returns its complete manifest and its directory.
-fn back_up(folder: &Folder, is_full: bool, client: &Client) -> Result<(Manifest, Folder), Failure> {
+pub(super) fn back_up(
+    folder: &Folder,
+    is_full: bool,
+    client: &Client,
+) -> Result<(Manifest, Folder), Failure> {
     if folder.has(MANIFEST)? {
         return Err(Failure::Refused(format!(
             "{folder} is itself a backup; pass the directory that contains it"

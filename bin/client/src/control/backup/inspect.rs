@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde_json::json;
 
+use super::archive::Archive;
 use super::draft;
 use super::listing::{Backups, backups_in, has_backup_name, is_backup, resolve_links};
 use super::manifest::{MANIFEST, Manifest};
@@ -18,7 +19,8 @@ const UNFINISHED: &str = "unfinished: the next backup resumes it";
 
 pub(super) fn list(folder: &Folder, print: &mut Printer<'_>) -> Result<(), Failure> {
     let Backups { complete, unfinished, inaccessible } = backups_in(folder)?;
-    let is_empty = complete.is_empty() && unfinished.is_empty();
+    let archive = Archive::open(folder)?;
+    let is_empty = complete.is_empty() && unfinished.is_empty() && archive.is_empty();
     if let Some(error) = inaccessible.filter(|_| is_empty) {
         return Err(error.into());
     }
@@ -56,6 +58,7 @@ pub(super) fn list(folder: &Folder, print: &mut Printer<'_>) -> Result<(), Failu
                        "encrypted": manifest.is_encrypted() }),
         )?;
     }
+    archive.list(print)?;
     if is_empty && print.output() == Output::Text {
         print.bytes(b"no backups\n")?;
     }
@@ -66,8 +69,11 @@ pub(super) fn list(folder: &Folder, print: &mut Printer<'_>) -> Result<(), Failu
 pub(super) fn verify(location: &Folder, print: &mut Printer<'_>) -> Result<(), Failure> {
     let mut checked = Verifier::default();
     let (mut is_corrupt, mut wrong_key, mut printed) = (false, None, Ok(()));
-    for backup in backups_at(&resolve_links(location)?)? {
-        let (name, problems) = (backup.name(), checked.problems_of(&backup)?);
+    let location = resolve_links(location)?;
+    let backups = backups_at(&location)?;
+    let archive = Error::unless_unusable(Archive::open(&location))?.unwrap_or_default();
+    for result in backups.iter().map(|it| Ok((it.name(), checked.problems_of(it)?))).chain(archive.verify()) {
+        let (name, problems) = result?;
         is_corrupt |= problems.iter().any(Error::is_about_file);
         wrong_key = wrong_key.or(problems.iter().find(|problem| problem.kind() == ErrorKind::Key).cloned());
         let problems: Vec<String> = problems.iter().map(Error::to_string).collect();
@@ -199,7 +205,7 @@ impl Verifier {
 }
 
 /// Succeeds if the error concerns the backup or its key, and not the storage.
-fn as_problem(error: Error) -> Result<Error, Error> {
+pub(super) fn as_problem(error: Error) -> Result<Error, Error> {
     if error.is_about_file() || error.kind() == ErrorKind::Key { Ok(error) } else { Err(error) }
 }
 

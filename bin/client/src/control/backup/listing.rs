@@ -14,6 +14,9 @@ pub(super) const UNFINISHED: &str = ".part";
 /// The suffix of the file that stands next to a backup in a bucket until the backup is complete.
 pub(super) const MARKER: &str = ".unfinished";
 
+/// The file that names the backups that `backup prune` is deleting, one per line. They are not listed any more.
+pub(super) const DELETING: &str = ".deleting";
+
 /// The backups in a location, oldest first.
 pub(super) struct Backups {
     /// These claim to be complete, but may have lost files.
@@ -24,7 +27,11 @@ pub(super) struct Backups {
 }
 
 pub(super) fn backups_in(location: &Folder) -> Result<Backups, Error> {
-    let entries = location.list()?;
+    let mut entries = location.list()?;
+    if entries.iter().any(|entry| entry.name == DELETING) {
+        let hidden = being_deleted(location)?;
+        entries.retain(|entry| !hidden.contains(&entry.name));
+    }
     let marked = entries.iter().filter_map(|entry| entry.name.strip_suffix(MARKER));
     let marked: BTreeSet<&str> = marked.filter(|name| has_backup_name(name)).collect();
     let named = entries.iter().filter(|entry| entry.bytes.is_none() || has_backup_name(&entry.name));
@@ -52,6 +59,16 @@ pub(super) fn backups_in(location: &Folder) -> Result<Backups, Error> {
         }
     }
     Ok(backups)
+}
+
+/// The backups whose deletion has begun.
+pub(super) fn being_deleted(location: &Folder) -> Result<BTreeSet<String>, Error> {
+    let text = Error::unless_missing(location.read(DELETING))?.unwrap_or_default();
+    Ok(String::from_utf8_lossy(&text)
+        .lines()
+        .filter(|name| has_backup_name(name))
+        .map(str::to_owned)
+        .collect())
 }
 
 /// Whether the directory contains at least one backup file. One file is enough, because an incompletely copied backup

@@ -93,7 +93,7 @@ impl ChangeStream for AllChanges {
     }
 }
 
-fn change(change: &kritaclient::Change) -> Change {
+pub(super) fn change(change: &kritaclient::Change) -> Change {
     let (key, version) = (change.key.clone(), change.version);
     match change.value() {
         Ok(Some(value)) => Change::Complete(record(key, version, value.clone(), change.deadline)),

@@ -13,8 +13,10 @@
 //! | [`change_log`], [`live`] | complete a copy that takes longer than one snapshot lasts |
 //! | [`metadata`] | roles, tokens, settings, feeds and index definitions |
 //! | [`feature`] | checks that the cluster can take snapshots |
+//! | [`archive`] | continuous backup, and pruning |
 //! | [`create`], [`restore`], [`inspect`] | the commands |
 
+mod archive;
 mod change_log;
 mod copying;
 mod create;
@@ -41,6 +43,7 @@ use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;
 use crate::output::Printer;
+use archive::archiver::Schedule;
 use manifest::Manifest;
 use part::PartReader;
 use storage::{Folder, Keys, Location};
@@ -66,7 +69,7 @@ pub fn reads_part(file: &[u8]) -> bool {
     is_read(false).is_ok() && is_read(true).is_ok()
 }
 
-/// Create, list, verify and restore backups.
+/// Create, list, verify, restore and prune backups.
 #[derive(Subcommand, Debug)]
 pub enum Backup {
     /// Back up a consistent snapshot of the cluster into a new subdirectory.
@@ -91,7 +94,50 @@ Examples:
         #[command(flatten)]
         encryption: EncryptionOptions,
     },
-    /// List the backups in a directory or a bucket, oldest first.
+    /// Archive every change and take periodic base backups, so that any time can be restored.
+    #[command(after_help = "\
+Runs until it is stopped, which is safe at any time: the next run continues without a gap. If the cluster no longer has
+the changes, it prints a warning, raises an alert and starts a new window. Requires admin and read permission.
+
+Examples:
+  kritactl backup continuous /var/backups/krita
+  kritactl backup continuous s3://bucket/krita --recipients-file recipients.txt --base-every 6h
+  kritactl backup continuous --disable")]
+    Continuous {
+        /// Where the backups are kept: a directory, which is created if missing, or s3://BUCKET/PATH.
+        #[arg(required_unless_present = "disable")]
+        location: Option<Location>,
+        /// The interval between base backups.
+        #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = parse_interval)]
+        base_every: Duration,
+        /// How long the nodes retain changes while this command is down, disk space permitting; 1m to 365d.
+        #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = parse_interval)]
+        max_outage: Duration,
+        /// Stop retaining changes and reporting a recovery point, after you have stopped archiving permanently.
+        #[arg(long, conflicts_with = "location")]
+        disable: bool,
+        #[command(flatten)]
+        encryption: EncryptionOptions,
+    },
+    /// Delete the backups and archived changes that are not needed to restore a recent time.
+    #[command(after_help = "\
+Keeps the newest backup and the newest window, and all that a retained backup or window depends on. It is safe to
+interrupt, and to run beside `backup continuous`. It needs no key.
+
+Examples:
+  kritactl backup prune /var/backups/krita --keep 30d --dry-run
+  kritactl backup prune s3://bucket/krita --keep 30d")]
+    Prune {
+        /// Where the backups are kept: a directory or s3://BUCKET/PATH.
+        location: Location,
+        /// How far back every backup and time stays restorable, such as 30d.
+        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        keep: Duration,
+        /// Show what would be deleted; change nothing.
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// List the backups in a directory or a bucket, oldest first, and the windows of time that can be restored.
     #[command(after_help = "\
 Encrypted backups are listed without a key.
 
@@ -102,7 +148,7 @@ Examples:
         /// Where the backups are kept: a directory or s3://BUCKET/PATH.
         location: Location,
     },
-    /// Verify the checksums of a backup and of the backups that it depends on.
+    /// Verify the checksums of a backup and of the backups that it depends on, or of a whole location and its archive.
     #[command(after_help = "\
 Exits with 11 if a file is corrupt or missing. `sha256sum --check SHA256SUMS` in a backup's directory verifies that
 directory alone, without Krita. An encrypted backup needs no key; with --identity, it is also decrypted.
@@ -191,6 +237,15 @@ pub(super) fn run(
             let target = target()?;
             create::create(&open(location, encryption.keys()?)?, *full, &target, print)
         }
+        Backup::Continuous { location: None, .. } => archive::archiver::disable(&target()?, print),
+        Backup::Continuous { location: Some(location), base_every, max_outage, encryption, disable: _ } => {
+            let (schedule, target) =
+                (Schedule { base_interval: *base_every, outage_max: *max_outage }, target()?);
+            archive::archiver::run(&open(location, encryption.keys()?)?, schedule, &target)
+        }
+        Backup::Prune { location, keep, dry_run } => {
+            archive::prune::run(&open(location, Keys::default())?, *keep, *dry_run, print)
+        }
         Backup::List { location } => inspect::list(&open(location, Keys::default())?, print),
         Backup::Verify { location, decryption } => {
             inspect::verify(&open(location, decryption.keys()?)?, print)
@@ -205,6 +260,12 @@ pub(super) fn run(
             restore::restore(&open(location, decryption.keys()?)?, options, &target, print)
         }
     }
+}
+
+fn parse_interval(text: &str) -> Result<Duration, String> {
+    let interval =
+        humantime::parse_duration(text).ok().filter(|interval| *interval >= Duration::from_secs(1));
+    interval.ok_or_else(|| "it must be a duration of at least a second, such as 30m, 6h or 1d".to_owned())
 }
 
 fn open(location: &Location, keys: Keys) -> Result<Folder, storage::Error> {

@@ -159,7 +159,24 @@ impl PartWriter {
     }
 }
 
+/// Encodes records like a part, in the given order.
+pub(super) fn encode_part<'r>(records: impl Iterator<Item = &'r Record>) -> Vec<u8> {
+    let mut out = MARK.to_vec();
+    for record in records {
+        let value = record.value.as_deref();
+        for bytes in [&header_of(record, value), &record.key[..], value.unwrap_or_default()] {
+            out.extend_from_slice(bytes);
+        }
+    }
+    out
+}
+
 fn write_record(out: &mut Writer, record: &Record, value: Option<&[u8]>) -> Result<(), Error> {
+    let header = header_of(record, value);
+    [&header, &record.key[..], value.unwrap_or_default()].into_iter().try_for_each(|bytes| out.write(bytes))
+}
+
+fn header_of(record: &Record, value: Option<&[u8]>) -> [u8; 28] {
     let length = |bytes: &[u8]| u32::try_from(bytes.len()).expect("a response is smaller than 4 GiB");
     let mut header = [0; 28];
     header[..4].copy_from_slice(&length(&record.key).to_le_bytes());
@@ -167,7 +184,7 @@ fn write_record(out: &mut Writer, record: &Record, value: Option<&[u8]>) -> Resu
     header[8..16].copy_from_slice(&record.version.to_le_bytes());
     header[16..20].copy_from_slice(&record.checksum.to_le_bytes());
     header[20..].copy_from_slice(&record.deadline_ms.to_le_bytes());
-    [&header, &record.key[..], value.unwrap_or_default()].into_iter().try_for_each(|bytes| out.write(bytes))
+    header
 }
 
 /// Reads a part or a catalog from its beginning.

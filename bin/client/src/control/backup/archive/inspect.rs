@@ -49,11 +49,12 @@ impl Archive {
     }
 
     /// Checks every timeline, but not its bases. Returns each timeline's name and problems. Fails if the storage does.
-    pub(in super::super) fn verify(&self) -> Result<Vec<(String, Vec<Error>)>, Error> {
-        let readable = self.timelines.iter().map(|it| Ok((it.folder.name(), problems_of(it)?)));
-        readable
-            .chain(self.unreadable.iter().map(|(name, error)| Ok((name.clone(), vec![error.clone()]))))
-            .collect()
+    pub(in super::super) fn verify(&self) -> impl Iterator<Item = Result<(String, Vec<Error>), Error>> {
+        let readable =
+            self.timelines.iter().map(|it| Ok((format!("timeline {}", it.folder.name()), problems_of(it)?)));
+        readable.chain(
+            self.unreadable.iter().map(|(name, error)| Ok((format!("timeline {name}"), vec![error.clone()]))),
+        )
     }
 }
 

@@ -70,6 +70,7 @@ pub(super) struct Outside {
 }
 
 /// The timelines of a location, as they were when it was opened.
+#[derive(Default)]
 pub(super) struct Archive {
     /// Oldest first.
     timelines: Vec<Timeline>,
@@ -80,7 +81,7 @@ pub(super) struct Archive {
 impl Archive {
     /// Needs no key. A location without continuous backup has an empty archive.
     pub(super) fn open(location: &Folder) -> Result<Self, Error> {
-        let mut archive = Self { timelines: Vec::new(), unreadable: Vec::new() };
+        let mut archive = Self::default();
         let backups: BTreeSet<String> = names_in(location)?.into_iter().collect();
         if !backups.contains(FOLDER) {
             return Ok(archive);

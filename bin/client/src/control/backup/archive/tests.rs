@@ -187,7 +187,7 @@ impl Scene {
     }
 
     fn problems(&self) -> Vec<ErrorKind> {
-        self.open().verify().unwrap().iter().flat_map(|(_, problems)| problems).map(Error::kind).collect()
+        self.open().verify().flat_map(|checked| checked.unwrap().1).map(|error| error.kind()).collect()
     }
 
     fn prune(&self, since_ms: u64) -> prune::Pruned {
