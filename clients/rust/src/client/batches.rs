@@ -1,8 +1,6 @@
 //! Sends the groups of operations that make up a batch, in one request per shard. Splits a group again if its keys now
 //! belong to several shards.
 
-use std::collections::BTreeMap;
-
 use futures_util::future::join_all;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::Ring;
@@ -49,11 +47,12 @@ impl Client {
         let send = move |_, bundle| client.clone().send_bundle(bundle, consistency);
         let at_once = bundles_at_once(&bundles).min(REQUESTS_IN_FLIGHT_MAX);
         let sent = in_parallel(bundles, at_once, send, &self.cluster).await;
-        let mut results: BTreeMap<usize, Result<Outcome>> =
-            refused.into_iter().map(|(position, error)| (position, Err(error))).collect();
-        results.extend(sent.into_iter().flatten());
-        assert_eq!(results.len(), operations.len(), "each operation has one result");
-        results.into_values().collect()
+        let mut results: Vec<Option<Result<Outcome>>> = operations.iter().map(|_| None).collect();
+        let refused = refused.into_iter().map(|(position, error)| (position, Err(error)));
+        for (position, result) in refused.chain(sent.into_iter().flatten()) {
+            results[position] = Some(result);
+        }
+        results.into_iter().map(|result| result.expect("each operation has a result")).collect()
     }
 
     /// Sends one request with operations on one slice.

@@ -126,9 +126,11 @@ pub fn plan_chunks_in<O: Plannable>(operations: &[O], ring: &Ring) -> Plan {
     let mut plan = Plan::default();
     for (shard, part) in split_by(operations, |operation| ring.slice_of(operation.key())) {
         let mut group = Group::chunk(shard);
+        // A bulk load is often sorted, and then needs no set to rule out duplicates.
+        let is_ascending = part.operations.is_sorted_by(|one, next| one.key() < next.key());
         let mut keys = BTreeSet::new();
         for (position, operation) in part.positions.into_iter().zip(part.operations) {
-            let wire = match keys.insert(operation.key()) {
+            let wire = match is_ascending || keys.insert(operation.key()) {
                 true => operation.to_wire(),
                 false => Err(Error::invalid("duplicate key: keys in one call must be unique")),
             };
