@@ -38,40 +38,6 @@ pub(crate) fn put(
         .map_or(Ok(()), Err)
 }
 
-/// Collects pairs, and writes them whenever they fill a chunk. The keys must be unique.
-pub(crate) struct ChunkWriter<'a, F> {
-    client: &'a Client,
-    on_timeout: OnTimeout,
-    /// Receives the number of keys of each chunk that has been written.
-    on_written: F,
-    pairs: Vec<(Bytes, Bytes, Expiry)>,
-    bytes: usize,
-}
-
-impl<'a, F: Fn(u64)> ChunkWriter<'a, F> {
-    pub(crate) fn new(client: &'a Client, on_timeout: OnTimeout, on_written: F) -> Self {
-        Self { client, on_timeout, on_written, pairs: Vec::new(), bytes: 0 }
-    }
-
-    pub(crate) fn push(&mut self, key: Bytes, value: Bytes, expiry: Expiry) -> Result<(), Error> {
-        self.bytes += key.len() + value.len();
-        self.pairs.push((key, value, expiry));
-        if self.pairs.len() < CHUNK_KEYS && self.bytes < CHUNK_BYTES { Ok(()) } else { self.flush() }
-    }
-
-    /// Writes the pairs that have been collected.
-    pub(crate) fn flush(&mut self) -> Result<(), Error> {
-        let pairs = std::mem::take(&mut self.pairs);
-        self.bytes = 0;
-        if !pairs.is_empty() {
-            let count = pairs.len() as u64;
-            put(self.client, pairs, self.on_timeout)?;
-            (self.on_written)(count);
-        }
-        Ok(())
-    }
-}
-
 /// Deletes the keys, and counts those that existed. If a delete's outcome is unknown at first and later resolves to
 /// applied, its key counts as having existed.
 pub(crate) fn delete(client: &Client, keys: Vec<Bytes>, on_timeout: OnTimeout) -> ChunkResult {

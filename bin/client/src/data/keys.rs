@@ -121,7 +121,7 @@ fn note_inconsistent_read(error: &Error) {
 
 /// A scan that resumes after its last key if the cluster becomes unavailable. It keeps retrying as long as each attempt
 /// makes progress.
-pub(super) struct ResumingScan<'c> {
+pub(crate) struct ResumingScan<'c> {
     client: &'c Client,
     /// The snapshot to read; `None` reads the current data.
     snapshot: Option<Snapshot>,
@@ -134,7 +134,7 @@ pub(super) struct ResumingScan<'c> {
 }
 
 impl<'c> ResumingScan<'c> {
-    pub(super) fn new(client: &'c Client, options: ScanOptions) -> Self {
+    pub(crate) fn new(client: &'c Client, options: ScanOptions) -> Self {
         let scan = client.scan(options.clone());
         Self {
             client,

@@ -12,7 +12,7 @@ mod export;
 pub(crate) mod forms;
 mod formula;
 mod import;
-mod keys;
+pub(crate) mod keys;
 mod lines;
 mod lock;
 mod part;

@@ -163,32 +163,25 @@ Examples:
         #[command(flatten)]
         decryption: DecryptionOptions,
     },
-    /// Restore a backup into a cluster with any number of nodes and shards.
+    /// Restore a backup or a point in time: all keys into a new cluster, or one prefix into a live cluster.
     #[command(after_help = "\
-The backup is verified first. The cluster must have no keys, unless --mix or --resume is given. Restored keys get new
-versions, above all versions in the backup. With an admin token, roles, tokens, cluster settings, feeds and indexes
-are restored too; existing ones are never replaced.
+The files are verified first. `backup list` shows the times that can be restored.
+
+Without --prefix, the cluster must have no keys, unless --mix or --resume is given. It can have any number of nodes and
+shards. Restored keys get new versions, above all versions in the backup. With an admin token, roles, tokens, cluster
+settings, feeds and indexes are restored too; existing ones are never replaced.
+
+With --prefix, only keys are restored, and the token needs read and write permission only on the prefix that is written.
+A restore in place shows what it would change, and asks first. It leaves leases and unchanged keys alone. It is not
+atomic, and is safe to interrupt and repeat.
 
 Examples:
   kritactl backup restore /var/backups/krita/2026-12-22T02-00-00Z --dry-run
-  kritactl backup restore /var/backups/krita/2026-12-22T02-00-00Z
-  kritactl backup restore s3://bucket/krita --identity key.txt")]
-    Restore {
-        /// One backup, or where they are all kept, to restore the last one: a directory or s3://BUCKET/PATH.
-        location: Location,
-        /// Merge the backup's keys into existing data, overwriting keys of the same name. Restores keys only.
-        #[arg(long)]
-        #[arg(visible_alias = "merge")]
-        mix: bool,
-        /// Repeat an interrupted restore: like --mix, but also restore roles, tokens and settings.
-        #[arg(long, conflicts_with = "mix")]
-        resume: bool,
-        /// Verify the backup and show what would be restored; change nothing.
-        #[arg(long)]
-        dry_run: bool,
-        #[command(flatten)]
-        decryption: DecryptionOptions,
-    },
+  kritactl backup restore s3://bucket/krita --identity key.txt
+  kritactl backup restore s3://bucket/krita --at '2026-12-26 14:03:00+01:00'
+  kritactl backup restore s3://bucket/krita --at '10m ago' --prefix acct/ --into recovered/acct/
+  kritactl backup restore s3://bucket/krita --at '10m ago' --prefix acct/")]
+    Restore(restore::RestoreArguments),
 }
 
 /// The flags of a command that writes backups.
@@ -250,15 +243,7 @@ pub(super) fn run(
         Backup::Verify { location, decryption } => {
             inspect::verify(&open(location, decryption.keys()?)?, print)
         }
-        Backup::Restore { location, mix, resume, dry_run, decryption } => {
-            let mode = match (mix, resume) {
-                (true, _) => restore::Mode::Mix,
-                (false, true) => restore::Mode::Resume,
-                (false, false) => restore::Mode::IntoEmpty,
-            };
-            let (options, target) = (restore::RestoreOptions { mode, dry_run: *dry_run }, target()?);
-            restore::restore(&open(location, decryption.keys()?)?, options, &target, print)
-        }
+        Backup::Restore(arguments) => restore::restore(arguments, &target()?, print),
     }
 }
 

@@ -1,43 +1,94 @@
-//! `backup restore`: verifies a backup, advances the cluster's versions, writes the keys, and then adds the metadata.
+//! `backup restore`: restores all keys and the metadata into a new cluster, or one prefix into a live cluster.
+//!
+//! Every file that is needed is verified first. A restore of all keys then advances the cluster's versions, writes the
+//! keys, and adds the metadata.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`time`] | parses `--at` |
+//! | [`source`] | chooses and verifies the backup and the archived changes |
+//! | [`state`] | applies the changes to the backup's keys |
+//! | [`sorter`] | sorts in bounded memory |
+//! | [`prefix`] | restores a prefix |
+//! | [`reconcile`] | finds and writes the differences from a live cluster |
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::thread;
+mod prefix;
+mod reconcile;
+mod sorter;
+mod source;
+mod state;
+mod time;
+
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use bytes::Bytes;
+use clap::Args;
 use kritaclient::admin::SETTINGS;
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
 use kritaclient::{Error, ScanOptions};
 use serde_json::json;
 
-use super::inspect::verified_for_restore;
-use super::listing::backup_to_restore;
-use super::manifest::{Manifest, ShardCopy};
-use super::merged::Merged;
 use super::metadata::{Counts, Metadata, Plan};
-use super::storage::Folder;
-use super::{REQUEST_TIMEOUT, SHARDS_AT_ONCE, with_outcome};
-use crate::chunks::{self, ChunkWriter};
+use super::part::Record;
+use super::storage::Location;
+use super::{DecryptionOptions, REQUEST_TIMEOUT, open, with_outcome};
+use crate::chunks;
 use crate::connection::{OnTimeout, Target};
 use crate::control::changes;
 use crate::failure::Failure;
 use crate::note;
 use crate::output::Printer;
 use crate::progress::Progress;
+use prefix::{PrefixRestore, Prefixes};
+use source::Source;
+use state::State;
+use time::At;
 
 /// How many times a restore tries to advance the versions of an unavailable cluster. Each attempt lasts a few seconds.
 const ADVANCE_ATTEMPTS: u32 = 5;
 
-/// The options of a restore.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct RestoreOptions {
-    pub(super) mode: Mode,
-    pub(super) dry_run: bool,
+const NOTHING_RESTORED: &str = "nothing was restored";
+
+/// The arguments of `backup restore`.
+#[derive(Args, Debug)]
+pub struct RestoreArguments {
+    /// One backup, or where they are all kept: a directory or s3://BUCKET/PATH.
+    location: Location,
+    /// Restore the state at this time: RFC 3339 with an offset, an age such as '10m ago', or 'latest'.
+    #[arg(long, value_name = "TIME", default_value = "latest")]
+    at: At,
+    /// Restore only the keys with this prefix, into a cluster that is in use. Without --into or --mix, also delete the
+    /// prefix's newer keys.
+    #[arg(long)]
+    prefix: Option<String>,
+    /// Restore the keys of --prefix under this prefix instead, which must have no keys.
+    #[arg(long, value_name = "PREFIX", requires = "prefix")]
+    into: Option<String>,
+    /// Decode --prefix and --into as base64.
+    #[arg(long, requires = "prefix")]
+    base64: bool,
+    /// Merge the backup's keys into existing data, overwriting keys of the same name. Restores keys only.
+    #[arg(long)]
+    #[arg(visible_alias = "merge")]
+    mix: bool,
+    /// Repeat an interrupted restore, although the cluster or the prefix of --into has keys by now.
+    #[arg(long, conflicts_with = "mix")]
+    resume: bool,
+    /// Verify the backup and show what would be restored; change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Change the keys of a prefix without asking for confirmation.
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    decryption: DecryptionOptions,
 }
 
 /// Whether a restore expects an empty cluster, and whether it restores the metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Mode {
+enum Mode {
     /// Restores keys and metadata into a cluster without keys.
     IntoEmpty,
     /// Restores keys and metadata after an interrupted restore.
@@ -46,43 +97,84 @@ pub(super) enum Mode {
     Mix,
 }
 
+impl RestoreArguments {
+    fn mode(&self) -> Mode {
+        match (self.mix, self.resume) {
+            (true, _) => Mode::Mix,
+            (false, true) => Mode::Resume,
+            (false, false) => Mode::IntoEmpty,
+        }
+    }
+}
+
 pub(super) fn restore(
-    location: &Folder,
-    options: RestoreOptions,
+    arguments: &RestoreArguments,
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
-    let backup = backup_to_restore(location)?;
-    let manifest =
-        verified_for_restore(&backup).map_err(|error| with_outcome(error.into(), "nothing was restored"))?;
-    let client = target.client()?.with_timeout(target.explicit_timeout().unwrap_or(REQUEST_TIMEOUT));
+    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
+    if arguments.resume && matches!(arguments.at, At::Ago(_)) {
+        let reason = "--resume needs the exact time in --at; the interrupted restore has printed it";
+        return Err(Failure::Usage(reason.to_owned()));
+    }
+    let prefixes = Prefixes::of(arguments)?;
+    let location = open(&arguments.location, arguments.decryption.keys()?)?;
+    let source = Source::open(&location, arguments.at.time_ms(now_ms));
+    let source = source.map_err(|failure| with_outcome(failure, NOTHING_RESTORED))?;
+    if source.has_changes() && !arguments.dry_run {
+        note::say(format_args!("note: restoring to {}", source.time()));
+    }
+    let client = &target.client()?.with_timeout(target.explicit_timeout().unwrap_or(REQUEST_TIMEOUT));
+    let on_timeout = target.on_timeout();
+    match prefixes {
+        Some(prefixes) => {
+            PrefixRestore { prefixes, source: &source, arguments, client, on_timeout }.run(print)
+        }
+        None => restore_all(&source, arguments, client, on_timeout, print),
+    }
+}
+
+fn restore_all(
+    source: &Source,
+    arguments: &RestoreArguments,
+    client: &Client,
+    on_timeout: OnTimeout,
+    print: &mut Printer<'_>,
+) -> Result<(), Failure> {
+    let (mode, dry_run) = (arguments.mode(), arguments.dry_run);
     let is_empty = client.scan(ScanOptions::default().keys_only().limit(1)).next().transpose()?.is_none();
-    if !is_empty && options.mode == Mode::IntoEmpty {
-        let reason = "cannot restore: the cluster already has keys; restore into a new cluster, or use --mix to \
-                      overwrite keys of the same name, or --resume after an interrupted restore";
+    if !is_empty && mode == Mode::IntoEmpty {
+        let reason = "cannot restore: the cluster already has keys; restore into a new cluster, or use --prefix to \
+                      restore some keys, --mix to overwrite keys of the same name, or --resume after an interrupted \
+                      restore";
         return Err(Failure::Refused(reason.to_owned()));
     }
-    if !options.dry_run {
+    let mut state = source.state(Bytes::new()).map_err(|failure| with_outcome(failure, NOTHING_RESTORED))?;
+    if !dry_run {
         // Advancing the versions also waits until a new cluster has raised its feature version.
-        advance_versions(&client, version_floor(manifest.version_max(), SystemTime::now()))?;
+        advance_versions(client, version_floor(source.version_max(), SystemTime::now()))?;
     }
-    let plan = plan_metadata(&manifest, options.mode, &client)?;
-    let mut keys = manifest.keys;
-    if !options.dry_run {
-        keys = put_all(&backup, &manifest, options.mode, &client, target.on_timeout())?;
-        if let expired @ 1.. = manifest.keys - keys {
-            note::say(format_args!(
-                "note: {expired} keys have expired since the backup, and were not restored"
-            ));
+    let plan = plan_metadata(source.metadata.as_ref(), mode, client)?;
+    let keys = match (dry_run, source.has_changes()) {
+        (true, false) => source.manifest.keys,
+        (true, true) => state.read(source.times(client)?, |_| Ok(()))?.keys,
+        (false, _) => {
+            let done = AtomicU64::new(0);
+            let written = put_all(source, &mut state, client, on_timeout, &done).and_then(|()| {
+                // Tokens come last, so that applications cannot connect to a partly restored cluster.
+                let mut changes = plan.iter().flat_map(|plan| &plan.changes);
+                Ok(changes.try_for_each(|change| client.change_cluster(change.clone()).map(drop))?)
+            });
+            let (done, time) = (done.into_inner(), source.has_changes().then(|| source.time()));
+            written.map_err(|failure| interrupted(failure, done, mode, time))?;
+            if mode == Mode::Resume && !is_empty {
+                warn_about_other_keys(client, done);
+            }
+            done
         }
-        // Tokens come last, so that applications cannot connect to a partly restored cluster.
-        for change in plan.iter().flat_map(|plan| &plan.changes) {
-            let changed = client.change_cluster(change.clone());
-            changed.map_err(|error| interrupted(error.into(), keys, options.mode))?;
-        }
-    }
-    let (taken_at, counts) = (&manifest.taken_at, plan.as_ref().map(Plan::counts));
-    let verb = if options.dry_run { "would restore" } else { "restored" };
+    };
+    let (taken_at, counts) = (source.time(), plan.as_ref().map(Plan::counts));
+    let verb = if dry_run { "would restore" } else { "restored" };
     if let Some(Counts { roles, tokens, settings, feeds, indexes }) =
         counts.filter(|it| it.roles + it.tokens + it.settings + it.feeds + it.indexes > 0)
     {
@@ -90,7 +182,7 @@ pub(super) fn restore(
             "note: also {verb} roles: {roles}, tokens: {tokens}, settings: {settings}, feeds: {feeds}, \
              indexes: {indexes}"
         ));
-        if indexes > 0 && !options.dry_run {
+        if indexes > 0 && !dry_run {
             note::say("note: the indexes are being built; follow them with `kritactl index list`");
         }
         if tokens > 0 {
@@ -100,12 +192,28 @@ pub(super) fn restore(
     print.result(
         |out| writeln!(out, "{verb} {keys} keys as of {taken_at}"),
         || {
-            let backup = backup.to_string();
-            json!({ "backup": backup, "taken_at": taken_at, "keys": keys, "dry_run": options.dry_run,
-                    "metadata": counts })
+            let backup = source.backup.to_string();
+            json!({ "backup": backup, "taken_at": taken_at, "keys": keys, "dry_run": dry_run, "metadata": counts })
         },
     )?;
     Ok(())
+}
+
+/// Warns if the cluster has more keys than were restored, as it may if the interrupted restore had another time.
+fn warn_about_other_keys(client: &Client, restored: u64) {
+    // The restore is complete, so a cluster that cannot count must not make it fail.
+    if let Ok(others @ 1..) = client.count(ScanOptions::default()).map(|keys| keys.saturating_sub(restored)) {
+        note::say(format_args!(
+            "warning: the cluster also has {others} keys that are not part of the restored state; if they come from \
+             a restore to another time, remove them with --prefix '' in place of --resume"
+        ));
+    }
+}
+
+fn note_expired(keys: u64) {
+    if keys > 0 {
+        note::say(format_args!("note: {keys} keys have expired since the backup, and were not restored"));
+    }
 }
 
 /// Warns about risky settings. For example, a test cluster's backup may lower the target cluster's replication factor.
@@ -123,8 +231,8 @@ fn warn_about_settings(plan: &Plan, client: &Client) -> Result<(), Failure> {
 
 /// Plans which roles, tokens and settings to restore, or returns `None` if only keys are restored. Prints what is left
 /// out, and why.
-fn plan_metadata(manifest: &Manifest, mode: Mode, client: &Client) -> Result<Option<Plan>, Failure> {
-    let reason = match (&manifest.metadata, mode) {
+fn plan_metadata(metadata: Option<&Metadata>, mode: Mode, client: &Client) -> Result<Option<Plan>, Failure> {
+    let reason = match (metadata, mode) {
         (_, Mode::Mix) => "--mix never restores them",
         (None, Mode::IntoEmpty | Mode::Resume) => "the backup does not contain them",
         (Some(metadata), Mode::IntoEmpty | Mode::Resume) => match Metadata::read(client)? {
@@ -172,73 +280,50 @@ fn advance_versions(client: &Client, floor: u64) -> Result<(), Failure> {
             }
             Err(_) if attempts < ADVANCE_ATTEMPTS => {}
             Err(error) => {
-                return Err(Failure::Interrupted { error, done: "nothing was restored".to_owned() });
+                return Err(Failure::Interrupted { error, done: NOTHING_RESTORED.to_owned() });
             }
         }
     }
 }
 
-/// Writes all keys that have not expired, and returns their number.
+/// Writes all keys that have not expired, and counts them in `done`.
 fn put_all(
-    backup: &Folder,
-    manifest: &Manifest,
-    mode: Mode,
+    source: &Source,
+    state: &mut State<'_>,
     client: &Client,
     on_timeout: OnTimeout,
-) -> Result<u64, Failure> {
-    let progress = Progress::of_keys("restoring", manifest.keys);
-    let (next, done, expired) = (AtomicUsize::new(0), AtomicU64::new(0), AtomicU64::new(0));
-    let now_ms = client.cluster_status()?.log_time_ms;
-    let work = || -> Result<(), Failure> {
-        let at = |more| progress.at(done.fetch_add(more, Ordering::Relaxed) + more);
-        // A chunk continues across slices, so that small slices share their requests.
-        let mut writer = ChunkWriter::new(client, on_timeout, at);
-        while let Some(shard) = manifest.shards.get(next.fetch_add(1, Ordering::Relaxed)) {
-            expired.fetch_add(put_shard(backup, shard, &mut writer, now_ms)?, Ordering::Relaxed);
-        }
-        Ok(writer.flush()?)
+    done: &AtomicU64,
+) -> Result<(), Failure> {
+    let listed = source.manifest.keys;
+    let progress = match source.has_changes() {
+        true => Progress::of_unknown("restoring"),
+        false => Progress::of_keys("restoring", listed),
     };
-    let ended: Result<(), Failure> = thread::scope(|scope| {
-        let workers: Vec<_> = (0..SHARDS_AT_ONCE).map(|_| scope.spawn(work)).collect();
-        workers.into_iter().try_for_each(|worker| worker.join().expect("a worker does not panic"))
-    });
-    let expired = expired.into_inner();
-    match (ended, done.into_inner()) {
-        (Ok(()), done) if done + expired == manifest.keys => Ok(done),
-        (Ok(()), done) => Err(Failure::Refused(format!(
-            "{done} keys were restored, but the manifest lists {}: the backup changed during the restore",
-            manifest.keys
-        ))),
-        (Err(failure), done) => Err(interrupted(failure, done, mode)),
+    let totals = state.read(source.times(client)?, |chunk| {
+        let count = chunk.len() as u64;
+        let put = |it: Record| (it.key, it.value.unwrap_or_default(), chunks::expiry_at(it.deadline_ms));
+        chunks::put(client, chunk.into_iter().map(put).collect(), on_timeout)?;
+        progress.at(done.fetch_add(count, Ordering::Relaxed) + count);
+        Ok(())
+    })?;
+    drop(progress);
+    if totals.in_backup != listed {
+        return Err(Failure::Refused(format!(
+            "the backup has {} keys, but its manifest lists {listed}: it changed during the restore",
+            totals.in_backup
+        )));
     }
+    note_expired(totals.expired);
+    Ok(())
 }
 
-/// Extends an error with how far the restore got, and how to resume it.
-fn interrupted(failure: Failure, done: u64, mode: Mode) -> Failure {
+/// Extends an error with how far the restore got, and how to resume it. `time` is the time in a recovery window.
+fn interrupted(failure: Failure, done: u64, mode: Mode, time: Option<String>) -> Failure {
     let flag = if mode == Mode::Mix { "--mix" } else { "--resume" };
+    let at = time.map(|time| format!("--at {time} ")).unwrap_or_default();
     let done =
-        format!("{done} keys were restored; run the command again with {flag} to complete the restore");
+        format!("{done} keys were restored; run the command again with {at}{flag} to complete the restore");
     with_outcome(failure, &done)
-}
-
-/// Writes a shard's keys, except those that have expired by `now_ms`. Returns the number of expired keys.
-fn put_shard(
-    backup: &Folder,
-    shard: &ShardCopy,
-    writer: &mut ChunkWriter<'_, impl Fn(u64)>,
-    now_ms: u64,
-) -> Result<u64, Failure> {
-    let mut keys = Merged::new(backup, &shard.parts, true)?;
-    let mut expired = 0;
-    while let Some(record) = keys.next_before(None)? {
-        // Skip an expired key, because writing it would remove a newer key of the same name.
-        if (1..=now_ms).contains(&record.deadline_ms) {
-            expired += 1;
-            continue;
-        }
-        writer.push(record.key, record.value.unwrap_or_default(), chunks::expiry_at(record.deadline_ms))?;
-    }
-    Ok(expired)
 }
 
 #[cfg(test)]
@@ -267,10 +352,12 @@ mod tests {
         ] {
             let (reason, exit_code) = (failure.message().unwrap(), failure.exit_code());
             let reason = reason.split(';').next().unwrap();
-            let ended = interrupted(failure, 17, Mode::Mix);
+            let ended = interrupted(failure, 17, Mode::Mix, Some("2026-12-26T13:03:00Z".to_owned()));
             let message = ended.message().unwrap();
             assert!(
-                message.starts_with(reason) && message.contains("17 keys") && message.contains("--mix"),
+                message.starts_with(reason)
+                    && message.contains("17 keys")
+                    && message.contains("--at 2026-12-26T13:03:00Z --mix"),
                 "{message}"
             );
             assert_eq!(ended.exit_code(), exit_code);

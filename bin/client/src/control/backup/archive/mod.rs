@@ -109,14 +109,6 @@ impl Archive {
         }
     }
 
-    /// The state after all changes up to a version.
-    pub(super) fn at_version(&self, version: u64) -> Result<Result<Recovery, Outside>, Error> {
-        match self.find(version, |point| point.version) {
-            Ok((timeline, window)) => Recovery::at_version(timeline, &window, version).map(Ok),
-            Err(outside) => Ok(Err(outside)),
-        }
-    }
-
     /// The state at the end of the newest window. Fails if a newer timeline is unreadable, because the caller would
     /// otherwise restore older data than the user expects.
     pub(super) fn latest(&self) -> Result<Result<Recovery, Outside>, Error> {
@@ -129,7 +121,7 @@ impl Archive {
         Ok(recovery.ok_or(Outside { before: None, after: None }))
     }
 
-    /// Finds the newest window that contains a time or a version.
+    /// Finds the newest window that contains a point.
     fn find(&self, wanted: u64, measure: fn(&Point) -> u64) -> Result<(&Timeline, Window), Outside> {
         let mut windows = self.timelines.iter().rev().filter_map(|it| Some((it, it.window()?)));
         windows.find(|(_, it)| (measure(&it.from)..=measure(&it.to)).contains(&wanted)).ok_or_else(|| {

@@ -48,13 +48,6 @@ impl Recovery {
         Ok(Self::new(timeline, Point { version, time_ms }))
     }
 
-    pub(super) fn at_version(timeline: &Timeline, window: &Window, version: u64) -> Result<Self, Error> {
-        let covering = Chunks::after(&timeline.folder, version.saturating_sub(1))?.next()?;
-        let time_ms = (version / VERSIONS_PER_MS).min(covering.map_or(u64::MAX, |chunk| chunk.end.time_ms));
-        let time_ms = time_ms.clamp(window.from.time_ms, window.to.time_ms);
-        Ok(Self::new(timeline, Point { version, time_ms }))
-    }
-
     pub(in super::super) fn point(&self) -> Point {
         self.point
     }

@@ -253,7 +253,6 @@ fn versions_that_are_far_ahead_are_found_by_the_times_of_the_chunks() {
     scene.archive(12, World::write);
     let end = scene.chunks()[3].end;
     assert_eq!(scene.open().at_time(end.time_ms + 500).unwrap().unwrap().point().version, end.version);
-    assert_eq!(scene.open().at_version(end.version).unwrap().unwrap().point(), end);
 }
 
 #[test]

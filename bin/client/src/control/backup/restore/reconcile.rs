@@ -1,0 +1,202 @@
+//! Makes the keys of a live cluster equal to a sorted stream of records, with as few writes as possible.
+//!
+//! Each write is conditional on the version that the comparison saw. So it never replaces a lease that was taken
+//! meanwhile, and can be resent after an unknown outcome. Nothing records the progress: a repeated restore finds fewer
+//! differences.
+
+use std::cmp::Ordering;
+
+use bytes::Bytes;
+use kritaclient::{BatchOperation, Condition, Error, ExpiringPut, Operation, Record as Live};
+use serde::Serialize;
+
+use super::super::part::Record;
+use super::sorter::Records;
+use crate::chunks::{CHUNK_KEYS, expiry_at};
+use crate::connection::OnTimeout;
+use crate::failure::Failure;
+
+/// The size of a batch, unless it has only one write. It is small, because the cluster is serving other requests.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// How many attempts in a row may complete no write of a batch. Each attempt gets the full timeout.
+const ATTEMPTS: u32 = 5;
+
+/// What happens to the keys that the cluster already has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Policy {
+    /// Overwrite those that differ, and delete those that the stream lacks.
+    Replace,
+    /// Overwrite those that differ.
+    Merge,
+    /// Leave them alone.
+    Keep,
+}
+
+/// The numbers of keys by what happens to them.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize)]
+pub(super) struct Counts {
+    pub(super) created: u64,
+    pub(super) overwritten: u64,
+    pub(super) deleted: u64,
+    /// Keys that already have the right value and deadline.
+    pub(super) unchanged: u64,
+    /// Keys that the policy leaves alone, although they differ.
+    pub(super) kept: u64,
+    /// Leases, which are never changed.
+    pub(super) leases: u64,
+    /// Keys that a client wrote between the comparison and the write. The client's write stays.
+    pub(super) conflicts: u64,
+}
+
+/// One write. Without a value, it is a delete.
+#[derive(Clone, Debug)]
+pub(super) struct Step {
+    wanted: Record,
+    /// The key's version in the cluster; 0 if it is absent.
+    version: u64,
+}
+
+/// The requests that apply steps. Each returns one result per item, in order.
+pub(super) trait Cluster {
+    /// A failed condition may also fail other operations.
+    fn write(&self, operations: Vec<BatchOperation>) -> Vec<Result<(), Error>>;
+
+    fn read(&self, keys: Vec<Bytes>) -> Vec<Result<Option<Live>, Error>>;
+}
+
+impl Counts {
+    pub(super) fn writes(&self) -> u64 {
+        self.created + self.overwritten + self.deleted
+    }
+
+    pub(super) fn total(&self) -> u64 {
+        self.writes() + self.unchanged + self.kept + self.leases + self.conflicts
+    }
+
+    pub(super) fn add(&mut self, step: &Step) {
+        match (&step.wanted.value, step.version) {
+            (None, _) => self.deleted += 1,
+            (Some(_), 0) => self.created += 1,
+            (Some(_), _) => self.overwritten += 1,
+        }
+    }
+}
+
+/// Compares two streams in key order. Counts the keys that need no write, and passes the other keys to `write` in
+/// batches, which may be empty.
+pub(super) fn compare(
+    wanted: Records<'_>,
+    live: impl Iterator<Item = Result<(Bytes, Live), Error>>,
+    policy: Policy,
+    counts: &mut Counts,
+    mut write: impl FnMut(Vec<Step>, &mut Counts) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let (mut wanted, mut live) = (wanted.peekable(), live.peekable());
+    let (mut batch, mut batch_bytes, mut compared) = (Vec::new(), 0, 0);
+    loop {
+        let order = match (wanted.peek(), live.peek()) {
+            (None, None) => return write(batch, counts),
+            (Some(Ok(record)), Some(Ok((key, _)))) => record.key.cmp(key),
+            (Some(Err(_)), _) | (_, None) => Ordering::Less,
+            (_, Some(_)) => Ordering::Greater,
+        };
+        let record = wanted.next_if(|_| order.is_le()).transpose()?;
+        let (key, found) = live.next_if(|_| order.is_ge()).transpose()?.unzip();
+        // The key is copied, because it would otherwise keep a whole page of the scan in memory.
+        let record =
+            record.unwrap_or_else(|| Record::removed(Bytes::copy_from_slice(&key.unwrap_or_default()), 0));
+        let bytes = record.key.len() + record.value.as_ref().map_or(0, Bytes::len);
+        if compared == CHUNK_KEYS || batch_bytes + bytes > BATCH_BYTES_MAX {
+            write(std::mem::take(&mut batch), counts)?;
+            (batch_bytes, compared) = (0, 0);
+        }
+        compared += 1;
+        let may_change = match policy {
+            Policy::Replace => true,
+            Policy::Merge => record.value.is_some(),
+            Policy::Keep => false,
+        };
+        match &found {
+            Some(found) if is_lease(found) => counts.leases += 1,
+            Some(_) if is_equal(&record, found.as_ref()) => counts.unchanged += 1,
+            Some(_) if !may_change => counts.kept += 1,
+            Some(_) | None => {
+                batch_bytes += bytes;
+                batch.push(Step { wanted: record, version: found.map_or(0, |found| found.version) });
+            }
+        }
+    }
+}
+
+/// Applies and counts a batch of steps.
+pub(super) fn apply(
+    cluster: &impl Cluster,
+    mut steps: Vec<Step>,
+    on_timeout: OnTimeout,
+    counts: &mut Counts,
+) -> Result<(), Error> {
+    let mut stalled = 0;
+    while !steps.is_empty() {
+        let results = cluster.write(steps.iter().map(Step::operation).collect());
+        let (sent, mut failed, mut errors) = (steps.len(), Vec::new(), Vec::new());
+        for (step, result) in steps.drain(..).zip(results) {
+            match result {
+                Ok(()) => counts.add(&step),
+                Err(error) => {
+                    failed.push(step);
+                    errors.push(error);
+                }
+            }
+        }
+        let may_retry = |error: &Error| match error {
+            Error::ConditionFailed { .. } => true,
+            Error::Unavailable(_) | Error::UnknownOutcome(_) => on_timeout != OnTimeout::Fail,
+            _other => false,
+        };
+        let Some(error) = errors.iter().find(|error| !may_retry(error)).or(errors.first()) else { break };
+        if !may_retry(error) {
+            return Err(error.clone());
+        }
+        let current = cluster.read(failed.iter().map(|step| step.wanted.key.clone()).collect());
+        for (step, current) in failed.into_iter().zip(current) {
+            match current {
+                Ok(found) if is_equal(&step.wanted, found.as_ref()) => counts.add(&step),
+                Ok(Some(found)) if is_lease(&found) => counts.leases += 1,
+                Ok(Some(found)) if found.version != step.version => counts.conflicts += 1,
+                // The key may have expired since the comparison.
+                Ok(None) => steps.push(Step { version: 0, ..step }),
+                Ok(Some(_)) | Err(_) => steps.push(step),
+            }
+        }
+        stalled = if steps.len() < sent { 0 } else { stalled + 1 };
+        if stalled == ATTEMPTS {
+            return Err(error.clone());
+        }
+    }
+    Ok(())
+}
+
+impl Step {
+    fn operation(&self) -> BatchOperation {
+        let (key, condition) = (self.wanted.key.clone(), Condition::IfVersion(self.version));
+        match self.wanted.value.clone() {
+            Some(value) => {
+                ExpiringPut::new(key, value, expiry_at(self.wanted.deadline_ms)).condition(condition).into()
+            }
+            None => Operation::Delete { key, condition }.into(),
+        }
+    }
+}
+
+fn is_lease(found: &Live) -> bool {
+    found.deadline.is_some_and(|deadline| deadline.is_lease)
+}
+
+fn is_equal(wanted: &Record, found: Option<&Live>) -> bool {
+    let deadline_ms = found.and_then(|found| found.deadline).map_or(0, |deadline| deadline.at_ms());
+    wanted.value.as_ref() == found.map(|found| &found.value) && wanted.deadline_ms == deadline_ms
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,154 @@
+//! Chooses the backup and the archived changes that give the requested time, and verifies them.
+
+use bytes::Bytes;
+use kritaclient::blocking::Client;
+
+use super::super::archive::{Archive, Outside, Recovery, format_time};
+use super::super::inspect::verified_for_restore;
+use super::super::listing::{backup_to_restore, backups_in, is_backup, resolve_links};
+use super::super::manifest::Manifest;
+use super::super::metadata::Metadata;
+use super::super::storage::{Error, Folder};
+use super::state::{State, Times};
+use super::time::parse_time_ms;
+use crate::failure::Failure;
+use crate::note;
+use crate::progress::Progress;
+
+/// What a restore reads. All its files have been verified.
+pub(super) struct Source {
+    pub(super) backup: Folder,
+    pub(super) manifest: Manifest,
+    /// The changes after the backup; `None` if the backup is restored as it is.
+    recovery: Option<Recovery>,
+    /// Roles, tokens and settings at the time to restore.
+    pub(super) metadata: Option<Metadata>,
+}
+
+impl Source {
+    /// Opens the state at a time in milliseconds since 1970, or else the latest state.
+    pub(super) fn open(location: &Folder, time_ms: Option<u64>) -> Result<Self, Failure> {
+        let (backup, recovery) = match time_ms {
+            Some(time_ms) => choose_at(location, time_ms)?,
+            None => choose_latest(location)?,
+        };
+        let mut manifest = verified_for_restore(&backup)?;
+        let metadata = match &recovery {
+            Some(recovery) => recovery.verify().and_then(|()| recovery.metadata())?,
+            None => manifest.metadata.take(),
+        };
+        Ok(Self { backup, manifest, recovery, metadata })
+    }
+
+    pub(super) fn has_changes(&self) -> bool {
+        self.recovery.is_some()
+    }
+
+    /// The time of the state, in a form that `--at` accepts.
+    pub(super) fn time(&self) -> String {
+        self.recovery
+            .as_ref()
+            .map_or_else(|| self.manifest.taken_at.clone(), |it| format_time(it.point().time_ms))
+    }
+
+    /// An upper bound on the versions of all keys in the state, including deleted ones.
+    pub(super) fn version_max(&self) -> u64 {
+        self.manifest.version_max().max(self.recovery.as_ref().map_or(0, |it| it.point().version))
+    }
+
+    /// Returns the times by which keys have expired if they are restored into this cluster.
+    pub(super) fn times(&self, client: &Client) -> Result<Times, Failure> {
+        let state_ms = self.recovery.as_ref().map_or(0, |it| it.point().time_ms);
+        Ok(Times { state_ms, now_ms: client.cluster_status()?.log_time_ms })
+    }
+
+    /// Reads the changes, and returns the state of the keys with a prefix.
+    pub(super) fn state(&self, prefix: Bytes) -> Result<State<'_>, Failure> {
+        let mut changes = self.recovery.as_ref().map(Recovery::changes).transpose()?;
+        let progress = Progress::of_unknown("reading changes");
+        let changes = std::iter::from_fn(|| changes.as_mut()?.next().map_err(Failure::from).transpose());
+        let changes = changes.zip(0_u64..).map(|(change, count)| {
+            if count.is_multiple_of(4096) {
+                progress.at(count);
+            }
+            change
+        });
+        State::new(&self.backup, &self.manifest.shards, prefix, changes)
+    }
+}
+
+type Choice = (Folder, Option<Recovery>);
+
+fn choose_latest(location: &Folder) -> Result<Choice, Failure> {
+    let recovery = if is_backup(location)? { None } else { Archive::open(location)?.latest()?.ok() };
+    let Some(recovery) = recovery else { return Ok((backup_to_restore(location)?, None)) };
+    // Backups may have continued after the continuous backup was stopped.
+    match backup_times(location)?.pop().filter(|(time_ms, _)| *time_ms > recovery.point().time_ms) {
+        Some((_, backup)) => {
+            note::say(format_args!("note: the backup {backup} is newer than the continuous backup"));
+            Ok((backup, None))
+        }
+        None => Ok((recovery.base(), Some(recovery))),
+    }
+}
+
+fn choose_at(location: &Folder, time_ms: u64) -> Result<Choice, Failure> {
+    let Outside { before, after } = match Archive::open(location)?.at_time(time_ms)? {
+        Ok(recovery) => return Ok((recovery.base(), Some(recovery))),
+        Err(outside) => outside,
+    };
+    let backups = backup_times(location)?;
+    if let Some((_, backup)) = backups.iter().rfind(|(taken_ms, _)| *taken_ms == time_ms) {
+        return Ok((resolve_links(backup)?, None));
+    }
+    let of_windows = before.into_iter().chain(after).map(|point| point.time_ms);
+    let possible: Vec<u64> = backups.iter().map(|(taken_ms, _)| *taken_ms).chain(of_windows).collect();
+    Err(Failure::Refused(refusal(time_ms, &possible)))
+}
+
+/// Returns the readable backups at `location` with their times, oldest first.
+fn backup_times(location: &Folder) -> Result<Vec<(u64, Folder)>, Error> {
+    let backups = if is_backup(location)? { vec![location.clone()] } else { backups_in(location)?.complete };
+    let mut times = Vec::new();
+    for backup in backups {
+        let manifest = Error::unless_unusable(Manifest::read(&backup))?;
+        times.extend(
+            manifest.and_then(|it| parse_time_ms(&it.taken_at).ok()).map(|time_ms| (time_ms, backup)),
+        );
+    }
+    times.sort_by_key(|(time_ms, _)| *time_ms);
+    Ok(times)
+}
+
+/// Explains that a time cannot be restored, given some times that can.
+fn refusal(time_ms: u64, possible: &[u64]) -> String {
+    let before = possible.iter().filter(|it| **it < time_ms).max().copied().map(format_time);
+    let after = possible.iter().filter(|it| **it > time_ms).min().copied().map(format_time);
+    let nearest = match (before, after) {
+        (Some(before), Some(after)) => format!("the nearest possible times are {before} and {after}"),
+        (Some(before), None) => format!("the latest possible time is {before}"),
+        (None, Some(after)) => format!("the earliest possible time is {after}"),
+        (None, None) => "the location holds no complete backup".to_owned(),
+    };
+    format!("cannot restore to {}: it is outside every recovery window; {nearest}", format_time(time_ms))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_names_the_nearest_times_in_a_form_that_can_be_passed_back() {
+        let named = |time_ms| -> Vec<u64> {
+            let message = refusal(time_ms, &[9_000, 1_000, 7_001, 2_500]);
+            message
+                .split_once(';')
+                .unwrap()
+                .1
+                .split(' ')
+                .filter_map(|word| parse_time_ms(word).ok())
+                .collect()
+        };
+        assert_eq!([named(5), named(5_000), named(9_001)], [vec![1_000], vec![2_500, 7_001], vec![9_000]]);
+    }
+}
