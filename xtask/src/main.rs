@@ -1,10 +1,11 @@
 //! Development tasks: `cargo xtask test`, `simulate`, `counts`, `planted`, `proto`, `compare`, `curves`, `background`,
-//! `fuzz`, `production` and `package`.
+//! `backup`, `fuzz`, `production` and `package`.
 //!
 //! The tasks need cargo and a C compiler; `planted` also needs git. This crate uses the database's crates only through
 //! their directories and commands, so it builds without compiling them.
 
 mod background;
+mod backup;
 mod changed;
 mod compare;
 mod counts;
@@ -52,6 +53,8 @@ enum Command {
     Counts(counts::Options),
     /// Measure reads with and without concurrent compaction and replica moves.
     Background(background::Options),
+    /// Measure the continuous backup's lag and cost, the time of a restore, and the memory of kritactl.
+    Backup(backup::Options),
     /// Fuzz the parsers: `cargo xtask fuzz`, or `cargo xtask fuzz rest --minutes 60`.
     Fuzz(fuzz::Options),
     /// Build production binaries with profile-guided optimization. Takes about half an hour.
@@ -98,6 +101,7 @@ fn main() -> ExitCode {
         Command::Curves(options) => curves::run(&root(), &options),
         Command::Counts(options) => counts::run(&root(), &options),
         Command::Background(options) => background::run(&root(), &options),
+        Command::Backup(options) => backup::run(&root(), &options),
         Command::Fuzz(options) => fuzz::run(&root(), &options),
         Command::Production(options) => production::run(&root(), &options),
         Command::Package(options) => package::run(&root(), &options),

@@ -128,6 +128,20 @@ impl Servers {
 #[derive(Debug)]
 pub(crate) struct Process(Child);
 
+impl Process {
+    /// The most memory that the process has had resident, in bytes; `None` once it has exited.
+    pub(crate) fn peak_memory(&self) -> Option<u64> {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.0.id())).ok()?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
+        Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
+    }
+
+    /// Whether the process has succeeded; `None` while it runs.
+    pub(crate) fn has_succeeded(&mut self) -> Option<bool> {
+        self.0.try_wait().map_or(Some(false), |status| status.map(|status| status.success()))
+    }
+}
+
 impl Drop for Process {
     fn drop(&mut self) {
         // Kill the process: its data is about to be erased, so it need not shut down cleanly.
