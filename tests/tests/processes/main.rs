@@ -45,6 +45,8 @@ mod network;
 mod package;
 mod partial_results;
 mod pinning;
+mod point_in_time;
+mod prefix_restores;
 mod python;
 mod released;
 mod released_clients;

@@ -184,6 +184,31 @@ fn a_second_node_on_the_same_machine_joins() {
 }
 
 #[test]
+fn runbook_for_a_deleted_prefix_runs_as_written() {
+    let mut site = Site::new("wrong-prefix");
+    site.desk.tool("kritad", KRITAD);
+    let printed = site.type_in(
+        "kritad init --no-examples --port 8080; kritad; until kritactl status; do sleep 0.2; done\n\
+         kritaclient put acct/ann 1; mkdir \"$MACHINES/archiver\"\n\
+         kritactl backup continuous backups >\"$MACHINES/archiver/log\" 2>&1 </dev/null &\n\
+         echo $! >\"$MACHINES/archiver/pid\"\n\
+         until grep -q 'window starts' \"$MACHINES/archiver/log\"; do sleep 0.1; done\n\
+         kritaclient put acct/ann 70; kritaclient put acct/bob 30\n\
+         sleep 1.1; before=$(date '+%F %T.%3N%:z'); sleep 0.1\n\
+         kritaclient delete --prefix acct/ --yes; kritaclient put acct/new 5; kritaclient put other kept\n\
+         until kritactl backup restore backups --at \"$before\" --mix --dry-run; do sleep 0.3; done\n\
+         echo \"$before\"",
+    );
+    let before = printed.lines().last().expect("it prints the time");
+    let words = [("s3://bucket/bank", "backups"), ("2026-12-26 14:03:00+01:00", before)];
+    site.desk.words.extend(words.map(|(written, meant)| (written.to_owned(), meant.to_owned())));
+    let printed: String = blocks("sh wrong-prefix").iter().map(|block| site.type_in(block)).collect();
+    assert_eq!(printed.matches("2 created, 0 overwritten, 1 deleted").count(), 2, "{printed}");
+    assert_eq!(site.type_in("kritaclient list-keys"), "acct/ann\nacct/bob\nother\n");
+    assert_eq!(site.type_in("kritaclient get acct/ann").trim_end(), "70");
+}
+
+#[test]
 fn manual_bootstrap_and_majority_loss_recovery_run_as_written() {
     let site = Site::new("by-hand");
     site.type_in(
