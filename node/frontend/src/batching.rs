@@ -29,6 +29,7 @@ use prost::Message as _;
 use crate::batch_audit::AuditedBatch;
 use crate::batch_plan::{Identity, Next, Plan};
 use crate::batch_sender::{PartReply, Sender};
+use crate::deadline::Deadline;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 use crate::settling::{atomic_id, session_slice};

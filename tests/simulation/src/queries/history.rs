@@ -12,7 +12,6 @@ use bytes::Bytes;
 use krita_tests::expiry::keys::Tolerance;
 
 use super::model::{self, Document, Selection};
-use crate::placement::shard_of;
 
 #[derive(Default)]
 pub(super) struct History {

@@ -132,7 +132,7 @@ fn abandoned_import_is_purged_before_the_next_transfer() {
     begin(1, slice(1), &mut source, &mut target);
     source.must(1, TransferAction::Cancel);
     target.must(1, TransferAction::Abandon);
-    assert_eq!(target.machine.ownership().filter(slice(2)), Some(slice(2)));
+    assert_eq!(target.machine.ownership().filter(slice(2)).map(|placed| placed.range), Some(slice(2)));
     for action in [TransferAction::Accept(slice(1)), offer(slice(2))] {
         assert_eq!(target.step(2, action), Outcome::NoRoom);
     }
