@@ -14,6 +14,7 @@ use futures_util::{StreamExt as _, stream};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::keys::successor;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, TIMEOUT_MS_MAX, VALUE_BYTES_MAX};
 use krita_proto::sharding::{ShardNumber, SliceNumber};
@@ -42,6 +43,8 @@ pub(crate) struct Snapshot {
     scan_id: u64,
     range: KeyRange,
     slice_count: u32,
+    /// The placement when the snapshot was taken. The cluster may have turned on hash tags since then.
+    placement: KeyPlacement,
     /// The views in ring order. They cover exactly the ring, or the position of the hash tag that `range` is inside.
     views: Vec<View>,
 }
@@ -144,8 +147,8 @@ impl Snapshot {
             applied_index: view.applied_index,
             held_by: view.held_by,
         });
-        let snapshot =
-            v1::MomentReply { scan_id: self.scan_id, parts: parts.collect(), ..Default::default() };
+        let (scan_id, hash_tags) = (self.scan_id, self.placement.uses_tags());
+        let snapshot = v1::MomentReply { scan_id, hash_tags, parts: parts.collect(), ..Default::default() };
         // Only the node that holds a view can serve it, so there is no other replica to fall back to.
         let consistency = v1::Consistency::Linearizable as i32;
         v1::Query { start, end, consistency, snapshot: Some(snapshot), ..query }
@@ -188,7 +191,7 @@ impl Snapshot {
         key: &Bytes,
         deadline: Deadline,
     ) -> Result<v1::OperationResult, Failure> {
-        let position = HashRange::at(gateway.ring()?.position(key));
+        let position = HashRange::at(self.placement.position(key));
         let view = self.view_at(position.first())?;
         let request = v1::Scan {
             start: key.clone(),

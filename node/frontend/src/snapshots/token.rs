@@ -10,6 +10,7 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::identity::ClusterId;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
@@ -45,6 +46,9 @@ struct Fields {
     /// The only view has only its first position, which is that of a hash tag.
     #[prost(bool, tag = "9")]
     is_one_position: bool,
+    /// The snapshot's keys are placed by their hash tags.
+    #[prost(bool, tag = "10")]
+    hash_tags: bool,
 }
 
 /// Encodes the token for a snapshot of `range`, from the `reply` that opened the snapshot.
@@ -59,6 +63,7 @@ pub(super) fn encode(
         scan_id: reply.scan_id,
         start: range.start,
         end: range.end,
+        hash_tags: reply.hash_tags,
         ..Fields::default()
     };
     if reply.parts.is_empty() {
@@ -102,7 +107,8 @@ pub(super) fn decode(token: &str, cluster: ClusterId, slice_count: u32) -> Resul
     }
     let views = views(&fields, slice_count).ok_or_else(malformed)?;
     let range = KeyRange { start: fields.start, end: fields.end };
-    Ok(Snapshot { scan_id: fields.scan_id, range, slice_count, views })
+    let placement = KeyPlacement::from_wire(fields.hash_tags);
+    Ok(Snapshot { scan_id: fields.scan_id, range, slice_count, placement, views })
 }
 
 fn unseal(token: &str) -> Option<Fields> {
@@ -176,6 +182,21 @@ mod tests {
         let snapshot = decode(&token, CLUSTER, 2).unwrap();
         assert_eq!(snapshot.view_at(77).map(|view| (view.shard.0, view.held_by)).ok(), Some((5, 3)));
         assert!(snapshot.view_at(76).is_err() && snapshot.view_at(78).is_err());
+    }
+
+    /// Without the placement, a query inside a tag would need every view, and fail on a partial snapshot.
+    #[test]
+    fn query_has_the_placement_of_its_snapshot() {
+        for hash_tags in [false, true] {
+            let reply = v1::MomentReply {
+                applied_index: vec![8; 2],
+                held_by: vec![3, 0],
+                hash_tags,
+                ..Default::default()
+            };
+            let snapshot = decode(&encode(CLUSTER, KeyRange::default(), &reply, 2), CLUSTER, 2).unwrap();
+            assert_eq!(snapshot.bind(v1::Query::default()).snapshot.unwrap().hash_tags, hash_tags);
+        }
     }
 
     #[test]
