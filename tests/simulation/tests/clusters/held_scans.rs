@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use krita_proto::v1::Consistency;
 use krita_simulation::pinned_scans::with_a_node;
+use krita_tests::seeds;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -66,10 +67,12 @@ fn scan_at_the_view_limit_evicts_only_the_view_of_an_idle_scan() {
 
 #[test]
 fn snapshots_do_not_starve_writers() {
-    with_a_node(|mut scanner| async move {
-        let (baseline, _) = scanner.write_during_snapshots(100, 0).await;
-        let (contended, snapshots) = scanner.write_during_snapshots(100, 32).await;
-        println!("100 writes take {baseline:?}, and during {snapshots} snapshots {contended:?}");
+    // The long form also shows a delay that grows with the number of snapshots.
+    let writes = if seeds::environment("KRITA_LONG").is_some() { 1_000 } else { 100 };
+    with_a_node(move |mut scanner| async move {
+        let (baseline, _) = scanner.write_during_snapshots(writes, 0).await;
+        let (contended, snapshots) = scanner.write_during_snapshots(writes, 32).await;
+        println!("{writes} writes take {baseline:?}, and during {snapshots} snapshots {contended:?}");
         assert!(
             snapshots > 10 && contended < 10 * baseline,
             "{snapshots} snapshots, {contended:?} instead of {baseline:?}"
