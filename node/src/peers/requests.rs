@@ -130,7 +130,28 @@ impl<R: Runtime> State<R> {
             let is_silent = self.contacts.get(*peer).is_some_and(|contact| contact.is_silent);
             link.is_kept() && link.connection.is_connected() && !is_silent
         };
-        let kept = self.links.of_node(node_number).find(is_usable);
-        kept.map_or_else(|| self.directories.entry(node_number, own_core), |(peer, _)| peer)
+        let kept = self.links.of_node(node_number).filter(is_usable).map(|(peer, _)| peer);
+        nearest(self.directories.entry(node_number, own_core), kept)
+    }
+}
+
+/// The first of the `kept` cores at or after `preferred`, wrapping around; `preferred` if there is none. Always taking
+/// the lowest would make core 0 serve all cores that keep a link to it.
+fn nearest(preferred: PeerCore, kept: impl Iterator<Item = PeerCore>) -> PeerCore {
+    kept.min_by_key(|peer| peer.core.wrapping_sub(preferred.core)).unwrap_or(preferred)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cores_with_the_same_kept_links_enter_a_node_at_different_cores() {
+        let peer = |core| PeerCore { node_number: 2, core };
+        let entries =
+            |kept: &[u16]| [0, 1, 2, 3].map(|own| nearest(peer(own), kept.iter().copied().map(peer)).core);
+        assert_eq!(entries(&[0, 1, 2, 3]), [0, 1, 2, 3]);
+        assert_eq!(entries(&[0, 2]), [0, 2, 2, 0]);
+        assert_eq!(entries(&[]), [0, 1, 2, 3]);
     }
 }
