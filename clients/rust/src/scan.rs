@@ -207,7 +207,7 @@ impl Scan {
                 return Ok(None);
             }
             if !is_one_page || merged == Merged::Waiting {
-                self.waiting.extend(if self.has_bundles {
+                self.waiting.extend(if self.has_bundles && !is_one_page {
                     merge.round_of_fetches()
                 } else {
                     merge.fetches()
