@@ -2,7 +2,7 @@
 //!
 //! The parts of one shard are bundled in one request. A shard executes and records a part in the same way whether it
 //! arrives alone or in a bundle, so bundling needs no stable grouping. A part whose bundle could not execute it is sent
-//! again alone.
+//! again alone. Here, a bundle is a `Batch` with parts, not the `Bundle` message that `crate::bundles` serves.
 //!
 //! A response can be as large as a log entry, so each request with gets reserves memory for its values. If there are
 //! too many requests for that, each gets a share, and the shard enforces it.

@@ -1,4 +1,5 @@
-//! Combines the groups of one shard into a **bundle**, which costs one request and one log entry.
+//! Combines the groups of one shard into a **bundle**, which costs one request and one log entry. On the wire it is a
+//! `Batch` with parts. It is unrelated to the message `v1::Bundle`, which carries requests for many shards of a node.
 //!
 //! Each group of a bundle keeps its own request id and its own outcome, so a group that the bundle could not execute is
 //! retried alone, with the same id. Chunks of writes need no separate outcomes, and are joined into one group instead.
