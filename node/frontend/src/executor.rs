@@ -85,6 +85,18 @@ impl<R: Runtime> Executor<R> {
         decode_reply(self.execute_encoded(backend, caller, M::KIND, request.encode_to_vec().into()).await?)
     }
 
+    /// Like [`Self::execute`], for one of many requests that a task starts together. Those for the shards of one node
+    /// share a bundle.
+    pub async fn fan_out<M: RequestMessage>(
+        &self,
+        backend: &dyn Backend,
+        caller: &Caller,
+        request: &M,
+    ) -> Result<M::Reply, Failure> {
+        let request = self.authorize(backend, caller, M::KIND, request.encode_to_vec().into(), None)?;
+        decode_reply(self.attempt(backend, &request, self.timeout_of(&request), Scope::FanOut).await?)
+    }
+
     /// Authorizes and executes a request like [`Self::execute`], but takes and returns encoded messages.
     pub async fn execute_encoded(
         &self,

@@ -10,12 +10,14 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
+use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::changes::watch::{ClusterInfo, ShardScanner};
 use crate::core::Core;
+use crate::requests::ask::CoreBackend;
 
 /// Serves an authorized request in a task of its own, until the front end abandons it.
 pub(super) fn serve<R: Runtime>(core: &Rc<Core<R>>, request: v1::Watch, responder: Responder) {
@@ -49,7 +51,16 @@ impl<R: Runtime> ShardScanner for Rc<Core<R>> {
         self.replicas.serving_ring()
     }
 
+    fn has_bundles(&self) -> bool {
+        self.meta.feature() >= Feature::NodeFanOut.version()
+    }
+
     async fn scan(&self, request: v1::Scan) -> Result<v1::ScanReply, Failure> {
-        self.ask(&Caller::Node, &request).await
+        // One key or one tag has nothing to fan out, and a local replica knows its leader better than the cache.
+        let part = request.hash_range.as_ref().and_then(HashRange::from_wire);
+        match part.is_some_and(|part| part.first() == part.last()) {
+            true => self.ask(&Caller::Node, &request).await,
+            false => self.executor.fan_out(&CoreBackend(self.clone()), &Caller::Node, &request).await,
+        }
     }
 }

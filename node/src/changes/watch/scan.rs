@@ -1,4 +1,7 @@
 //! Reads one page of a watch's initial state. No view is pinned: the watch delivers the changes made during the scan.
+//!
+//! The shards are read in rounds, so that the requests to a node share a bundle. Each gets an equal share of the
+//! memory. If an item exceeds that share, or the cluster has no bundles, only a few shards are read at a time.
 
 use std::sync::Arc;
 
@@ -16,7 +19,7 @@ use super::Interrupt;
 use super::buffer::PageLimit;
 use super::range::WatchRange;
 
-/// The memory for the shards' pages, and how many of them are fetched at once.
+/// The memory for the shards' pages, and how many of them are fetched at once if their size is not limited.
 const BYTES_MAX: usize = 4 << 20;
 const FETCHES_MAX: usize = 8;
 
@@ -25,7 +28,10 @@ pub(crate) trait ShardScanner {
     /// Which shard owns which hash range, as far as the core knows.
     fn ring(&self) -> Arc<ShardRing>;
 
-    /// Executes the request once, on the shard's leader.
+    /// Whether all nodes accept bundles, and limit a page to its request's `bytes_max`.
+    fn has_bundles(&self) -> bool;
+
+    /// Executes the request once, on the shard's leader. Requests that start together share a bundle per node.
     async fn scan(&self, request: v1::Scan) -> Result<v1::ScanReply, Failure>;
 }
 
@@ -62,6 +68,7 @@ pub(super) async fn page(
     let (mut merge, mut fetches) =
         (Merge::of_parts(parts.iter().map(|(_, part)| *part), &options), FuturesUnordered::new());
     let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut in_rounds = scanner.has_bundles() && parts.len() > FETCHES_MAX;
     loop {
         match merge.next_item() {
             Merged::End => return Ok(ScanPage { items, next_key: None }),
@@ -75,16 +82,25 @@ pub(super) async fn page(
             }
             Merged::Waiting => {}
         }
-        while fetches.len() < FETCHES_MAX
-            && let Some(Fetch { shard: stream, start, .. }) = merge.next_fetch()
-        {
+        let (due, items_max, bytes_max) = if in_rounds {
+            let due = if fetches.is_empty() { merge.all_fetches() } else { Vec::new() };
+            // Keys are hashed, so a shard very rarely has more of the page's keys than this.
+            let items_max = (2 * options.limit / parts.len() + 8).min(options.limit);
+            (due, items_max as u32, (BYTES_MAX / parts.len()) as u32)
+        } else {
+            let free = FETCHES_MAX.saturating_sub(fetches.len());
+            let due: Vec<Fetch> = std::iter::from_fn(|| merge.next_fetch()).take(free).collect();
+            (due, merge.page_items(), 0)
+        };
+        for Fetch { shard: stream, start, .. } in due {
             let (shard, part) = parts[stream as usize - 1];
             let scan = v1::Scan {
                 shard: SliceNumber::at(part.first(), ring.slice_count()).0,
                 hash_range: Some(part.to_wire()),
                 start,
                 end: range.end.clone(),
-                items_max: merge.page_items(),
+                items_max,
+                bytes_max,
                 timeout_ms,
                 ..Default::default()
             };
@@ -92,7 +108,11 @@ pub(super) async fn page(
                 .push(async move { (stream, scanner.scan(scan).await.map_err(|it| interrupt(shard, it))) });
         }
         let (stream, reply) = fetches.next().await.expect("a waiting merge has requested a page");
-        merge.page(stream, reply?).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
+        let reply = reply?;
+        if reply.items.is_empty() && reply.more {
+            in_rounds = false;
+        }
+        merge.page(stream, reply).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
     }
 }
 
@@ -104,5 +124,87 @@ fn interrupt(shard: ShardNumber, failure: Failure) -> Interrupt {
     {
         true => Interrupt::Paused(vec![shard]),
         false => failure.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::collections::BTreeMap;
+
+    use futures_util::FutureExt as _;
+
+    use super::super::range::tests::prefix;
+    use super::*;
+
+    const SHARD_COUNT: usize = 64;
+
+    /// Shards that respond at once, and record the byte limit of each request.
+    struct Shards {
+        values: BTreeMap<Bytes, Bytes>,
+        has_bundles: bool,
+        limits: RefCell<Vec<usize>>,
+    }
+
+    impl ShardScanner for Shards {
+        fn ring(&self) -> Arc<ShardRing> {
+            Arc::new(ShardRing::plain(SHARD_COUNT as u32))
+        }
+
+        fn has_bundles(&self) -> bool {
+            self.has_bundles
+        }
+
+        async fn scan(&self, scan: v1::Scan) -> Result<v1::ScanReply, Failure> {
+            self.limits.borrow_mut().push(scan.bytes_max as usize);
+            let (ring, part) = (self.ring(), HashRange::from_wire(&scan.hash_range.unwrap()).unwrap());
+            let (mut reply, mut bytes) = (v1::ScanReply::default(), 0);
+            for (key, value) in self.values.range(scan.start.clone()..) {
+                if !part.contains(ring.position(key)) {
+                    continue;
+                }
+                bytes += (key.len() + value.len()) as u32;
+                if reply.items.len() == scan.items_max as usize || (1..bytes).contains(&scan.bytes_max) {
+                    reply.more = true;
+                    break;
+                }
+                reply.items.push(v1::ScanItem {
+                    key: key.clone(),
+                    value: value.clone(),
+                    ..Default::default()
+                });
+            }
+            Ok(reply)
+        }
+    }
+
+    /// Checks the first page of 1,000 keys, one of which has a value of this size. Returns the requests' byte limits.
+    fn limits_of_first_page(has_bundles: bool, value_bytes: usize) -> Vec<usize> {
+        let key = |number: usize| Bytes::from(format!("k/{number:04}"));
+        let mut values: BTreeMap<Bytes, Bytes> =
+            (0..1_000).map(|number| (key(number), Bytes::new())).collect();
+        values.insert(key(50), vec![0; value_bytes].into());
+        let (shards, range) = (Shards { values, has_bundles, limits: RefCell::default() }, prefix("k/"));
+        let limit = PageLimit { changes_max: 100, bytes_max: BYTES_MAX };
+        let request = ScanRequest { range: &range, next_key: &range.start, limit, timeout_ms: 1 };
+        let Some(Ok(first)) = page(&shards, request).now_or_never() else { panic!("the scan has failed") };
+        assert!(first.items.into_iter().map(|item| item.key).eq((0..100).map(key)));
+        assert_eq!(first.next_key, Some(key(100)));
+        shards.limits.take()
+    }
+
+    #[test]
+    fn page_takes_one_round_in_which_the_shards_share_the_memory() {
+        assert_eq!(limits_of_first_page(true, 1), [BYTES_MAX / SHARD_COUNT; SHARD_COUNT]);
+    }
+
+    #[test]
+    fn item_that_exceeds_its_share_is_read_without_a_byte_limit() {
+        assert!(limits_of_first_page(true, BYTES_MAX / SHARD_COUNT).contains(&0));
+    }
+
+    #[test]
+    fn cluster_without_bundles_gets_no_rounds() {
+        assert!(limits_of_first_page(false, 1).iter().all(|limit| *limit == 0));
     }
 }
