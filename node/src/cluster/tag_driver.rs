@@ -191,7 +191,11 @@ fn decide(state: &MetaState, reports: &Reports, is_late: bool) -> Verdict {
         Some((shard, _)) => format!("waiting for shard {shard}, which is unavailable"),
         None if state.transfers().next().is_some() => "waiting for splits and merges to end".to_owned(),
         None if searched < total => {
-            format!("{searched} of {total} shards have been searched for keys with a tag")
+            let hint = match state.archive.state() {
+                Some(_) => "; a shard that had such keys also waits for continuous backup to catch up",
+                None => "",
+            };
+            format!("{searched} of {total} shards have been searched for keys with a tag{hint}")
         }
         None if count(&[State::Waiting]) > 0 => {
             "waiting up to a minute, until no client can retry an earlier write".to_owned()

@@ -56,6 +56,9 @@ impl<R: Runtime> Scanner<'_, R> {
         })?;
         let examples = self.tagged_keys(attempt).await?;
         let history_version = if examples.is_empty() { self.last_tagged_change(attempt).await? } else { 0 };
+        if history_version != 0 {
+            self.await_archive(attempt).await?;
+        }
         let quiet_at = now + Duration::from_millis(wait_ms);
         self.record(|findings| {
             findings.search = Some(TagSearch { attempt, examples, history_version, quiet_at })
@@ -127,6 +130,21 @@ impl<R: Runtime> Scanner<'_, R> {
             self.rest_after(began).await;
         }
         Ok(version)
+    }
+
+    /// Waits until a continuous backup, if there is one, has archived all changes so far. Dropping the history before
+    /// the fence would otherwise leave a gap in the archive.
+    async fn await_archive(&self, attempt: u64) -> Result<(), Failure> {
+        let now_ms = self.inspect(|replica, _| replica.state().log_time_now(self.runtime.now()))?;
+        loop {
+            let archive = self.meta.state().as_ref().and_then(|state| state.archive.state());
+            if archive.is_none_or(|archive| archive.recovery_point_ms >= now_ms) {
+                return Ok(());
+            }
+            self.runtime.sleep(RETRY_INTERVAL).await;
+            self.check_attempt(attempt)?;
+            self.inspect(|_, _| ())?;
+        }
     }
 
     async fn page(&self, start: &[u8]) -> Result<ScanPage<(Bytes, Slot)>, Failure> {
