@@ -26,3 +26,18 @@ fn oversized_tag_is_reported_and_not_split() {
 fn watch_of_a_tag_continues_when_tags_are_turned_on() {
     hash_tags::watch_of_a_tag_continues_when_tags_are_turned_on();
 }
+
+#[test]
+fn new_leader_completes_the_attempt() {
+    hash_tags::failover::new_leader_completes_the_attempt();
+}
+
+#[test]
+fn replicas_agree_after_a_leader_change_during_a_short_attempt() {
+    hash_tags::failover::replicas_agree_after_a_leader_change_during_a_short_attempt();
+}
+
+#[test]
+fn attempt_waits_for_continuous_backup() {
+    hash_tags::attempt_waits_for_continuous_backup();
+}

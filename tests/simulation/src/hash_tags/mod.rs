@@ -22,6 +22,8 @@ use crate::sharding::scripts::{await_shards, call, change};
 use crate::single_node::{LIMIT, NodeClient, with_planned_node};
 use crate::watch_shards::Watcher;
 
+pub mod failover;
+
 const SLICES: u32 = 2;
 const PAUSE: Duration = Duration::from_millis(100);
 const ATTEMPTS_MAX: usize = 300;
@@ -142,6 +144,24 @@ pub fn watch_of_a_tag_continues_when_tags_are_turned_on() {
     cluster.restart();
     let (mut lagging, written) = saved.take().expect("the script has run");
     cluster.run(async move |node| lagging.expect(node, written).await);
+}
+
+/// A shard must drop its history of tagged keys, but not before a continuous backup has archived it.
+pub fn attempt_waits_for_continuous_backup() {
+    Upgraded::new(7).run(async |node| {
+        change(node, Change::SetArchive(86_400_000)).await;
+        node.runtime.sleep(Duration::from_secs(2)).await;
+        put(node, moved_key(), "old").await;
+        let delete = v1::Delete { key: moved_key(), ..Default::default() };
+        call(node, Request::Delete(delete)).await.expect("the key is deleted");
+        for _ in 0..5 {
+            assert!(!request_tags(node).await.expect("the attempt has begun").pending.is_empty());
+        }
+        let recovery_point_ms = status(node).await.log_time_ms;
+        let progress = v1::MetaArchiveProgress { recovery_point_ms, ..Default::default() };
+        change(node, Change::ReportArchive(progress)).await;
+        turn_on(node).await.expect("no key has a tag");
+    });
 }
 
 /// A tag that is larger than `shard_bytes_max` is reported by name, and its shard is not split.
