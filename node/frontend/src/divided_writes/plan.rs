@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use krita_node_api::request::{KeyOperationExt as _, batch_operation};
 use krita_proto::placement::KeyPlacement;
 use krita_proto::routing::TRANSACTION_BYTES_MAX;
 use krita_proto::v1;
@@ -13,8 +14,11 @@ use prost::Message as _;
 
 use crate::batching::{is_get, key_of};
 
-/// The maximum encoded size of a part with several positions. It leaves a margin for the log's encoding.
+/// The maximum size of a part with several positions. It leaves a margin for the log's encoding.
 const PART_BYTES_MAX: usize = TRANSACTION_BYTES_MAX / 2;
+
+/// What an operation counts toward [`TRANSACTION_BYTES_MAX`] besides its key and value.
+const OPERATION_OVERHEAD_BYTES: usize = 64;
 
 /// Writes that are applied together.
 #[derive(PartialEq, Eq, Debug)]
@@ -43,7 +47,7 @@ pub(super) fn parts(placement: KeyPlacement, operations: &[v1::Operation]) -> Ve
     let mut open: Option<(usize, usize)> = None;
     for part in of_one_position {
         let writes = || part.indexes.iter().map(|index| &operations[*index]);
-        let bytes: usize = writes().map(v1::Operation::encoded_len).sum();
+        let bytes: usize = writes().map(|write| write.encoded_len() + OPERATION_OVERHEAD_BYTES).sum();
         match &mut open {
             _ if !writes().all(fits_transaction) => parts.push(part),
             Some((index, open_bytes)) if *open_bytes + bytes <= PART_BYTES_MAX => {
@@ -60,13 +64,16 @@ pub(super) fn parts(placement: KeyPlacement, operations: &[v1::Operation]) -> Ve
     parts
 }
 
-/// Whether a write's whole result is the commit version, which is all that a transaction records.
+/// Whether a transaction supports a write's condition, and the write's whole result is the commit version, which is all
+/// that a transaction records.
 fn fits_transaction(operation: &v1::Operation) -> bool {
-    match &operation.operation {
+    let returns_only_version = match &operation.operation {
         Some(Kind::Put(_) | Kind::PutExpiring(_)) => true,
         Some(Kind::Add(add)) => !add.return_value,
         _ => false,
-    }
+    };
+    returns_only_version
+        && batch_operation(operation.clone()).is_ok_and(|write| !write.has_extended_condition())
 }
 
 fn is_conditional(operation: &v1::Operation) -> bool {

@@ -1,10 +1,12 @@
 //! Tests of divided writes, against a fake backend.
 
 use bytes::Bytes;
+use krita_node_api::request::{KeyOperationExt as _, batch_operation};
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::placement::KeyPlacement;
+use krita_proto::routing::{BATCH_OPERATIONS_MAX, TRANSACTION_BYTES_MAX};
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
@@ -31,6 +33,10 @@ fn put(key: &'static str, condition: Option<v1::Condition>) -> v1::Operation {
     }
 }
 
+fn absent() -> v1::Condition {
+    v1::Condition { condition: Some(v1::condition::Condition::IfVersion(0)) }
+}
+
 fn delete(key: &'static str) -> v1::Operation {
     v1::Operation { operation: Some(Kind::Delete(v1::OperationDelete { key: key.into(), condition: None })) }
 }
@@ -52,11 +58,27 @@ async fn delete_two_tags(server: &TestServer, id: v1::RequestId) -> Result<v1::B
 
 #[test]
 fn puts_share_a_part_and_conditional_parts_come_first() {
-    let absent = Some(v1::Condition { condition: Some(v1::condition::Condition::IfVersion(0)) });
-    let operations = [delete("a{1}"), put("b{1}", None), put("{2}", None), put("{3}", absent)];
+    let operations = [delete("a{1}"), put("b{1}", None), put("{2}", None), put("{3}", Some(absent()))];
     let parts = plan::parts(KeyPlacement::HashTag, &operations);
     let parts: Vec<_> = parts.iter().map(|part| (&part.indexes[..], part.is_conditional)).collect();
     assert_eq!(parts, [(&[2, 3][..], true), (&[0, 1][..], false)]);
+}
+
+#[test]
+fn part_with_several_positions_can_run_as_a_transaction() {
+    let small_put = |number: usize| {
+        let (key, value) = (number.to_string().into(), vec![0; 40].into());
+        v1::Operation { operation: Some(Kind::Put(v1::OperationPut { key, value, condition: None })) }
+    };
+    let operations: Vec<v1::Operation> = (0..BATCH_OPERATIONS_MAX).map(small_put).collect();
+    for part in plan::parts(KeyPlacement::HashTag, &operations) {
+        let bytes = |index: &usize| batch_operation(operations[*index].clone()).unwrap().entry_bytes();
+        assert!(part.indexes.iter().map(bytes).sum::<usize>() <= TRANSACTION_BYTES_MAX);
+    }
+
+    let add = v1::OperationAdd { key: "b".into(), condition: Some(absent()), ..Default::default() };
+    let operations = [put("a", None), v1::Operation { operation: Some(Kind::Add(add)) }];
+    assert_eq!(plan::parts(KeyPlacement::HashTag, &operations).len(), 2);
 }
 
 #[test]
