@@ -16,6 +16,9 @@ use std::rc::Rc;
 use bytes::Bytes;
 use krita_node_api::access::Caller;
 use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_proto::batch::ANY_SLICE;
+use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, CLIENT_LEVEL_HASH_TAGS, HashRange};
@@ -27,6 +30,7 @@ use prost::Message as _;
 
 use crate::batching::{get_together, is_get};
 use crate::divided_writes::{self, RegistrationLimits, settling};
+use crate::executor::Scope;
 use crate::gateway::Gateway;
 
 /// The start of the name that the released `kritactl` and `kritaclient` send in their hello.
@@ -139,17 +143,29 @@ impl<R: Runtime> Translator<R> {
         self.gateway.runtime().spawn(TaskClass::Foreground, "translate", task);
     }
 
+    /// Executes a batch that has a write. It stays atomic if the shard where the client expects it has all its keys.
+    async fn write(&self, caller: &Caller, mut batch: v1::Batch) -> Result<v1::BatchReply, Failure> {
+        let gateway = &*self.gateway;
+        let log_time_ms = gateway.management().log_time_ms();
+        batch.request_id = batch.request_id.map(|id| self.limits.restore(id, log_time_ms));
+        if is_all_at_home(&*gateway.ring()?, &batch.operations) {
+            let whole = v1::Batch { shard: ANY_SLICE, ..batch.clone() };
+            match gateway.execute_part(caller, &whole, None, Scope::Part).await {
+                // The shard has split, or an earlier attempt has left a marker.
+                Err(failure) if failure.code == ErrorCode::RangeMoved => {}
+                Err(failure) => return Err(Failure { hint: None, ..failure }),
+                Ok(reply) => return Ok(v1::BatchReply { served_by: None, ..reply }),
+            }
+        }
+        divided_writes::apply(gateway, caller, batch, KeyPlacement::WholeKey).await
+    }
+
     async fn execute(&self, request: Translated, caller: &Caller, responder: Responder) {
         let gateway = &*self.gateway;
-        let write = async |mut batch: v1::Batch| {
-            let log_time_ms = gateway.management().log_time_ms();
-            batch.request_id = batch.request_id.map(|id| self.limits.restore(id, log_time_ms));
-            divided_writes::apply(gateway, caller, batch, KeyPlacement::WholeKey).await
-        };
         let write_one = async |operation, request_id, timeout_ms| {
             let operations = vec![v1::Operation { operation: Some(operation) }];
             let batch = v1::Batch { operations, request_id, timeout_ms, ..Default::default() };
-            let result = write(batch).await?.results.pop().unwrap_or_default();
+            let result = self.write(caller, batch).await?.results.pop().unwrap_or_default();
             Ok(v1::WriteReply { version: result.version, existed: result.existed, ..Default::default() })
         };
         match request {
@@ -161,7 +177,7 @@ impl<R: Runtime> Translator<R> {
                 let delete = Kind::Delete(v1::OperationDelete { key, condition });
                 responder.result(write_one(delete, request_id, timeout_ms).await);
             }
-            Translated::Writes(batch) => responder.result(write(batch).await),
+            Translated::Writes(batch) => responder.result(self.write(caller, batch).await),
             Translated::Gets(batch) => responder.result(get_together(gateway, caller, batch).await),
             Translated::Settle(settle) => responder.result(settling::settle(gateway, caller, &settle).await),
             Translated::Scan(scan) => responder.result(reads::scan(gateway, caller, scan).await),
@@ -176,6 +192,16 @@ impl<R: Runtime> Translator<R> {
 /// Whether a released client computes a wrong position for this key.
 fn is_tagged(ring: &ShardRing, key: &[u8]) -> bool {
     ring.placement() == KeyPlacement::HashTag && hash_tag(key).is_some()
+}
+
+/// Whether the client computes the right anchor for a batch, and the anchor's shard owns all keys.
+fn is_all_at_home(ring: &ShardRing, operations: &[v1::Operation]) -> bool {
+    let anchor = operations.iter().find(|operation| !is_get(operation)).and_then(v1::Operation::key);
+    anchor.is_some_and(|anchor| {
+        let home = ring.shard_of(anchor);
+        let mut keys = operations.iter().filter_map(v1::Operation::key);
+        !is_tagged(ring, anchor) && keys.all(|key| ring.shard_of(key) == home)
+    })
 }
 
 /// The part of the ring that a scan names; `None` if it is invalid.

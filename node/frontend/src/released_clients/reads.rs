@@ -195,10 +195,11 @@ impl MergedPage {
         self.reply.items.extend(page.items);
         self.reply.items.sort_by(|one, other| one.key.cmp(&other.key));
         let mut bytes = 0;
+        // Only the first item may exceed the limit: a frame has no space for a full page and the largest value.
         let fits = |item: &&v1::ScanItem| {
-            let had_space = bytes < PAGE_BYTES_MAX;
+            let is_first = bytes == 0;
             bytes += item.key.len() + item.value.len();
-            had_space
+            is_first || bytes <= PAGE_BYTES_MAX
         };
         let count = self.reply.items.iter().take(self.items_max).take_while(fits).count();
         if count < self.reply.items.len() {
