@@ -223,7 +223,7 @@ metrics! {
     CertificateExpiry, Gauge, "krita_certificate_expiry_timestamp_seconds", [],
         "Earliest expiry time in this node's certificate chain, as a Unix timestamp.";
     LastBackup, Gauge, "krita_last_backup_timestamp_seconds", [], "Unix time at which the last backup of the cluster completed; 0 if none has.";
-    RecoveryPointAge, Gauge, "krita_recovery_point_age_seconds", [], "Age of the latest time that continuous backup can restore, or its own age until there is one; 0 if disabled.";
+    RecoveryPointAge, Gauge, "krita_recovery_point_age_seconds", [], "Age of the last restorable time, or of the archiver; 0 if disabled.";
     LastArchiveGap, Gauge, "krita_last_archive_gap_timestamp_seconds", [], "Unix time at which continuous backup last lost changes; 0 if it has not.";
     ShardLeader, Gauge, "krita_shard_leader", ["shard"], "1 if this node leads the shard. Only with detail=shards.";
     ShardTerm, Gauge, "krita_shard_term", ["shard"], "Raft term of the shard's replica on this node. Only with detail=shards.";
