@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use krita_node_api::context::RunningConfig;
+use krita_node_api::context::{MetaView, RunningConfig};
 use krita_node_api::metrics::{CoreMetrics, Limit, count};
 use krita_node_api::request::SnapshotRequest;
 use krita_node_base::events;
@@ -63,6 +63,7 @@ pub(crate) struct SnapshotCoordinator<R: Runtime, H> {
     runtime: R,
     host: H,
     running: Rc<RunningConfig>,
+    meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
     leaders: LeaderCache,
 }
@@ -113,7 +114,8 @@ impl<R: Runtime, H: Host> SnapshotCoordinator<R, H> {
     pub(crate) fn prepare(handles: &Handles<'_, R>) -> impl FnOnce(H) -> Rc<Self> + use<R, H> {
         let (runtime, running, metrics) =
             (handles.runtime.clone(), handles.running.clone(), handles.metrics.clone());
-        move |host| Rc::new(Self { runtime, host, running, metrics, leaders: LeaderCache::default() })
+        let meta = handles.meta.clone();
+        move |host| Rc::new(Self { runtime, host, running, meta, metrics, leaders: LeaderCache::default() })
     }
 
     /// The position of all keys in the request's range, if they have one and the client accepts a view of only that.
@@ -163,7 +165,9 @@ impl<R: Runtime, H: Host> SnapshotCoordinator<R, H> {
 
     /// Takes a snapshot of all shards. Retries until the job's deadline.
     pub(crate) async fn cut(self: &Rc<Self>, job: &Job) -> Result<v1::MomentReply, Failure> {
-        let (began, margins) = (self.runtime.now(), Margins::new());
+        let is_archived = self.meta.state().as_ref().is_some_and(|state| state.archive.state().is_some());
+        let margins = if is_archived { Margins::archived() } else { Margins::new() };
+        let began = self.runtime.now();
         Attempts { coordinator: self, job, began, missing: BTreeSet::new(), margins }.run().await
     }
 

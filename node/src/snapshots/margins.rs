@@ -16,6 +16,11 @@ const HOLD_MAX: Duration = Duration::from_secs(2);
 const LEAD_MIN: Duration = Duration::from_millis(2);
 const LEAD_MAX: Duration = Duration::from_secs(4);
 
+/// During continuous backup, how far a cut is ahead of log time at most, and of a version that is already further
+/// ahead. A restore converts a time to a version, and must not miss a write that was acknowledged a second earlier.
+const ARCHIVED_LEAD_MAX: Duration = Duration::from_millis(800);
+const ARCHIVED_ENTRIES_MAX: u64 = 20_000;
+
 /// The entries that a shard may append between its probe and its marker, however short the probe was.
 const ENTRIES_MIN: u64 = 16;
 
@@ -36,11 +41,18 @@ pub(super) struct Clocks {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Margins {
     factor: u32,
+    lead_max: Duration,
+    entries_max: u64,
 }
 
 impl Margins {
     pub(super) fn new() -> Self {
-        Self { factor: 1 }
+        Self { factor: 1, lead_max: LEAD_MAX, entries_max: version_at(milliseconds(LEAD_MAX)) }
+    }
+
+    /// The margins while continuous backup is enabled.
+    pub(super) fn archived() -> Self {
+        Self { lead_max: ARCHIVED_LEAD_MAX, entries_max: ARCHIVED_ENTRIES_MAX, ..Self::new() }
     }
 
     pub(super) fn widen(&mut self) {
@@ -53,10 +65,10 @@ impl Margins {
     /// with each entry. The margin for this case is one version per microsecond of the probe, which is the rate of log
     /// time. Consecutive snapshots therefore do not drive the versions further and further ahead.
     pub(super) fn version(self, clocks: Clocks) -> u64 {
-        let lead = LEAD_MAX.min(self.factor * (2 * clocks.round + LEAD_MIN));
+        let lead = self.lead_max.min(self.factor * (2 * clocks.round + LEAD_MIN));
         let entries = u64::from(self.factor) * (clocks.round.as_micros() as u64 + ENTRIES_MIN);
         let by_time = version_at(clocks.log_time_ms.saturating_add(milliseconds(lead)));
-        by_time.max(clocks.version.saturating_add(entries.min(version_at(milliseconds(LEAD_MAX)))))
+        by_time.max(clocks.version.saturating_add(entries.min(self.entries_max)))
     }
 
     /// The longest that a shard holds its entries.
@@ -84,6 +96,16 @@ mod tests {
         for log_time_ms in (0..30_000).step_by(3) {
             version = Margins::new().version(Clocks { version, log_time_ms, round: ROUND });
             assert!(version <= version_at(log_time_ms + 4), "{version} at {log_time_ms} ms");
+        }
+    }
+
+    #[test]
+    fn retried_cuts_stay_within_a_second_of_log_time_during_continuous_backup() {
+        let (mut margins, mut version) = (Margins::archived(), 0);
+        for log_time_ms in (0..10_000).step_by(100) {
+            version = margins.version(Clocks { version, log_time_ms, round: 100 * ROUND });
+            assert!(version <= version_at(log_time_ms + 800), "{version} at {log_time_ms} ms");
+            margins.widen();
         }
     }
 

@@ -29,6 +29,9 @@ const ARCHIVED_RESERVED_MS: u64 = 800;
 /// command, so the reserve lasts a long time, and repeated elections advance them only a little.
 const RESERVED_VERSIONS: u64 = 200_000;
 
+/// The same for an archived history. Each leader change can add it to the lead of the previous one, on any shard.
+const ARCHIVED_RESERVED_VERSIONS: u64 = 20_000;
+
 /// What a leader that has applied an entry of its own term knows about its log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LogState {
@@ -86,9 +89,11 @@ impl Promises {
     /// The ceiling to propose so that `target` can be promised. Returns `None` if `target` needs no new promise, or if
     /// at most half of the current reservation is used.
     pub(super) fn ceiling_to_reserve(&self, target: u64, now_ms: u64, log: LogState) -> Option<u64> {
-        let reserved_ms = if log.is_archived { ARCHIVED_RESERVED_MS } else { RESERVED_MS };
-        let ahead =
-            |part: u64| version_at(now_ms + reserved_ms / part).max(target + RESERVED_VERSIONS / part);
+        let (reserved_ms, versions) = match log.is_archived {
+            true => (ARCHIVED_RESERVED_MS, ARCHIVED_RESERVED_VERSIONS),
+            false => (RESERVED_MS, RESERVED_VERSIONS),
+        };
+        let ahead = |part: u64| version_at(now_ms + reserved_ms / part).max(target + versions / part);
         let is_needed = target > self.promised.max(log.version);
         (is_needed && self.reserved.max(log.ceiling) < ahead(2)).then(|| ahead(1))
     }
@@ -194,6 +199,16 @@ mod tests {
         let pending =
             |pending_ms| resolved(&mut Promises::default(), LogState { last: Index(6), pending_ms, ..IDLE });
         assert_eq!([pending(3), pending(20)], [2_999, 9_000]);
+    }
+
+    #[test]
+    fn consecutive_leader_changes_keep_archived_versions_within_a_second() {
+        let (log, mut target) = (LogState { is_archived: true, ..IDLE }, version_at(NOW_MS));
+        for now_ms in (NOW_MS..NOW_MS + 1_000).step_by(20) {
+            // The next leader starts at the ceiling, and the archiver asks another shard to resolve that version.
+            target = Promises::default().ceiling_to_reserve(target, now_ms, log).unwrap();
+            assert!(target < version_at(now_ms + 1_000), "{target} at {now_ms} ms");
+        }
     }
 
     #[test]
