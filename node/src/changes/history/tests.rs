@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use krita_engine::Headroom;
 use krita_node_machine::Outcome;
+use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::{Decision, Step, TransactionId};
 use krita_node_machine::command::{Action, DueKey, Operation, Sweep};
 use krita_node_machine::history::COPIED_VALUE_BYTES_MAX;
@@ -438,6 +439,26 @@ fn a_touch_is_recorded_with_its_value_and_deadline() {
         let touches = changes.iter().filter(|change| change.version < deleted && change.deadline.is_some());
         let values: Vec<_> = touches.map(|change| (change.value.len(), change.value_omitted)).collect();
         assert_eq!(values, [(1, false), (COPIED_VALUE_BYTES_MAX, false), (0, true)]);
+    });
+}
+
+#[test]
+fn archived_history_keeps_a_large_value_that_is_touched_with_many_keys() {
+    run(async |fixture| {
+        let shard = fixture.node.ring.borrow().shard_of(b"a/0").0;
+        let value = |number: u32| vec![7_u8; if number == 0 { 100_000 } else { 1 }];
+        let puts: Vec<_> = (0..200).map(|number| put(&format!("a/{number}"), value(number))).collect();
+        let touch =
+            |it: &Operation| Operation { action: Action::Touch { ttl_ms: Some(HOUR_MS) }, ..it.clone() };
+        let touches = puts.iter().map(touch).collect();
+        fixture.write_ahead(shard, 0, puts).await;
+        fixture.step(shard, Vec::new(), Step::History(HistoryStep::SetArchived(true))).await;
+        let start = fixture.start("a/").await;
+        fixture.write_ahead(shard, 0, touches).await;
+        fixture.write(shard, delete("a/0")).await;
+        let changes = fixture.read(&mut fixture.reader("a/", start), SECOND).await.unwrap().changes;
+        let omitted = changes.iter().find(|change| change.value_omitted).unwrap();
+        assert!(fixture.client.large_value(omitted).await.unwrap().is_some_and(|copy| copy == value(0)));
     });
 }
 

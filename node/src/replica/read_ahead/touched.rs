@@ -13,10 +13,14 @@ use krita_runtime::Runtime;
 
 use super::{ByKey, KeyState, READS_AT_ONCE, ReadAhead, WINDOW_ENTRIES_MAX, Wanted};
 
-/// The most bytes of touched values for one command. A window ends once its touched values could reach this size.
+/// Unless the history is archived, the touches of one command get equal shares of this size. A window ends once its
+/// touched values could reach it.
 const TOUCHED_BYTES_MAX: usize = 16 << 20;
 
-/// A key's value at one version; `None` if it is corrupt.
+/// The most bytes of touched values for one window. Only a command of an archived history can need more.
+const WINDOW_BYTES_MAX: u64 = 2 * TOUCHED_BYTES_MAX as u64;
+
+/// A key's value at one version; `None` if it is corrupt, or does not fit in [`WINDOW_BYTES_MAX`].
 pub(super) struct Touched {
     version: u64,
     value: Option<Bytes>,
@@ -85,9 +89,21 @@ pub(super) async fn read<R: Runtime>(
     shard: ShardId,
     wanted: ByKey<u64>,
 ) -> Result<ByKey<Touched>, ReadError> {
-    let reads = wanted.into_iter().map(async |(key, bytes_max)| {
+    let lookups = wanted.into_iter().map(async |(key, bytes_max)| {
         let slot = store.get(shard, &key).await?.filter(|slot| slot.value_length() <= bytes_max);
-        let Some(slot) = slot else { return Ok(None) };
+        Ok::<_, ReadError>(slot.map(|slot| (key, slot)))
+    });
+    let slots: Vec<_> = stream::iter(lookups).buffered(READS_AT_ONCE).try_collect().await?;
+    let (mut values, mut copied, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for (key, slot) in slots.into_iter().flatten() {
+        if bytes + slot.value_length() <= WINDOW_BYTES_MAX {
+            bytes += slot.value_length();
+            copied.push((key, slot));
+        } else {
+            values.push((key, Touched { version: slot.version.0, value: None }));
+        }
+    }
+    let reads = copied.into_iter().map(async |(key, slot)| {
         let value = match store.value(shard, &key, &slot).await {
             Ok(value) => Some(value),
             Err(ReadError::Corruption(_)) => None,
@@ -97,8 +113,10 @@ pub(super) async fn read<R: Runtime>(
         };
         Ok(Some((key, Touched { version: slot.version.0, value })))
     });
-    let values: Vec<_> = stream::iter(reads).buffered(READS_AT_ONCE).try_collect().await?;
-    Ok(values.into_iter().flatten().collect())
+    let read: Vec<_> = stream::iter(reads).buffered(READS_AT_ONCE).try_collect().await?;
+    values.extend(read.into_iter().flatten());
+    values.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+    Ok(values)
 }
 
 /// The recorded keys that a command touches, each with the length of the longest value that is copied.
@@ -108,7 +126,9 @@ fn recorded_touches<'a>(
 ) -> impl Iterator<Item = (&'a Bytes, u64)> {
     let touches =
         command.operations().iter().filter(|operation| matches!(operation.action, Action::Touch { .. }));
-    let bytes_max = history.value_bytes_max().min(TOUCHED_BYTES_MAX / touches.clone().count().max(1));
+    // An omitted value would be a gap in an archive, so the actual lengths decide there.
+    let shares = if history.is_archived() { 1 } else { touches.clone().count().max(1) };
+    let bytes_max = history.value_bytes_max().min(TOUCHED_BYTES_MAX / shares);
     touches
         .filter(|operation| history.recordings().contains(&operation.key))
         .map(move |operation| (&operation.key, bytes_max as u64))
