@@ -40,6 +40,8 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, minutes: u64) {
     nextest::run(root, steps, &[OPTIMIZED_TESTS, omitted].concat());
     let mut fifty_nodes = cargo(root, &["test", "--quiet", "-p", "krita-simulation", "scale::shards_follow"]);
     steps.run("fifty nodes", fifty_nodes.env("KRITA_LONG", "1"));
+    let mut cores = cargo(root, &["test", "--quiet", "-p", "krita-node-meta", "--lib", "sharding::cores::"]);
+    steps.run("even cores", cores.env("KRITA_LONG", "1"));
     steps.run("counts", &mut counts::test(root));
     let mut growth = cargo(root, &["test", "--quiet", "-p", "krita-simulation", "growth::resizing"]);
     steps.run("growth", growth.env("KRITA_LONG", "1"));

@@ -1,4 +1,5 @@
-//! The balance of cores in a cluster with `balance_cores`, with the default limits on moves.
+//! The balance of cores in a cluster with `balance_cores`, with the default limits on moves. `KRITA_LONG=1`
+//! also resizes clusters with many cores, and grows one to 50 nodes.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +11,10 @@ use crate::{
 
 /// The highest share of the ring that a core may have, relative to the mean.
 const BUSIEST_MAX: f64 = 1.15;
+
+fn is_long() -> bool {
+    std::env::var_os("KRITA_LONG").is_some()
+}
 
 fn new_cluster(nodes: u32, cores: u32) -> Model {
     let state = formed_with_cores(&vec![cores; nodes as usize], 3);
@@ -78,7 +83,7 @@ fn larger_founder_leads_more_shards() {
 
 #[test]
 fn cores_stay_even_when_nodes_join_and_leave() {
-    for cores in [16, 48, 64] {
+    for cores in if is_long() { vec![16, 48, 64] } else { vec![16] } {
         let mut model = new_cluster(3, cores);
         model.bytes = 4 * GIB;
         for nodes in [4, 5, 3] {
@@ -97,12 +102,13 @@ fn boundaries_return_to_slices_whenever_those_meet_the_tolerance() {
 }
 
 #[test]
-fn three_founders_grow_to_fifty_even_nodes_with_bounded_plans() {
+fn three_founders_grow_to_many_even_nodes_with_bounded_plans() {
+    let (nodes, fewer) = if is_long() { (50, 47) } else { (8, 7) };
     let mut model = new_cluster(3, 16);
     model.bytes = 8 * GIB;
-    resize(&mut model, 50, 800);
-    assert!(model.causes.len() <= 2 * 800, "{} transfers", model.causes.len());
-    resize(&mut model, 47, 752);
+    resize(&mut model, nodes, 16 * nodes);
+    assert!(model.causes.len() <= 2 * 16 * nodes, "{} transfers", model.causes.len());
+    resize(&mut model, fewer, 16 * fewer);
     assert!(model.operations_max <= 4_000_000, "{} operations", model.operations_max);
 }
 
