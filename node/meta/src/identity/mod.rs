@@ -50,7 +50,7 @@ const FORMAT_VERSION: u32 = 1;
 /// The newest format that this version reads.
 const FORMAT_MAX: u32 = FormatMark::HashTags as u32;
 
-/// A format version of the identity file that older releases refuse to open. Each variant names the feature whose data
+/// A format version of these files that older releases refuse to open. Each variant names the feature whose data
 /// those releases could not read.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum FormatMark {
@@ -473,7 +473,7 @@ pub async fn load_or_create_identity<R: Disk + Rng>(
         return found.repair(runtime).await.map_err(|source| IdentityError::Io { path, source });
     }
     let identity = Identity { node_id: node_id.to_owned(), node_uuid: NodeUuid::random(runtime) };
-    write_checked(runtime, &path, &IDENTITY_MAGIC, &encode_identity(&identity)).await?;
+    write_checked(runtime, &path, &seal(&IDENTITY_MAGIC, &encode_identity(&identity))).await?;
     Ok(identity)
 }
 
@@ -519,7 +519,12 @@ pub async fn store_cluster<R: Disk>(
     directory: &Path,
     state: &ClusterState,
 ) -> Result<(), IdentityError> {
-    write_checked(runtime, &directory.join(CLUSTER_FILE), &CLUSTER_MAGIC, &encode_cluster(state)).await
+    write_checked(
+        runtime,
+        &directory.join(CLUSTER_FILE),
+        &seal_cluster(&state.record, &encode_cluster(state)),
+    )
+    .await
 }
 
 /// Records that this node has joined a cluster; durable on return. The directory must not belong to another cluster.
@@ -531,7 +536,12 @@ pub async fn store_joined<R: Disk>(
     directory: &Path,
     joined: &Joined,
 ) -> Result<(), IdentityError> {
-    write_checked(runtime, &directory.join(CLUSTER_FILE), &CLUSTER_MAGIC, &encode_joined(joined)).await
+    write_checked(
+        runtime,
+        &directory.join(CLUSTER_FILE),
+        &seal_cluster(&joined.record, &encode_joined(joined)),
+    )
+    .await
 }
 
 /// Fails unless the directory is new. A new identity in a directory with data would give old logs a new owner.
@@ -624,15 +634,9 @@ fn decode_record(record: &[u8]) -> Result<ClusterRecord, &'static str> {
     ClusterRecord::try_from(&message).map_err(|invalid| invalid.0)
 }
 
-async fn write_checked<R: Disk>(
-    runtime: &R,
-    path: &Path,
-    magic: &[u8; 8],
-    body: &[u8],
-) -> Result<(), IdentityError> {
-    let content = seal(magic, body);
+async fn write_checked<R: Disk>(runtime: &R, path: &Path, content: &[u8]) -> Result<(), IdentityError> {
     assert!(content.len() <= FILE_BYTES_MAX, "members and names are bounded");
-    let result = twin_files::replace(runtime, path, &content).await;
+    let result = twin_files::replace(runtime, path, content).await;
     result.map_err(|source| IdentityError::Io { path: path.to_owned(), source })
 }
 
@@ -654,6 +658,13 @@ async fn read_checked<R: Disk, T>(
 
 fn seal(magic: &[u8; 8], body: &[u8]) -> Vec<u8> {
     seal_as(FORMAT_VERSION, magic, body)
+}
+
+/// An older release would ignore a record's placement, and so derive another initial state. The identity file is marked
+/// only after the cluster has formed, so the file with such a record must exclude those releases itself.
+fn seal_cluster(record: &ClusterRecord, body: &[u8]) -> Vec<u8> {
+    let format = if record.placement.uses_tags() { FormatMark::HashTags as u32 } else { FORMAT_VERSION };
+    seal_as(format, &CLUSTER_MAGIC, body)
 }
 
 fn seal_as(format: u32, magic: &[u8; 8], body: &[u8]) -> Vec<u8> {

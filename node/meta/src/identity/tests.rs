@@ -129,7 +129,7 @@ fn state() -> ClusterState {
         shard_count: 64,
         auto_shards: None,
         founder_cores: Vec::new(),
-        placement: krita_proto::placement::KeyPlacement::WholeKey,
+        placement: KeyPlacement::WholeKey,
         replication_factor: 3,
     };
     ClusterState { record, formed: false }
@@ -184,6 +184,17 @@ fn cluster_state_round_trips() {
         now(store_cluster(&disk, &directory(), &state)).expect("stored");
         let stored = now(load_cluster(&disk, &directory())).expect("loaded");
         assert_eq!(stored, Some(Origin::Founder(state)));
+    }
+}
+
+#[test]
+fn accepted_record_with_hash_tags_excludes_older_releases() {
+    for (placement, format) in [(KeyPlacement::WholeKey, 1), (KeyPlacement::HashTag, 5)] {
+        let (disk, mut state) = (SmallFiles::default(), state());
+        state.record.placement = placement;
+        now(store_cluster(&disk, &directory(), &state)).expect("stored");
+        assert_eq!(disk.files.borrow()[&directory().join(CLUSTER_FILE)][8], format);
+        assert_eq!(now(load_cluster(&disk, &directory())).expect("loaded"), Some(Origin::Founder(state)));
     }
 }
 
