@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use krita_proto::ring::HashRange;
 
 use crate::planner::factor;
-use crate::planner::sharding::portion;
+use crate::planner::sharding::bytes_in;
 use crate::{JobNumber, MemberState, MetaState, NodeNumber, ShardNumber, Transfer, TransferPhase};
 
 /// Why a transfer fails if a disk is too full.
@@ -38,7 +38,7 @@ pub fn jobs_without_voters(state: &MetaState) -> Vec<u64> {
 /// have more free space than this.
 pub fn needed_bytes(state: &MetaState, transfer: &Transfer, source_bytes: u64) -> u64 {
     let owned = state.map().range_of(transfer.source).filter(|owned| owned.covers(transfer.range));
-    let bytes = portion(source_bytes, transfer.range, owned.unwrap_or(HashRange::ALL));
+    let bytes = bytes_in(state, source_bytes, transfer.range, owned.unwrap_or(HashRange::ALL));
     bytes.saturating_add(bytes / 2)
 }
 
@@ -65,8 +65,11 @@ fn voters(state: &MetaState, shard: ShardNumber) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use krita_proto::placement::KeyPlacement;
+
     use super::*;
-    use crate::testing::{formed, resharding_state, split_at};
+    use crate::identity::ClusterRecord;
+    use crate::testing::{formed, formed_from, record, resharding_state, split_at};
 
     fn splitting(replicas: u32) -> (MetaState, Transfer) {
         let mut state = resharding_state(formed(3, 1, replicas));
@@ -79,6 +82,14 @@ mod tests {
     fn split_that_waits_for_voters_is_reported_for_its_source_shard() {
         let waiting = |replicas, shard| job_without_voters(&splitting(replicas).0, ShardNumber(shard));
         assert_eq!([waiting(3, 1), waiting(3, 2), waiting(1, 1)], [Some(JobNumber(1)), None, None]);
+    }
+
+    #[test]
+    fn split_of_an_oversized_shard_with_hash_tags_needs_space_for_all_of_it() {
+        let (plain, transfer) = splitting(3);
+        let tagged = formed_from(&ClusterRecord { placement: KeyPlacement::HashTag, ..record(3, 1, 3) });
+        let needed_gib = |state: &MetaState, gib: u64| needed_bytes(state, &transfer, gib << 30) >> 30;
+        assert_eq!([needed_gib(&plain, 40), needed_gib(&tagged, 40), needed_gib(&tagged, 4)], [30, 60, 3]);
     }
 
     #[test]

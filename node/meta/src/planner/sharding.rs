@@ -104,6 +104,17 @@ pub(super) fn portion(figure: u64, part: HashRange, range: HashRange) -> u64 {
     (u128::from(figure) * part.width() / range.width()) as u64
 }
 
+/// The bytes to expect in `part` of a shard's range. With hash tags, any part of an oversized shard may hold nearly all
+/// of them.
+pub(super) fn bytes_in(state: &MetaState, bytes: u64, part: HashRange, range: HashRange) -> u64 {
+    let is_oversized = bytes > state.settings().get(Setting::ShardBytesMax);
+    if is_oversized && state.map().ring().placement().uses_tags() {
+        bytes
+    } else {
+        portion(bytes, part, range)
+    }
+}
+
 /// Reports that a shard could be divided if a boundary were allowed inside a slice.
 pub(super) fn report_waiting(table: &mut Table<'_>, row: usize) {
     let finding = Finding::WaitsForClientLevel { shard: table.shard_number(row) };
@@ -264,7 +275,7 @@ impl<'a> Policy<'_, 'a> {
             return false;
         }
         let takers = self.table.nodes.iter().filter(|node| node.receives);
-        let bytes = portion(known.bytes, upper, range);
+        let bytes = bytes_in(state, known.bytes, upper, range);
         let first =
             takers.min_by_key(|node| (!node.has_space_for(bytes), node.is_recovering, node.surplus()));
         let Some(node) = first.map(|node| node.number) else { return false };

@@ -20,7 +20,7 @@ use std::ops::Range;
 
 use krita_proto::ring::HashRange;
 
-use super::{MERGE_MEASURED_MS, Policy, portion, shards_wanted};
+use super::{MERGE_MEASURED_MS, Policy, bytes_in, portion, shards_wanted};
 use crate::grid::Grid;
 use crate::numbering::{CoreOccupancy, number_for_split};
 use crate::planner::Input;
@@ -39,15 +39,16 @@ const SHARDS_PER_CORE_MAX: usize = 8;
 /// far below `shard_bytes_max`.
 pub(in crate::planner) fn target_grid(input: &Input<'_>) -> Option<Grid> {
     let (state, ranges) = (input.state, final_ranges(input.state));
+    let bytes_max = state.settings().get(Setting::ShardBytesMax) as f64;
     let (mut bytes, mut width) = (0.0, 0.0);
     for (number, range) in &ranges {
         if let Some(known) = input.observed.statistics.get(*number, *range) {
-            (bytes, width) = (bytes + known.bytes as f64, width + range.share());
+            // A finer grid does not divide a huge hash tag, so no shard counts for more than the limit.
+            (bytes, width) = (bytes + bytes_max.min(known.bytes as f64), width + range.share());
         }
     }
     // A shard in a transfer has no measurements, so extrapolate from the others.
     let total_bytes = if width > 0.0 { bytes / width } else { 0.0 };
-    let bytes_max = state.settings().get(Setting::ShardBytesMax) as f64;
     let (count, cores) = (ranges.len(), shards_wanted(state));
     let mut cells = cores * count.div_ceil(cores).next_power_of_two();
     while cells > cores {
@@ -149,7 +150,8 @@ impl<'g> Alignment<'g> {
                 continue;
             };
             // The target must stay below the size at which it would split, and a hot shard takes no more load.
-            let (settings, bytes) = (table.state.settings(), portion(giver.bytes, moved, range));
+            let (settings, bytes) =
+                (table.state.settings(), bytes_in(table.state, giver.bytes, moved, range));
             let load = taker.peak_load + portion(giver.peak_load, moved, range);
             let fits = 8 * (taker.bytes + bytes) <= 7 * settings.get(Setting::ShardBytesMax)
                 && (taker.load_skew <= NO_SKEW || 4 * load <= 3 * settings.get(Setting::ShardLoadMax));

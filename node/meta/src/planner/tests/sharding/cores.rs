@@ -3,8 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use krita_proto::placement::KeyPlacement;
+
 use super::{Cluster, GIB, Model};
-use crate::testing::{apply, formed_with_cores, set_client_level};
+use crate::identity::ClusterRecord;
+use crate::placement::place_on_cores;
+use crate::testing::{apply, formed_with_cores, record_with_cores, set_client_level};
 use crate::{
     Command, MetaState, NodeNumber, Setting, Shard, ShardNumber, TransferCause, Version, node_of, replica_id,
 };
@@ -139,6 +143,18 @@ fn alignment_does_not_undo_a_split_by_load() {
     model.settle();
     assert_eq!(model.causes, [TransferCause::Load]);
     model.stays_quiet(15);
+}
+
+#[test]
+fn huge_tag_does_not_double_the_shards_after_a_split_by_load() {
+    let record = ClusterRecord { placement: KeyPlacement::HashTag, ..record_with_cores(&[4; 3], 3) };
+    let state = MetaState::formed(&record, &place_on_cores(&[4; 3], 3));
+    let mut model = Model::of(Cluster { state, ..Cluster::new(3, 1, 3) }, 4);
+    let width = model.cluster.state.map().ring().shards().next().unwrap().1.width() as u64;
+    model.keys = (0..30).map(|key| (width / 30 * key + 1, (0, 1_000))).collect();
+    model.keys.insert(u64::MAX, (100 * GIB, 0));
+    model.settle();
+    assert_eq!(model.causes, [TransferCause::Load]);
 }
 
 #[test]
