@@ -300,9 +300,10 @@ impl Client {
         unknown(format!("{write}; cannot settle it yet: {reason}"))
     }
 
-    /// Runs several operations, with one request per shard. They are grouped by slice and shard. Each group is applied
-    /// atomically, but the batch as a whole is not: use [`Client::transact`] for that. Returns one result per
-    /// operation, in order. If a group fails, each of its operations gets the error. Keys must be unique.
+    /// Runs several operations, with one request per shard. They are grouped by ring part and shard, so keys with the
+    /// same hash tag share a group. Each group is applied atomically, but the batch as a whole is not: use
+    /// [`Client::transact`] for that. Returns one result per operation, in order. If a group fails, each of its
+    /// operations gets the error. Keys must be unique.
     pub async fn batch(&self, operations: Vec<Operation>) -> Vec<Result<OperationOutcome>> {
         let results = self.grouped(&operations, plan_atomic_in, ReadOptions::default()).await;
         operations

@@ -93,7 +93,7 @@ pub use krita_proto::error::ErrorCode;
 pub use krita_proto::keys;
 pub use krita_proto::placement::{KeyPlacement, hash_tag};
 pub use krita_proto::ring::{HashRange, slice_of};
-/// An alias of [`slice_of`], kept for compatibility.
+/// Kept for compatibility. It ignores hash tags: see [`KeyPlacement`].
 pub use krita_proto::routing::shard_of;
 /// The checksum of a key and its value, as a page of a [`Snapshot`] reports it for omitted values.
 pub use krita_proto::routing::value_checksum;

@@ -123,7 +123,7 @@ impl Scan {
         }
     }
 
-    /// Returns the log position at which each slice is being read, if its shard has responded. Pages are
+    /// Returns the log position at which each ring part is being read, if its shard has responded. Pages are
     /// prefetched, so an entry may describe items that [`Scan::next`] has not returned yet: it applies from the key
     /// [`ShardVersion::start`].
     ///

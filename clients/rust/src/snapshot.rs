@@ -69,7 +69,7 @@ impl Drop for PinnedViews {
     }
 }
 
-/// One page of a slice or a hash range, for copying a whole snapshot.
+/// One page of a hash range, for copying a whole snapshot.
 #[derive(Clone, PartialEq, Debug)]
 pub struct SnapshotPage {
     /// The items in key order. Values that were not requested are marked `omitted`.
@@ -245,7 +245,7 @@ impl Snapshot {
         )
     }
 
-    /// The number of slices.
+    /// The number of ring parts: the equal, fixed parts of the hash ring. They are numbered from 1.
     pub fn shard_count(&self) -> u32 {
         self.pinned.views.slice_count()
     }
@@ -255,19 +255,19 @@ impl Snapshot {
         self.pinned.views.parts()
     }
 
-    /// Returns a version up to which the snapshot includes every write to a slice, or 0 if it has no view of the
-    /// slice. If shards share the slice, this is the lowest of their versions.
-    pub fn applied_index(&self, slice: u32) -> u64 {
+    /// Returns a version up to which the snapshot includes every write to a ring part, or 0 if it has no view of it.
+    /// If shards share the ring part, this is the lowest of their versions.
+    pub fn applied_index(&self, ring_part: u32) -> u64 {
         let parts =
-            self.range_of_slice(slice).into_iter().flat_map(|range| self.pinned.views.parts_in(range));
+            self.range_of_slice(ring_part).into_iter().flat_map(|range| self.pinned.views.parts_in(range));
         parts.map(|part| if part.is_missing { 0 } else { part.version }).min().unwrap_or(0)
     }
 
-    /// Like [`Snapshot::page_in`], for one slice.
-    pub async fn page(&self, slice: u32, start: Bytes, values_since: u64) -> Result<SnapshotPage> {
+    /// Like [`Snapshot::page_in`], for one ring part.
+    pub async fn page(&self, ring_part: u32, start: Bytes, values_since: u64) -> Result<SnapshotPage> {
         let range = self
-            .range_of_slice(slice)
-            .ok_or_else(|| Error::invalid(format!("the ring has no part {slice}")))?;
+            .range_of_slice(ring_part)
+            .ok_or_else(|| Error::invalid(format!("the ring has no part {ring_part}")))?;
         self.page_in(range, start, values_since).await
     }
 

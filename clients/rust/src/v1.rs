@@ -13,7 +13,7 @@ pub use krita_proto::v1::{
 
 /// Aliases for the fields of a [`TakeSnapshotReply`].
 pub trait TakeSnapshotReplyExt {
-    /// The number of the node that pins each slice's view: the field `held_by`.
+    /// The number of the node that pins each ring part's view: the field `held_by`.
     fn holders(&self) -> &[u32];
 
     /// The snapshot's maximum lifetime in milliseconds: the field `life_ms`.

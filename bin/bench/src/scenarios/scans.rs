@@ -62,7 +62,8 @@ pub(super) async fn run(
     };
     let by_shard = series.measure(scan).await?;
     let joined = tokio::task::spawn_blocking(move || series.measure_by_slice(settings)).await;
-    let by_slice = joined.map_err(|error| Failure::new(format!("the scans by slice failed: {error}")))??;
+    let by_slice =
+        joined.map_err(|error| Failure::new(format!("the scans of an old client failed: {error}")))??;
 
     let mut results = vec![
         ("shards", client.shards().await?.len() as f64),
@@ -101,7 +102,9 @@ impl Series {
             let prefix = Bytes::from(self.prefix.clone());
             let scan = async || {
                 let keys = native.scan_by_slice(&prefix, LIMIT).await;
-                keys.map_err(|problem| Failure::new(format!("a scan by slice failed: {}", problem.name)))
+                keys.map_err(|problem| {
+                    Failure::new(format!("a scan of an old client failed: {}", problem.name))
+                })
             };
             self.measure(scan).await
         });

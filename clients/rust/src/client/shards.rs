@@ -19,7 +19,7 @@ impl Client {
     }
 
     /// Starts a job that splits a shard, and returns the job's number. The part of the hash range that starts at
-    /// `position` moves to a new shard. By default the range is halved at a slice boundary. Requires admin permission
+    /// `position` moves to a new shard. By default the range is split near its middle. Requires admin permission
     /// on all keys.
     ///
     /// # Errors

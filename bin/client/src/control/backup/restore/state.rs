@@ -60,7 +60,7 @@ impl<'a> State<'a> {
         changes: impl Iterator<Item = Result<Record, Failure>>,
     ) -> Result<Self, Failure> {
         let Ok(slice_count @ 1..) = u32::try_from(slices.len()) else {
-            return Err(Failure::Refused(format!("the manifest of {backup} is corrupt: it lists no slices")));
+            return Err(Failure::Refused(format!("the manifest of {backup} is corrupt: it lists no shards")));
         };
         let per_lane = slices.len().div_ceil(SHARDS_AT_ONCE);
         let mut sorters: Vec<Sorter> = slices.chunks(per_lane).map(|_| Sorter::new()).collect();
