@@ -21,10 +21,9 @@
 //! neither copy is usable, because it is foreign, newer or corrupt, the error names the file. This module never
 //! repairs, replaces or removes such a file: it may be the only evidence of what the node has promised.
 
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fmt, io};
 
-use bytes::Bytes;
 use krita_node_base::twin_files;
 use krita_node_base::twin_files::Twins;
 use krita_proto::placement::KeyPlacement;
@@ -35,6 +34,9 @@ use prost::Message;
 use crate::placement::shards_for_cores;
 
 pub mod forming;
+mod uuid;
+
+pub use self::uuid::{ClusterId, NodeUuid};
 
 /// The file with the node's name and UUID.
 pub const IDENTITY_FILE: &str = "identity";
@@ -74,93 +76,6 @@ const HEADER_BYTES: usize = 20;
 const FILE_BYTES_MAX: usize = 1024 * 1024;
 const IDENTITY_MAGIC: [u8; 8] = *b"KRITAIDN";
 const CLUSTER_MAGIC: [u8; 8] = *b"KRITACLU";
-
-/// 16 random bytes that permanently identify a data directory.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct NodeUuid(pub [u8; 16]);
-
-/// 16 random bytes that permanently identify a cluster.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ClusterId(pub [u8; 16]);
-
-impl NodeUuid {
-    /// Decodes the wire form; `None` unless it has 16 bytes.
-    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        bytes.try_into().ok().map(Self)
-    }
-
-    /// The wire form.
-    pub fn to_bytes(self) -> Bytes {
-        Bytes::copy_from_slice(&self.0)
-    }
-
-    /// Generates a UUID from unguessable random numbers.
-    pub fn random(random: &impl Rng) -> Self {
-        Self(random_uuid(random))
-    }
-}
-
-impl ClusterId {
-    /// Decodes the wire form; `None` unless it has 16 bytes.
-    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        bytes.try_into().ok().map(Self)
-    }
-
-    /// The wire form.
-    pub fn to_bytes(self) -> Bytes {
-        Bytes::copy_from_slice(&self.0)
-    }
-
-    /// Generates a cluster id from unguessable random numbers.
-    pub fn random(random: &impl Rng) -> Self {
-        Self(random_uuid(random))
-    }
-}
-
-impl fmt::Display for NodeUuid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_uuid(&self.0, f)
-    }
-}
-
-impl fmt::Debug for NodeUuid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_uuid(&self.0, f)
-    }
-}
-
-impl fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_uuid(&self.0, f)
-    }
-}
-
-impl fmt::Debug for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_uuid(&self.0, f)
-    }
-}
-
-/// A random uuid (RFC 9562, version 4).
-fn random_uuid(random: &impl Rng) -> [u8; 16] {
-    let (high, low) = (random.random_u64(), random.random_u64());
-    let mut bytes = [0; 16];
-    bytes[..8].copy_from_slice(&high.to_le_bytes());
-    bytes[8..].copy_from_slice(&low.to_le_bytes());
-    bytes[6] = bytes[6] & 0x0f | 0x40;
-    bytes[8] = bytes[8] & 0x3f | 0x80;
-    bytes
-}
-
-fn write_uuid(bytes: &[u8; 16], f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    for (position, byte) in bytes.iter().enumerate() {
-        if matches!(position, 4 | 6 | 8 | 10) {
-            f.write_str("-")?;
-        }
-        write!(f, "{byte:02x}")?;
-    }
-    Ok(())
-}
 
 /// A node's identity. It is created once, with the data directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
