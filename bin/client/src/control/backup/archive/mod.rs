@@ -103,55 +103,41 @@ impl Archive {
 
     /// The state at a time, in milliseconds since 1970. It has every write that was acknowledged a second earlier.
     pub(super) fn at_time(&self, time_ms: u64) -> Result<Result<Recovery, Outside>, Error> {
-        match self.find(time_ms, |point| point.time_ms) {
-            Ok((timeline, window)) => Recovery::at_time(timeline, &window, time_ms).map(Ok),
-            Err(outside) => Ok(Err(outside)),
-        }
-    }
-
-    /// The state at the end of the newest window. Fails if a newer timeline is unreadable, because the caller would
-    /// otherwise restore older data than the user expects.
-    pub(super) fn latest(&self) -> Result<Result<Recovery, Outside>, Error> {
-        let last = self.timelines.iter().rev().find_map(|it| Some((it, it.window()?)));
-        let is_newer = |name: &String| last.as_ref().is_none_or(|(_, window)| *name > window.timeline);
-        if let Some((_, error)) = self.unreadable.last().filter(|(name, _)| is_newer(name)) {
-            return Err(error.clone());
-        }
-        let recovery = last.map(|(timeline, window)| Recovery::new(timeline, window.to));
-        Ok(recovery.ok_or(Outside { before: None, after: None }))
-    }
-
-    /// Finds the newest window that contains a point.
-    fn find(&self, wanted: u64, measure: fn(&Point) -> u64) -> Result<(&Timeline, Window), Outside> {
         let mut windows = self.timelines.iter().rev().filter_map(|it| Some((it, it.window()?)));
-        windows.find(|(_, it)| (measure(&it.from)..=measure(&it.to)).contains(&wanted)).ok_or_else(|| {
-            let ends = || self.windows().into_iter().flat_map(|window| [window.from, window.to]);
-            Outside {
-                before: ends().filter(|end| measure(end) < wanted).max_by_key(measure),
-                after: ends().filter(|end| measure(end) > wanted).min_by_key(measure),
-            }
-        })
+        if let Some((timeline, window)) =
+            windows.find(|(_, it)| (it.from.time_ms..=it.to.time_ms).contains(&time_ms))
+        {
+            return Recovery::at_time(timeline, &window, time_ms).map(Ok);
+        }
+        let ends = || self.windows().into_iter().flat_map(|window| [window.from, window.to]);
+        Ok(Err(Outside {
+            before: ends().filter(|end| end.time_ms < time_ms).max_by_key(|end| end.time_ms),
+            after: ends().filter(|end| end.time_ms > time_ms).min_by_key(|end| end.time_ms),
+        }))
+    }
+
+    /// The state at the end of the newest window. Fails if that timeline or a newer one is corrupt, because the caller
+    /// would otherwise restore older data than the user expects.
+    pub(super) fn latest(&self) -> Result<Option<Recovery>, Error> {
+        let last = self.timelines.iter().rev().find_map(|it| Some((it, it.window()?)));
+        let matters = |name: &String| last.as_ref().is_none_or(|(_, window)| *name >= window.timeline);
+        if let Some((_, error)) = self.problems().find(|(name, _)| matters(name)) {
+            let advice = "pass --at with a time that `kritactl backup list` shows, or the path of a backup";
+            return Err(Error::new(error.kind(), format!("{error}; {advice}")));
+        }
+        Ok(last.map(|(timeline, window)| Recovery::new(timeline, window.to)))
+    }
+
+    /// The corruption that may have shortened or hidden a window, with the name of its timeline.
+    pub(super) fn problems(&self) -> impl Iterator<Item = (String, &Error)> {
+        let shortened = self.timelines.iter().filter_map(|it| Some((it.folder.name(), it.problems.first()?)));
+        self.unreadable.iter().map(|(name, error)| (name.clone(), error)).chain(shortened)
     }
 }
 
 impl fmt::Display for Point {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         format_time(self.time_ms).fmt(out)
-    }
-}
-
-impl fmt::Display for Outside {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.before, self.after) {
-            (Some(before), Some(after)) => {
-                write!(out, "the nearest times that can be restored are {before} and {after}")
-            }
-            (Some(before), None) => write!(out, "the latest time that can be restored is {before}"),
-            (None, Some(after)) => write!(out, "the earliest time that can be restored is {after}"),
-            (None, None) => {
-                write!(out, "the location has no recovery window; `kritactl backup continuous` starts one")
-            }
-        }
     }
 }
 

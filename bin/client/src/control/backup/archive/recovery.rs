@@ -34,10 +34,13 @@ impl Recovery {
     }
 
     pub(super) fn at_time(timeline: &Timeline, window: &Window, time_ms: u64) -> Result<Self, Error> {
-        let mut version = time_ms.saturating_add(1).saturating_mul(VERSIONS_PER_MS) - 1;
-        let mut chunks = Chunks::after(&timeline.folder, version)?;
+        let nominal = time_ms.saturating_add(1).saturating_mul(VERSIONS_PER_MS) - 1;
+        let mut version = nominal;
+        let mut chunks =
+            Chunks::after(&timeline.folder, nominal.saturating_sub(FAR_AHEAD_MS * VERSIONS_PER_MS))?;
         while let Some(chunk) = chunks.next()?.filter(|chunk| chunk.end.time_ms <= time_ms) {
-            if is_far_ahead(chunk.end) {
+            // A time that was once the window's end must still give that state, so that a restore of it can be resumed.
+            if chunk.end.time_ms == time_ms || is_far_ahead(chunk.end) && chunk.end.version > nominal {
                 version = chunk.end.version;
             }
         }

@@ -256,6 +256,29 @@ fn versions_that_are_far_ahead_are_found_by_the_times_of_the_chunks() {
 }
 
 #[test]
+fn time_of_the_latest_state_still_gives_that_state_after_the_window_has_grown() {
+    let scene = Scene::new(in_memory(Keys::default()));
+    let write_ahead = |world: &mut World| {
+        world.clock = world.clock.max((world.now_ms + 500) * VERSIONS_PER_MS);
+        world.write();
+    };
+    scene.archive(7, write_ahead);
+    let point = scene.open().latest().unwrap().unwrap().point();
+    scene.archive(7, write_ahead);
+    assert!(scene.open().windows()[0].to.time_ms > point.time_ms);
+    assert_eq!(scene.open().at_time(point.time_ms).unwrap().unwrap().point(), point);
+}
+
+#[test]
+fn corrupt_base_file_is_an_error_and_not_an_empty_archive() {
+    let scene = Scene::new(in_memory(Keys::default()));
+    scene.archive(7, World::write);
+    let timeline = scene.open().timelines.remove(0);
+    timeline.folder.replace(&timeline.bases[0].file(), "changed".into()).unwrap();
+    assert_eq!(scene.open().latest().err().map(|error| error.kind()), Some(ErrorKind::Corrupt));
+}
+
+#[test]
 fn metadata_is_that_of_the_requested_time() {
     let scene = Scene::new(in_memory(Keys::default()));
     scene.archive(18, |world| world.setting = u64::from(world.now_ms > START_MS + 8_000));

@@ -33,10 +33,11 @@ impl Source {
             None => choose_latest(location)?,
         };
         let mut manifest = verified_for_restore(&backup)?;
-        let metadata = match &recovery {
+        let archived = match &recovery {
             Some(recovery) => recovery.verify().and_then(|()| recovery.metadata())?,
-            None => manifest.metadata.take(),
+            None => None,
         };
+        let metadata = archived.or(manifest.metadata.take());
         Ok(Self { backup, manifest, recovery, metadata })
     }
 
@@ -80,7 +81,7 @@ impl Source {
 type Choice = (Folder, Option<Recovery>);
 
 fn choose_latest(location: &Folder) -> Result<Choice, Failure> {
-    let recovery = if is_backup(location)? { None } else { Archive::open(location)?.latest()?.ok() };
+    let recovery = if is_backup(location)? { None } else { Archive::open(location)?.latest()? };
     let Some(recovery) = recovery else { return Ok((backup_to_restore(location)?, None)) };
     // Backups may have continued after the continuous backup was stopped.
     match backup_times(location)?.pop().filter(|(time_ms, _)| *time_ms > recovery.point().time_ms) {
@@ -93,7 +94,8 @@ fn choose_latest(location: &Folder) -> Result<Choice, Failure> {
 }
 
 fn choose_at(location: &Folder, time_ms: u64) -> Result<Choice, Failure> {
-    let Outside { before, after } = match Archive::open(location)?.at_time(time_ms)? {
+    let archive = Archive::open(location)?;
+    let Outside { before, after } = match archive.at_time(time_ms)? {
         Ok(recovery) => return Ok((recovery.base(), Some(recovery))),
         Err(outside) => outside,
     };
@@ -103,7 +105,11 @@ fn choose_at(location: &Folder, time_ms: u64) -> Result<Choice, Failure> {
     }
     let of_windows = before.into_iter().chain(after).map(|point| point.time_ms);
     let possible: Vec<u64> = backups.iter().map(|(taken_ms, _)| *taken_ms).chain(of_windows).collect();
-    Err(Failure::Refused(refusal(time_ms, &possible)))
+    let refusal = refusal(time_ms, &possible);
+    Err(Failure::Refused(match archive.problems().next() {
+        Some((_, error)) => format!("{refusal}; a window may be missing: {error}"),
+        None => refusal,
+    }))
 }
 
 /// Returns the readable backups at `location` with their times, oldest first.
