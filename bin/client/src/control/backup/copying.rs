@@ -25,7 +25,9 @@ use crate::failure::Failure;
 const PART_BYTES: u64 = 64 << 20;
 const PART_TIME: Duration = Duration::from_millis(500);
 
-/// A stream also closes its parts when they hold this much memory together, as they do until they are uploaded.
+/// A stream also closes its parts when they hold 1 MiB per slice in memory, as they do until they are uploaded, within
+/// these limits. A small cluster thus reaches the same peak as a large one.
+const BUFFERED_BYTES_MIN: u64 = 4 << 20;
 const BUFFERED_BYTES_MAX: u64 = 16 << 20;
 
 /// Reads pages of keys from a snapshot of the cluster.
@@ -70,6 +72,7 @@ impl<M: PageSource> Copying<'_, M> {
         let mut slices: Vec<SliceCopy<'_>> =
             self.slices.clone().zip(copies).map(open).collect::<Result<_, _>>()?;
         let range = self.versions.range_of_all(&self.slices);
+        let buffered_bytes_max = ((slices.len() as u64) << 20).clamp(BUFFERED_BYTES_MIN, BUFFERED_BYTES_MAX);
         let mut needs_all_values = slices.iter().any(|slice| slice.was_rolled_back);
         let (mut start, mut saved_to, mut saved_at) = (Bytes::new(), Bytes::new(), Instant::now());
         loop {
@@ -111,7 +114,7 @@ impl<M: PageSource> Copying<'_, M> {
             let Some(next) = next else { break };
             let open = || slices.iter().filter_map(|slice| slice.out.part.as_ref());
             let is_large = open().any(|part| part.bytes() >= PART_BYTES)
-                || open().map(PartWriter::buffered_bytes).sum::<u64>() >= BUFFERED_BYTES_MAX;
+                || open().map(PartWriter::buffered_bytes).sum::<u64>() >= buffered_bytes_max;
             if is_large || saved_at.elapsed() >= PART_TIME * slices.len() as u32 {
                 self.save_all(&mut slices, Some(&next))?;
                 (saved_to, saved_at) = (next.clone(), Instant::now());
