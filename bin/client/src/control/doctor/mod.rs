@@ -11,6 +11,7 @@ mod machine;
 mod pairs;
 mod peers;
 
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use krita_engine::reserve_bytes_for;
@@ -238,6 +239,21 @@ fn configuration(found: Option<&Path>) -> Check {
     }
 }
 
+/// Derives the node's address as the node does.
+fn advertised_address(node: &NodeFile) -> String {
+    if let Some(address) = node.text("advertised_address").filter(|address| address != "auto") {
+        return address;
+    }
+    let port: u16 = node.text("port").and_then(|port| port.parse().ok()).unwrap_or(8080);
+    let (peers, suffix) = (node.nodes(), format!(":{port}"));
+    // Without peers, the list has only the default address.
+    let is_alone = peers == [format!("127.0.0.1{suffix}")];
+    match node.text("bind_address").and_then(|host| host.parse::<IpAddr>().ok()) {
+        Some(host) if is_alone && !host.is_unspecified() => SocketAddr::new(host, port).to_string(),
+        _ => peers.into_iter().find(|peer| peer.ends_with(&suffix)).unwrap_or_default(),
+    }
+}
+
 /// Reports where the node's cores would run if it were started like this command.
 fn pinning(node: &NodeFile, cores: u64) -> Check {
     let text = node.text("pin_cpus").unwrap_or_else(|| "auto".to_owned());
@@ -248,12 +264,9 @@ fn pinning(node: &NodeFile, cores: u64) -> Check {
             format!("set it to {}", Pinning::FORM),
         );
     };
-    let (peers, port) =
-        (node.nodes(), format!(":{}", node.text("port").unwrap_or_else(|| "8080".to_owned())));
-    let address = node.text("advertised_address").filter(|address| address != "auto");
-    let address =
-        address.or_else(|| peers.iter().find(|peer| peer.ends_with(&port)).cloned()).unwrap_or_default();
-    let (members, cores) = ([peers, node.join()].concat(), usize::try_from(cores).unwrap_or(usize::MAX));
+    let address = advertised_address(node);
+    let (members, cores) =
+        ([node.nodes(), node.join()].concat(), usize::try_from(cores).unwrap_or(usize::MAX));
     match Machine::detect().decide(NodeSettings {
         pinning: &pinning,
         cores,
@@ -270,6 +283,21 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn bind_address_is_the_address_only_of_a_node_without_peers() {
+        let config = std::env::temp_dir().join(format!("krita-doctor-address-{}.yaml", std::process::id()));
+        for (text, address) in [
+            ("bind_address: 192.0.2.1\nport: 99\n", "192.0.2.1:99"),
+            ("bind_address: 0.0.0.0\n", "127.0.0.1:8080"),
+            ("bind_address: 192.0.2.1\npeers: [\"a:1\", \"b:8080\"]\n", "b:8080"),
+            ("bind_address: 192.0.2.1\nadvertised_address: \"c:1\"\n", "c:1"),
+        ] {
+            fs::write(&config, text).unwrap();
+            assert_eq!(advertised_address(&NodeFile::read(&config).unwrap()), address, "{text}");
+        }
+        fs::remove_file(&config).unwrap();
+    }
 
     #[test]
     fn data_directory_flag_decides_whether_join_addresses_are_checked() {
