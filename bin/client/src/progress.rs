@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
+const ESTIMATED_KEYS: &str = "{msg}  {bar:30}  {human_pos} of about {human_len} keys  {per_sec}";
+
 /// A progress bar. Dropping it clears the line.
 pub struct Progress(ProgressBar);
 
@@ -25,6 +27,32 @@ impl Progress {
             "{msg}  {bar:30}  {human_pos} of {human_len} keys  {per_sec}",
             what,
         )
+    }
+
+    /// A bar for an estimated number of keys; see [`Progress::at_or_beyond_estimate`].
+    pub fn of_estimated_keys(what: &'static str, estimate: u64) -> Self {
+        Self::new(ProgressBar::new(estimate), ESTIMATED_KEYS, what)
+    }
+
+    /// A counter that becomes a bar when `estimate` returns a number of keys. That function runs in the background, and
+    /// only if the bar is visible. Nothing waits for it.
+    pub fn of_pending_estimate(
+        what: &'static str,
+        estimate: impl FnOnce() -> Option<u64> + Send + 'static,
+    ) -> Self {
+        let progress = Self::of_unknown(what);
+        if !progress.0.is_hidden() {
+            let bar = progress.0.clone();
+            std::thread::spawn(move || {
+                if let Some(keys) = estimate().filter(|_| !bar.is_finished()) {
+                    bar.set_length(keys.max(bar.position()));
+                    bar.set_style(
+                        ProgressStyle::with_template(ESTIMATED_KEYS).expect("our templates are valid"),
+                    );
+                }
+            });
+        }
+        progress
     }
 
     /// A bar for a known number of shards.
@@ -60,6 +88,14 @@ impl Progress {
     /// Sets the current position.
     pub fn at(&self, position: u64) {
         self.0.set_position(position);
+    }
+
+    /// Sets the current position, and raises an estimate that has turned out too low.
+    pub fn at_or_beyond_estimate(&self, position: u64) {
+        if self.0.length().is_some_and(|estimate| estimate < position) {
+            self.0.set_length(position.saturating_add(position / 20));
+        }
+        self.at(position);
     }
 }
 

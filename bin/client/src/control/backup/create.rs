@@ -8,9 +8,9 @@ use std::thread;
 use std::time::{Instant, SystemTime};
 
 use krita_proto::feature::Feature;
-use kritaclient::Error;
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
+use kritaclient::{Error, ScanOptions};
 use serde_json::json;
 
 use super::change_log::ChangeLog;
@@ -253,7 +253,10 @@ impl BackupRun<'_> {
     /// attempt's copy. The first attempt uses a single snapshot. If that expires, later attempts use a change log if
     /// the cluster supports it.
     fn copy(&self, feature_version: u32) -> Result<SystemTime, Failure> {
-        let progress = Progress::of_unknown("copying");
+        // Counting needs only read permission, unlike the nodes' statistics.
+        let client = self.client.clone();
+        let progress =
+            Progress::of_pending_estimate("copying", move || client.count(ScanOptions::default()).ok());
         let (mut stalled, mut attempts) = (0, 0);
         loop {
             let uses_change_log = attempts > 0 && feature_version >= Feature::Watch.version();
@@ -342,7 +345,8 @@ impl BackupRun<'_> {
                     steps.fetch_add(1, Ordering::Relaxed);
                     Ok(self.draft.update(slice as usize - 1, copy, Instant::now())?)
                 };
-                let at = |more| progress.at(seen.fetch_add(more, Ordering::Relaxed) + more);
+                let at =
+                    |more| progress.at_or_beyond_estimate(seen.fetch_add(more, Ordering::Relaxed) + more);
                 let indexes = *slices.start() as usize - 1..*slices.end() as usize;
                 let copies = self.draft.manifest().shards[indexes].to_vec();
                 let copying = Copying {

@@ -1,7 +1,7 @@
 //! `backup restore`: restores all keys and the metadata into a new cluster, or one prefix into a live cluster.
 //!
-//! Every file that is needed is verified first. A restore of all keys then advances the cluster's versions, writes the
-//! keys, and adds the metadata.
+//! The target is checked first, and then every file that is needed. A restore of all keys then advances the cluster's
+//! versions, writes the keys, and adds the metadata.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -119,12 +119,18 @@ pub(super) fn restore(
     }
     let prefixes = Prefixes::of(arguments)?;
     let location = open(&arguments.location, arguments.decryption.keys()?)?;
-    let source = Source::open(&location, arguments.at.time_ms(now_ms));
-    let source = source.map_err(|failure| with_outcome(failure, NOTHING_RESTORED))?;
+    let nothing_restored = |failure: Failure| with_outcome(failure, NOTHING_RESTORED);
+    let choice = source::choose(&location, arguments.at.time_ms(now_ms)).map_err(nothing_restored)?;
+    let client = &target.client()?.with_timeout(target.explicit_timeout().unwrap_or(REQUEST_TIMEOUT));
+    // Verifying can take hours, so the target is checked both before and after it.
+    match &prefixes {
+        Some(prefixes) => prefixes.check_target(client, arguments.mode()).map_err(nothing_restored)?,
+        None => check_cluster(client, arguments.mode())?,
+    };
+    let source = Source::open(choice).map_err(nothing_restored)?;
     if source.has_changes() && !arguments.dry_run {
         note::say(format_args!("note: restoring to {}", source.time()));
     }
-    let client = &target.client()?.with_timeout(target.explicit_timeout().unwrap_or(REQUEST_TIMEOUT));
     let on_timeout = target.on_timeout();
     match prefixes {
         Some(prefixes) => {
@@ -132,6 +138,18 @@ pub(super) fn restore(
         }
         None => restore_all(&source, arguments, client, on_timeout, print),
     }
+}
+
+/// Returns whether the cluster is empty. Fails if it must be but is not, or if the token may not read all keys.
+fn check_cluster(client: &Client, mode: Mode) -> Result<bool, Failure> {
+    let is_empty = client.scan(ScanOptions::default().keys_only().limit(1)).next().transpose()?.is_none();
+    if !is_empty && mode == Mode::IntoEmpty {
+        let reason = "cannot restore: the cluster already has keys; restore into a new cluster, or use --prefix to \
+                      restore some keys, --mix to overwrite keys of the same name, or --resume after an interrupted \
+                      restore";
+        return Err(Failure::Refused(reason.to_owned()));
+    }
+    Ok(is_empty)
 }
 
 fn restore_all(
@@ -142,13 +160,7 @@ fn restore_all(
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
     let (mode, dry_run) = (arguments.mode(), arguments.dry_run);
-    let is_empty = client.scan(ScanOptions::default().keys_only().limit(1)).next().transpose()?.is_none();
-    if !is_empty && mode == Mode::IntoEmpty {
-        let reason = "cannot restore: the cluster already has keys; restore into a new cluster, or use --prefix to \
-                      restore some keys, --mix to overwrite keys of the same name, or --resume after an interrupted \
-                      restore";
-        return Err(Failure::Refused(reason.to_owned()));
-    }
+    let is_empty = check_cluster(client, mode)?;
     let mut state = source.state(Bytes::new()).map_err(|failure| with_outcome(failure, NOTHING_RESTORED))?;
     if !dry_run {
         // Advancing the versions also waits until a new cluster has raised its feature version.
@@ -296,14 +308,14 @@ fn put_all(
 ) -> Result<(), Failure> {
     let listed = source.manifest.keys;
     let progress = match source.has_changes() {
-        true => Progress::of_unknown("restoring"),
+        true => Progress::of_estimated_keys("restoring", listed),
         false => Progress::of_keys("restoring", listed),
     };
     let totals = state.read(source.times(client)?, |chunk| {
         let count = chunk.len() as u64;
         let put = |it: Record| (it.key, it.value.unwrap_or_default(), chunks::expiry_at(it.deadline_ms));
         chunks::put(client, chunk.into_iter().map(put).collect(), on_timeout)?;
-        progress.at(done.fetch_add(count, Ordering::Relaxed) + count);
+        progress.at_or_beyond_estimate(done.fetch_add(count, Ordering::Relaxed) + count);
         Ok(())
     })?;
     drop(progress);

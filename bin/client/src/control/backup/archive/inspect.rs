@@ -70,7 +70,7 @@ fn problems_of(timeline: &Timeline) -> Result<Vec<Error>, Error> {
         problems.push(Error::new(ErrorKind::NotFound, format!("{folder}: its last changes are missing")));
     }
     let mut chain = Chain::new(timeline, base.after, timeline.head.end.version)?;
-    let (progress, mut checked) = (Progress::of_unknown("verifying chunks"), 0);
+    let progress = Progress::of_per_mille("verifying changes");
     while problems.len() < PROBLEMS_MAX {
         let batch = match chain.next_batch() {
             Ok(Some(batch)) => batch,
@@ -79,13 +79,12 @@ fn problems_of(timeline: &Timeline) -> Result<Vec<Error>, Error> {
                 break;
             }
         };
-        checked += batch.len() as u64;
         let found = in_parallel(batch, |(_, chunk)| match can_read {
             true => problem_of(chunk.read(folder)),
             false => problem_of(chunk::read_stored(&chunk.folder(folder), &chunk.stored)),
         });
         problems.extend(found?.into_iter().flatten());
-        progress.at(checked);
+        progress.at(chain.per_mille());
     }
     // A wrong key fails on every file alike.
     problems.dedup_by(|a, b| a.kind() == ErrorKind::Key && b.kind() == ErrorKind::Key);

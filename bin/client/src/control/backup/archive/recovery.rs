@@ -1,7 +1,5 @@
 //! Reads the state at one point of a window: a base, overridden by the last archived change of each key.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-
 use super::super::manifest::corrupt;
 use super::super::metadata::Metadata;
 use super::super::part::Record;
@@ -79,13 +77,10 @@ impl Recovery {
     pub(in super::super) fn verify(&self) -> Result<(), Error> {
         self.metadata()?;
         let mut chain = Chain::new(&self.timeline, self.base.after, self.point.version)?;
-        let (progress, changes) = (Progress::of_unknown("verifying changes"), AtomicU64::new(0));
+        let progress = Progress::of_per_mille("verifying changes");
         while let Some(batch) = chain.next_batch()? {
-            in_parallel(batch, |(_, chunk)| {
-                let count = chunk.read(&self.timeline.folder)?.len() as u64;
-                progress.at(changes.fetch_add(count, Ordering::Relaxed) + count);
-                Ok::<(), Error>(())
-            })?;
+            in_parallel(batch, |(_, chunk)| chunk.read(&self.timeline.folder).map(drop))?;
+            progress.at(chain.per_mille());
         }
         Ok(())
     }
@@ -103,6 +98,11 @@ pub(in super::super) struct Changes {
 }
 
 impl Changes {
+    /// See [`Chain::per_mille`].
+    pub(in super::super) fn per_mille(&self) -> u64 {
+        self.chain.per_mille()
+    }
+
     /// Returns the next change. A record without a value is a delete, an expiry or a lease.
     pub(in super::super) fn next(&mut self) -> Result<Option<Record>, Error> {
         loop {
@@ -127,6 +127,7 @@ pub(super) struct Chain {
     folder: Folder,
     head: Head,
     chunks: Chunks,
+    after: u64,
     /// The chunks returned so far cover the range up to this version.
     covered: u64,
     through: u64,
@@ -135,7 +136,13 @@ pub(super) struct Chain {
 impl Chain {
     pub(super) fn new(timeline: &Timeline, after: u64, through: u64) -> Result<Self, Error> {
         let (folder, chunks) = (timeline.folder.clone(), Chunks::after(&timeline.folder, after)?);
-        Ok(Self { folder, head: timeline.head, chunks, covered: after, through })
+        Ok(Self { folder, head: timeline.head, chunks, after, covered: after, through })
+    }
+
+    /// How much of the range the chunks returned so far cover, from 0 to 1,000.
+    pub(super) fn per_mille(&self) -> u64 {
+        let step = self.through.saturating_sub(self.after).div_ceil(1_000).max(1);
+        ((self.covered - self.after) / step).min(1_000)
     }
 
     /// Returns the next chunks, each with the version after which its changes are new.

@@ -78,6 +78,24 @@ impl Prefixes {
         }
     }
 
+    /// Returns whether the target prefix has keys. Fails if it must have none, or if the token may not read it.
+    pub(super) fn check_target(&self, client: &Client, mode: Mode) -> Result<bool, Failure> {
+        let first =
+            client.scan(ScanOptions::prefix(self.to.clone()).keys_only().limit(1)).next().transpose()?;
+        if first.is_some() && !self.is_in_place() && mode == Mode::IntoEmpty {
+            return Err(self.not_empty("already has keys", ", or --resume after an interrupted restore"));
+        }
+        Ok(first.is_some())
+    }
+
+    fn not_empty(&self, what: &str, more_advice: &str) -> Failure {
+        Failure::Refused(format!(
+            "cannot restore into \"{}\": the prefix {what}; choose another one, or use --mix to overwrite keys of the \
+             same name{more_advice}",
+            shown(&self.to)
+        ))
+    }
+
     fn description(&self) -> String {
         let from = match self.from.is_empty() {
             true => "EVERY key".to_owned(),
@@ -136,11 +154,7 @@ impl PrefixRestore<'_> {
     /// Returns the keys to restore, their number, and how they differ from the cluster. Changes nothing.
     fn plan(&self) -> Result<(Sorted, u64, Counts), Failure> {
         let Prefixes { from, to } = &self.prefixes;
-        let first =
-            self.client.scan(ScanOptions::prefix(to.clone()).keys_only().limit(1)).next().transpose()?;
-        if first.is_some() && !self.prefixes.is_in_place() && self.arguments.mode() == Mode::IntoEmpty {
-            return Err(self.not_empty("already has keys", ", or --resume after an interrupted restore"));
-        }
+        let has_keys = self.prefixes.check_target(self.client, self.arguments.mode())?;
         if hex::encode(self.client.cluster_id()?) != self.source.manifest.cluster_id {
             let name = shown(self.source.manifest.cluster_name.as_bytes());
             note::say(format_args!("warning: the backup was taken from another cluster, named \"{name}\""));
@@ -154,7 +168,7 @@ impl PrefixRestore<'_> {
         if keys == 0 {
             let reason =
                 format!("no key to restore has the prefix \"{}\" as of {}", shown(from), self.source.time());
-            if first.is_none() || self.policy() != Policy::Replace {
+            if !has_keys || self.policy() != Policy::Replace {
                 return Err(Failure::Refused(format!("{reason}; check the prefix and the time")));
             }
             note::say(format_args!("warning: {reason}, so the restore only deletes keys"));
@@ -166,9 +180,9 @@ impl PrefixRestore<'_> {
             Ok(())
         })?;
         if self.policy() == Policy::Keep && counts.kept > 0 {
-            return Err(
-                self.not_empty(&format!("has {} keys that this restore has not written", counts.kept), "")
-            );
+            return Err(self
+                .prefixes
+                .not_empty(&format!("has {} keys that this restore has not written", counts.kept), ""));
         }
         Ok((wanted, keys, counts))
     }
@@ -223,14 +237,6 @@ impl PrefixRestore<'_> {
     fn flags_to_repeat(&self) -> String {
         let resume = if self.policy() == Policy::Keep { " --resume" } else { "" };
         format!("--at {}{resume}", self.source.time())
-    }
-
-    fn not_empty(&self, what: &str, more_advice: &str) -> Failure {
-        Failure::Refused(format!(
-            "cannot restore into \"{}\": the prefix {what}; choose another one, or use --mix to overwrite keys of the \
-             same name{more_advice}",
-            shown(&self.prefixes.to)
-        ))
     }
 
     fn summary(&self, verb: &str, counts: &Counts) -> String {

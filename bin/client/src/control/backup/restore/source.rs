@@ -1,5 +1,7 @@
 //! Chooses the backup and the archived changes that give the requested time, and verifies them.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use kritaclient::blocking::Client;
 
@@ -26,12 +28,8 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// Opens the state at a time in milliseconds since 1970, or else the latest state.
-    pub(super) fn open(location: &Folder, time_ms: Option<u64>) -> Result<Self, Failure> {
-        let (backup, recovery) = match time_ms {
-            Some(time_ms) => choose_at(location, time_ms)?,
-            None => choose_latest(location)?,
-        };
+    /// Verifies the chosen files, which reads all of them.
+    pub(super) fn open((backup, recovery): Choice) -> Result<Self, Failure> {
         let mut manifest = verified_for_restore(&backup)?;
         let archived = match &recovery {
             Some(recovery) => recovery.verify().and_then(|()| recovery.metadata())?,
@@ -66,26 +64,46 @@ impl Source {
     /// Reads the changes, and returns the state of the keys with a prefix.
     pub(super) fn state(&self, prefix: Bytes) -> Result<State<'_>, Failure> {
         let mut changes = self.recovery.as_ref().map(Recovery::changes).transpose()?;
-        let progress = Progress::of_unknown("reading changes");
-        let changes = std::iter::from_fn(|| changes.as_mut()?.next().map_err(Failure::from).transpose());
-        let changes = changes.zip(0_u64..).map(|(change, count)| {
+        let progress = Progress::of_per_mille("reading changes");
+        let mut count = 0_u64;
+        let changes = std::iter::from_fn(|| {
+            let changes = changes.as_mut()?;
             if count.is_multiple_of(4096) {
-                progress.at(count);
+                progress.at(changes.per_mille());
             }
-            change
+            count += 1;
+            changes.next().map_err(Failure::from).transpose()
         });
         State::new(&self.backup, &self.manifest.shards, prefix, changes)
     }
 }
 
-type Choice = (Folder, Option<Recovery>);
+/// A backup, and the changes to apply to it.
+pub(super) type Choice = (Folder, Option<Recovery>);
+
+/// Finds the state at a time in milliseconds since 1970, or else the latest state. Reads no keys.
+pub(super) fn choose(location: &Folder, time_ms: Option<u64>) -> Result<Choice, Failure> {
+    match time_ms {
+        Some(time_ms) => choose_at(location, time_ms),
+        None => choose_latest(location),
+    }
+}
 
 fn choose_latest(location: &Folder) -> Result<Choice, Failure> {
     let recovery = if is_backup(location)? { None } else { Archive::open(location)?.latest()? };
     let Some(recovery) = recovery else { return Ok((backup_to_restore(location)?, None)) };
+    // Every window starts at a backup, so the backups name all clusters. The newest state may be that of an empty
+    // replacement, whose backup job started before the restore.
+    let mut backups = dated_backups(location)?;
+    if backups.iter().map(|it| &it.cluster_id).collect::<BTreeSet<_>>().len() > 1 {
+        return Err(Failure::Refused(format!(
+            "cannot restore {location}: it holds backups of several clusters; name one that `kritactl backup list` \
+             shows, or pass --at with a time in one of its windows"
+        )));
+    }
     // Backups may have continued after the continuous backup was stopped.
-    match backup_times(location)?.pop().filter(|(time_ms, _)| *time_ms > recovery.point().time_ms) {
-        Some((_, backup)) => {
+    match backups.pop().filter(|it| it.time_ms > recovery.point().time_ms) {
+        Some(DatedBackup { backup, .. }) => {
             note::say(format_args!("note: the backup {backup} is newer than the continuous backup"));
             Ok((backup, None))
         }
@@ -99,12 +117,12 @@ fn choose_at(location: &Folder, time_ms: u64) -> Result<Choice, Failure> {
         Ok(recovery) => return Ok((recovery.base(), Some(recovery))),
         Err(outside) => outside,
     };
-    let backups = backup_times(location)?;
-    if let Some((_, backup)) = backups.iter().rfind(|(taken_ms, _)| *taken_ms == time_ms) {
-        return Ok((resolve_links(backup)?, None));
+    let backups = dated_backups(location)?;
+    if let Some(exact) = backups.iter().rfind(|it| it.time_ms == time_ms) {
+        return Ok((resolve_links(&exact.backup)?, None));
     }
     let of_windows = before.into_iter().chain(after).map(|point| point.time_ms);
-    let possible: Vec<u64> = backups.iter().map(|(taken_ms, _)| *taken_ms).chain(of_windows).collect();
+    let possible: Vec<u64> = backups.iter().map(|it| it.time_ms).chain(of_windows).collect();
     let refusal = refusal(time_ms, &possible);
     Err(Failure::Refused(match archive.problems().next() {
         Some((_, error)) => format!("{refusal}; a window may be missing: {error}"),
@@ -112,18 +130,24 @@ fn choose_at(location: &Folder, time_ms: u64) -> Result<Choice, Failure> {
     }))
 }
 
-/// Returns the readable backups at `location` with their times, oldest first.
-fn backup_times(location: &Folder) -> Result<Vec<(u64, Folder)>, Error> {
+struct DatedBackup {
+    time_ms: u64,
+    cluster_id: String,
+    backup: Folder,
+}
+
+/// Returns the readable backups at `location`, oldest first.
+fn dated_backups(location: &Folder) -> Result<Vec<DatedBackup>, Error> {
     let backups = if is_backup(location)? { vec![location.clone()] } else { backups_in(location)?.complete };
-    let mut times = Vec::new();
+    let mut dated = Vec::new();
     for backup in backups {
-        let manifest = Error::unless_unusable(Manifest::read(&backup))?;
-        times.extend(
-            manifest.and_then(|it| parse_time_ms(&it.taken_at).ok()).map(|time_ms| (time_ms, backup)),
-        );
+        let Some(manifest) = Error::unless_unusable(Manifest::read(&backup))? else { continue };
+        if let Ok(time_ms) = parse_time_ms(&manifest.taken_at) {
+            dated.push(DatedBackup { time_ms, cluster_id: manifest.cluster_id, backup });
+        }
     }
-    times.sort_by_key(|(time_ms, _)| *time_ms);
-    Ok(times)
+    dated.sort_by_key(|it| it.time_ms);
+    Ok(dated)
 }
 
 /// Explains that a time cannot be restored, given some times that can.
