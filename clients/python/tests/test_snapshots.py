@@ -45,7 +45,9 @@ def test_range_snapshot_has_the_writes_up_to_its_version(client: KritaClient, pr
     with client.snapshot(start=prefix + "b", end=prefix + "c", complete=True, timeout=60) as snapshot:
         client.put(prefix + "b", "new")
         (item,), later = snapshot.scan(), client.get(prefix + "b")
-        assert (item.key, item.value, snapshot.missing_shards) == (prefix + "b", "old", [])
+        assert item.key == prefix + "b"
+        assert item.value == "old"
+        assert not snapshot.missing_shards
         assert snapshot.version is not None and later is not None
         assert item.value.version <= snapshot.version < later.version
         with pytest.raises(RequestError):
@@ -58,7 +60,8 @@ def test_snapshot_inside_a_hash_tag_ignores_later_writes(client: KritaClient, pr
     with client.snapshot(tagged, timeout=60) as snapshot:
         client.put_many({tagged + "b": "2", tagged + "c": "2"})
         assert [item.value for item in snapshot.scan()] == ["1", "1"]
-        assert (snapshot.get(tagged + "b"), snapshot.count(tagged)) == ("1", 2)
+        assert snapshot.get(tagged + "b") == "1"
+        assert snapshot.count(tagged) == 2
         with pytest.raises(RequestError):
             snapshot.get(prefix + "{bob}/a")
 

@@ -102,10 +102,10 @@ mod tests {
     fn archive_requires_its_feature_and_survives_a_snapshot() {
         let (mut state, feature) = (formed(3, 8, 3), Feature::ContinuousBackup.version());
         let enable = Command::SetArchive { retain_ms: HOUR_MS, at_ms: 7 };
+        state.members.values_mut().for_each(|member| member.node.feature_max = feature);
         state.feature = feature - 1;
         assert!(matches!(apply(&mut state, &enable), Err(Refusal::Feature { .. })));
         state.feature = feature;
-        state.members.values_mut().for_each(|member| member.node.feature_max = feature);
         for command in [enable, Command::ReportArchive { recovery_point_ms: 9, last_gap_ms: 8 }] {
             assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
             assert_eq!(apply(&mut state, &command), Ok(Effect::Changed));

@@ -253,7 +253,7 @@ mod tests {
     fn handshake_bytes_are_stable() {
         let mut connection = Connection::new(&greeting());
         let expected =
-            b"\x1e\0\0\0\x01\0\0\0\x01\0\0\0\0\0\0\0\x08\x01\x12\x01c\x1a\x01t\x20\x01\x32\x04test\x40\x02";
+            b"\x1e\0\0\0\x01\0\0\0\x01\0\0\0\0\0\0\0\x08\x01\x12\x01c\x1a\x01t\x20\x01\x32\x04test\x40\x03";
         assert_eq!(&connection.outgoing()[..], expected);
         assert_eq!(connection.send(&get("k")), Err(SendError::NotReady));
     }

@@ -333,8 +333,10 @@ impl TransferStep {
         };
         let is_plain_put =
             |put: &Operation| matches!((&put.action, put.condition), (Action::Put(_), Condition::None));
+        // Turning on hash tags can start a purge on a shard that has never taken part in a transfer.
+        let is_id_valid = self.id.0 != 0 || matches!(self.action, TransferAction::Purge { .. });
         let is_valid = is_action_valid
-            && self.id.0 != 0
+            && is_id_valid
             && self.shard != ShardNumber(0)
             && self.slice_count != 0
             && operations.len() == self.states().len()
