@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use krita_node::config::Config;
 use krita_proto::frame::FrameKind;
+use krita_proto::keys::successor;
 use krita_proto::v1;
 use krita_runtime::CoreId;
 use krita_runtime::sim::{CrashOptions, Endpoint, HostId, Random, Simulation, Socket, Tap};
@@ -137,6 +138,17 @@ impl ObservedCluster {
     /// # Panics
     /// If the query fails.
     pub fn query(&self, node: usize, core: u16) -> Duration {
+        let query = v1::Query { prefix: "key".into(), items_max: 10, ..Default::default() };
+        self.call(node, core, Request::Query(Box::new(query)))
+    }
+
+    /// Starts a watch of one key, which reads the history on the core of that key's leader.
+    pub fn watch(&self, node: usize, core: u16, key: String) {
+        let watch = v1::Watch { end: successor(key.as_bytes()), start: key.into(), ..Default::default() };
+        self.call(node, core, Request::Watch(watch));
+    }
+
+    fn call(&self, node: usize, core: u16, request: Request) -> Duration {
         let (simulation, address) = (&self.simulation, self.cluster.nodes[node].address.clone());
         let began = simulation.now();
         simulation.block_on(self.client, move |runtime| async move {
@@ -148,8 +160,7 @@ impl ObservedCluster {
             };
             let opened = Link::open(&runtime, &address, &greeting, REQUEST_TIMEOUT).await;
             let (mut link, _) = opened.unwrap_or_else(|error| panic!("{address}: {error}"));
-            let query = v1::Query { prefix: "key".into(), items_max: 10, ..Default::default() };
-            if let Err(error) = link.call(&runtime, &Request::Query(Box::new(query)), REQUEST_TIMEOUT).await {
+            if let Err(error) = link.call(&runtime, &request, REQUEST_TIMEOUT).await {
                 panic!("core {core} of {address}: {error:?}");
             }
         });

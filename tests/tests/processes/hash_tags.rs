@@ -76,7 +76,7 @@ fn operations_inside_a_tag_continue_while_all_other_shards_are_down() {
     assert!(client.get_together(vec![cart.into(), keys[0].clone()]).unwrap().iter().all(Option::is_some));
     assert_eq!(keys_of(snapshot.scan(all())), keys);
     let exported = cluster.client(survivor, &["export", "-", "--prefix", prefix]).expect(0).text();
-    assert_eq!(exported.lines().filter(|line| line.contains(prefix)).count(), 101);
+    assert_eq!(exported.lines().skip(1).filter(|line| line.contains(prefix)).count(), 101);
     assert_eq!(client.delete_prefix(prefix).unwrap(), 101);
 }
 

@@ -204,7 +204,7 @@ fn runbook_for_a_deleted_prefix_runs_as_written() {
     site.desk.words.extend(words.map(|(written, meant)| (written.to_owned(), meant.to_owned())));
     let printed: String = blocks("sh wrong-prefix").iter().map(|block| site.type_in(block)).collect();
     assert_eq!(printed.matches("2 created, 0 overwritten, 1 deleted").count(), 2, "{printed}");
-    assert_eq!(site.type_in("kritaclient list-keys"), "acct/ann\nacct/bob\nother\n");
+    assert_eq!(site.type_in("kritaclient list-keys"), "acct/ann\nacct/bob\nother");
     assert_eq!(site.type_in("kritaclient get acct/ann").trim_end(), "70");
 }
 

@@ -53,10 +53,13 @@ fn request_is_relayed_to_its_core_also_after_a_power_cut() {
     let spare = cluster.core(0, SPARE_CORE);
     let relayed = || cluster.metric(0, "krita_peer_requests_relayed_total");
     let before = relayed();
-    cluster.query(0, SPARE_CORE);
+    (0..10).for_each(|number| cluster.watch(0, SPARE_CORE, format!("key{number}")));
     assert_eq!(cluster.links_of(spare), [1, 2].map(|node| cluster.core(node, SPARE_CORE)));
     assert!(relayed() >= before + 2);
 
+    // The readers of the watches end first, so that they do not reopen the link.
+    cluster.run_for(Duration::from_secs(40));
+    cluster.query(0, SPARE_CORE);
     cluster.cut_power(1);
     cluster.boot(1);
     cluster.run_for(Duration::from_secs(10));
