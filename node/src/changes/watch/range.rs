@@ -142,7 +142,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn watch_of_one_key_or_inside_one_tag_depends_on_one_ring_position() {
+    fn watch_of_one_key_or_inside_one_tag_depends_on_one_position() {
         let (tags, whole) = (KeyPlacement::HashTag, KeyPlacement::WholeKey);
         let part = |range: &WatchRange, placement| range.part(range.scope(placement, 64));
         let (key, of_tag) = (WatchRange::new(b"a{b}", &successor(b"a{b}")).unwrap(), tags.position(b"b"));

@@ -201,8 +201,8 @@ pub fn keyed_batch_is_applied_once_in_a_divided_slice() {
     });
 }
 
-/// The gets of a REST batch are read from their own shard, at the first attempt and at a retry. Only a new batch that
-/// has a request id and a delete is rejected.
+/// The gets of a REST batch are read from their own shard, at the first attempt and at a retry. A batch with a
+/// request id and a delete is applied in parts, once.
 pub fn batch_with_gets_works_in_a_divided_slice() {
     run(async |node| {
         call!(node, Moment -> Moment, v1::Moment { shard: 1, ..Default::default() });
@@ -223,12 +223,9 @@ pub fn batch_with_gets_works_in_a_divided_slice() {
             assert_eq!(status, 200, "{header}: {body}");
         }
         let header = id_header(node, 4).await;
-        let (status, body) = post_batch(node, &header, &delete).await;
-        assert!(
-            status == 207 && body.contains("INVALID_ARGUMENT") && body.contains("Idempotency-Key"),
-            "{body}"
-        );
-        assert_eq!(call!(node, Get -> Get, v1::Get { key: key_in(3), ..Default::default() }).value, "5");
+        let applied = post_batch(node, &header, &delete).await;
+        assert_eq!((applied.0, &post_batch(node, &header, &delete).await), (200, &applied));
+        assert_eq!(call!(node, Get -> Get, v1::Get { key: key_in(3), ..Default::default() }).value, "6");
     });
 }
 
