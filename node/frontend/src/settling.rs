@@ -235,6 +235,7 @@ mod tests {
     #[test]
     fn batch_inside_a_tag_is_coordinated_and_settled_at_the_position_of_the_tag() {
         run("", async |server| {
+            server.load_newest_metadata();
             let ring =
                 krita_proto::sharding::ShardRing::plain(SHARD_COUNT).with_placement(KeyPlacement::HashTag);
             let position = Some(ring.position(b"{ann}"));
