@@ -22,6 +22,9 @@ pub(super) const CONTENDERS: usize = 5;
 const LOCKS: usize = 2;
 const TTLS_MS: [u64; 5] = [100, 300, 800, 1_500, 3_500];
 
+/// How long a split or a merge may delay the end of a lease that expires while its key moves, as the manual says.
+const MOVE_DELAY_MAX: Duration = Duration::from_secs(1);
+
 /// The TTL of the leases that are never renewed.
 const ABANDONED_TTL: Duration = Duration::from_secs(4);
 
@@ -45,6 +48,8 @@ struct Holder<'a> {
     lock: usize,
     ttl_ms: u64,
     grant: Grant,
+    /// The shard that granted the lease.
+    shard: Option<u32>,
 }
 
 impl Locks {
@@ -118,12 +123,14 @@ impl Locks {
         let mut granted = Vec::new();
         while granted.len() < 2 {
             if let Some(holder) = Holder::acquire(&mut client, 0, ttl_ms, 10_000).await {
-                granted.push(holder.grant.granted);
+                granted.push((holder.grant.granted, holder.shard));
                 self.record(holder);
             }
         }
-        let took = granted[1] - granted[0];
-        if took > client.world.clocks.longest(Duration::from_millis(ttl_ms)) + WOKEN_WITHIN {
+        let ((first, first_shard), (second, second_shard)) = (granted[0], granted[1]);
+        let (took, moving) =
+            (second - first, if first_shard == second_shard { Duration::ZERO } else { MOVE_DELAY_MAX });
+        if took > client.world.clocks.longest(Duration::from_millis(ttl_ms)) + WOKEN_WITHIN + moving {
             client.violation(format!("a dead holder's lease of {ttl_ms} ms was handed over after {took:?}"));
         }
     }
@@ -157,7 +164,8 @@ impl<'a> Holder<'a> {
             if reply.acquired {
                 let (fence, granted, valid_until) = (reply.version, client.now(), valid_until(sent, ttl_ms));
                 let grant = Grant { fence, granted, valid_until, ..Grant::default() };
-                return Some(Self { client, lock, ttl_ms, grant });
+                let shard = reply.served_by.map(|served_by| served_by.shard_number);
+                return Some(Self { client, lock, ttl_ms, grant, shard });
             }
             acquire.ticket = reply.ticket;
         }
