@@ -297,26 +297,28 @@ fn backup_stays_consistent_and_preserves_ttls_if_its_snapshots_expire() {
 
 #[test]
 fn backups_restore_between_clusters_with_and_without_hash_tags() {
-    let without = Cluster::start_empty_with(1, 1, 4, &[("KRITA_FEATURE_VERSION_MAX", "16")]);
-    let (with, directory) = (Cluster::start_empty(1, 1, 4), TestDirectory::new("placements"));
-    let connect = |cluster: &Cluster| Client::connect(cluster.client_options()).expect("it is available");
-    assert_eq!([&without, &with].map(|it| connect(it).cluster_status().unwrap().hash_tags), [false, true]);
-    let mut expected = BTreeMap::new();
-    for (source, target, tag) in [(&without, &with, "ann"), (&with, &without, "bob")] {
+    let directory = TestDirectory::new("placements");
+    let (mut expected, mut previous) = (BTreeMap::<Bytes, Bytes>::new(), None::<(PathBuf, String)>);
+    // Only one cluster can run at a time, so each restores the backup of the one before it.
+    for (tag, has_tags) in [("ann", false), ("bob", true), ("eve", false)] {
+        let settings: &[_] = if has_tags { &[] } else { &[("KRITA_FEATURE_VERSION_MAX", "16")] };
+        let cluster = Cluster::start_empty_with(1, 1, 4, settings);
+        let client = Client::connect(cluster.client_options()).expect("it is available");
+        assert_eq!(client.cluster_status().unwrap().hash_tags, has_tags);
+        if let Some((made, prefix)) = previous {
+            cluster.control(1, &["backup", "restore", path(&made), "--mix"]).expect(OK);
+            // A scan of all keys would also find a key on the wrong shard, but these reads would not.
+            for (key, value) in &expected {
+                assert_eq!(client.get(key.clone()).unwrap().map(|entry| entry.value).as_ref(), Some(value));
+            }
+            assert_eq!(client.scan(ScanOptions::prefix(prefix)).map(Result::unwrap).count(), 20);
+            assert_eq!(contents(&client), expected);
+        }
         let prefix = format!("order/{{{tag}}}/");
         let pair = |number: u32| (Bytes::from(format!("{prefix}{number}")), Bytes::from(number.to_string()));
         let pairs: Vec<_> = (0..20).map(pair).collect();
         expected.extend(pairs.clone());
-        assert!(connect(source).put_many(pairs).iter().all(Result::is_ok));
-        let (made, _) = backup(source, &directory.path().join(tag), &[]);
-        target.control(1, &["backup", "restore", path(&made), "--mix"]).expect(OK);
-
-        // A scan of all keys would also find a key on the wrong shard, but these reads would not.
-        let there = connect(target);
-        for (key, value) in &expected {
-            assert_eq!(there.get(key.clone()).unwrap().map(|entry| entry.value).as_ref(), Some(value));
-        }
-        assert_eq!(there.scan(ScanOptions::prefix(prefix)).map(Result::unwrap).count(), 20);
-        assert_eq!(contents(&there), expected);
+        assert!(client.put_many(pairs).iter().all(Result::is_ok));
+        previous = Some((backup(&cluster, &directory.path().join(tag), &[]).0, prefix));
     }
 }
