@@ -111,8 +111,11 @@ fn key_that_differs_only_in_its_deadline_is_overwritten() {
 
 #[test]
 fn leases_survive_even_if_they_are_taken_after_the_scan() {
-    let fake = Fake::with(&[("d", "new")]);
+    let fake = Fake::default();
     ["a", "b"].into_iter().for_each(|key| fake.set(key, lease()));
+    let counts = fake.restore(&records(&["b"]), Policy::Replace, || ()).unwrap();
+    assert_eq!((counts.leases, &*fake.text()), (2, "a=holder b=holder"));
+    fake.set("d", Live::new("new".into(), 1));
     let take = || ["c", "d"].into_iter().for_each(|key| fake.set(key, lease()));
     let counts = fake.restore(&records(&["b", "c", "e"]), Policy::Replace, take).unwrap();
     assert_eq!(counts, Counts { created: 1, leases: 4, ..Counts::default() });
