@@ -90,8 +90,8 @@ async fn settle_plain<R: Runtime>(
     request: &v1::Settle,
     limit: Option<Duration>,
 ) -> Result<v1::SettleReply, Failure> {
-    let at_home = gateway.execute_within(caller, request, limit).await?;
-    Box::pin(follow_marker(gateway, request, at_home)).await
+    let at_anchor = gateway.execute_within(caller, request, limit).await?;
+    Box::pin(follow_marker(gateway, request, at_anchor)).await
 }
 
 /// Settles an atomic batch. Asks the two likely coordinators first, and all other shards only if neither of them

@@ -97,6 +97,7 @@ impl Site {
     fn await_window(&self, cluster: &Cluster) -> Value {
         let wanted_ms = now_ms();
         let covered = wait_until("the archive covers the present", WAIT_MAX, || {
+            // Each check starts a process and lists the bucket, so poll slowly.
             thread::sleep(Duration::from_millis(300));
             let mut windows =
                 run(&mut self.command(cluster, "list", &["-o", "json"]), &[]).expect(OK).json_lines();

@@ -1,7 +1,7 @@
 //! Applies writes that have one request id but belong to several shards, or to another shard than their sender thinks,
 //! at most once. They come from released clients, and from REST and gRPC batches whose slice is divided.
 //!
-//! The sender retries and settles the writes at their anchor, their *home*. They first leave a **marker** there, which
+//! The sender retries and settles the writes at their anchor. They first leave a **marker** there, which
 //! records the request id as divided. Their [parts](plan) then go to the real shards, under [derived ids](sessions). A
 //! retry repeats all steps, and each returns its recorded outcome. [`settling`] follows the marker to the parts.
 //!
@@ -48,9 +48,9 @@ struct Attempt<'a, R: Runtime> {
     operations: &'a [v1::Operation],
     deadline: Deadline,
     /// The position at which the sender expects the session.
-    home: u64,
+    anchor: u64,
     /// Whether the first write really has that position.
-    is_at_home: bool,
+    is_anchor_right: bool,
 }
 
 /// Executes a batch that has a write. `of_sender` is the placement by which its sender has computed the anchor.
@@ -67,9 +67,9 @@ pub(crate) async fn apply<R: Runtime>(
     let (ring, log_time_ms) = (gateway.ring()?, gateway.management().log_time_ms());
     let deadline = gateway.deadline(batch.timeout_ms, None);
     let first_write = operations.iter().find(|operation| !is_get(operation)).expect("the batch has a write");
-    let home = of_sender.position(key_of(first_write));
-    let is_at_home = home == ring.position(key_of(first_write));
-    let attempt = Attempt { gateway, caller, ring: &ring, operations, deadline, home, is_at_home };
+    let anchor = of_sender.position(key_of(first_write));
+    let is_anchor_right = anchor == ring.position(key_of(first_write));
+    let attempt = Attempt { gateway, caller, ring: &ring, operations, deadline, anchor, is_anchor_right };
     let id = batch.request_id.filter(|id| id.session != 0);
     let parts = plan::parts(ring.placement(), operations);
     let cannot_register = |id: v1::RequestId| id.register_until_ms < log_time_ms + REGISTRATION_LEFT_MIN_MS;
@@ -110,19 +110,19 @@ impl<R: Runtime> Attempt<'_, R> {
         parts: &[Part],
         id: Option<v1::RequestId>,
     ) -> Result<Vec<(Vec<usize>, Vec<v1::OperationResult>)>, Failure> {
-        let home = SliceNumber::at(self.home, self.ring.slice_count());
+        let marker_slice = SliceNumber::at(self.anchor, self.ring.slice_count());
         let send = async |part: &Part, session: PartSession| {
-            let id = id.map(|id| session.request_id(id, home));
+            let id = id.map(|id| session.request_id(id, marker_slice));
             Ok((part.indexes.clone(), self.send(&part.indexes, id).await?))
         };
         let is_whole = match id {
-            _ if self.is_at_home && parts.len() == 1 => true,
-            Some(id) => !self.leave_marker(id, home).await?,
+            _ if self.is_anchor_right && parts.len() == 1 => true,
+            Some(id) => !self.leave_marker(id, marker_slice).await?,
             None => false,
         };
         if is_whole {
-            // If the id already has an outcome at home, the shard repeats it.
-            if !self.is_at_home {
+            // If the id already has an outcome at the anchor, the shard repeats it.
+            if !self.is_anchor_right {
                 return Err(was_settled());
             }
             let writes: Vec<usize> =
@@ -150,10 +150,10 @@ impl<R: Runtime> Attempt<'_, R> {
     }
 
     /// Records the id as divided. Returns false if it already has another outcome.
-    async fn leave_marker(&self, id: v1::RequestId, home: SliceNumber) -> Result<bool, Failure> {
+    async fn leave_marker(&self, id: v1::RequestId, marker_slice: SliceNumber) -> Result<bool, Failure> {
         let marker = v1::Settle {
-            shard: home.0,
-            position: Some(self.home),
+            shard: marker_slice.0,
+            position: Some(self.anchor),
             request_id: Some(id),
             divide: true,
             ..Default::default()

@@ -31,16 +31,18 @@ pub(super) enum PartSession {
 pub(crate) struct RegistrationLimits(RefCell<BTreeMap<u64, u64>>);
 
 impl PartSession {
-    /// A REST client uses one id in many slices, so the result also depends on `home`, the slice of the marker.
-    pub(super) fn request_id(self, of_client: v1::RequestId, home: SliceNumber) -> v1::RequestId {
+    /// A REST client uses one id in many slices, so the result also depends on the slice of the marker.
+    pub(super) fn request_id(self, of_client: v1::RequestId, marker_slice: SliceNumber) -> v1::RequestId {
         let seed = match self {
             Self::First => 1,
             Self::Last => 2,
             Self::Middle(rank) => 3 + rank,
         };
-        let session =
-            XxHash3_64::oneshot_with_seed((seed << 32) | u64::from(home.0), &of_client.session.to_le_bytes())
-                .max(1);
+        let session = XxHash3_64::oneshot_with_seed(
+            (seed << 32) | u64::from(marker_slice.0),
+            &of_client.session.to_le_bytes(),
+        )
+        .max(1);
         v1::RequestId { session, ..of_client }
     }
 }

@@ -38,11 +38,11 @@ pub(crate) async fn settle<R: Runtime>(
     caller: &Caller,
     request: &v1::Settle,
 ) -> Result<v1::SettleReply, Failure> {
-    let at_home = match gateway.execute_part(caller, request, None, Scope::Part).await {
+    let at_anchor = match gateway.execute_part(caller, request, None, Scope::Part).await {
         Err(failure) if failure.code == ErrorCode::RangeMoved => {
-            let (home, id) = (SliceNumber(request.shard), request.request_id.unwrap_or_default());
+            let (marker_slice, id) = (SliceNumber(request.shard), request.request_id.unwrap_or_default());
             // The node decodes a request before it authorizes it, so authorize the client for one part of the slice.
-            let position = Some(home.range(gateway.slice_count()?).first());
+            let position = Some(marker_slice.range(gateway.slice_count()?).first());
             match gateway
                 .execute_part(caller, &v1::Settle { position, ..request.clone() }, None, Scope::Part)
                 .await
@@ -50,11 +50,11 @@ pub(crate) async fn settle<R: Runtime>(
                 Err(failure) if failure.code != ErrorCode::UnknownOutcome => return Err(failure),
                 Ok(_) | Err(_) => {}
             }
-            Search::new(gateway, request)?.settle_in(&[home], id).await?
+            Search::new(gateway, request)?.settle_in(&[marker_slice], id).await?
         }
         result => result?,
     };
-    follow_marker(gateway, request, at_home).await
+    follow_marker(gateway, request, at_anchor).await
 }
 
 /// Returns the outcome of a write, given the reply of the shard that has its session. The request for that reply must
@@ -62,19 +62,19 @@ pub(crate) async fn settle<R: Runtime>(
 pub(crate) async fn follow_marker<R: Runtime>(
     gateway: &Gateway<R>,
     request: &v1::Settle,
-    at_home: v1::SettleReply,
+    at_anchor: v1::SettleReply,
 ) -> Result<v1::SettleReply, Failure> {
-    if !at_home.divided {
-        return Ok(at_home);
+    if !at_anchor.divided {
+        return Ok(at_anchor);
     }
     let (search, id) = (Search::new(gateway, request)?, request.request_id.unwrap_or_default());
-    let home = match (request.shard, request.position) {
+    let marker_slice = match (request.shard, request.position) {
         (0, None) => search.ring.slice_of(&request.key),
         (0, Some(position)) => SliceNumber::at(position, search.ring.slice_count()),
         (slice, _) => SliceNumber(slice),
     };
     let slices: Vec<SliceNumber> = SliceNumber::all(search.ring.slice_count()).collect();
-    let find = async |part: PartSession| search.settle_in(&slices, part.request_id(id, home)).await;
+    let find = async |part: PartSession| search.settle_in(&slices, part.request_id(id, marker_slice)).await;
     let last = find(PartSession::Last).await?;
     if !last.applied && find(PartSession::First).await?.applied {
         return Err(Failure::unknown_outcome(

@@ -89,12 +89,12 @@ fn write_leaves_a_marker_and_then_applies_its_parts_under_derived_ids() {
         assert_eq!(delete_two_tags(&server, ID).await.unwrap().results.len(), 2);
         assert_eq!(server.backend.executed(), [FrameKind::Settle, FrameKind::Batch, FrameKind::Batch]);
         assert_eq!(server.backend.messages::<v1::Settle>()[0].request_id, Some(ID));
-        let home = SliceNumber(server.backend.messages::<v1::Settle>()[0].shard);
+        let marker_slice = SliceNumber(server.backend.messages::<v1::Settle>()[0].shard);
         let ids: Vec<_> =
             server.backend.messages::<v1::Batch>().iter().map(|batch| batch.request_id).collect();
         assert_eq!(
             ids,
-            [PartSession::First, PartSession::Last].map(|session| Some(session.request_id(ID, home)))
+            [PartSession::First, PartSession::Last].map(|session| Some(session.request_id(ID, marker_slice)))
         );
     });
 }

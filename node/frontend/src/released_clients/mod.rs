@@ -148,7 +148,7 @@ impl<R: Runtime> Translator<R> {
         let gateway = &*self.gateway;
         let log_time_ms = gateway.management().log_time_ms();
         batch.request_id = batch.request_id.map(|id| self.limits.restore(id, log_time_ms));
-        if is_all_at_home(&*gateway.ring()?, &batch.operations) {
+        if is_on_expected_shard(&*gateway.ring()?, &batch.operations) {
             let whole = v1::Batch { shard: ANY_SLICE, ..batch.clone() };
             match gateway.execute_part(caller, &whole, None, Scope::Part).await {
                 // The shard has split, or an earlier attempt has left a marker.
@@ -195,12 +195,12 @@ fn is_tagged(ring: &ShardRing, key: &[u8]) -> bool {
 }
 
 /// Whether the client computes the right anchor for a batch, and the anchor's shard owns all keys.
-fn is_all_at_home(ring: &ShardRing, operations: &[v1::Operation]) -> bool {
+fn is_on_expected_shard(ring: &ShardRing, operations: &[v1::Operation]) -> bool {
     let anchor = operations.iter().find(|operation| !is_get(operation)).and_then(v1::Operation::key);
     anchor.is_some_and(|anchor| {
-        let home = ring.shard_of(anchor);
+        let expected = ring.shard_of(anchor);
         let mut keys = operations.iter().filter_map(v1::Operation::key);
-        !is_tagged(ring, anchor) && keys.all(|key| ring.shard_of(key) == home)
+        !is_tagged(ring, anchor) && keys.all(|key| ring.shard_of(key) == expected)
     })
 }
 

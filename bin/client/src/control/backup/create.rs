@@ -281,7 +281,7 @@ impl BackupRun<'_> {
         }
     }
 
-    /// Extends an error with how to go on.
+    /// Extends an error with how to continue.
     fn interrupted(&self, failure: Failure) -> Failure {
         let folder = &self.draft.folder;
         let advice = match folder.keys().encrypts() && !folder.keys().has_catalog_key() {

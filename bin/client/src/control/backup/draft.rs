@@ -175,7 +175,7 @@ pub(super) fn discard(backup: &Folder, draft: Manifest, lock: &Lock) -> Result<(
         entries.into_iter().filter(|it| it.bytes.is_some()).map(|it| it.name).collect();
     files.retain(|file| file != MANIFEST);
     if !is_renamed(backup) {
-        // Once the draft lists no part, a later holder of the lock cannot depend on the files that we go on to remove.
+        // Once the draft lists no part, a later holder of the lock cannot depend on the files that are removed next.
         write(backup, &draft.continued(Vec::new()))?;
         lock.confirm()?;
     }

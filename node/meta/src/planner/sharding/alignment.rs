@@ -52,7 +52,7 @@ pub(in crate::planner) fn target_grid(input: &Input<'_>) -> Option<Grid> {
     let (count, cores) = (ranges.len(), shards_wanted(state));
     let mut cells = cores * count.div_ceil(cores).next_power_of_two();
     while cells > cores {
-        // A complete grid is given up only at half the size that decides between two grids. This is the hysteresis.
+        // A complete grid is replaced only at half the size that decides between two grids. This is the hysteresis.
         let cell_bytes_max = bytes_max / if count >= cells { 8.0 } else { 4.0 };
         if total_bytes > cell_bytes_max * (cells / 2) as f64 {
             break;
