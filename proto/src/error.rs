@@ -49,6 +49,12 @@ pub enum ErrorCode {
     NotJson = 20,
     /// No single shard owns the hash range or the keys that the request names. Nothing was applied.
     RangeMoved = 21,
+    /// Another key has the same value in a unique index. Nothing was applied.
+    UniqueViolation = 22,
+    /// The worker no longer holds the job: its visibility timeout has passed, or the job is gone. Nothing was applied.
+    JobLost = 23,
+    /// The queue has reached its maximum depth. Nothing was applied.
+    QueueFull = 24,
 }
 
 /// One row of the error table.
@@ -74,7 +80,7 @@ use ErrorCode as E;
 
 /// All error codes, in numeric order.
 #[rustfmt::skip]
-pub const ERRORS: [ErrorRow; 21] = [
+pub const ERRORS: [ErrorRow; 24] = [
     row(E::InvalidArgument,   "INVALID_ARGUMENT",    3, 400, 1, false, "correct the request; docs/reference/limits.md lists the limits"),
     row(E::WrongCluster,      "WRONG_CLUSTER",       9, 421, 1, false, "check --cluster-name and the address"),
     row(E::Unauthenticated,   "UNAUTHENTICATED",    16, 401, 4, false, "pass a valid token with --token or KRITA_TOKEN"),
@@ -96,6 +102,9 @@ pub const ERRORS: [ErrorRow; 21] = [
     row(E::HistoryGone,       "HISTORY_GONE",       11, 410, 1, false, "start a new watch with the initial state"),
     row(E::NotJson,           "NOT_JSON",            9, 409, 1, false, "replace the value with a put, or delete the key"),
     row(E::RangeMoved,        "RANGE_MOVED",        14, 503, 5, true,  "reload the shard map, and divide the request by its hash ranges"),
+    row(E::UniqueViolation,   "UNIQUE_VIOLATION",    6, 409, 1, false, "use another value, or change the key that has this one"),
+    row(E::JobLost,           "JOB_LOST",            9, 409, 1, false, "drop the job; extend the visibility timeout of long jobs"),
+    row(E::QueueFull,         "QUEUE_FULL",          8, 429, 1, false, "add workers or raise the queue's maximum depth, then send again"),
 ];
 
 const fn row(

@@ -105,6 +105,24 @@ features! {
     ContinuousBackup = 17,
     /// The setting `balance_cores`, and clusters that are formed with it.
     CoreBalance = 17,
+    /// Filters on array elements and on instants.
+    RichFilters = 18,
+    /// Indexes on several fields and on array elements, whose terms order times by instant.
+    CompoundIndexes = 18,
+    /// Each shard chooses among the indexes that can serve a query.
+    ShardPlanning = 18,
+    /// Unique indexes and their claims.
+    UniqueIndexes = 18,
+    /// Queries return sums, minimums, maximums and averages, by group.
+    Aggregates = 18,
+    /// Transactions check the queries that they have run.
+    QueryChecks = 18,
+    /// A patch can set a TTL, increment fields and be part of a transaction.
+    ExtendedPatches = 18,
+    /// A watch can have a filter, and the history can record previous values.
+    WatchFilters = 18,
+    /// Queues.
+    Queues = 18,
 }
 
 /// The lowest feature version that this release supports.
