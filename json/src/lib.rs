@@ -14,6 +14,7 @@
 //! # Ok::<(), krita_json::Error>(())
 //! ```
 
+mod arithmetic;
 mod decimal;
 mod document;
 mod error;
@@ -26,6 +27,7 @@ mod scalar;
 mod term;
 mod text;
 
+pub use arithmetic::{NUMBER_DIGITS_MAX, Number, QUOTIENT_DIGITS, Quotient};
 pub use document::{is_json, validate_json};
 pub use error::Error;
 pub use filter::{Field, Filter};
