@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 use serde::Deserializer as _;
-use serde::de::{IgnoredAny, MapAccess, Visitor};
+use serde::de::{IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::Deserializer;
 use serde_json::value::RawValue;
 
@@ -49,10 +49,42 @@ pub(crate) fn visit_members<'a>(text: &'a str, visit: &mut dyn FnMut(Member<'a>)
 }
 
 /// Sets `found[i]` to the text of the field `paths[i]`, or to `None` if it is missing. Returns `None` if `value` is not
-/// JSON. `paths` must be sorted and distinct. Each object on the paths is parsed once.
+/// JSON. `paths` must be sorted, distinct and without elements. Each object on the paths is parsed once.
 pub(crate) fn find_fields<'a>(value: &'a [u8], paths: &[Path], found: &mut [Option<&'a str>]) -> Option<()> {
     assert_eq!(paths.len(), found.len());
     find_at_depth(str::from_utf8(value).ok()?, 0, paths, found).ok()
+}
+
+/// Calls `visit` with the text of each field that `path` names, until it returns true. Returns whether it did. `stem`
+/// is the valid JSON text of the path's stem.
+pub(crate) fn visit_matches<'a>(stem: &'a str, path: &Path, visit: &mut dyn FnMut(&'a str) -> bool) -> bool {
+    visit_from(stem, path.names(), path.stem_names().len(), path.elements(), visit)
+}
+
+/// Continues [`visit_matches`] at `text`, to which the first `depth` names lead. `elements` has the remaining `[]`.
+fn visit_from<'a>(
+    text: &'a str,
+    names: &[String],
+    depth: usize,
+    elements: &[usize],
+    visit: &mut dyn FnMut(&'a str) -> bool,
+) -> bool {
+    if elements.first() == Some(&depth) {
+        let mut each = |element| visit_from(element, names, depth, &elements[1..], visit);
+        return text.starts_with('[')
+            && Deserializer::from_str(text)
+                .deserialize_seq(Elements(&mut each))
+                .expect("the array is valid JSON");
+    }
+    let Some(name) = names.get(depth) else { return visit(text) };
+    let mut found = None;
+    let mut keep_last = |member: Member<'a>| {
+        if *unquote(member.quoted_name) == *name.as_bytes() {
+            found = Some(member.value);
+        }
+    };
+    visit_members(text, &mut keep_last).expect("the field is valid JSON");
+    found.is_some_and(|member| visit_from(member, names, depth + 1, elements, visit))
 }
 
 /// Returns the contents of a valid JSON string. An unpaired surrogate is encoded like any other code point (WTF-8), so
@@ -116,6 +148,25 @@ impl<'a> Visitor<'a> for Members<'_, 'a> {
             (self.0)(Member { quoted_name: name.get(), value: value.get() });
         }
         Ok(())
+    }
+}
+
+/// Visits the elements of an array until the function returns true.
+struct Elements<'v, 'a>(&'v mut dyn FnMut(&'a str) -> bool);
+
+impl<'a> Visitor<'a> for Elements<'_, 'a> {
+    type Value = bool;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an array")
+    }
+
+    fn visit_seq<A: SeqAccess<'a>>(self, mut array: A) -> Result<bool, A::Error> {
+        let mut done = false;
+        while let Some(element) = array.next_element::<&RawValue>()? {
+            done = done || (self.0)(element.get());
+        }
+        Ok(done)
     }
 }
 

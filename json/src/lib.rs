@@ -19,6 +19,7 @@ mod decimal;
 mod document;
 mod error;
 mod filter;
+mod index;
 mod limits;
 mod patch;
 mod path;
@@ -26,18 +27,20 @@ mod projection;
 mod scalar;
 mod term;
 mod text;
+mod time;
 
 pub use arithmetic::{NUMBER_DIGITS_MAX, Number, QUOTIENT_DIGITS, Quotient};
 pub use document::{is_json, validate_json};
 pub use error::Error;
-pub use filter::{Field, Filter};
+pub use filter::{Field, FieldType, Filter, TypeMismatch};
+pub use index::{Access, COMPOUND_TERM_BYTES_MAX, IndexFields, RangeOrder};
 pub use limits::{
     CONSTANT_BYTES_MAX, CONSTANT_EXPONENT_MAX, FILTER_BYTES_MAX, FILTER_CONDITIONS_MAX, FILTER_CONSTANTS_MAX,
-    FILTER_DEPTH_MAX, FILTER_TEXT_BYTES_MAX, PATCH_DEPTH_MAX, PATH_BYTES_MAX, PATH_DEPTH_MAX,
-    SELECT_FIELDS_MAX,
+    FILTER_DEPTH_MAX, FILTER_ELEMENT_CONDITIONS_MAX, FILTER_TEXT_BYTES_MAX, INDEX_ELEMENTS_MAX,
+    INDEX_FIELDS_MAX, PATCH_DEPTH_MAX, PATH_BYTES_MAX, PATH_DEPTH_MAX, SELECT_FIELDS_MAX,
 };
 pub use patch::{PatchError, merge_patch, validate_patch};
 pub use path::Path;
 pub use projection::Projection;
 pub use scalar::Scalar;
-pub use term::{TERM_BYTES_MAX, Term, TermRange, term_of};
+pub use term::{TERM_BYTES_MAX, Term, TermKind, TermRange, order_term, term_of};

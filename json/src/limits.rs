@@ -1,7 +1,7 @@
 //! The limits on paths, filters, projections and patches, which bound the work for one value.
 //! `docs/reference/limits.md` lists them for users.
 
-/// The maximum number of names in a path.
+/// The maximum number of names and `[]` steps in a path.
 pub const PATH_DEPTH_MAX: usize = 16;
 
 /// The maximum total length of the names in a path.
@@ -13,6 +13,9 @@ pub const FILTER_DEPTH_MAX: usize = 32;
 
 /// The maximum number of conditions on fields in a filter.
 pub const FILTER_CONDITIONS_MAX: usize = 256;
+
+/// The maximum number of conditions on array elements in a filter. Each one reads its array.
+pub const FILTER_ELEMENT_CONDITIONS_MAX: usize = 32;
 
 /// The maximum number of constants in a filter.
 pub const FILTER_CONSTANTS_MAX: usize = 1024;
@@ -28,6 +31,13 @@ pub const CONSTANT_BYTES_MAX: usize = 4096;
 
 /// The maximum magnitude of a constant's exponent in scientific notation. Numbers in values have no such limit.
 pub const CONSTANT_EXPONENT_MAX: u32 = 999_999_999;
+
+/// The maximum number of fields in an index.
+pub const INDEX_FIELDS_MAX: usize = 8;
+
+/// The maximum number of entries of one value in one index. A value with more distinct elements has one entry, which
+/// every query on the elements examines. This number is part of the disk format.
+pub const INDEX_ELEMENTS_MAX: usize = 256;
 
 /// The maximum number of fields in a projection.
 pub const SELECT_FIELDS_MAX: usize = 64;

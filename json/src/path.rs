@@ -10,19 +10,23 @@ use crate::error::check_limit;
 use crate::text::{Cursor, is_bare_name, is_keyword};
 use crate::{Error, PATH_BYTES_MAX, PATH_DEPTH_MAX};
 
-/// Names a field: one member name for each level of nesting. A path does not enter arrays.
+/// Names a field: one member name for each level of nesting. After a name, `[]` stands for any element of an
+/// array. Only filters and indexes accept such a path.
 ///
-/// The text form joins the names with dots, and quotes those that are not plain words: `a.b."c.d"`.
+/// The text form joins the names with dots, and quotes those that are not plain words: `a.b."c.d"`, `lines[].sku`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Path {
     /// The member names, outermost first. The list is never empty.
     names: Vec<String>,
+    /// For each `[]`, the number of names before it. The list is sorted.
+    elements: Vec<usize>,
 }
 
 impl Path {
     /// Builds a path from literal member names. Fails if `names` is empty, or if the path exceeds a limit.
     pub fn new(names: impl IntoIterator<Item: Into<String>>) -> Result<Self, Error> {
-        let path = Self { names: names.into_iter().take(PATH_DEPTH_MAX + 1).map(Into::into).collect() };
+        let names = names.into_iter().take(PATH_DEPTH_MAX + 1).map(Into::into).collect();
+        let path = Self { names, elements: Vec::new() };
         path.validate()?;
         Ok(path)
     }
@@ -52,26 +56,78 @@ impl Path {
 
     /// Validates the wire form.
     pub fn from_wire(path: &v1::JsonPath) -> Result<Self, Error> {
-        Self::new(&path.names)
+        match (path.names.is_empty(), path.text.is_empty()) {
+            (_, true) => Self::new(&path.names),
+            (true, false) => Self::parse(&path.text),
+            (false, false) => Err(Error::new("a field path must set either names or text")),
+        }
     }
 
     /// Returns the wire form.
     pub fn to_wire(&self) -> v1::JsonPath {
-        v1::JsonPath { names: self.names.clone() }
+        if self.has_elements() {
+            // A node that does not know `text` must find no names, or it would read another field.
+            return v1::JsonPath { names: Vec::new(), text: self.to_string() };
+        }
+        v1::JsonPath { names: self.names.clone(), text: String::new() }
     }
 
-    /// The member names, outermost first. There is at least one.
+    /// The member names, outermost first. There is at least one. They identify the path only if it has no elements.
     pub fn names(&self) -> &[String] {
         &self.names
     }
 
+    /// Whether the path contains `[]`, and can therefore name several fields of one value.
+    pub fn has_elements(&self) -> bool {
+        !self.elements.is_empty()
+    }
+
+    /// Fails if the path has elements. `action` completes "cannot ... FIELD", as `order by` does.
+    pub fn reject_elements(&self, action: &str) -> Result<(), Error> {
+        if self.has_elements() {
+            return Err(Error::new(format!("cannot {action} {self}: only filters and indexes accept `[]`")));
+        }
+        Ok(())
+    }
+
+    /// The part of the path before its first `[]`.
+    pub(crate) fn stem(&self) -> Self {
+        Self { names: self.stem_names().to_vec(), elements: Vec::new() }
+    }
+
+    /// Returns the stems of `paths`, sorted and distinct.
+    pub(crate) fn stems<'a>(paths: impl IntoIterator<Item = &'a Self>) -> Vec<Self> {
+        let mut stems: Vec<_> = paths.into_iter().map(Self::stem).collect();
+        stems.sort();
+        stems.dedup();
+        stems
+    }
+
+    /// The position of this path's stem in `stems`, which is sorted and contains it.
+    pub(crate) fn stem_position(&self, stems: &[Self]) -> usize {
+        stems.partition_point(|stem| stem.names() < self.stem_names())
+    }
+
+    pub(crate) fn stem_names(&self) -> &[String] {
+        &self.names[..self.elements.first().copied().unwrap_or(self.names.len())]
+    }
+
+    /// For each `[]`, the number of names before it.
+    pub(crate) fn elements(&self) -> &[usize] {
+        &self.elements
+    }
+
     /// Starts a path for the filter builder, which checks the limits later.
     pub(crate) fn unchecked(name: String) -> Self {
-        Self { names: vec![name] }
+        Self { names: vec![name], elements: Vec::new() }
     }
 
     pub(crate) fn push_unchecked(&mut self, name: String) {
         self.names.push(name);
+    }
+
+    pub(crate) fn push_elements_unchecked(&mut self) {
+        self.elements.push(self.names.len());
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -82,7 +138,7 @@ impl Path {
         if self.names.is_empty() {
             return Err(Error::new("a field path must have at least one name"));
         }
-        check_limit("a field path", self.names.len(), PATH_DEPTH_MAX, "names")?;
+        check_limit("a field path", self.names.len() + self.elements.len(), PATH_DEPTH_MAX, "names")?;
         check_limit("a field path", self.bytes(), PATH_BYTES_MAX, "bytes")
     }
 }
@@ -101,11 +157,12 @@ impl fmt::Display for Path {
             if depth > 0 {
                 f.write_str(".")?;
             }
-            if is_bare_name(name) && !(self.names.len() == 1 && is_keyword(name)) {
+            if is_bare_name(name) && !(depth == 0 && self.stem_names().len() == 1 && is_keyword(name)) {
                 f.write_str(name)?;
             } else {
                 f.write_str(&quote(name))?;
             }
+            self.elements.iter().filter(|names| **names == depth + 1).try_for_each(|_| f.write_str("[]"))?;
         }
         Ok(())
     }

@@ -16,9 +16,10 @@ pub struct Projection {
 
 impl Projection {
     /// Creates a projection of `paths`. A path inside another selected field has no effect. Fails if there are too many
-    /// paths.
+    /// paths, or if one has elements.
     pub fn new(paths: Vec<Path>) -> Result<Self, Error> {
         check_limit("a projection", paths.len(), SELECT_FIELDS_MAX, "fields")?;
+        paths.iter().try_for_each(|path| path.reject_elements("select"))?;
         let mut sorted = paths.clone();
         sorted.sort();
         sorted.dedup();

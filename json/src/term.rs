@@ -16,6 +16,9 @@
 //!
 //! Digits and strings are truncated so that a term has at most [`TERM_BYTES_MAX`] bytes. Hence `a <= b` implies
 //! `term(a) <= term(b)`, but different values can share a term of the maximum length.
+//!
+//! These are **text terms**. **Instant terms** differ in one respect: a time is replaced by its canonical spelling,
+//! which the module `time` defines. `tests/golden/instant_terms.txt` pins them.
 
 use std::cmp::Ordering;
 
@@ -25,6 +28,7 @@ use crate::Path;
 use crate::decimal::Decimal;
 use crate::document::find_fields;
 use crate::scalar::Value;
+use crate::time::Date;
 
 /// The maximum length of a term.
 pub const TERM_BYTES_MAX: usize = 320;
@@ -41,12 +45,43 @@ const TERMINATOR: u8 = 0;
 /// The length of a number's tag and exponent.
 const NUMBER_HEADER_BYTES: usize = 5;
 
-/// Returns the term of the field at `path`. Returns `None` if `value` is not JSON, or if the field is missing, an array
-/// or an object.
+/// Returns the text term of the field at `path`. Returns `None` if `value` is not JSON, if the field is missing, an
+/// array or an object, or if the path has elements.
 pub fn term_of(value: &[u8], path: &Path) -> Option<Term> {
-    let mut found = [None];
-    find_fields(value, std::slice::from_ref(path), &mut found)?;
-    Some(Term::encode(&Value::of_field(found[0]?)?))
+    TermKind::Text.term_of(value, path)
+}
+
+/// Like [`term_of`], but returns the instant term, by which `order_by` sorts.
+pub fn order_term(value: &[u8], path: &Path) -> Option<Term> {
+    TermKind::Instant.term_of(value, path)
+}
+
+/// How terms encode strings that are times.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TermKind {
+    /// Like any other string.
+    Text,
+    /// In a canonical UTC spelling, so that they sort by instant among the other strings.
+    Instant,
+}
+
+impl TermKind {
+    /// Like [`term_of`], for this kind of term.
+    pub fn term_of(self, value: &[u8], path: &Path) -> Option<Term> {
+        if path.has_elements() {
+            return None;
+        }
+        let mut found = [None];
+        find_fields(value, std::slice::from_ref(path), &mut found)?;
+        Some(self.encode(&Value::of_field(found[0]?)?))
+    }
+
+    pub(crate) fn encode(self, value: &Value<'_>) -> Term {
+        match self {
+            Self::Text => Term::encode(value),
+            Self::Instant => Term::encode(value.to_time().as_ref().unwrap_or(value)),
+        }
+    }
 }
 
 /// An encoded scalar. Terms sort as null < false < true < numbers by value < strings by code point. No term is a prefix
@@ -147,11 +182,22 @@ impl TermRange {
         Self::with_prefix(encode_string_prefix(prefix.as_bytes()))
     }
 
+    /// The terms of all strings that start with one of the dates from `first` to `last`, and of the strings between.
+    pub(crate) fn of_dates(first: Date, last: Date) -> Self {
+        let end = prefix_end(&encode_string_prefix(&last.spelling())).into();
+        Self { start: encode_string_prefix(&first.spelling()), end }
+    }
+
+    /// The range of the compound terms that consist of `prefix`, a term in this range, and any further terms.
+    pub(crate) fn after(&self, prefix: &[u8]) -> Self {
+        Self { start: [prefix, &self.start].concat(), end: [prefix, &self.end].concat() }
+    }
+
     fn of_tags(first: u8, last: u8) -> Self {
         Self { start: vec![first], end: vec![last + 1] }
     }
 
-    fn with_prefix(prefix: Vec<u8>) -> Self {
+    pub(crate) fn with_prefix(prefix: Vec<u8>) -> Self {
         Self { end: prefix_end(&prefix).into(), start: prefix }
     }
 }

@@ -65,8 +65,15 @@ impl<'a> Cursor<'a> {
         let mut path = Path::unchecked(self.name()?);
         loop {
             path.validate().map_err(|error| start.locate(error))?;
+            if self.is_at("[]") {
+                self.offset += 2;
+                path.push_elements_unchecked();
+                continue;
+            }
             if self.is_at("[") {
-                return Err(self.error("a field path cannot select an element of an array"));
+                return Err(
+                    self.error("a field path cannot select one element of an array; `[]` stands for any")
+                );
             }
             if !self.is_at(".") {
                 self.advance(0);
@@ -82,6 +89,11 @@ impl<'a> Cursor<'a> {
         let start = *self;
         let scalar = if self.is_at("\"") {
             self.string_scalar()?
+        } else if let Some(mut quoted) = self.after_time_keyword() {
+            let at = quoted;
+            let time = Scalar::time(&quoted.string()?).map_err(|error| at.locate(error))?;
+            *self = quoted;
+            time
         } else if self.rest().starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)) {
             let text = self.run(|c| is_name_character(c) || "+.".contains(c));
             self.offset += text.len();
@@ -149,6 +161,11 @@ impl<'a> Cursor<'a> {
         self.run(is_name_character)
     }
 
+    /// If a time constant is next, returns the position of its string. `time` is not reserved as a field name.
+    fn after_time_keyword(mut self) -> Option<Self> {
+        (self.take_keyword("time") && self.is_at("\"")).then_some(self)
+    }
+
     fn is_at_wrong_quote(&self) -> bool {
         self.rest().starts_with(['\'', '`', '\u{2018}', '\u{2019}', '\u{201c}', '\u{201d}', '\u{201e}'])
     }
@@ -202,6 +219,8 @@ impl<'a> Cursor<'a> {
             self.error("a string must be in straight double quotes, as in \"text\"")
         } else if self.is_at("[") || self.is_at("{") {
             self.error("cannot compare with an array or an object; to allow several values, use `in (1, 2)`")
+        } else if self.is_at_keyword("time") {
+            self.error("write a time as `time \"2026-01-01T12:00:00Z\"`, and a string in double quotes")
         } else if word == "None" {
             self.error("write `null` instead of `None`")
         } else if word.is_empty() || self.is_at_any_keyword() {

@@ -167,7 +167,8 @@ mod tests {
 
     #[test]
     fn protobuf_round_trips() {
-        let (codec, message) = (Protobuf::new(), v1::JsonPath { names: vec!["a".to_owned()] });
+        let (codec, message) =
+            (Protobuf::new(), v1::JsonPath { names: vec!["a".to_owned()], ..Default::default() });
         assert_eq!(codec.decode(&codec.encode(&message).unwrap()).unwrap(), message);
         assert!(codec.decode(b"\xff").is_err());
     }

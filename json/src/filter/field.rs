@@ -5,8 +5,9 @@ use crate::{Error, Path, Scalar};
 
 /// A field of a JSON object, from which to build conditions. No condition holds if the field is missing.
 ///
-/// Numbers compare by exact value, and strings by code point. If the field's type differs from the constant's, only
-/// [`Field::not_equals`] holds.
+/// Numbers compare by exact value, and strings by code point. A time ([`Scalar::time`] or a `SystemTime`) compares by
+/// instant with strings in RFC 3339 form. If the field's type differs from the constant's, only [`Field::not_equals`]
+/// holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Field(Path);
 
@@ -16,7 +17,7 @@ impl Field {
         Self(Path::unchecked(name.into()))
     }
 
-    /// The field at a path in text form, such as `address.city`.
+    /// The field at a path in text form, such as `address.city` or `lines[].sku`.
     pub fn parse(path: &str) -> Result<Self, Error> {
         Path::parse(path).map(Self)
     }
@@ -26,6 +27,19 @@ impl Field {
     pub fn member(mut self, name: impl Into<String>) -> Self {
         self.0.push_unchecked(name.into());
         self
+    }
+
+    /// Any element of this field, which is an array: `field[]`. A condition holds if it holds for some element. Two
+    /// conditions may hold for different elements.
+    #[must_use]
+    pub fn elements(mut self) -> Self {
+        self.0.push_elements_unchecked();
+        self
+    }
+
+    /// Holds if the field is an array with an element that equals `value`.
+    pub fn contains(&self, value: impl Into<Scalar>) -> Filter {
+        self.clone().elements().equals(value)
     }
 
     /// `field = value`

@@ -1,23 +1,30 @@
 //! Filters: conditions on the fields of a JSON value, combined with `and`, `or` and `not`.
 //!
 //! This file defines filters, their limits and their evaluation. `field` builds filters in Rust, `wire` and `syntax`
-//! convert them to and from protobuf and text, and `ranges` derives which index ranges to read.
+//! convert them to and from protobuf and text, `ranges` derives which index ranges to read, and `mismatch` explains
+//! why a value does not match.
 
 mod field;
+mod mismatch;
 mod ranges;
 mod syntax;
 mod wire;
 
+use std::cell::OnceCell;
 use std::cmp::Ordering;
 use std::ops::{BitAnd, BitOr, Not};
 
-pub use field::Field;
+use krita_proto::feature::Feature;
 
-use crate::document::find_fields;
+pub use field::Field;
+pub use mismatch::{FieldType, TypeMismatch};
+
+use crate::document::{find_fields, visit_matches};
 use crate::error::check_limit;
 use crate::scalar::Value;
 use crate::{
-    Error, FILTER_BYTES_MAX, FILTER_CONDITIONS_MAX, FILTER_CONSTANTS_MAX, FILTER_DEPTH_MAX, Path, Scalar,
+    Error, FILTER_BYTES_MAX, FILTER_CONDITIONS_MAX, FILTER_CONSTANTS_MAX, FILTER_DEPTH_MAX,
+    FILTER_ELEMENT_CONDITIONS_MAX, Path, Scalar,
 };
 
 /// A condition on a JSON value. Build it from [`Field`]s with `&`, `|` and `!`, or parse its text form.
@@ -27,8 +34,8 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filter {
     root: Node,
-    /// The paths in `root`, sorted and distinct.
-    paths: Vec<Path>,
+    /// The stems of the paths in `root`, sorted and distinct.
+    stems: Vec<Path>,
 }
 
 impl Filter {
@@ -62,22 +69,26 @@ impl Filter {
 
     /// Returns whether `value` is JSON and satisfies the filter.
     pub fn matches(&self, value: &[u8]) -> bool {
-        let mut found = vec![None; self.paths.len()];
-        if find_fields(value, &self.paths, &mut found).is_none() {
-            return false;
-        }
+        self.fields(value).is_some_and(|fields| self.root.holds(&self.stems, &fields))
+    }
+
+    /// The feature that a cluster needs for this filter, if it has conditions on elements or times.
+    pub fn required_feature(&self) -> Option<Feature> {
+        self.root.is_rich().then_some(Feature::RichFilters)
+    }
+
+    /// Returns the field at each of `self.stems`, or `None` if `value` is not JSON.
+    fn fields<'a>(&self, value: &'a [u8]) -> Option<Vec<Option<FieldValue<'a>>>> {
+        let mut found = vec![None; self.stems.len()];
+        find_fields(value, &self.stems, &mut found)?;
         // Decoding takes time in proportion to a field's length, so it must not be repeated for each condition.
-        let fields: Vec<_> = found.into_iter().map(|text| text.map(FieldValue::new)).collect();
-        self.root.holds(&self.paths, &fields)
+        Some(found.into_iter().map(|text| text.map(FieldValue::new)).collect())
     }
 
     fn new(root: Node) -> Self {
         let mut paths = Vec::new();
         root.collect_paths(&mut paths);
-        paths.sort();
-        paths.dedup();
-        let paths = paths.into_iter().cloned().collect();
-        Self { root, paths }
+        Self { stems: Path::stems(paths), root }
     }
 
     fn validated(root: Node) -> Result<Self, Error> {
@@ -107,7 +118,7 @@ impl Not for Filter {
     type Output = Self;
 
     fn not(self) -> Self {
-        Self { root: Node::Not(Box::new(self.root)), paths: self.paths }
+        Self { root: Node::Not(Box::new(self.root)), stems: self.stems }
     }
 }
 
@@ -141,16 +152,27 @@ impl Node {
         }
     }
 
-    /// Evaluates the node. `fields[i]` is the field at `paths[i]`, or `None` if it is missing. `paths` is sorted.
-    fn holds(&self, paths: &[Path], fields: &[Option<FieldValue<'_>>]) -> bool {
+    /// Evaluates the node. `fields[i]` is the field at `stems[i]`, or `None` if it is missing. `stems` is sorted.
+    fn holds(&self, stems: &[Path], fields: &[Option<FieldValue<'_>>]) -> bool {
         match self {
-            Self::Condition(path, predicate) => {
-                let field = paths.binary_search(path).ok().and_then(|position| fields[position].as_ref());
-                field.is_some_and(|field| predicate.holds(field))
-            }
-            Self::List(Junction::And, nodes) => nodes.iter().all(|node| node.holds(paths, fields)),
-            Self::List(Junction::Or, nodes) => nodes.iter().any(|node| node.holds(paths, fields)),
-            Self::Not(node) => !node.holds(paths, fields),
+            Self::Condition(path, predicate) => match &fields[path.stem_position(stems)] {
+                Some(array) if path.has_elements() => {
+                    visit_matches(array.text, path, &mut |text| predicate.holds(&FieldValue::new(text)))
+                }
+                Some(field) => predicate.holds(field),
+                None => false,
+            },
+            Self::List(Junction::And, nodes) => nodes.iter().all(|node| node.holds(stems, fields)),
+            Self::List(Junction::Or, nodes) => nodes.iter().any(|node| node.holds(stems, fields)),
+            Self::Not(node) => !node.holds(stems, fields),
+        }
+    }
+
+    fn is_rich(&self) -> bool {
+        match self {
+            Self::Condition(path, predicate) => path.has_elements() || predicate.has_time(),
+            Self::List(_, nodes) => nodes.iter().any(Self::is_rich),
+            Self::Not(node) => node.is_rich(),
         }
     }
 
@@ -165,13 +187,20 @@ impl Node {
 
 /// A field that exists.
 struct FieldValue<'a> {
+    text: &'a str,
     /// The field's value, or `None` if it is an array or an object.
     scalar: Option<Value<'a>>,
+    time: OnceCell<Option<Value<'static>>>,
 }
 
 impl<'a> FieldValue<'a> {
     fn new(text: &'a str) -> Self {
-        Self { scalar: Value::of_field(text) }
+        Self { text, scalar: Value::of_field(text), time: OnceCell::new() }
+    }
+
+    /// The field's canonical spelling, if it is a time.
+    fn time(&self) -> Option<&Value<'a>> {
+        self.time.get_or_init(|| self.scalar.as_ref()?.to_time()).as_ref()
     }
 }
 
@@ -179,7 +208,7 @@ impl<'a> FieldValue<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Predicate {
     Compare(Comparison, Scalar),
-    /// The field must equal one of these constants, which are sorted by value.
+    /// The field must equal one of these constants, which are sorted by value, with the times last.
     OneOf(Vec<Scalar>),
     StartsWith(String),
     Exists,
@@ -187,23 +216,36 @@ enum Predicate {
 
 impl Predicate {
     fn one_of(mut constants: Vec<Scalar>) -> Self {
-        constants.sort_by(|a, b| a.value().cmp(&b.value()));
+        constants.sort_by(|a, b| (a.is_time(), a.value()).cmp(&(b.is_time(), b.value())));
         Self::OneOf(constants)
+    }
+
+    fn has_time(&self) -> bool {
+        match self {
+            Self::Compare(_, constant) => constant.is_time(),
+            Self::OneOf(constants) => constants.last().is_some_and(Scalar::is_time),
+            Self::StartsWith(_) | Self::Exists => false,
+        }
     }
 
     fn holds(&self, field: &FieldValue<'_>) -> bool {
         let scalar = field.scalar.as_ref();
         match self {
             Self::Compare(comparison, constant) => {
+                let scalar = if constant.is_time() { field.time() } else { scalar };
                 let constant = constant.value();
                 match scalar.filter(|value| value.has_type_of(&constant)) {
                     Some(value) => comparison.accepts(value.cmp(&constant)),
                     None => *comparison == Comparison::NotEqual,
                 }
             }
-            Self::OneOf(constants) => scalar.is_some_and(|value| {
-                constants.binary_search_by(|constant| constant.value().cmp(value)).is_ok()
-            }),
+            Self::OneOf(constants) => {
+                let (plain, times) = constants.split_at(constants.partition_point(|it| !it.is_time()));
+                let is_among = |constants: &[Scalar], value: Option<&Value<'_>>| {
+                    value.is_some_and(|value| constants.binary_search_by(|it| it.value().cmp(value)).is_ok())
+                };
+                is_among(plain, scalar) || !times.is_empty() && is_among(times, field.time())
+            }
             Self::StartsWith(prefix) => {
                 matches!(scalar, Some(Value::String(text)) if text.starts_with(prefix.as_bytes()))
             }
@@ -240,6 +282,7 @@ impl Comparison {
 #[derive(Default)]
 struct Size {
     conditions: usize,
+    element_conditions: usize,
     constants: usize,
     bytes: usize,
 }
@@ -259,6 +302,13 @@ impl Size {
     fn add_condition(&mut self, path: &Path, predicate: &Predicate) -> Result<(), Error> {
         self.count_condition()?;
         path.validate()?;
+        self.element_conditions += usize::from(path.has_elements());
+        check_limit(
+            "a filter",
+            self.element_conditions,
+            FILTER_ELEMENT_CONDITIONS_MAX,
+            "conditions on elements",
+        )?;
         self.add_bytes(path.bytes())?;
         match predicate {
             Predicate::Compare(_, constant) => self.add_constant(constant),

@@ -1,50 +1,104 @@
 //! Computes the index ranges that contain all matches of a filter.
+//!
+//! A time's text and its canonical spelling start with dates that are at most a day apart. So where a condition
+//! compares one of them and the index holds the other, the range grows by a day at each end.
 
 use super::{Comparison, Filter, Junction, Node, Predicate};
-use crate::{Path, Scalar, Term, TermRange};
+use crate::scalar::Value;
+use crate::time::Date;
+use crate::{Path, Scalar, Term, TermKind, TermRange};
 
 impl Filter {
-    /// Returns sorted, disjoint ranges such that every matching value has a term for `path` in one of them. Other
+    /// Returns sorted, disjoint ranges such that every matching value has a text term for `path` in one of them. Other
     /// values may too, so the caller must still apply the filter. An empty list means that nothing can match.
     ///
     /// Returns `None` if the filter does not restrict the field to scalars, so that an index on it would miss matches.
     pub fn term_ranges(&self, path: &Path) -> Option<Vec<TermRange>> {
-        of_node(&self.root, path)
+        self.ranges_of(path, TermKind::Text)
+    }
+
+    /// Like [`Filter::term_ranges`], for either kind of term.
+    pub(crate) fn ranges_of(&self, path: &Path, kind: TermKind) -> Option<Vec<TermRange>> {
+        of_node(&self.root, path, kind)
     }
 }
 
-fn of_node(node: &Node, indexed: &Path) -> Option<Vec<TermRange>> {
+fn of_node(node: &Node, indexed: &Path, kind: TermKind) -> Option<Vec<TermRange>> {
     match node {
-        Node::Condition(path, predicate) if path == indexed => of_predicate(predicate).map(normalize),
+        Node::Condition(path, predicate) if path == indexed => of_predicate(predicate, kind).map(normalize),
         // A negation can hold for a value that lacks the field, and therefore has no term.
         Node::Condition(..) | Node::Not(_) => None,
         Node::List(Junction::And, nodes) => {
-            nodes.iter().filter_map(|node| of_node(node, indexed)).reduce(|a, b| intersect(&a, &b))
+            let operands = nodes.iter().filter_map(|node| of_node(node, indexed, kind));
+            if indexed.has_elements() {
+                // Each operand may hold for another element, so no element need be in the intersection.
+                operands.min_by_key(|ranges| (!ranges.iter().all(TermRange::is_single_term), ranges.len()))
+            } else {
+                operands.reduce(|a, b| intersect(&a, &b))
+            }
         }
         Node::List(Junction::Or, nodes) => {
-            let ranges: Option<Vec<_>> = nodes.iter().map(|node| of_node(node, indexed)).collect();
+            let ranges: Option<Vec<_>> = nodes.iter().map(|node| of_node(node, indexed, kind)).collect();
             Some(normalize(ranges?.concat()))
         }
     }
 }
 
-fn of_predicate(predicate: &Predicate) -> Option<Vec<TermRange>> {
+fn of_predicate(predicate: &Predicate, kind: TermKind) -> Option<Vec<TermRange>> {
     match predicate {
-        Predicate::Compare(comparison, constant) => Some(vec![of_comparison(*comparison, constant)?]),
-        Predicate::OneOf(constants) => Some(
-            constants.iter().map(|constant| TermRange::single(Term::encode(&constant.value()))).collect(),
-        ),
-        Predicate::StartsWith(prefix) => Some(vec![TermRange::of_string_prefix(prefix)]),
+        Predicate::Compare(comparison, constant) => of_constant(*comparison, constant, kind),
+        Predicate::OneOf(constants) => {
+            let ranges: Option<Vec<_>> =
+                constants.iter().map(|constant| of_constant(Comparison::Equal, constant, kind)).collect();
+            Some(ranges?.concat())
+        }
+        Predicate::StartsWith(prefix) => Some(of_text_range(TermRange::of_string_prefix(prefix), kind)),
         // `exists` also matches arrays and objects, which have no term.
         Predicate::Exists => None,
     }
 }
 
-fn of_comparison(comparison: Comparison, constant: &Scalar) -> Option<TermRange> {
+fn of_constant(comparison: Comparison, constant: &Scalar, kind: TermKind) -> Option<Vec<TermRange>> {
     let value = constant.value();
-    let term = Term::encode(&value);
+    if constant.is_time() {
+        let range = of_comparison(comparison, &value)?;
+        return Some(match kind {
+            TermKind::Instant => {
+                intersect(&[range], &[TermRange::of_dates(Date::BEFORE_FIRST, Date::AFTER_LAST)])
+            }
+            TermKind::Text => {
+                // Even a range without a valid date can contain an instant: one just outside the calendar.
+                let (first, after) = dates_in(&range);
+                vec![TermRange::of_dates(first.previous(), after)]
+            }
+        });
+    }
+    if comparison == Comparison::Equal {
+        return Some(vec![TermRange::single(kind.encode(&value))]);
+    }
+    Some(of_text_range(of_comparison(comparison, &value)?, kind))
+}
+
+/// Returns the ranges with the terms of all values whose text term is in `range`.
+fn of_text_range(range: TermRange, kind: TermKind) -> Vec<TermRange> {
+    let times = match kind {
+        TermKind::Text => None,
+        TermKind::Instant => Some(dates_in(&range)).filter(|(first, after)| first < after),
+    };
+    let widened = times.map(|(first, after)| TermRange::of_dates(first.previous(), after));
+    [range].into_iter().chain(widened).collect()
+}
+
+/// Returns the first date with which a string in `range` can start, and the day after the last.
+fn dates_in(range: &TermRange) -> (Date, Date) {
+    let first = Date::first_where(|date| TermRange::of_dates(date, date).end > range.start);
+    (first, Date::first_where(|date| TermRange::of_dates(date, date).start >= range.end))
+}
+
+fn of_comparison(comparison: Comparison, value: &Value<'_>) -> Option<TermRange> {
+    let term = Term::encode(value);
     let truncated = term.may_be_truncated();
-    let (equal, same_type) = (TermRange::single(term), TermRange::of_type(&value));
+    let (equal, same_type) = (TermRange::single(term), TermRange::of_type(value));
     let (start, end) = match comparison {
         Comparison::Equal => (equal.start, equal.end),
         // `!=` also matches arrays and objects, which have no term.

@@ -7,8 +7,12 @@
 //! condition = "exists" ( path | "(" path ")" )
 //!           | path ( "=" | "!=" | "<" | "<=" | ">" | ">=" ) constant
 //!           | path [ "not" ] "in" "(" [ constant { "," constant } ] ")"
+//!           | path [ "not" ] "contains" constant
 //!           | path "starts_with" string
+//! constant  = string | number | "true" | "false" | "null" | "time" string
 //! ```
+//!
+//! `contains` and `time` are not reserved: they are keywords only where no field can stand.
 
 use std::fmt;
 use std::str::FromStr;
@@ -146,14 +150,25 @@ impl Parser<'_> {
         }
         let path = self.field()?;
         if self.cursor.take_keyword("not") {
+            if self.cursor.take_keyword("contains") {
+                return Ok(Node::Not(Box::new(self.contains(path)?)));
+            }
             if !self.cursor.take_keyword("in") {
-                return Err(self
-                    .cursor
-                    .expected("`in`; to negate another condition, write `not` before the field"));
+                return Err(self.cursor.expected(
+                    "`in` or `contains`; to negate another condition, write `not` before the field",
+                ));
             }
             return Ok(Node::Not(Box::new(Node::Condition(path, self.constants()?))));
         }
+        if self.cursor.take_keyword("contains") {
+            return self.contains(path);
+        }
         Ok(Node::Condition(path, self.predicate()?))
+    }
+
+    fn contains(&mut self, mut array: Path) -> Result<Node, Error> {
+        array.push_elements_unchecked();
+        Ok(Node::Condition(array, Predicate::Compare(Comparison::Equal, self.cursor.constant()?)))
     }
 
     fn field(&mut self) -> Result<Path, Error> {
@@ -180,7 +195,7 @@ impl Parser<'_> {
         }
         Err(match FOREIGN_KEYWORDS.iter().find(|(keyword, _)| self.cursor.is_at_keyword(keyword)) {
             Some((_, advice)) => self.cursor.error(*advice),
-            None => self.cursor.expected("=, !=, <, <=, >, >=, `in` or `starts_with`"),
+            None => self.cursor.expected("=, !=, <, <=, >, >=, `in`, `contains` or `starts_with`"),
         })
     }
 

@@ -92,7 +92,7 @@ fn summarize(
         progress_per_mille: progress / shards_total.max(1),
         name: index.name,
         prefix: index.prefix,
-        field: Some(v1::JsonPath { names: index.field }),
+        field: Some(v1::JsonPath { names: index.field, ..Default::default() }),
     }
 }
 
@@ -132,7 +132,7 @@ mod tests {
             let expected = v1::IndexInfo {
                 name: "orders".into(),
                 prefix: "shop/orders/".into(),
-                field: Some(v1::JsonPath { names: vec!["f".into()] }),
+                field: Some(v1::JsonPath { names: vec!["f".into()], ..Default::default() }),
                 ready: false,
                 shards_total: 4,
                 shards_ready: 1,

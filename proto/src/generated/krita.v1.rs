@@ -1037,6 +1037,10 @@ pub struct QueryReply {
 pub struct JsonPath {
     #[prost(string, repeated, tag = "1")]
     pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Instead of `names`: the path in text form, in which `\[\]` stands for any element of an array, as in `lines\[\].sku`.
+    /// Requires feature version 18. Earlier releases reject it, because `names` is empty.
+    #[prost(string, tag = "20")]
+    pub text: ::prost::alloc::string::String,
 }
 /// A condition on a JSON value.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1101,7 +1105,7 @@ pub struct FilterList {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JsonScalar {
-    #[prost(oneof = "json_scalar::Scalar", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "json_scalar::Scalar", tags = "1, 2, 3, 4, 5, 20")]
     pub scalar: ::core::option::Option<json_scalar::Scalar>,
 }
 /// Nested message and enum types in `JsonScalar`.
@@ -1121,6 +1125,10 @@ pub mod json_scalar {
         /// A string in JSON syntax, with its quotes. Unlike `text`, it can contain an unpaired surrogate.
         #[prost(string, tag = "5")]
         Quoted(::prost::alloc::string::String),
+        /// A time in RFC 3339 form, such as 2026-01-01T12:00:00+01:00. It compares by instant with strings in that form.
+        /// Requires feature version 18.
+        #[prost(string, tag = "20")]
+        Time(::prost::alloc::string::String),
     }
 }
 /// Deletes one page of keys from a range, across all shards. Any node serves it. To delete the whole range, send the
