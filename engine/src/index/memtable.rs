@@ -196,11 +196,11 @@ impl Memtable {
     }
 
     /// Counts the items and tombstones from `start` up to but not including `end`, which must not be below `start`.
-    /// Visits every key in the range.
-    pub(super) fn counts_within(&self, start: &[u8], end: Option<&[u8]>) -> Counts {
+    /// Visits every key that it counts, and stops after `items_max`.
+    pub(super) fn counts_within(&self, start: &[u8], end: Option<&[u8]>, items_max: usize) -> Counts {
         let state = self.state.borrow();
         let bounds = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
-        state.newest.range::<[u8], _>(bounds).fold(Counts::default(), |sum, (_, newest)| {
+        state.newest.range::<[u8], _>(bounds).take(items_max).fold(Counts::default(), |sum, (_, newest)| {
             sum + Counts { items: 1, tombstones: u64::from(is_tombstone(&newest.entry)) }
         })
     }

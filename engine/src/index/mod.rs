@@ -428,12 +428,26 @@ impl<R: Runtime> ShardIndex<R> {
         if range.is_empty() {
             return 0;
         }
-        let in_memtables = self.memtables().map(|memtable| memtable.counts_within(start, end));
+        let in_memtables = self.memtables().map(|memtable| memtable.counts_within(start, end, usize::MAX));
         let in_runs = self.runs.iter().map(|run| Counts {
             items: run.share_within(run.record().items, range),
             tombstones: run.share_within(run.tombstones(), range),
         });
         in_runs.sum::<Counts>().keys_estimate_below(in_memtables.sum())
+    }
+
+    /// See [`crate::Store::keys_estimate_low`].
+    pub(crate) fn items_estimate_low(&self, range: ScanRange<'_>, items_max: usize) -> usize {
+        if range.is_empty() {
+            return 0;
+        }
+        let in_memtables =
+            self.memtables().map(|memtable| memtable.counts_within(range.start, range.end, items_max));
+        let in_runs = self.runs.iter().map(|run| {
+            let items = run.share_inside(run.record().items, range);
+            Counts { items, tombstones: run.share_inside(run.tombstones(), range).min(items) }
+        });
+        in_runs.sum::<Counts>().keys_estimate_below(in_memtables.sum()).min(items_max as u64) as usize
     }
 
     /// Adds the bytes (keys and regions) that the slots of all layers point to, by segment, to `total`. This is an

@@ -407,6 +407,12 @@ impl<R: Runtime> Run<R> {
         count.saturating_mul(u64::from(last - first + 1)) / u64::from(self.blocks.count())
     }
 
+    /// Like [`Run::share_within`], without the first and the last block, which may be mostly outside the range.
+    pub(crate) fn share_inside(&self, count: u64, range: ScanRange<'_>) -> u64 {
+        let two_blocks = count.saturating_mul(2).div_ceil(u64::from(self.blocks.count()).max(1));
+        self.share_within(count, range).saturating_sub(two_blocks)
+    }
+
     /// The block that may hold a key; `None` if the filter or the block index rules the key out.
     fn locate(&self, key: &[u8]) -> Option<u32> {
         let passes = self.filter.as_ref().is_none_or(|(filter, _)| filter.may_hold(key));

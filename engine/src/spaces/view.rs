@@ -63,6 +63,23 @@ impl<R: Runtime> Store<R> {
         self.with_space(shard, space, |keys| keys.index.items_estimate_within(start, end)).unwrap_or(0)
     }
 
+    /// A low estimate of the keys in a range of any space, capped at `keys_max`, for a query planner. It leaves out the
+    /// blocks at both ends of the range, so a narrow range never seems wide. No I/O, and it visits at most `keys_max`
+    /// keys of each memtable.
+    pub fn keys_estimate_low(
+        &self,
+        shard: ShardId,
+        space: Space,
+        range: ScanRange<'_>,
+        keys_max: usize,
+    ) -> usize {
+        let estimate = match space == Space::DATA {
+            true => self.with(shard, |state| state.index.items_estimate_low(range, keys_max)),
+            false => self.with_space(shard, space, |keys| keys.index.items_estimate_low(range, keys_max)),
+        };
+        estimate.unwrap_or(0)
+    }
+
     /// About how many bytes a secondary space takes on disk and in memory, without its trimmed keys. This differs
     /// between replicas, so a state machine must not depend on it.
     pub fn space_bytes(&self, shard: ShardId, space: Space) -> u64 {

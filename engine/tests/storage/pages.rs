@@ -167,3 +167,17 @@ fn key_count_estimate_of_a_range_includes_runs_and_memtables() {
     assert_eq!([estimate(b"m", b"n"), estimate(b"a", b"b"), estimate(b"n", b"k")], [300, 0, 0]);
     assert_eq!(shard.store.keys_estimate_within(SHARD, b"", None), 2_200);
 }
+
+#[test]
+fn low_estimate_is_capped_and_never_makes_a_narrow_range_seem_wide() {
+    let shard = Shard::with_keys(roomy(), 2_000, 100);
+    shard.put("m", 0..300, 100);
+    let estimate = |start: &[u8], end: &[u8], keys_max| {
+        let range =
+            krita_engine::ScanRange { start, end: Some(end), direction: krita_engine::Direction::Forward };
+        shard.store.keys_estimate_low(SHARD, krita_engine::Space::DATA, range, keys_max)
+    };
+    assert!((700..=1_000).contains(&estimate(b"", &key("k", 1_000), 5_000)));
+    assert!(estimate(&key("k", 500), &key("k", 502), 5_000) <= 2);
+    assert_eq!([estimate(b"m", b"n", 5_000), estimate(b"m", b"n", 7), estimate(b"n", b"k", 7)], [300, 7, 0]);
+}
