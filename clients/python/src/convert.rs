@@ -285,11 +285,21 @@ impl Reply {
                 let parts = (PyBytes::new(py, &key), value(py, &record, None)?);
                 Ok(parts.into_pyobject(py)?.into_any().unbind())
             }),
-            Self::Page(items, cursor, Explanation { index, examined, shards_scanned, is_stale, .. }) => {
+            Self::Page(items, cursor, explanation) => {
+                let Explanation {
+                    index,
+                    examined,
+                    shards_scanned,
+                    is_stale,
+                    plan,
+                    suggested_index,
+                    type_mismatch,
+                    ..
+                } = explanation;
                 let page = (
                     Self::Items(items).into_python(py)?,
                     cursor,
-                    (index, examined, shards_scanned, is_stale),
+                    (index, examined, shards_scanned, is_stale, plan, suggested_index, type_mismatch),
                 );
                 Ok(page.into_pyobject(py)?.into_any().unbind())
             }

@@ -61,6 +61,18 @@ impl Query {
         query.without_index = !use_index;
         Ok(Self(query))
     }
+
+    /// Returns a copy of the query that uses the index with this name, if there is a name.
+    fn using(&self, index: Option<String>) -> Self {
+        let mut query = self.0.clone();
+        query.index = index;
+        Self(query)
+    }
+
+    /// Returns a copy of the query that looks for a type mismatch even if an index finds nothing.
+    fn checking_types(&self) -> Self {
+        Self(self.0.clone().check_types())
+    }
 }
 
 impl Query {

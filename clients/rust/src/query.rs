@@ -8,6 +8,7 @@ use krita_json::{Filter, Path};
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::types::{Consistency, ScanOptions};
+use crate::v1;
 
 /// Like [`Filter::parse`], with this crate's error. To keep user input out of the text, build the filter from
 /// [`Field`](crate::Field)s instead.
@@ -67,6 +68,10 @@ pub struct Query {
     pub cursor: Option<String>,
     /// Examine every key of the range, even if an index could be used.
     pub without_index: bool,
+    /// Use the index with this name, whatever it costs. `None` lets each shard choose. It never changes the results.
+    pub index: Option<String>,
+    /// If an index finds nothing, check a few values for [`Explanation::type_mismatch`].
+    pub check_types: bool,
     /// The consistency level of each page.
     pub consistency: Consistency,
     /// The timeout for each request, including retries. `None` means the client's default.
@@ -131,6 +136,18 @@ impl Query {
     pub fn without_index(self) -> Self {
         Self { without_index: true, ..self }
     }
+
+    /// Uses [the index with this name](field@Query::index). The query fails if that index cannot serve it.
+    #[must_use]
+    pub fn use_index(self, name: impl Into<String>) -> Self {
+        Self { index: Some(name.into()), ..self }
+    }
+
+    /// [Checks a few values](field@Query::check_types) if an index finds nothing.
+    #[must_use]
+    pub fn check_types(self) -> Self {
+        Self { check_types: true, ..self }
+    }
 }
 
 impl From<ScanOptions> for Query {
@@ -164,9 +181,31 @@ pub struct Explanation {
     pub shards_scanned: u32,
     /// True if at least one shard was read without confirmation by a quorum, so the results may be stale.
     pub is_stale: bool,
+    /// How the shards found the matches, and why that way. The text is for people, and may change. For several pages,
+    /// it describes the first.
+    pub plan: Option<String>,
+    /// A `kritactl` command that creates an index with which the query would examine fewer keys.
+    pub suggested_index: Option<String>,
+    /// Set if nothing has matched, and the filter compares a field with a constant of another type than its values.
+    /// A query that uses an index detects this only with [`Query::check_types`](field@Query::check_types).
+    pub type_mismatch: Option<String>,
 }
 
 impl Explanation {
+    /// The explanation of one page.
+    pub(crate) fn of_reply(reply: &v1::QueryReply) -> Self {
+        let text = |text: &String| (!text.is_empty()).then(|| text.clone());
+        Self {
+            index: text(&reply.index),
+            examined: reply.examined,
+            shards_scanned: reply.shards_scanned,
+            is_stale: reply.stale,
+            plan: text(&reply.plan),
+            suggested_index: text(&reply.suggested_index),
+            type_mismatch: text(&reply.type_mismatch),
+        }
+    }
+
     /// Merges the explanation of a later page into this one.
     pub(crate) fn add(&mut self, page: &Self) {
         if page.index.is_some() {
@@ -175,5 +214,8 @@ impl Explanation {
         self.examined = self.examined.saturating_add(page.examined);
         self.shards_scanned = self.shards_scanned.max(page.shards_scanned);
         self.is_stale |= page.is_stale;
+        self.plan = self.plan.take().or_else(|| page.plan.clone());
+        self.suggested_index = self.suggested_index.take().or_else(|| page.suggested_index.clone());
+        self.type_mismatch = self.type_mismatch.take().or_else(|| page.type_mismatch.clone());
     }
 }

@@ -1007,6 +1007,13 @@ pub struct Query {
     /// Timeout in milliseconds; 0 = the server's default. A page ends early rather than exceed it.
     #[prost(uint32, tag = "14")]
     pub timeout_ms: u32,
+    /// Use the index with this name, whatever it costs; empty = each shard chooses. It changes only the work, never the
+    /// results. Requires feature version 18.
+    #[prost(string, tag = "30")]
+    pub index: ::prost::alloc::string::String,
+    /// If an index finds nothing, check up to 8 values per shard for `QueryReply.type_mismatch`. `examined` excludes them.
+    #[prost(bool, tag = "31")]
+    pub check_types: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct QueryReply {
@@ -1031,6 +1038,16 @@ pub struct QueryReply {
     /// No quorum confirmed the read of some shard, as in GetReply.
     #[prost(bool, tag = "7")]
     pub stale: bool,
+    /// How the shards found the matches, and why that way. The text is for people; empty = the query has no filter and no
+    /// order.
+    #[prost(string, tag = "30")]
+    pub plan: ::prost::alloc::string::String,
+    /// A `kritactl` command that creates an index with which the query would examine fewer keys; empty = none.
+    #[prost(string, tag = "31")]
+    pub suggested_index: ::prost::alloc::string::String,
+    /// Set if the page has no match, and the filter compares a field with a constant of another type than its values.
+    #[prost(string, tag = "32")]
+    pub type_mismatch: ::prost::alloc::string::String,
 }
 /// Names a field of a JSON object: one member name for each level of nesting.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4507,7 +4524,7 @@ pub struct QueryShards {
     pub query: ::core::option::Option<Query>,
     #[prost(message, repeated, tag = "2")]
     pub positions: ::prost::alloc::vec::Vec<QueryPosition>,
-    /// The id of the index that the shards may use, and must use for `order_by`; 0 = none.
+    /// Without `plan`: the id of the index that the shards may use, and must use for `order_by`; 0 = none.
     #[prost(uint64, tag = "3")]
     pub index_id: u64,
     /// Limits for each shard: items returned, their bytes, and keys examined.
@@ -4520,6 +4537,51 @@ pub struct QueryShards {
     /// Read only up to this sort key; empty = to the end.
     #[prost(bytes = "bytes", tag = "7")]
     pub until: ::prost::bytes::Bytes,
+    /// Requires feature version 18.
+    #[prost(message, optional, tag = "30")]
+    pub plan: ::core::option::Option<QueryPlan>,
+}
+/// The indexes among which each shard chooses, and what all shards of a query must agree on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueryPlan {
+    /// The most promising index comes first.
+    #[prost(uint64, repeated, tag = "1")]
+    pub index_ids: ::prost::alloc::vec::Vec<u64>,
+    /// `order_by` sorts by instant terms instead of text terms.
+    #[prost(bool, tag = "2")]
+    pub instant_order: bool,
+    /// The client has named the first index. The others serve only if it cannot.
+    #[prost(bool, tag = "3")]
+    pub first_is_named: bool,
+    /// The client may not read all keys of these indexes, so a page must end at a key of the query's range.
+    #[prost(bool, tag = "4")]
+    pub confined: bool,
+}
+/// What a shard remembers between the rounds of one page, to decide when sorting is cheaper than reading in order.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SortBudget {
+    /// The keys that the shard has examined in vain, less those that it has spent on sorting.
+    #[prost(uint64, tag = "1")]
+    pub credit: u64,
+    /// The credit at which it next considers sorting; 0 = at once.
+    #[prost(uint64, tag = "2")]
+    pub threshold: u64,
+}
+/// How a shard has read its part of a query.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardReport {
+    /// To be passed back in the next round.
+    #[prost(message, optional, tag = "1")]
+    pub budget: ::core::option::Option<SortBudget>,
+    /// The index that did most of the useful work; 0 = the keys themselves.
+    #[prost(uint64, tag = "2")]
+    pub index_id: u64,
+    /// The shard has sorted a range instead of reading in the query's order.
+    #[prost(bool, tag = "3")]
+    pub sorted: bool,
+    /// As in QueryReply.
+    #[prost(string, tag = "4")]
+    pub type_mismatch: ::prost::alloc::string::String,
 }
 /// A position in a query's order on one shard. A sort key is the key, or with `order_by` the term followed by the key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4535,6 +4597,9 @@ pub struct QueryPosition {
     /// The part of the ring to read, which the shard or its view must own. Unset = its slice.
     #[prost(message, optional, tag = "4")]
     pub hash_range: ::core::option::Option<HashRange>,
+    /// From the shard's previous report for this page, if there is one.
+    #[prost(message, optional, tag = "30")]
+    pub budget: ::core::option::Option<SortBudget>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct QueryShardsReply {
@@ -4565,6 +4630,8 @@ pub struct ShardPage {
     /// If set, all other fields but `shard` are empty.
     #[prost(message, optional, tag = "9")]
     pub error: ::core::option::Option<Error>,
+    #[prost(message, optional, tag = "30")]
+    pub report: ::core::option::Option<ShardReport>,
 }
 /// Reads the next part of a query from shards of one node, whichever of its cores own them. The receiving core sends
 /// QueryShards to those cores, and merges their pages.
@@ -4592,6 +4659,9 @@ pub struct QueryNode {
     /// The page also ends once the node has examined this many keys per part, on average.
     #[prost(uint32, tag = "8")]
     pub examined_max: u32,
+    /// As in QueryShards.
+    #[prost(message, optional, tag = "30")]
+    pub plan: ::core::option::Option<QueryPlan>,
 }
 /// Parts are named by their zero-based position in the request.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4604,6 +4674,9 @@ pub struct QueryNodeReply {
     /// The parts that were scanned although the request names an index.
     #[prost(uint32, repeated, tag = "3")]
     pub scanned: ::prost::alloc::vec::Vec<u32>,
+    /// One for each part of the request.
+    #[prost(message, repeated, tag = "30")]
+    pub reports: ::prost::alloc::vec::Vec<ShardReport>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FailedPart {

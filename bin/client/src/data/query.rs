@@ -59,12 +59,15 @@ pub struct QueryArguments {
     /// Print only the number of matches.
     #[arg(long, conflicts_with_all = ["select", "order_by", "reverse", "limit", "cursor", "keys_only"])]
     count: bool,
-    /// Show which index was used, and how many keys were examined.
+    /// Show which index was used and why, how many keys were examined, and which index would help.
     #[arg(long)]
     explain: bool,
     /// Examine every key, even if an index could be used.
     #[arg(long, conflicts_with = "order_by")]
     without_index: bool,
+    /// Use this index, instead of letting each shard choose.
+    #[arg(long, value_name = "NAME", conflicts_with = "without_index")]
+    index: Option<String>,
     /// Start at this key (inclusive).
     #[arg(long, value_name = "KEY")]
     start: Option<String>,
@@ -92,6 +95,7 @@ impl QueryArguments {
         query.direction = if self.reverse { Direction::Reverse } else { Direction::Forward };
         (query.limit, query.cursor) = (self.limit, self.cursor.clone());
         (query.keys_only, query.without_index) = (self.keys_only, self.without_index);
+        (query.index, query.check_types) = (self.index.clone(), query.filter.is_some());
         query.consistency = self.consistency.consistency();
         Ok(query)
     }
@@ -107,6 +111,10 @@ pub(super) fn run(
     let client = target.client()?;
     let explanation =
         if arguments.count { count(client, query, print)? } else { list(client, query, print)? };
+    if let Some(mismatch) = &explanation.type_mismatch {
+        print.flush()?;
+        note::say(format_args!("note: nothing matched: {mismatch}"));
+    }
     if arguments.explain {
         print.flush()?;
         note::say(explained(&explanation));
@@ -224,9 +232,14 @@ fn parsed<T>(
 }
 
 fn explained(explanation: &Explanation) -> String {
-    let Explanation { index, examined, shards_scanned, .. } = explanation;
+    let Explanation { index, examined, shards_scanned, plan, suggested_index, .. } = explanation;
     let index = index.as_deref().unwrap_or("none");
-    format!("index: {index}; examined: {examined}; shards scanned without an index: {shards_scanned}")
+    let mut lines = vec![format!(
+        "index: {index}; examined: {examined}; shards scanned without an index: {shards_scanned}"
+    )];
+    lines.extend(plan.iter().map(|plan| format!("plan: {plan}")));
+    lines.extend(suggested_index.iter().map(|command| format!("this index would help: {command}")));
+    lines.join("\n")
 }
 
 fn warn_if_stale(explanation: &Explanation) {

@@ -66,6 +66,7 @@ class BaseQueries(Runner, Generic[QueryT]):
         keys_only: bool = False,
         page_items: int = 0,
         use_index: bool = True,
+        index: str | None = None,
         consistency: Consistency = "linearizable",
         timeout: float | None = None,
     ) -> QueryT:
@@ -86,6 +87,7 @@ class BaseQueries(Runner, Generic[QueryT]):
             be the same.
         :param page_items: the most items in a page. 0 selects the default.
         :param use_index: pass ``False`` to examine every key of the range.
+        :param index: use the index with this name, instead of letting each shard choose. It never changes the results.
         :raises kritaclient.RequestError: the filter is malformed or exceeds a limit.
         """
         if limit is not None and not isinstance(limit, SupportsIndex):
@@ -103,7 +105,10 @@ class BaseQueries(Runner, Generic[QueryT]):
             page_items=page_items,
             use_index=use_index,
         )
-        return self._wrap_query(Pager(partial(self._source.query_page, query), cursor or None, limit))
+        query = query.using(index)
+        read = self._source.query_page
+        check_types = None if cursor else lambda: read(query.checking_types(), None, 1)
+        return self._wrap_query(Pager(partial(read, query), cursor or None, limit, check_types=check_types))
 
 
 class QueriesMethods(BaseQueries[QueryT]):
@@ -116,6 +121,7 @@ class QueriesMethods(BaseQueries[QueryT]):
         start: Bytes | None = None,
         end: Bytes | None = None,
         where: Where | None = None,
+        index: str | None = None,
         consistency: Consistency = "linearizable",
         timeout: float | None = None,
     ) -> int:
@@ -124,7 +130,7 @@ class QueriesMethods(BaseQueries[QueryT]):
         It takes time in proportion to the keys that it examines. ``timeout`` applies to each of its requests.
         """
         query = _native.Query(prefix, start, end, filter_of(where), consistency, timeout)
-        return await self._run(self._source.count(query))
+        return await self._run(self._source.count(query.using(index)))
 
 
 class RangeAndIndexMethods(Runner):

@@ -32,7 +32,8 @@ __all__ = [
 VERSION: str
 
 #: The items, the cursor and the fields of the explanation.
-_Page: TypeAlias = tuple[list[tuple[bytes, Value]], str | None, tuple[str | None, int, int, bool]]
+_Explanation: TypeAlias = tuple[str | None, int, int, bool, str | None, str | None, str | None]
+_Page: TypeAlias = tuple[list[tuple[bytes, Value]], str | None, _Explanation]
 _Path: TypeAlias = str | Sequence[str]
 
 def merge_patch(key: bytes, current: bytes | None, patch: bytes) -> bytes: ...
@@ -82,6 +83,8 @@ class Query:
         page_items: int,
         use_index: bool,
     ) -> Query: ...
+    def using(self, index: str | None) -> Query: ...
+    def checking_types(self) -> Query: ...
 
 @final
 class Watch:

@@ -29,6 +29,12 @@ class Explanation:
     shards_scanned: int = 0
     #: No quorum confirmed the read of some shard, so the items may be stale.
     is_stale: bool = False
+    #: How the shards found the items of the first page, and why that way. The text is for people, and may change.
+    plan: str | None = None
+    #: A ``kritactl`` command that creates an index with which the query would examine fewer keys.
+    suggested_index: str | None = None
+    #: Set if nothing matched, and the filter compares a field with a constant of another type than its values.
+    type_mismatch: str | None = None
 
     def _plus(self, page: Explanation) -> Explanation:
         return Explanation(
@@ -36,6 +42,9 @@ class Explanation:
             self.examined + page.examined,
             max(self.shards_scanned, page.shards_scanned),
             self.is_stale or page.is_stale,
+            self.plan or page.plan,
+            self.suggested_index or page.suggested_index,
+            self.type_mismatch or page.type_mismatch,
         )
 
 
@@ -60,6 +69,9 @@ class Pager:
     remaining: int | None
     explanation: Explanation = Explanation()
     has_started: bool = False
+    has_items: bool = False
+    #: Requests the first page again, and has the shards look for a type mismatch even if an index finds nothing.
+    check_types: Callable[[], _native.Call[_native._Page]] | None = None
 
     @property
     def is_done(self) -> bool:
@@ -75,6 +87,7 @@ class Pager:
             remaining=None if self.remaining is None else self.remaining - len(items),
             explanation=self.explanation._plus(Explanation(*explanation)),
             has_started=True,
+            has_items=self.has_items or bool(items),
         )
 
 
@@ -129,10 +142,16 @@ class QueryMethods(BaseQuery[T]):
     """The query methods that wait for the cluster."""
 
     async def explain(self) -> Explanation:
-        """Returns the index that the query used and the work that it did. It first reads and discards what is left."""
+        """Returns how the query was executed, and which index would help. It first reads and discards what is left."""
         while await self._fetch():
             self._items.clear()
-        return self._pager.explanation
+        pager = self._pager
+        if pager.has_items:
+            return replace(pager.explanation, type_mismatch=None)
+        if pager.check_types and pager.explanation.index and not pager.explanation.type_mismatch:
+            checked = Explanation(*(await self._client._run(pager.check_types()))[2])
+            return replace(pager.explanation, type_mismatch=checked.type_mismatch)
+        return pager.explanation
 
 
 class Query(BaseQuery[T], Iterator[T]):

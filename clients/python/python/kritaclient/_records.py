@@ -173,6 +173,7 @@ class ScanOptions(RangeOptions, Timeout, total=False):
 
 class CountOptions(Bounds, Timeout, total=False):
     where: Where | None
+    index: str | None
 
 
 class QueryOptions(ScanOptions, total=False):
@@ -180,6 +181,7 @@ class QueryOptions(ScanOptions, total=False):
     order_by: Field | None
     cursor: str | None
     use_index: bool
+    index: str | None
 
 
 class WatchOptions(Bounds, Timeout, total=False):

@@ -59,6 +59,8 @@ impl Pager {
             reverse: query.direction == Direction::Reverse,
             output: output.into(),
             without_index: query.without_index,
+            index: query.index.unwrap_or_default(),
+            check_types: query.check_types,
             consistency: query.consistency.to_wire(),
             ..v1::Query::default()
         };
@@ -112,16 +114,14 @@ impl Pager {
         if reply.items.len() > self.items_max() as usize {
             return Err(Error::new(ErrorCode::Internal, "the node returned more items than were requested"));
         }
+        let explanation = Explanation::of_reply(&reply);
         self.position.advance(reply.cursor)?;
         self.remaining -= reply.items.len() as u64;
         self.count = self.count.saturating_add(reply.count);
-        let explanation = Explanation {
-            index: Some(reply.index).filter(|name| !name.is_empty()),
-            examined: reply.examined,
-            shards_scanned: reply.shards_scanned,
-            is_stale: reply.stale,
-        };
         self.explanation.add(&explanation);
+        if self.count > 0 {
+            self.explanation.type_mismatch = None;
+        }
         let items = reply.items.into_iter().map(Record::of_item).collect();
         Ok(QueryPage { items, cursor: self.cursor().map(str::to_owned), explanation })
     }

@@ -109,6 +109,12 @@ impl Stepwise for v1::Query {
             index: if next.index.is_empty() { total.index } else { next.index },
             shards_scanned: total.shards_scanned.max(next.shards_scanned),
             stale: total.stale || next.stale,
+            plan: total.plan,
+            suggested_index: total.suggested_index.max(next.suggested_index),
+            type_mismatch: match total.count + next.count {
+                0 => total.type_mismatch.max(next.type_mismatch),
+                _ => String::new(),
+            },
             ..next
         }
     }

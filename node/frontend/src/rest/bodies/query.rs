@@ -51,6 +51,10 @@ pub(crate) struct QueryBody {
     count: Option<bool>,
     /// Examine every key of the range, even if an index could be used.
     without_index: Option<bool>,
+    /// Use the index with this name, instead of letting each shard choose. It never changes the results.
+    index: Option<String>,
+    /// If an index finds nothing, check a few values for explain.type_mismatch.
+    check_types: Option<bool>,
     value_format: Option<ValueFormat>,
 }
 
@@ -91,6 +95,8 @@ impl QueryBody {
             items_max: self.limit.unwrap_or_default(),
             cursor: self.cursor.unwrap_or_default(),
             without_index: self.without_index.unwrap_or_default(),
+            index: self.index.unwrap_or_default(),
+            check_types: self.check_types.unwrap_or_default(),
             ..Default::default()
         };
         Ok((query, (output == v1::QueryOutput::Values).then_some(self.value_format.unwrap_or_default())))
@@ -135,14 +141,36 @@ struct Explanation<'a> {
     examined: u64,
     /// The number of shards that read the range key by key, without an index.
     shards_scanned: u32,
+    /// How the shards found the matches, and why that way. The text is for people.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    plan: Option<&'a str>,
+    /// A kritactl command that creates an index with which the query would examine fewer keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    suggested_index: Option<&'a str>,
+    /// Present if the page has no match, and the filter compares a field with a constant of another type than its
+    /// values.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    type_mismatch: Option<&'a str>,
+}
+
+impl<'a> Explanation<'a> {
+    fn of_reply(reply: &'a v1::QueryReply) -> Self {
+        Self {
+            index: non_empty(&reply.index),
+            examined: reply.examined,
+            shards_scanned: reply.shards_scanned,
+            plan: non_empty(&reply.plan),
+            suggested_index: non_empty(&reply.suggested_index),
+            type_mismatch: non_empty(&reply.type_mismatch),
+        }
+    }
 }
 
 impl<'a> QueryPage<'a> {
     /// The page without its items.
     pub(crate) fn envelope(reply: &'a v1::QueryReply) -> Self {
-        let v1::QueryReply { items: _, cursor, count, examined, index, shards_scanned, stale } = reply;
-        let explain =
-            Explanation { index: non_empty(index), examined: *examined, shards_scanned: *shards_scanned };
+        let v1::QueryReply { cursor, count, stale, .. } = reply;
+        let explain = Explanation::of_reply(reply);
         Self { items: Vec::new(), cursor: non_empty(cursor), count: *count, explain, stale: *stale }
     }
 }
