@@ -138,7 +138,7 @@ impl v1::BatchReply {
 }
 
 impl v1::Operation {
-    /// Returns the operation's key, or `None` for a range check or an unknown operation.
+    /// Returns the operation's key, or `None` for a range check, an operation on a job or an unknown operation.
     pub fn key(&self) -> Option<&Bytes> {
         use v1::operation::Operation as Kind;
         match self.operation.as_ref()? {
@@ -151,7 +151,7 @@ impl v1::Operation {
             Kind::Touch(touch) => Some(&touch.key),
             Kind::Renew(renew) => Some(&renew.key),
             Kind::Patch(patch) => Some(&patch.key),
-            Kind::CheckRange(_) => None,
+            Kind::CheckRange(_) | Kind::Send(_) | Kind::Ack(_) | Kind::Nack(_) | Kind::Extend(_) => None,
         }
     }
 }

@@ -21,6 +21,7 @@ pub mod merge;
 pub mod paths;
 pub mod pinning;
 pub mod placement;
+pub mod queue;
 pub mod ring;
 pub mod routing;
 pub mod settings;

@@ -74,6 +74,18 @@ kinds! {
     /// The reply to any failed request. If its correlation id is 0, it applies to the whole connection, which is then
     /// closed.
     Error = 3, Reply;
+    /// Lists queues, with their settings and counts.
+    ListQueues = 4, Request;
+    /// The reply to `ListQueues`.
+    ListQueuesReply = 5, Reply;
+    /// Reads the jobs of a queue without claiming them.
+    PeekJobs = 6, Request;
+    /// The reply to `PeekJobs`.
+    PeekJobsReply = 7, Reply;
+    /// Configures, redrives or purges a queue.
+    ChangeQueue = 8, Request;
+    /// The reply to `ChangeQueue`.
+    ChangeQueueReply = 9, Reply;
     /// Writes one key.
     Put = 10, Request;
     /// The reply to `Put` and `Delete`.
@@ -170,6 +182,10 @@ kinds! {
     Bundle = 58, Request;
     /// The reply to `Bundle`.
     BundleReply = 59, Reply;
+    /// Claims jobs, and waits if none is ready.
+    ReceiveJobs = 60, Request;
+    /// The reply to `ReceiveJobs`.
+    ReceiveJobsReply = 61, Reply;
     /// Raft messages of many groups, from one core to another.
     RaftBurst = 64, OneWay;
     /// Node discovery and failure detection.
@@ -236,6 +252,10 @@ kinds! {
     RelayHistory = 104, Request;
     /// The reply to `RelayHistory`.
     RelayHistoryReply = 105, Reply;
+    /// Watches, claims from or changes one partition of a queue.
+    QueuePartition = 112, Request;
+    /// The reply to `QueuePartition`.
+    QueuePartitionReply = 113, Reply;
 }
 
 impl std::fmt::Display for FrameKind {
@@ -282,6 +302,11 @@ requests! {
     Acquire => AcquireReply,
     Wait => GetReply,
     Watch => WatchReply,
+    ReceiveJobs => ReceiveJobsReply,
+    ListQueues => ListQueuesReply,
+    PeekJobs => PeekJobsReply,
+    ChangeQueue => ChangeQueueReply,
+    QueuePartition => QueuePartitionReply,
     Batch => BatchReply,
     Scan => ScanReply,
     ClusterStatus => ClusterStatusReply,

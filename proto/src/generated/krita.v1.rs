@@ -400,7 +400,10 @@ pub struct LockRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Operation {
-    #[prost(oneof = "operation::Operation", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(
+        oneof = "operation::Operation",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 70, 71, 72, 73"
+    )]
     pub operation: ::core::option::Option<operation::Operation>,
 }
 /// Nested message and enum types in `Operation`.
@@ -428,6 +431,15 @@ pub mod operation {
         Renew(super::OperationRenew),
         #[prost(message, tag = "10")]
         Patch(super::OperationPatch),
+        /// The operations on jobs are allowed only in a transaction or an atomic batch. They require feature version 18.
+        #[prost(message, tag = "70")]
+        Send(super::OperationSend),
+        #[prost(message, tag = "71")]
+        Ack(super::OperationAck),
+        #[prost(message, tag = "72")]
+        Nack(super::OperationNack),
+        #[prost(message, tag = "73")]
+        Extend(super::OperationExtend),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1251,6 +1263,277 @@ pub struct VerifyIndexReply {
     /// The shard is still building the index, and nothing was checked.
     #[prost(bool, tag = "5")]
     pub building: bool,
+}
+/// Adds a job to a queue, if and only if the transaction commits. Fails with QUEUE_FULL if the queue has reached its
+/// maximum depth. Requires write permission on the queue.
+///
+/// A queue needs no creation step. Its jobs are keys under its name followed by "/", so a permission on the queue is one
+/// on that prefix. Queues require hash tags.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OperationSend {
+    /// The queue's name: 1 to 256 bytes of UTF-8 text without control characters.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub queue: ::prost::bytes::Bytes,
+    /// At most 256 KiB.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub body: ::prost::bytes::Bytes,
+    /// The job's unique id: 32 lowercase hexadecimal digits. A retry must repeat it, and the ids of one group must ascend
+    /// within a request. Over gRPC, leave it empty: the node assigns it, and returns it in `OperationResult.value`.
+    #[prost(string, tag = "3")]
+    pub id: ::prost::alloc::string::String,
+    /// The job is not delivered until this many milliseconds after the commit; at most 366 days.
+    #[prost(uint64, tag = "4")]
+    pub delay_ms: u64,
+    /// The jobs of one group are delivered one at a time, in the order of their commits. At most 128 bytes; empty = none.
+    #[prost(string, tag = "5")]
+    pub group: ::prost::alloc::string::String,
+    /// The send succeeds but the job is dropped if a job of the same group, or likewise without one, had this
+    /// deduplication id within the queue's window. At most 128 bytes; empty = none.
+    #[prost(string, tag = "6")]
+    pub deduplication_id: ::prost::alloc::string::String,
+}
+/// Completes a job, which is then deleted. Fails with JOB_LOST if the visibility timeout has passed, or if the receipt
+/// was already used by an ack or a nack. Requires write permission on the queue.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OperationAck {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub queue: ::prost::bytes::Bytes,
+    /// From `QueueJob.receipt`.
+    #[prost(string, tag = "2")]
+    pub receipt: ::prost::alloc::string::String,
+}
+/// Gives up a job. Errors and permissions are as in OperationAck.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OperationNack {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub queue: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub receipt: ::prost::alloc::string::String,
+    #[prost(enumeration = "NackAction", tag = "3")]
+    pub action: i32,
+    /// The job is delivered again after this many milliseconds; at most 366 days. Not set = after the queue's backoff for
+    /// RETRY, and at once for RELEASE.
+    #[prost(uint64, optional, tag = "4")]
+    pub delay_ms: ::core::option::Option<u64>,
+    /// Stored as `QueueJob.last_error`; at most 1,024 bytes.
+    #[prost(string, tag = "5")]
+    pub error: ::prost::alloc::string::String,
+}
+/// Restarts a job's visibility timeout. The receipt stays the same. Errors and permissions are as in OperationAck.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OperationExtend {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub queue: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub receipt: ::prost::alloc::string::String,
+    /// The new timeout, counted from the commit: 1 ms to 24 hours; 0 = 30,000.
+    #[prost(uint32, tag = "3")]
+    pub visibility_ms: u32,
+}
+/// Claims jobs, and waits if none is ready. Any node serves it. It is a long poll, and returns as soon as it has a job.
+/// It is safe to repeat: the jobs of a lost reply are delivered again after their visibility timeout. Requires read and
+/// write permission on the queue.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReceiveJobs {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub queue: ::prost::bytes::Bytes,
+    /// The most jobs to return, capped at 1,000; 0 = 1.
+    #[prost(uint32, tag = "2")]
+    pub jobs_max: u32,
+    /// How long the jobs are hidden from other receivers, from their claim: 1 ms to 24 hours; 0 = 30,000.
+    #[prost(uint32, tag = "3")]
+    pub visibility_ms: u32,
+    /// How long to wait for a job, in milliseconds, capped at 60,000; 0 = do not wait.
+    #[prost(uint32, tag = "4")]
+    pub wait_ms: u32,
+    /// The timeout in addition to `wait_ms`, in milliseconds; 0 = the server's default.
+    #[prost(uint32, tag = "5")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReceiveJobsReply {
+    /// Empty if no job became ready in time.
+    #[prost(message, repeated, tag = "1")]
+    pub jobs: ::prost::alloc::vec::Vec<QueueJob>,
+}
+/// A job, as it is delivered, shown and stored. Times are log times, in milliseconds since the Unix epoch.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueJob {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub body: ::prost::bytes::Bytes,
+    /// Only in the reply to ReceiveJobs: the opaque proof of this delivery, for an ack, a nack or an extension.
+    #[prost(string, tag = "3")]
+    pub receipt: ::prost::alloc::string::String,
+    /// The number of deliveries, including the current one. A redrive resets it.
+    #[prost(uint32, tag = "4")]
+    pub attempts: u32,
+    #[prost(string, tag = "5")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub deduplication_id: ::prost::alloc::string::String,
+    /// When the send was committed.
+    #[prost(uint64, tag = "7")]
+    pub sent_at_ms: u64,
+    /// When the job became or becomes ready. For a dead letter, when it became one.
+    #[prost(uint64, tag = "8")]
+    pub ready_at_ms: u64,
+    /// Why the last attempt failed; empty = unknown, or none has failed.
+    #[prost(string, tag = "9")]
+    pub last_error: ::prost::alloc::string::String,
+}
+/// Lists the queues that the caller may read, with their settings and counts. Any node serves it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListQueues {
+    /// Only this queue, which is reported even if it was never used; empty = all.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub queue: ::prost::bytes::Bytes,
+    /// The most queues to return, capped at 1,000; 0 = 100.
+    #[prost(uint32, tag = "2")]
+    pub queues_max: u32,
+    /// From the previous reply; empty = the first page.
+    #[prost(string, tag = "3")]
+    pub cursor: ::prost::alloc::string::String,
+    /// Timeout in milliseconds; 0 = the server's default.
+    #[prost(uint32, tag = "4")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListQueuesReply {
+    /// A page can be short or empty although `cursor` is set.
+    #[prost(message, repeated, tag = "1")]
+    pub queues: ::prost::alloc::vec::Vec<QueueInfo>,
+    /// Continues after this page; empty = there are no more queues.
+    #[prost(string, tag = "2")]
+    pub cursor: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueInfo {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Every field is set.
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<QueueSettings>,
+    #[prost(message, optional, tag = "3")]
+    pub counts: ::core::option::Option<QueueCounts>,
+    /// For how many milliseconds the oldest ready job has been ready; 0 = no job is ready.
+    #[prost(uint64, tag = "4")]
+    pub oldest_ready_age_ms: u64,
+    /// Sends fail with QUEUE_FULL.
+    #[prost(bool, tag = "5")]
+    pub full: bool,
+    /// The number of the queue's partitions that did not respond; the counts omit them.
+    #[prost(uint32, tag = "6")]
+    pub unavailable_partitions: u32,
+}
+/// The number of jobs in each QueueJobState.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueCounts {
+    #[prost(uint64, tag = "1")]
+    pub ready: u64,
+    #[prost(uint64, tag = "2")]
+    pub delayed: u64,
+    #[prost(uint64, tag = "3")]
+    pub blocked: u64,
+    #[prost(uint64, tag = "4")]
+    pub in_flight: u64,
+    #[prost(uint64, tag = "5")]
+    pub dead: u64,
+}
+/// The settings of a queue. In a change, a field that is not set keeps its value.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueSettings {
+    /// A job becomes a dead letter when this many attempts have failed; 0 = never. Default: 10.
+    #[prost(uint32, optional, tag = "1")]
+    pub max_attempts: ::core::option::Option<u32>,
+    /// The delay after the first nack, in milliseconds. It doubles with each attempt. Default: 1,000.
+    #[prost(uint64, optional, tag = "2")]
+    pub backoff_ms: ::core::option::Option<u64>,
+    /// The longest backoff, in milliseconds. Default: 900,000.
+    #[prost(uint64, optional, tag = "3")]
+    pub max_backoff_ms: ::core::option::Option<u64>,
+    /// Sends fail while the queue has this many jobs, not counting dead letters; 0 = no limit. The limit takes effect
+    /// shortly after it is reached, so a burst can exceed it. Default: 10,000,000.
+    #[prost(uint64, optional, tag = "4")]
+    pub max_depth: ::core::option::Option<u64>,
+    /// For how many milliseconds a deduplication id is remembered; 0 = ids are ignored. Default: 300,000.
+    #[prost(uint64, optional, tag = "5")]
+    pub deduplication_window_ms: ::core::option::Option<u64>,
+}
+/// Reads jobs without claiming them. Any node serves it. Requires read permission on the queue.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeekJobs {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub queue: ::prost::bytes::Bytes,
+    #[prost(enumeration = "QueueJobState", tag = "2")]
+    pub state: i32,
+    /// The most jobs to return, capped at 1,000; 0 = 100.
+    #[prost(uint32, tag = "3")]
+    pub jobs_max: u32,
+    /// From the previous reply; empty = the first page.
+    #[prost(string, tag = "4")]
+    pub cursor: ::prost::alloc::string::String,
+    /// Timeout in milliseconds; 0 = the server's default.
+    #[prost(uint32, tag = "5")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PeekJobsReply {
+    /// Roughly the oldest first. A page can be short or empty although `cursor` is set.
+    #[prost(message, repeated, tag = "1")]
+    pub jobs: ::prost::alloc::vec::Vec<QueueJob>,
+    /// Continues after this page; empty = there are no more jobs.
+    #[prost(string, tag = "2")]
+    pub cursor: ::prost::alloc::string::String,
+}
+/// Changes a queue. Any node serves it. It is safe to repeat. Requires read and write permission on the queue.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeQueue {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub queue: ::prost::bytes::Bytes,
+    /// Timeout in milliseconds; 0 = the server's default.
+    #[prost(uint32, tag = "5")]
+    pub timeout_ms: u32,
+    #[prost(oneof = "change_queue::Change", tags = "2, 3, 4")]
+    pub change: ::core::option::Option<change_queue::Change>,
+}
+/// Nested message and enum types in `ChangeQueue`.
+pub mod change_queue {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Change {
+        #[prost(message, tag = "2")]
+        Configure(super::QueueSettings),
+        #[prost(message, tag = "3")]
+        Redrive(super::QueueRedrive),
+        #[prost(message, tag = "4")]
+        Purge(super::QueuePurge),
+    }
+}
+/// Makes dead letters ready again, with no attempts counted. A job of a group joins the end of its group.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueRedrive {
+    /// At most 1,000 job ids; empty = all dead letters.
+    #[prost(string, repeated, tag = "1")]
+    pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Deletes jobs, not atomically. A job that is sent meanwhile may or may not be deleted.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueuePurge {
+    #[prost(enumeration = "PurgeScope", tag = "1")]
+    pub scope: i32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeQueueReply {
+    /// The number of jobs that this request redrove or deleted.
+    #[prost(uint64, tag = "1")]
+    pub jobs: u64,
+    /// The request ran out of time: send it again to continue.
+    #[prost(bool, tag = "2")]
+    pub more: bool,
+    /// After `configure`: the new settings. Every field is set.
+    #[prost(message, optional, tag = "3")]
+    pub settings: ::core::option::Option<QueueSettings>,
 }
 /// Opens a consistent snapshot of a key range. It contains every write acknowledged before it, and each transaction
 /// either completely or not at all. To read from it, send Scan with the reply's `scan_id`, the shard's `applied_index`
@@ -2351,6 +2634,112 @@ impl Comparison {
             "COMPARISON_LESS_OR_EQUAL" => Some(Self::LessOrEqual),
             "COMPARISON_GREATER" => Some(Self::Greater),
             "COMPARISON_GREATER_OR_EQUAL" => Some(Self::GreaterOrEqual),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum NackAction {
+    /// The attempt has failed. The job is delivered again, or becomes a dead letter if this was its last attempt.
+    Retry = 0,
+    /// The worker has not started the job. It is delivered again, and this attempt does not count.
+    Release = 1,
+    /// The job becomes a dead letter now.
+    DeadLetter = 2,
+}
+impl NackAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Retry => "NACK_ACTION_RETRY",
+            Self::Release => "NACK_ACTION_RELEASE",
+            Self::DeadLetter => "NACK_ACTION_DEAD_LETTER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "NACK_ACTION_RETRY" => Some(Self::Retry),
+            "NACK_ACTION_RELEASE" => Some(Self::Release),
+            "NACK_ACTION_DEAD_LETTER" => Some(Self::DeadLetter),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum QueueJobState {
+    /// The next receive can claim the job.
+    Ready = 0,
+    /// The job waits for its delay or its backoff.
+    Delayed = 1,
+    /// The job waits for an earlier job of its group.
+    Blocked = 2,
+    /// A worker has claimed the job.
+    InFlight = 3,
+    /// The job is a dead letter. It stays until it is redriven or purged.
+    Dead = 4,
+}
+impl QueueJobState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Ready => "QUEUE_JOB_STATE_READY",
+            Self::Delayed => "QUEUE_JOB_STATE_DELAYED",
+            Self::Blocked => "QUEUE_JOB_STATE_BLOCKED",
+            Self::InFlight => "QUEUE_JOB_STATE_IN_FLIGHT",
+            Self::Dead => "QUEUE_JOB_STATE_DEAD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "QUEUE_JOB_STATE_READY" => Some(Self::Ready),
+            "QUEUE_JOB_STATE_DELAYED" => Some(Self::Delayed),
+            "QUEUE_JOB_STATE_BLOCKED" => Some(Self::Blocked),
+            "QUEUE_JOB_STATE_IN_FLIGHT" => Some(Self::InFlight),
+            "QUEUE_JOB_STATE_DEAD" => Some(Self::Dead),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum PurgeScope {
+    Unspecified = 0,
+    /// All jobs except dead letters. The workers of jobs in flight get JOB_LOST.
+    Jobs = 1,
+    DeadLetters = 2,
+    /// All jobs, the dead letters and the settings. The queue is no longer listed, until it is used again.
+    Queue = 3,
+}
+impl PurgeScope {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "PURGE_SCOPE_UNSPECIFIED",
+            Self::Jobs => "PURGE_SCOPE_JOBS",
+            Self::DeadLetters => "PURGE_SCOPE_DEAD_LETTERS",
+            Self::Queue => "PURGE_SCOPE_QUEUE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PURGE_SCOPE_UNSPECIFIED" => Some(Self::Unspecified),
+            "PURGE_SCOPE_JOBS" => Some(Self::Jobs),
+            "PURGE_SCOPE_DEAD_LETTERS" => Some(Self::DeadLetters),
+            "PURGE_SCOPE_QUEUE" => Some(Self::Queue),
             _ => None,
         }
     }
@@ -3822,6 +4211,75 @@ pub struct GossipDoubtReply {
     #[prost(bool, tag = "4")]
     pub concurs: bool,
 }
+/// A request to one partition of a queue, which the leader of its shard serves. Requires feature version 18.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueuePartition {
+    #[prost(string, tag = "1")]
+    pub queue: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    /// The timeout, including `watch_ms`.
+    #[prost(uint32, tag = "8")]
+    pub timeout_ms: u32,
+    #[prost(oneof = "queue_partition::Action", tags = "3, 4, 5, 6, 7")]
+    pub action: ::core::option::Option<queue_partition::Action>,
+}
+/// Nested message and enum types in `QueuePartition`.
+pub mod queue_partition {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Action {
+        /// Reply once a job may be ready, or after this many milliseconds.
+        #[prost(uint32, tag = "3")]
+        WatchMs(u32),
+        /// Never waits for a job.
+        #[prost(message, tag = "4")]
+        Claim(super::QueueClaim),
+        #[prost(enumeration = "super::QueueReport", tag = "5")]
+        Report(i32),
+        #[prost(message, tag = "6")]
+        Redrive(super::QueueRedrive),
+        #[prost(message, tag = "7")]
+        Purge(super::QueuePurge),
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueClaim {
+    #[prost(uint32, tag = "1")]
+    pub jobs_max: u32,
+    #[prost(uint32, tag = "2")]
+    pub visibility_ms: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueuePartitionReply {
+    /// The claimed jobs.
+    #[prost(message, repeated, tag = "1")]
+    pub jobs: ::prost::alloc::vec::Vec<QueueJob>,
+    #[prost(message, optional, tag = "2")]
+    pub counts: ::core::option::Option<QueueCounts>,
+    /// The most jobs that a claim could get now.
+    #[prost(uint64, tag = "3")]
+    pub claimable: u64,
+    /// When the oldest ready job became ready, in log time; 0 = none is ready.
+    #[prost(uint64, tag = "4")]
+    pub oldest_ready_at_ms: u64,
+    /// The settings that differ from the defaults.
+    #[prost(message, optional, tag = "5")]
+    pub settings: ::core::option::Option<QueueSettings>,
+    #[prost(bool, tag = "6")]
+    pub full: bool,
+    /// As `jobs` and `more` in ChangeQueueReply.
+    #[prost(uint64, tag = "7")]
+    pub changed: u64,
+    #[prost(bool, tag = "8")]
+    pub more: bool,
+}
+/// The value with which an ack or a nack leaves its result for the leader of the job's partition.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueResult {
+    /// Not set = the job was acknowledged. `queue` and `receipt` are empty.
+    #[prost(message, optional, tag = "1")]
+    pub nack: ::core::option::Option<OperationNack>,
+}
 /// All pending Raft messages from one core to one core of another node, for all shards. An empty burst is a liveness
 /// signal that replaces the heartbeats of the idle groups between the two cores.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4884,6 +5342,39 @@ pub mod hash_tag_report {
         }
     }
 }
+/// What the reply to a QueuePartition must reflect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum QueueReport {
+    /// The leader's current state, which no quorum has confirmed.
+    Estimate = 0,
+    /// Every earlier commit. New jobs count as ready, although they may turn out to be delayed, blocked or duplicates.
+    Confirmed = 1,
+    /// Every earlier commit, after the leader has moved the new jobs to their states.
+    Exact = 2,
+}
+impl QueueReport {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Estimate => "QUEUE_REPORT_ESTIMATE",
+            Self::Confirmed => "QUEUE_REPORT_CONFIRMED",
+            Self::Exact => "QUEUE_REPORT_EXACT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "QUEUE_REPORT_ESTIMATE" => Some(Self::Estimate),
+            "QUEUE_REPORT_CONFIRMED" => Some(Self::Confirmed),
+            "QUEUE_REPORT_EXACT" => Some(Self::Exact),
+            _ => None,
+        }
+    }
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum TransactionState {
@@ -5083,6 +5574,37 @@ pub struct KeyPatch {
     pub request_id: ::core::option::Option<RequestId>,
     #[prost(uint32, tag = "5")]
     pub timeout_ms: u32,
+}
+/// A request that is retried without an idempotency key may add its jobs more than once.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SendJobs {
+    /// 1 to 1,000 jobs.
+    #[prost(message, repeated, tag = "1")]
+    pub jobs: ::prost::alloc::vec::Vec<OperationSend>,
+    #[prost(uint32, tag = "2")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SendJobsReply {
+    /// The id of each job, in order.
+    #[prost(string, repeated, tag = "1")]
+    pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// After an error, some of the operations may have been applied. A retry without an idempotency key then reports their
+/// jobs as lost.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdateJobs {
+    /// 1 to 1,000 acks, nacks and extensions.
+    #[prost(message, repeated, tag = "1")]
+    pub operations: ::prost::alloc::vec::Vec<Operation>,
+    #[prost(uint32, tag = "2")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateJobsReply {
+    /// The zero-based positions of the operations that failed with JOB_LOST, in ascending order. All others were applied.
+    #[prost(uint32, repeated, tag = "1")]
+    pub lost: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyAddReply {

@@ -285,6 +285,7 @@ fn expected_value(operation: &Wire) -> Option<&Bytes> {
         Wire::Patch(patch) => &patch.condition,
         Wire::Delete(delete) => &delete.condition,
         Wire::Get(_) | Wire::Add(_) | Wire::Renew(_) | Wire::Check(_) | Wire::CheckRange(_) => return None,
+        Wire::Send(_) | Wire::Ack(_) | Wire::Nack(_) | Wire::Extend(_) => return None,
     };
     match condition.as_ref()?.condition.as_ref()? {
         v1::condition::Condition::IfValue(value) => Some(value),
@@ -306,6 +307,8 @@ fn operation_bytes(operation: &Wire) -> usize {
         | Wire::Add(v1::OperationAdd { key, .. })
         | Wire::Check(v1::OperationCheck { key, .. }) => key.len(),
         Wire::CheckRange(range) => range.start.len() + range.end.len(),
+        Wire::Send(send) => send.queue.len() + send.body.len(),
+        Wire::Ack(_) | Wire::Nack(_) | Wire::Extend(_) => 0,
     };
     data + expected_value(operation).map_or(0, Bytes::len) + OPERATION_OVERHEAD_BYTES
 }
@@ -431,7 +434,11 @@ pub fn outcome(operation: &v1::Operation, result: v1::OperationResult) -> Operat
             | Wire::Add(_)
             | Wire::Touch(_)
             | Wire::Renew(_)
-            | Wire::Patch(_),
+            | Wire::Patch(_)
+            | Wire::Send(_)
+            | Wire::Ack(_)
+            | Wire::Nack(_)
+            | Wire::Extend(_),
         ) => OperationOutcome::Put(Written { version: result.version }),
         Some(Wire::Delete(_)) => OperationOutcome::Deleted { existed: result.existed },
         Some(Wire::Get(_) | Wire::Check(_) | Wire::CheckRange(_)) | None => {

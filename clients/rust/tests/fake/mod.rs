@@ -425,6 +425,9 @@ impl World {
             Wire::PutExpiring(_) | Wire::Touch(_) | Wire::Renew(_) | Wire::Patch(_) => {
                 unreachable!("no test sends it")
             }
+            Wire::Send(_) | Wire::Ack(_) | Wire::Nack(_) | Wire::Extend(_) => {
+                unreachable!("the fake has no queues")
+            }
             Wire::CheckRange(_) => unreachable!("only transactions check ranges"),
         });
         let keys: Vec<_> = keys.collect();
@@ -469,6 +472,9 @@ impl World {
                 }
                 Wire::PutExpiring(_) | Wire::Touch(_) | Wire::Renew(_) | Wire::Patch(_) => {
                     unreachable!("no test sends it")
+                }
+                Wire::Send(_) | Wire::Ack(_) | Wire::Nack(_) | Wire::Extend(_) => {
+                    unreachable!("the fake has no queues")
                 }
                 Wire::Check(_) | Wire::CheckRange(_) => unreachable!("its condition does not hold"),
                 Wire::Add(_) => unreachable!("no test sends an add"),

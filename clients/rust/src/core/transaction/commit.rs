@@ -193,6 +193,7 @@ fn checked_write(write: &BatchOperation, version: Option<u64>) -> Result<Wire> {
             add.return_value = false;
             None
         }
+        Wire::Send(_) | Wire::Ack(_) | Wire::Nack(_) | Wire::Extend(_) => None,
         Wire::Get(_) | Wire::Check(_) | Wire::CheckRange(_) => {
             return Err(Error::invalid(
                 "an atomic write cannot contain gets: read the keys first, or use transact",

@@ -1,0 +1,338 @@
+//! The rules of queues that clients and nodes share: limits, job ids, receipts, and where a job is stored.
+//! `docs/internals/queues.md` describes the design.
+//!
+//! A queue has [`PARTITIONS`] partitions. The keys of one partition share a prefix with a hash tag, so one shard owns
+//! them all. The choice of a partition and its prefix are part of the disk format, and must never change.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use bytes::Bytes;
+use twox_hash::XxHash3_64;
+
+use crate::placement::hash_tag;
+use crate::v1;
+use crate::v1::operation::Operation as Kind;
+
+/// The number of partitions of every queue.
+pub const PARTITIONS: u32 = 8;
+
+/// The longest name of a queue, in bytes.
+pub const QUEUE_NAME_BYTES_MAX: usize = 256;
+
+/// The largest body of a job, in bytes.
+pub const JOB_BYTES_MAX: usize = 256 * 1024;
+
+/// The longest group or deduplication id, in bytes.
+pub const LABEL_BYTES_MAX: usize = 128;
+
+/// The longest error text of a nack, in bytes.
+pub const ERROR_BYTES_MAX: usize = 1024;
+
+/// The most jobs that one request sends, receives, updates, shows or names.
+pub const JOBS_MAX: usize = 1_000;
+
+/// The longest delay, backoff or deduplication window, in milliseconds: 366 days.
+pub const DELAY_MS_MAX: u64 = 366 * 24 * 3_600_000;
+
+/// The visibility timeout of a request that sets none, in milliseconds.
+pub const VISIBILITY_MS_DEFAULT: u32 = 30_000;
+
+/// The longest visibility timeout, in milliseconds: 24 hours.
+pub const VISIBILITY_MS_MAX: u32 = 24 * 3_600_000;
+
+/// The number of hexadecimal digits of a job id.
+pub const ID_DIGITS: usize = 32;
+
+/// The leading digits of an id that choose the partition. The others count the jobs of one request.
+const ID_PARTITION_DIGITS: usize = 28;
+
+/// The number of hexadecimal digits of [`Receipt::claim`].
+pub const CLAIM_DIGITS: usize = 18;
+
+/// Why a request for a queue is invalid.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct QueueError(String);
+
+/// Issues the ids of the jobs that one request or transaction sends. They ascend, and put the jobs that have neither a
+/// group nor a deduplication id in one partition, so that a bulk send needs only one shard.
+#[derive(Clone, Debug)]
+pub struct JobIds(u128);
+
+impl JobIds {
+    /// `now_ms` is the time since 1970, and `random` must be new for each request.
+    pub fn new(now_ms: u64, random: u64) -> Self {
+        Self((u128::from(now_ms) << 80) | (u128::from(random) << 16))
+    }
+
+    /// Returns the next id.
+    pub fn next_id(&mut self) -> String {
+        let id = format!("{:032x}", self.0);
+        self.0 = self.0.wrapping_add(1);
+        id
+    }
+}
+
+/// The proof of one delivery. Clients treat its text as opaque.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Receipt {
+    /// The job's partition.
+    pub partition: u32,
+    /// The name of the claim's keys: [`CLAIM_DIGITS`] hexadecimal digits, followed by `g` if the job has a group.
+    pub claim: String,
+    /// The version of the key that holds the claimed job; not 0.
+    pub version: u64,
+}
+
+impl Receipt {
+    /// Reads the text of a receipt.
+    ///
+    /// # Errors
+    /// The text is not a receipt.
+    pub fn parse(text: &str) -> Result<Self, QueueError> {
+        let parse = || {
+            let (partition, rest) = text.split_once('-')?;
+            let (claim, version) = rest.split_once('-')?;
+            let partition = partition.parse().ok().filter(|partition| *partition < PARTITIONS)?;
+            let version = u64::from_str_radix(version, 16).ok().filter(|version| *version != 0)?;
+            is_claim(claim.as_bytes()).then(|| Self { partition, claim: claim.to_owned(), version })
+        };
+        parse().ok_or_else(|| error("the receipt is malformed: pass the receipt of a received job unchanged"))
+    }
+
+    /// Whether the job has a group.
+    pub fn has_group(&self) -> bool {
+        self.claim.ends_with('g')
+    }
+}
+
+impl fmt::Display for Receipt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}-{:x}", self.partition, self.claim, self.version)
+    }
+}
+
+/// Whether the text has the form of [`Receipt::claim`].
+pub fn is_claim(text: &[u8]) -> bool {
+    is_hex(text.strip_suffix(b"g").unwrap_or(text), CLAIM_DIGITS)
+}
+
+/// Whether the text consists of this many lowercase hexadecimal digits.
+pub fn is_hex(text: &[u8], digits: usize) -> bool {
+    text.len() == digits && text.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+/// Returns the name of a queue as text.
+///
+/// # Errors
+/// The name is not allowed.
+pub fn check_name(name: &[u8]) -> Result<&str, QueueError> {
+    let is_allowed =
+        |text: &&str| (1..=QUEUE_NAME_BYTES_MAX).contains(&text.len()) && !text.chars().any(char::is_control);
+    let text = std::str::from_utf8(name).ok().filter(is_allowed).ok_or_else(|| {
+        error(format!(
+            "the name of a queue must be 1 to {QUEUE_NAME_BYTES_MAX} bytes of text without control characters"
+        ))
+    })?;
+    match text.contains('{') && hash_tag(name).is_none() {
+        true => {
+            Err(error("a { in the name of a queue must start a hash tag, such as {eu}: close or remove it"))
+        }
+        false => Ok(text),
+    }
+}
+
+/// Validates the id of a job.
+///
+/// # Errors
+/// The text is not an id.
+pub fn check_id(id: &str) -> Result<(), QueueError> {
+    match is_hex(id.as_bytes(), ID_DIGITS) {
+        true => Ok(()),
+        false => Err(error(format!("the id of a job must be {ID_DIGITS} lowercase hexadecimal digits"))),
+    }
+}
+
+/// Returns the visibility timeout that a field `visibility_ms` stands for.
+///
+/// # Errors
+/// It is too long.
+pub fn check_visibility(visibility_ms: u32) -> Result<u32, QueueError> {
+    match visibility_ms {
+        0 => Ok(VISIBILITY_MS_DEFAULT),
+        1..=VISIBILITY_MS_MAX => Ok(visibility_ms),
+        _ => Err(error("a visibility timeout must be at most 24 hours: extend it while the job runs")),
+    }
+}
+
+/// The prefix of all keys of a queue, on which permissions are checked.
+pub fn queue_prefix(name: &str) -> Bytes {
+    format!("{name}/").into()
+}
+
+/// The prefix of the keys of one partition. It has their position on the ring. A hash tag in the name takes precedence
+/// over the partition's own, so all partitions of such a queue are on that tag's shard.
+pub fn partition_prefix(name: &str, partition: u32) -> Bytes {
+    format!("{name}/{{{:08x}.{partition}}}/", XxHash3_64::oneshot(name.as_bytes()) >> 32).into()
+}
+
+/// Validates an operation on a job, and returns its queue and partition. Returns `None` for any other operation.
+pub fn partition_of(operation: &v1::Operation) -> Option<Result<(&str, u32), QueueError>> {
+    let of_receipt = |receipt: &str| Receipt::parse(receipt).map(|receipt| receipt.partition);
+    let (queue, partition) = match operation.operation.as_ref()? {
+        Kind::Send(send) => (&send.queue, partition_of_send(send)),
+        Kind::Ack(ack) => (&ack.queue, of_receipt(&ack.receipt)),
+        Kind::Nack(nack) => (&nack.queue, check_nack(nack).and_then(|()| of_receipt(&nack.receipt))),
+        Kind::Extend(extend) => {
+            (&extend.queue, check_visibility(extend.visibility_ms).and_then(|_| of_receipt(&extend.receipt)))
+        }
+        _ => return None,
+    };
+    Some(check_name(queue).and_then(|name| Ok((name, partition?))))
+}
+
+/// Replaces each operation on a job by a delete of its partition's prefix. Use the result, which must not be sent, to
+/// choose the coordinator and the position of a transaction.
+///
+/// # Errors
+/// An operation on a job is invalid.
+pub fn for_routing(operations: &[v1::Operation]) -> Result<Cow<'_, [v1::Operation]>, QueueError> {
+    let mut routed = Cow::Borrowed(operations);
+    for (index, operation) in operations.iter().enumerate() {
+        if let Some((name, partition)) = partition_of(operation).transpose()? {
+            let delete = v1::OperationDelete { key: partition_prefix(name, partition), condition: None };
+            routed.to_mut()[index].operation = Some(Kind::Delete(delete));
+        }
+    }
+    Ok(routed)
+}
+
+impl v1::Operation {
+    /// Whether this is a send, an ack, a nack or an extension.
+    pub fn is_on_job(&self) -> bool {
+        matches!(self.operation, Some(Kind::Send(_) | Kind::Ack(_) | Kind::Nack(_) | Kind::Extend(_)))
+    }
+}
+
+impl v1::QueueSettings {
+    /// The settings of a queue that was never configured.
+    pub const DEFAULTS: Self = Self {
+        max_attempts: Some(10),
+        backoff_ms: Some(1_000),
+        max_backoff_ms: Some(900_000),
+        max_depth: Some(10_000_000),
+        deduplication_window_ms: Some(300_000),
+    };
+
+    /// Takes the fields that are not set from `other`.
+    #[must_use]
+    pub fn or(self, other: Self) -> Self {
+        Self {
+            max_attempts: self.max_attempts.or(other.max_attempts),
+            backoff_ms: self.backoff_ms.or(other.backoff_ms),
+            max_backoff_ms: self.max_backoff_ms.or(other.max_backoff_ms),
+            max_depth: self.max_depth.or(other.max_depth),
+            deduplication_window_ms: self.deduplication_window_ms.or(other.deduplication_window_ms),
+        }
+    }
+
+    /// Validates the fields that are set.
+    ///
+    /// # Errors
+    /// A duration is too long.
+    pub fn check(&self) -> Result<(), QueueError> {
+        check_delay("a backoff", self.backoff_ms().max(self.max_backoff_ms()))?;
+        check_delay("the deduplication window", self.deduplication_window_ms())
+    }
+}
+
+impl v1::QueueCounts {
+    /// The number of jobs, not counting dead letters.
+    pub fn depth(&self) -> u64 {
+        [self.ready, self.delayed, self.blocked, self.in_flight].into_iter().fold(0, u64::saturating_add)
+    }
+}
+
+fn partition_of_send(send: &v1::OperationSend) -> Result<u32, QueueError> {
+    check_id(&send.id)?;
+    check_length("the body of a job", send.body.len(), JOB_BYTES_MAX)?;
+    check_length("a group", send.group.len(), LABEL_BYTES_MAX)?;
+    check_length("a deduplication id", send.deduplication_id.len(), LABEL_BYTES_MAX)?;
+    check_delay("a delay", send.delay_ms)?;
+    let label = [&send.group, &send.deduplication_id].into_iter().find(|label| !label.is_empty());
+    let text = label.map_or(&send.id[..ID_PARTITION_DIGITS], String::as_str);
+    Ok((XxHash3_64::oneshot(text.as_bytes()) % u64::from(PARTITIONS)) as u32)
+}
+
+fn check_nack(nack: &v1::OperationNack) -> Result<(), QueueError> {
+    if v1::NackAction::try_from(nack.action).is_err() {
+        return Err(error(format!("action {} of a nack is not supported by this release", nack.action)));
+    }
+    check_length("the error of a nack", nack.error.len(), ERROR_BYTES_MAX)?;
+    check_delay("a delay", nack.delay_ms())
+}
+
+fn check_length(what: &str, bytes: usize, bytes_max: usize) -> Result<(), QueueError> {
+    match bytes <= bytes_max {
+        true => Ok(()),
+        false => Err(error(format!("{what} must be at most {bytes_max} bytes, not {bytes}"))),
+    }
+}
+
+fn check_delay(what: &str, delay_ms: u64) -> Result<(), QueueError> {
+    if delay_ms <= DELAY_MS_MAX { Ok(()) } else { Err(error(format!("{what} must be at most 366 days"))) }
+}
+
+fn error(message: impl Into<String>) -> QueueError {
+    QueueError(message.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn partition(id: String, group: &str) -> Result<u32, QueueError> {
+        let send = v1::OperationSend { queue: "q".into(), id, group: group.to_owned(), ..Default::default() };
+        partition_of(&v1::Operation { operation: Some(Kind::Send(send)) }).unwrap().map(|(_, number)| number)
+    }
+
+    #[test]
+    fn requests_spread_over_the_partitions_but_a_request_or_a_group_stays_in_one() {
+        let first_ids = || (0..200).map(|random| JobIds::new(1_800_000_000_000, random).next_id());
+        let count = |ids: Vec<String>, group| {
+            ids.into_iter().map(|id| partition(id, group).unwrap()).collect::<BTreeSet<_>>().len()
+        };
+        assert_eq!(count(first_ids().collect(), ""), PARTITIONS as usize);
+        assert_eq!(count(first_ids().collect(), "ann"), 1);
+        let mut ids = JobIds::new(1_800_000_000_000, 7);
+        let of_one_request: Vec<String> = (0..JOBS_MAX).map(|_| ids.next_id()).collect();
+        assert!(of_one_request.is_sorted());
+        assert_eq!(count(of_one_request, ""), 1);
+        assert!(partition("é".repeat(16), "").is_err());
+    }
+
+    #[test]
+    fn every_allowed_name_gives_its_partitions_a_hash_tag() {
+        for name in ["emails", "a/b", "eu/{ann}/mail", "a}b"] {
+            assert!(hash_tag(&partition_prefix(check_name(name.as_bytes()).unwrap(), 3)).is_some(), "{name}");
+        }
+        for name in [&b""[..], b"a{}", b"a{b", b"a\n", b"\xff", &[b'q'; QUEUE_NAME_BYTES_MAX + 1]] {
+            assert!(check_name(name).is_err(), "{name:?}");
+        }
+    }
+
+    #[test]
+    fn receipt_round_trips_and_other_text_is_rejected() {
+        let receipt = Receipt { partition: 7, claim: format!("{}g", "a".repeat(CLAIM_DIGITS)), version: 300 };
+        assert_eq!(Receipt::parse(&receipt.to_string()), Ok(receipt.clone()));
+        let others = [
+            Receipt { partition: PARTITIONS, ..receipt.clone() },
+            Receipt { version: 0, ..receipt.clone() },
+            Receipt { claim: "../x".to_owned(), ..receipt },
+        ];
+        assert!(others.iter().all(|other| Receipt::parse(&other.to_string()).is_err()));
+    }
+}
