@@ -293,7 +293,7 @@ pub const PAYLOAD_BYTES_MAX: usize = (16 << 20) + (64 << 10);
 pub const KEY_BYTES_MAX: usize = 4096;
 
 /// Longest key of a secondary [`Space`], in bytes. Such a key usually contains a data key.
-pub const SPACE_KEY_BYTES_MAX: usize = KEY_BYTES_MAX + 512;
+pub const SPACE_KEY_BYTES_MAX: usize = KEY_BYTES_MAX + 3072;
 
 /// A shard as it was found on disk.
 #[derive(Clone, PartialEq, Eq, Debug)]

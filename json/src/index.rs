@@ -6,7 +6,7 @@
 //! | Marker | Meaning |
 //! |---|---|
 //! | `00` | The field has no term. A value whose first field has none is not in the index. |
-//! | `08` | Overflow: the field with elements has more than [`INDEX_ELEMENTS_MAX`] distinct terms. |
+//! | `08` | Overflow: the field with elements has more than [`INDEX_ELEMENTS_MAX`] distinct terms, or too long ones. |
 
 use std::collections::BTreeSet;
 
@@ -22,6 +22,9 @@ pub const COMPOUND_TERM_BYTES_MAX: usize = INDEX_FIELDS_MAX * TERM_BYTES_MAX;
 
 /// A field is left unrestricted if restricting it would multiply the number of ranges beyond this.
 const RANGES_MAX: usize = 2048;
+
+/// See [`IndexFields::stored_terms`]. It exceeds any one term with its key, and is part of the disk format.
+const STORED_BYTES_MAX: usize = 64 << 10;
 
 const MISSING: u8 = 0;
 const OVERFLOW: u8 = 8;
@@ -109,7 +112,21 @@ impl IndexFields {
 
     /// Returns the compound terms of `value`, sorted and distinct. There are at most [`INDEX_ELEMENTS_MAX`], and at
     /// most one if no field has elements. There are none if `value` is not JSON or its first field has no term.
+    ///
+    /// An index stores [`Self::stored_terms`], which a reader of its entries must use instead.
     pub fn terms(&self, value: &[u8]) -> Vec<Vec<u8>> {
+        self.terms_up_to(value, INDEX_ELEMENTS_MAX)
+    }
+
+    /// Returns the terms under which an index lists a key. They are those of [`Self::terms`], but overflow too if they
+    /// would take more than 64 KiB with a copy of the key each. This bounds what a small put makes every replica write.
+    pub fn stored_terms(&self, key: &[u8], value: &[u8]) -> Vec<Vec<u8>> {
+        let terms = self.terms(value);
+        let bytes: usize = terms.iter().map(|term| term.len() + key.len()).sum();
+        if bytes > STORED_BYTES_MAX { self.terms_up_to(value, 0) } else { terms }
+    }
+
+    fn terms_up_to(&self, value: &[u8], elements_max: usize) -> Vec<Vec<u8>> {
         let mut found = [None; INDEX_FIELDS_MAX];
         if find_fields(value, &self.stems, &mut found[..self.stems.len()]).is_none() {
             return Vec::new();
@@ -117,7 +134,7 @@ impl IndexFields {
         let mut compounds = vec![Vec::new()];
         for (position, path) in self.paths.iter().enumerate() {
             let stem = found[path.stem_position(&self.stems)];
-            let mut terms = stem.map(|stem| self.field_terms(path, stem)).unwrap_or_default();
+            let mut terms = stem.map(|stem| self.field_terms(path, stem, elements_max)).unwrap_or_default();
             if terms.is_empty() && position > 0 {
                 terms.push(vec![MISSING]);
             }
@@ -203,7 +220,7 @@ impl IndexFields {
     }
 
     /// Returns the sorted, distinct terms of one field, given the text of its stem.
-    fn field_terms(&self, path: &Path, stem: &str) -> Vec<Vec<u8>> {
+    fn field_terms(&self, path: &Path, stem: &str, elements_max: usize) -> Vec<Vec<u8>> {
         let term = |text: &str| Value::of_field(text).map(|value| self.kind.encode(&value).into_bytes());
         if !path.has_elements() {
             return Vec::from_iter(term(stem));
@@ -211,7 +228,7 @@ impl IndexFields {
         let mut terms = BTreeSet::new();
         let overflows = visit_matches(stem, path, &mut |text| {
             terms.extend(term(text));
-            terms.len() > INDEX_ELEMENTS_MAX
+            terms.len() > elements_max
         });
         if overflows { vec![vec![OVERFLOW]] } else { terms.into_iter().collect() }
     }
@@ -224,8 +241,8 @@ impl Access {
         self.ranges.get(position).is_some_and(|range| range.contains(term))
     }
 
-    /// Returns the first of a value's `terms` that is in a range. A reader that returns the value only at that entry
-    /// returns it once, in either direction and across pages.
+    /// Returns the first of a value's [`IndexFields::stored_terms`] that is in a range. A reader that returns the value
+    /// only at that entry returns it once, in either direction and across pages.
     pub fn first_term<'a>(&self, terms: &'a [Vec<u8>]) -> Option<&'a [u8]> {
         terms.iter().map(Vec::as_slice).find(|term| self.contains(term))
     }

@@ -16,6 +16,7 @@
 
 mod arithmetic;
 mod decimal;
+mod declaration;
 mod document;
 mod error;
 mod filter;
@@ -30,6 +31,7 @@ mod text;
 mod time;
 
 pub use arithmetic::{NUMBER_DIGITS_MAX, Number, QUOTIENT_DIGITS, Quotient};
+pub use declaration::{declare_index, declared_fields};
 pub use document::{is_json, validate_json};
 pub use error::Error;
 pub use filter::{Field, FieldType, Filter, TypeMismatch};

@@ -504,11 +504,14 @@ impl Handle {
         &self,
         name: String,
         prefix: &Bound<'_, PyAny>,
-        field: &Bound<'_, PyAny>,
+        fields: Vec<Bound<'_, PyAny>>,
+        unique: bool,
     ) -> PyResult<Call> {
-        let (py, prefix, field) = (prefix.py(), data(prefix)?, path(field)?);
+        let (py, fields) = (prefix.py(), fields.iter().map(path).collect::<PyResult<Vec<_>>>()?);
+        let mut definition = kritaclient::IndexDefinition::new(data(prefix)?, fields);
+        definition.is_unique = unique;
         self.call(py, |client| async move {
-            client.create_index(&name, prefix, &field).await.map(|()| Reply::Nothing)
+            client.create_index_with(&name, definition).await.map(|()| Reply::Nothing)
         })
     }
 

@@ -126,6 +126,8 @@ pub(crate) fn index_fields(py: Python<'_>, index: &Index) -> PyResult<Py<PyAny>>
     fields.set_item("name", &index.name)?;
     fields.set_item("prefix", PyBytes::new(py, &index.prefix))?;
     fields.set_item("field", index.field.to_string())?;
+    fields.set_item("fields", index.fields.iter().map(Path::to_string).collect::<Vec<_>>())?;
+    fields.set_item("unique", index.is_unique)?;
     fields.set_item("is_ready", index.is_ready)?;
     fields.set_item("progress", f64::from(index.progress_per_mille) / 1000.0)?;
     fields.set_item("shards_ready", index.shards_ready)?;

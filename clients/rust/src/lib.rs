@@ -70,7 +70,7 @@ pub use bytes::Bytes;
 #[cfg(feature = "tokio")]
 pub use client::Client;
 #[cfg(feature = "tokio")]
-pub use client::indexes::{Index, IndexCheck};
+pub use client::indexes::{Index, IndexCheck, IndexDefinition};
 #[cfg(feature = "tokio")]
 pub use client::query::QueryResults;
 pub use codec::{Codec, CodecError, Json, Protobuf, encode_json};

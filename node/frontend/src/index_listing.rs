@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use krita_json::{Path, declared_fields};
 use krita_node_api::access::{Authorizer, Caller};
 use krita_node_base::failure::Failure;
 use krita_proto::sharding::ShardNumber;
@@ -75,7 +76,13 @@ fn summarize(
     shards: &[(ShardNumber, Option<v1::IndexProgressReply>)],
 ) -> v1::IndexInfo {
     let replies = shards.iter().filter_map(|(_, reply)| reply.as_ref());
-    let parts = replies.filter_map(|reply| reply.indexes.iter().find(|part| part.id == index.id));
+    let parts = replies.filter_map(|reply| {
+        // A shard reports its indexes in the order of their ids.
+        reply.indexes.get(reply.indexes.binary_search_by_key(&index.id, |part| part.id).ok()?)
+    });
+    let fields = declared_fields(&index).unwrap_or_default();
+    // Released clients fail to list any index if one has a field without names.
+    let names = fields.first().map(|field| field.names().to_vec()).unwrap_or_default();
     let (shards_total, shards_ready) =
         (shards.len() as u32, parts.clone().filter(|part| part.ready).count() as u32);
     let progress: u32 = parts.clone().map(|part| part.progress_per_mille.min(1_000)).sum();
@@ -92,7 +99,9 @@ fn summarize(
         progress_per_mille: progress / shards_total.max(1),
         name: index.name,
         prefix: index.prefix,
-        field: Some(v1::JsonPath { names: index.field, ..Default::default() }),
+        field: Some(v1::JsonPath { names, ..Default::default() }),
+        fields: fields.iter().map(Path::to_wire).collect(),
+        unique: index.unique,
     }
 }
 
@@ -109,6 +118,7 @@ mod tests {
             name: name.into(),
             prefix: prefix.into(),
             field: vec!["f".into()],
+            ..Default::default()
         };
         let indexes =
             vec![index(1, "orders", "shop/orders/"), index(2, "all", ""), index(3, "bank", "bank/")];
@@ -132,7 +142,9 @@ mod tests {
             let expected = v1::IndexInfo {
                 name: "orders".into(),
                 prefix: "shop/orders/".into(),
-                field: Some(v1::JsonPath { names: vec!["f".into()], ..Default::default() }),
+                field: Some(Path::new(["f"]).unwrap().to_wire()),
+                fields: vec![Path::new(["f"]).unwrap().to_wire()],
+                unique: false,
                 ready: false,
                 shards_total: 4,
                 shards_ready: 1,

@@ -240,7 +240,7 @@ impl MetaChange {
             Self::Rebalance { .. } => Ok(None),
             Self::Access(change) => change.command(state, now_ms),
             Self::Feed(change) => change.command(&state.feeds),
-            Self::Index(change) => change.command(&state.indexes, now_ms),
+            Self::Index(change) => change.command(state, now_ms),
             Self::Reshard(request) => Ok(Some(Command::StartTransfer(request.plan(state)?))),
         }
     }

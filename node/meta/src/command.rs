@@ -13,7 +13,7 @@ use crate::access::{Grant, Rights, TokenTerms};
 use crate::feeds::Feed;
 use crate::hash_tags::TagPhase;
 use crate::identity::ClusterId;
-use crate::indexes::NamedIndex;
+use crate::indexes::{NamedIndex, RebuildStep};
 use crate::job::{JobState, Reason};
 use crate::map::Replica;
 use crate::member::{MemberState, NodeDescription};
@@ -202,6 +202,10 @@ pub enum Command {
     },
     /// Declares a secondary index. It gets the given id, or the next unused one if that is higher.
     CreateIndex(NamedIndex),
+    /// Like [`Self::CreateIndex`], within the limits of a tenant.
+    CreateTenantIndex(NamedIndex),
+    /// Continues to rebuild an index with instant terms.
+    RebuildIndex(RebuildStep),
     /// Drops a secondary index.
     DropIndex(IndexId),
     /// Starts a split or a merge.
@@ -308,6 +312,10 @@ impl Command {
             Self::SetArchive { .. } | Self::ReportArchive { .. } => Feature::ContinuousBackup.version(),
             Self::FailTransfer { .. } => Feature::TransferFailures.version(),
             Self::PutFeed(_) | Self::DeleteFeed { .. } => Feature::Watch.version(),
+            Self::CreateIndex(index) if !index.definition.has_text_terms() => {
+                Feature::CompoundIndexes.version()
+            }
+            Self::CreateTenantIndex(_) | Self::RebuildIndex(_) => Feature::CompoundIndexes.version(),
             Self::CreateIndex(_) | Self::DropIndex(_) => Feature::Queries.version(),
             Self::StartTransfer(_) | Self::SwitchRing { .. } | Self::RemoveShard { .. } => {
                 Feature::Sharding.version()

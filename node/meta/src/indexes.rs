@@ -1,20 +1,29 @@
 //! The declarations of secondary indexes. Part of shard 0's state.
 //!
 //! This module only stores them. The leader of each data shard reads them, and builds or drops its part of each index.
+//!
+//! An index with text terms is **rebuilt** with instant terms in three steps. Its replacement is added under a new id,
+//! but hidden from queries and listings. Once the replacement is ready, the two swap places. Later the old index is
+//! dropped.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use krita_json::Path;
+use krita_json::{IndexFields, TermKind, declare_index, declared_fields};
 use krita_node_base::failure::Failure;
-use krita_node_machine::indexes::{Definition, INDEXES_MAX, IndexId, PREFIX_BYTES_MAX};
+use krita_node_machine::indexes::{
+    Definition, FIELDS_BYTES_MAX, INDEXES_MAX, IndexId, PREFIX_BYTES_MAX, TEXT_INDEXES_MAX,
+};
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::v1;
+use krita_proto::v1::meta_rebuild_index::Step as WireStep;
 
 use crate::command::Command;
+use crate::index_limits::{Creator, Tenants};
 use crate::refusal::{Effect, Outcome, Refusal};
+use crate::state::MetaState;
 use crate::types::NAME_BYTES_MAX;
-
-/// The maximum number of indexes that cover one key. A put parses its value once for each index.
-pub const INDEXES_PER_KEY_MAX: usize = 8;
 
 const NAME_TAKEN: &str = "cannot create the index: an index with another definition has this name; drop it, or \
                           choose another name";
@@ -30,29 +39,49 @@ pub struct NamedIndex {
 }
 
 impl NamedIndex {
-    /// Decodes an index. Fails if the field is not a valid path. The other limits are checked when the index is
-    /// created.
+    /// Decodes an index. Fails if its fields are invalid. The other limits are checked when the index is created.
     pub fn from_wire(wire: v1::MetaIndex) -> Result<Self, Failure> {
-        let field = Path::new(wire.field)
+        let is_text = !wire.instant_terms && !wire.field.is_empty();
+        let kind = if is_text { TermKind::Text } else { TermKind::Instant };
+        let fields = declared_fields(&wire)
+            .and_then(|paths| IndexFields::new(kind, paths))
             .map_err(|error| Failure::invalid(format!("cannot index this field: {error}")))?;
         // Copy the prefix, so that the state pins no frame in memory.
         let prefix = Bytes::copy_from_slice(&wire.prefix);
-        Ok(Self { name: wire.name, definition: Definition { id: IndexId(wire.id), prefix, field } })
+        let definition = Definition { id: IndexId(wire.id), prefix, fields, unique: wire.unique };
+        Ok(Self { name: wire.name, definition })
     }
 
     /// The wire form.
     pub fn to_wire(&self) -> v1::MetaIndex {
-        let Definition { id, prefix, field } = &self.definition;
+        let Definition { id, prefix, fields, unique } = &self.definition;
         v1::MetaIndex {
             id: id.0,
             name: self.name.clone(),
             prefix: prefix.clone(),
-            field: field.names().to_vec(),
+            instant_terms: !self.definition.has_text_terms(),
+            ..declare_index(fields.paths(), *unique)
         }
+    }
+
+    fn id(&self) -> IndexId {
+        self.definition.id
     }
 
     fn with_id(&self, id: IndexId) -> Self {
         Self { name: self.name.clone(), definition: Definition { id, ..self.definition.clone() } }
+    }
+
+    fn with_instant_terms(mut self) -> Self {
+        self.definition.fields = IndexFields::new(TermKind::Instant, self.definition.fields.paths().to_vec())
+            .expect("instant terms allow all fields that text terms allow");
+        self
+    }
+
+    /// Whether a user would call both the same index. The id and the kind of terms are the cluster's choice.
+    fn is_declared_like(&self, other: &Self) -> bool {
+        let (own, other) = (&self.definition, &other.definition);
+        own.prefix == other.prefix && own.fields.paths() == other.fields.paths() && own.unique == other.unique
     }
 
     fn check(&self) -> Result<(), Refusal> {
@@ -66,6 +95,9 @@ impl NamedIndex {
                  '-' or '.'",
             ));
         }
+        if self.definition.fields_bytes() > FIELDS_BYTES_MAX {
+            return Err(Refusal::Invalid("the fields of an index must be at most 2,048 bytes in all"));
+        }
         match self.definition.prefix.len() <= PREFIX_BYTES_MAX {
             true => Ok(()),
             false => Err(Refusal::Invalid("the prefix of an index must be at most 1,024 bytes")),
@@ -73,17 +105,72 @@ impl NamedIndex {
     }
 }
 
-/// All indexes: at most [`INDEXES_MAX`], sorted by id, each name once.
+/// A step in rebuilding an index with instant terms.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RebuildStep {
+    /// Adds the hidden replacement of an index.
+    Start {
+        /// The index with text terms.
+        id: IndexId,
+        /// The id of the replacement, unless the next unused one is higher.
+        replacement_id: IndexId,
+    },
+    /// Gives the name of the index with this id to its replacement, and hides it instead.
+    Swap(IndexId),
+    /// Drops the index with this id, which has been replaced.
+    Finish(IndexId),
+}
+
+impl RebuildStep {
+    pub(crate) fn from_wire(wire: v1::MetaRebuildIndex) -> Option<Self> {
+        let id = IndexId(wire.id);
+        Some(match wire.step? {
+            WireStep::Start(replacement_id) => Self::Start { id, replacement_id: IndexId(replacement_id) },
+            WireStep::Swap(_) => Self::Swap(id),
+            WireStep::Finish(_) => Self::Finish(id),
+        })
+    }
+
+    pub(crate) fn to_wire(self) -> v1::MetaRebuildIndex {
+        let (id, step) = match self {
+            Self::Start { id, replacement_id } => (id, WireStep::Start(replacement_id.0)),
+            Self::Swap(id) => (id, WireStep::Swap(true)),
+            Self::Finish(id) => (id, WireStep::Finish(true)),
+        };
+        v1::MetaRebuildIndex { id: id.0, step: Some(step) }
+    }
+}
+
+/// All indexes of the cluster.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct IndexCatalog {
+    /// At most [`INDEXES_MAX`], sorted by id, each name once.
     indexes: Vec<NamedIndex>,
+    /// At most [`TEXT_INDEXES_MAX`], sorted by id. Each is declared like the visible index with its name, but has the
+    /// other kind of terms. At most one has instant terms.
+    hidden: Vec<NamedIndex>,
     last_id: IndexId,
 }
 
 impl IndexCatalog {
-    /// The indexes, sorted by id.
+    /// The indexes that queries can use, sorted by id.
     pub fn all(&self) -> &[NamedIndex] {
         &self.indexes
+    }
+
+    /// The indexes that shards maintain only because of a rebuild, sorted by id.
+    pub fn hidden(&self) -> &[NamedIndex] {
+        &self.hidden
+    }
+
+    /// The indexes that every shard must have, including hidden ones, in no particular order.
+    pub fn maintained(&self) -> impl Iterator<Item = &Definition> {
+        self.indexes.iter().chain(&self.hidden).map(|index| &index.definition)
+    }
+
+    /// The highest id among [`Self::maintained`].
+    pub fn newest_id(&self) -> Option<IndexId> {
+        self.indexes.last().map(NamedIndex::id).max(self.hidden.last().map(NamedIndex::id))
     }
 
     /// The index with this name.
@@ -91,9 +178,15 @@ impl IndexCatalog {
         self.indexes.iter().find(|index| index.name == name)
     }
 
-    /// The index with this id.
+    /// The index with this id, unless it is hidden.
     pub fn get(&self, id: IndexId) -> Option<&NamedIndex> {
-        self.indexes.iter().find(|index| index.definition.id == id)
+        Some(&self.indexes[self.indexes.binary_search_by_key(&id, NamedIndex::id).ok()?])
+    }
+
+    /// The index that is being rebuilt, and its replacement.
+    pub fn rebuild(&self) -> Option<(&NamedIndex, &NamedIndex)> {
+        let replacement = self.hidden.iter().find(|index| !index.definition.has_text_terms())?;
+        Some((self.named(&replacement.name)?, replacement))
     }
 
     /// The highest id that an index has ever had.
@@ -104,54 +197,127 @@ impl IndexCatalog {
     /// Whether the index is known to have been dropped. False for an id that is newer than this catalog, which may be
     /// stale.
     pub fn has_dropped(&self, id: IndexId) -> bool {
-        id <= self.last_id && self.get(id).is_none()
+        id <= self.last_id && self.get(id).is_none() && self.hidden.iter().all(|index| index.id() != id)
     }
 
     /// Decodes the catalog from a snapshot; `None` if it breaks an invariant.
-    pub fn from_wire(indexes: Vec<v1::MetaIndex>, last_id: u64) -> Option<Self> {
-        let mut catalog = Self::default();
-        for index in indexes {
-            let index = NamedIndex::from_wire(index).ok()?;
-            let is_next = index.definition.id > catalog.last_id;
-            (is_next && catalog.create(&index) == Ok(Effect::Changed)).then_some(())?;
-        }
+    pub fn from_wire(indexes: Vec<v1::MetaIndex>, hidden: Vec<v1::MetaIndex>, last_id: u64) -> Option<Self> {
         let last_id = IndexId(last_id);
-        (catalog.last_id..=IndexId::MAX).contains(&last_id).then_some(Self { last_id, ..catalog })
+        let decode = |wire: Vec<v1::MetaIndex>, count_max: usize| {
+            let list: Vec<NamedIndex> =
+                wire.into_iter().map(NamedIndex::from_wire).collect::<Result<_, _>>().ok()?;
+            let names: BTreeSet<&str> = list.iter().map(|index| index.name.as_str()).collect();
+            let is_valid = list.len() <= count_max
+                && names.len() == list.len()
+                && list.is_sorted_by(|first, second| first.id() < second.id())
+                && list
+                    .iter()
+                    .all(|index| index.check().is_ok() && (IndexId(1)..=last_id).contains(&index.id()));
+            is_valid.then_some(list)
+        };
+        let catalog = Self {
+            indexes: decode(indexes, INDEXES_MAX)?,
+            hidden: decode(hidden, TEXT_INDEXES_MAX)?,
+            last_id,
+        };
+        let has_twin = |hidden: &NamedIndex| {
+            let is_twin = |index: &NamedIndex| {
+                index.is_declared_like(hidden)
+                    && index.definition.has_text_terms() != hidden.definition.has_text_terms()
+            };
+            catalog.get(hidden.id()).is_none() && catalog.named(&hidden.name).is_some_and(is_twin)
+        };
+        let replacements = catalog.hidden.iter().filter(|index| !index.definition.has_text_terms()).count();
+        let is_valid = last_id <= IndexId::MAX && replacements <= 1 && catalog.hidden.iter().all(has_twin);
+        is_valid.then_some(catalog)
+    }
+
+    /// Creates an index as the admin of a cluster without tenants does.
+    pub fn create(&mut self, index: &NamedIndex) -> Outcome {
+        self.create_among(index, &Tenants::default(), Creator::ClusterAdmin)
     }
 
     /// Creates an index with the id in its definition, or with the next unused id if that is higher.
-    pub fn create(&mut self, index: &NamedIndex) -> Outcome {
+    pub(crate) fn create_among(
+        &mut self,
+        index: &NamedIndex,
+        tenants: &Tenants,
+        creator: Creator,
+    ) -> Outcome {
         index.check()?;
         match self.named(&index.name) {
-            Some(current) if *current == index.with_id(current.definition.id) => {
-                return Ok(Effect::Unchanged);
-            }
+            Some(current) if current.is_declared_like(index) => return Ok(Effect::Unchanged),
             Some(_) => return Err(Refusal::Invalid(NAME_TAKEN)),
             None => {}
         }
-        let id = index.definition.id.max(self.last_id.next());
-        if self.indexes.len() >= INDEXES_MAX || id > IndexId::MAX {
-            return Err(Refusal::Full("64 indexes"));
-        }
-        // It suffices to check each index's prefix: a key is covered by the same indexes as the longest prefix that
-        // covers it.
-        let all = || self.indexes.iter().chain([index]).map(|index| &index.definition);
-        if all().any(|inner| all().filter(|outer| outer.covers(&inner.prefix)).count() > INDEXES_PER_KEY_MAX)
-        {
-            return Err(Refusal::Invalid(
-                "a key must be covered by at most 8 indexes: drop an index whose prefix overlaps this one",
-            ));
+        let id = index.id().max(self.last_id.next());
+        if index.definition.has_text_terms() {
+            // Older nodes apply this command too, so all replicas must use their limits.
+            if self.maintained().count() >= TEXT_INDEXES_MAX || id > IndexId::MAX {
+                return Err(Refusal::Full("64 indexes"));
+            }
+            Tenants::default().admit(&self.indexes, &index.definition.prefix, Creator::ClusterAdmin)?;
+        } else {
+            if self.indexes.len() >= INDEXES_MAX || id > IndexId::MAX {
+                return Err(Refusal::Full("1,024 indexes"));
+            }
+            tenants.admit(&self.indexes, &index.definition.prefix, creator)?;
         }
         self.indexes.push(index.with_id(id));
         self.last_id = id;
         Ok(Effect::Changed)
     }
 
-    /// Drops an index. Its id is never reused.
+    /// Drops an index, with the other index of its name during a rebuild. Their ids are never reused.
     pub fn drop_index(&mut self, id: IndexId) -> Outcome {
-        self.get(id).ok_or(Refusal::Invalid(NO_SUCH_INDEX))?;
-        self.indexes.retain(|index| index.definition.id != id);
+        // A swap may have hidden the index since the command was proposed.
+        let index = self.indexes.iter().chain(&self.hidden).find(|index| index.id() == id);
+        let name = index.ok_or(Refusal::Invalid(NO_SUCH_INDEX))?.name.clone();
+        self.indexes.retain(|index| index.name != name);
+        self.hidden.retain(|index| index.name != name);
         Ok(Effect::Changed)
+    }
+
+    /// Applies a step of a rebuild. A step that is repeated, or whose index has been dropped, changes nothing.
+    pub fn apply_rebuild(&mut self, step: RebuildStep) -> Effect {
+        match step {
+            RebuildStep::Start { id, replacement_id } => {
+                let replacement_id = replacement_id.max(self.last_id.next());
+                let can_start = self.rebuild().is_none()
+                    && self.hidden.len() < TEXT_INDEXES_MAX
+                    && replacement_id <= IndexId::MAX;
+                let old = self.get(id).filter(|index| can_start && index.definition.has_text_terms());
+                let Some(old) = old else { return Effect::Unchanged };
+                let replacement = old.with_id(replacement_id).with_instant_terms();
+                self.hidden.push(replacement);
+                self.last_id = replacement_id;
+            }
+            RebuildStep::Swap(id) => {
+                let Some((old, new)) = self.rebuild().filter(|(old, _)| old.id() == id) else {
+                    return Effect::Unchanged;
+                };
+                let (old, new) = (old.clone(), new.clone());
+                for (list, index) in [(&mut self.indexes, new), (&mut self.hidden, old)] {
+                    list.retain(|other| other.name != index.name);
+                    list.push(index);
+                    list.sort_by_key(NamedIndex::id);
+                }
+            }
+            RebuildStep::Finish(id) => {
+                let Some(position) = self.hidden.iter().position(|index| index.id() == id) else {
+                    return Effect::Unchanged;
+                };
+                self.hidden.remove(position);
+            }
+        }
+        Effect::Changed
+    }
+}
+
+impl MetaState {
+    pub(crate) fn create_index(&mut self, index: &NamedIndex, creator: Creator) -> Outcome {
+        let tenants = Tenants::of(self);
+        self.indexes.create_among(index, &tenants, creator)
     }
 }
 
@@ -159,7 +325,7 @@ impl IndexCatalog {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum IndexChange {
     /// Creates an index.
-    Create(NamedIndex),
+    Create(NamedIndex, Creator),
     /// Drops an index.
     Drop {
         /// The index's name.
@@ -172,7 +338,10 @@ pub enum IndexChange {
 impl IndexChange {
     /// Decodes a request to create an index.
     pub fn create(wire: v1::MetaIndex) -> Result<Self, Failure> {
-        NamedIndex::from_wire(wire).map(Self::Create)
+        let creator = if wire.by_tenant { Creator::Tenant } else { Creator::ClusterAdmin };
+        // The cluster's feature version decides the kind of terms; see `command`.
+        let index = NamedIndex::from_wire(v1::MetaIndex { instant_terms: false, ..wire })?;
+        Ok(Self::Create(index, creator))
     }
 
     pub(crate) fn drop(wire: v1::MetaIndex) -> Self {
@@ -182,7 +351,7 @@ impl IndexChange {
     /// The prefix on which the change requires the admin permission.
     pub fn prefix(&self) -> &Bytes {
         match self {
-            Self::Create(index) => &index.definition.prefix,
+            Self::Create(index, _) => &index.definition.prefix,
             Self::Drop { prefix, .. } => prefix,
         }
     }
@@ -191,14 +360,22 @@ impl IndexChange {
     ///
     /// A new id is at least the log time, because a forced recovery of shard 0 can lose `last_id`. If an id were
     /// reused, a shard could mistake the entries of an old index for those of a new one.
-    pub fn command(&self, catalog: &IndexCatalog, now_ms: u64) -> Result<Option<Command>, Failure> {
+    pub fn command(&self, state: &MetaState, now_ms: u64) -> Result<Option<Command>, Failure> {
+        let catalog = &state.indexes;
         match self {
-            Self::Create(index) => match catalog.named(&index.name) {
-                Some(current) if *current == index.with_id(current.definition.id) => Ok(None),
+            Self::Create(index, creator) => match catalog.named(&index.name) {
+                Some(current) if current.is_declared_like(index) => Ok(None),
                 Some(_) => Err(Failure::new(ErrorCode::ConditionFailed, NAME_TAKEN)),
                 None => {
                     index.check().map_err(|refusal| Failure::invalid(refusal.to_string()))?;
-                    Ok(Some(Command::CreateIndex(index.with_id(IndexId(now_ms)))))
+                    let index = index.with_id(IndexId(now_ms));
+                    Ok(Some(match creator {
+                        _ if state.feature < Feature::CompoundIndexes.version() => {
+                            Command::CreateIndex(index)
+                        }
+                        Creator::ClusterAdmin => Command::CreateIndex(index.with_instant_terms()),
+                        Creator::Tenant => Command::CreateTenantIndex(index.with_instant_terms()),
+                    }))
                 }
             },
             Self::Drop { name, prefix } => {
@@ -212,10 +389,10 @@ impl IndexChange {
 
 #[cfg(test)]
 mod tests {
-    use krita_proto::feature::Feature;
+    use krita_json::Path;
 
     use super::*;
-    use crate::MetaState;
+    use crate::index_limits::INDEXES_PER_KEY_MAX;
     use crate::testing::{apply, formed};
 
     const NOW_MS: u64 = 1_000;
@@ -225,7 +402,7 @@ mod tests {
             id: 7,
             name: name.into(),
             prefix: prefix.to_owned().into(),
-            field: vec![field.into()],
+            ..declare_index(&Path::parse_list(field).unwrap_or_default(), false)
         }
     }
 
@@ -238,7 +415,7 @@ mod tests {
 
     /// Applies a change, and returns whether the state changed.
     fn change(state: &mut MetaState, change: &IndexChange) -> Result<bool, ErrorCode> {
-        let Some(command) = change.command(&state.indexes, NOW_MS).map_err(|failure| failure.code)? else {
+        let Some(command) = change.command(state, NOW_MS).map_err(|failure| failure.code)? else {
             return Ok(false);
         };
         assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
@@ -300,10 +477,86 @@ mod tests {
         for prefix in ["", "a/", "a/b/", "a/b/c/"] {
             assert_eq!(create(&mut state, "more", prefix, "f"), Err(ErrorCode::InvalidArgument));
         }
-        for number in INDEXES_PER_KEY_MAX..INDEXES_MAX {
+        for number in INDEXES_PER_KEY_MAX..TEXT_INDEXES_MAX {
             create(&mut state, &format!("a{number}"), &format!("a/{number}/"), "f").unwrap();
         }
         assert_eq!(create(&mut state, "more", "z/", "f"), Err(ErrorCode::InvalidArgument));
+    }
+
+    fn upgrade(state: &mut MetaState) {
+        state.feature = Feature::CompoundIndexes.version();
+        state
+            .members
+            .values_mut()
+            .for_each(|member| member.node.feature_max = Feature::CompoundIndexes.version());
+    }
+
+    /// Applies a step, and checks that the command and the resulting state survive their encodings.
+    fn rebuild(state: &mut MetaState, step: RebuildStep) -> Effect {
+        let command = Command::RebuildIndex(step);
+        assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
+        let effect = apply(state, &command).unwrap();
+        assert_eq!(MetaState::decode(&state.encode()).unwrap(), *state);
+        effect
+    }
+
+    fn start(id: IndexId) -> RebuildStep {
+        RebuildStep::Start { id, replacement_id: IndexId(1) }
+    }
+
+    #[test]
+    fn new_kinds_of_indexes_need_the_feature_version_that_ends_text_terms() {
+        let mut state = cluster();
+        for fields in ["a, b", "a[]"] {
+            assert_eq!(create(&mut state, "new", "acct/", fields), Err(ErrorCode::InvalidArgument));
+        }
+        create(&mut state, "old", "acct/", "a").unwrap();
+        upgrade(&mut state);
+        assert_eq!(create(&mut state, "old", "acct/", "a"), Ok(false));
+        for (name, fields) in [("plain", "a"), ("compound", "a, b[].c")] {
+            assert_eq!(create(&mut state, name, "acct/", fields), Ok(true));
+        }
+        assert_eq!(create(&mut state, "compound", "acct/", "b[].c, a"), Err(ErrorCode::ConditionFailed));
+        let kinds: Vec<bool> = state.indexes.maintained().map(Definition::has_text_terms).collect();
+        assert_eq!(kinds, [true, false, false]);
+        assert_eq!(MetaState::decode(&state.encode()).unwrap(), state);
+    }
+
+    #[test]
+    fn rebuild_keeps_exactly_one_visible_index_under_the_name() {
+        let mut state = cluster();
+        create(&mut state, "a", "acct/", "a").unwrap();
+        create(&mut state, "b", "acct/", "b").unwrap();
+        upgrade(&mut state);
+        let [a, b, replacement] = [0, 1, 2].map(|number| IndexId(NOW_MS + number));
+        let visible = |state: &MetaState| state.indexes.all().iter().map(NamedIndex::id).collect::<Vec<_>>();
+        assert_eq!(rebuild(&mut state, start(a)), Effect::Changed);
+        for step in [start(a), start(b), RebuildStep::Swap(b)] {
+            assert_eq!(rebuild(&mut state, step), Effect::Unchanged);
+        }
+        assert!(visible(&state) == [a, b] && !state.indexes.has_dropped(replacement));
+        assert_eq!(rebuild(&mut state, RebuildStep::Swap(a)), Effect::Changed);
+        assert!(visible(&state) == [b, replacement] && !state.indexes.has_dropped(a));
+        assert_eq!(rebuild(&mut state, start(replacement)), Effect::Unchanged);
+        assert_eq!(rebuild(&mut state, RebuildStep::Finish(a)), Effect::Changed);
+        assert!(visible(&state) == [b, replacement] && state.indexes.has_dropped(a));
+    }
+
+    #[test]
+    fn drop_during_a_rebuild_drops_both_indexes() {
+        // The drop is planned before the swap, and applied before or after it.
+        for is_swapped in [false, true] {
+            let mut state = cluster();
+            create(&mut state, "a", "acct/", "a").unwrap();
+            upgrade(&mut state);
+            rebuild(&mut state, start(IndexId(NOW_MS)));
+            let command = IndexChange::drop(wire("a", "acct/", "")).command(&state, NOW_MS).unwrap().unwrap();
+            if is_swapped {
+                rebuild(&mut state, RebuildStep::Swap(IndexId(NOW_MS)));
+            }
+            apply(&mut state, &command).unwrap();
+            assert_eq!(state.indexes.maintained().count(), 0);
+        }
     }
 
     #[test]

@@ -31,7 +31,7 @@ use crate::wire::{
 };
 
 /// The maximum size of an encoded state. A map of 131,072 shards with 14 replicas each takes 24 MB, and the maximum
-/// numbers of tombstones, roles, tokens and jobs take 30 MB.
+/// numbers of tombstones, roles, tokens, jobs and indexes take 34 MB.
 pub const META_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 const FORMAT: u32 = 1;
@@ -119,6 +119,7 @@ fn to_wire(state: &MetaState) -> v1::MetaSnapshot {
         archive: state.archive.state(),
         feeds: state.feeds().iter().map(Feed::to_wire).collect(),
         indexes: state.indexes.all().iter().map(NamedIndex::to_wire).collect(),
+        hidden_indexes: state.indexes.hidden().iter().map(NamedIndex::to_wire).collect(),
         last_index_id: state.indexes.last_id().0,
         hash_tags_attempt: state.tag_switch.attempt,
         hash_tags_fencing: state.tag_switch.is_fencing,
@@ -230,7 +231,7 @@ fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
             is_fencing: m.hash_tags_fencing,
             since_ms: m.hash_tags_since_ms,
         },
-        indexes: IndexCatalog::from_wire(m.indexes, m.last_index_id)
+        indexes: IndexCatalog::from_wire(m.indexes, m.hidden_indexes, m.last_index_id)
             .ok_or(SnapshotError("an index is invalid"))?,
     })
 }

@@ -13,6 +13,7 @@ use crate::feeds::{Feed, Feeds};
 use crate::grid::Grid;
 use crate::hash_tags::TagSwitch;
 use crate::identity::{ClusterId, ClusterRecord, NodeUuid};
+use crate::index_limits::Creator;
 use crate::indexes::IndexCatalog;
 use crate::job::{Job, JobKind, JobState};
 use crate::map::{Replica, Role, Shard, ShardMap};
@@ -208,7 +209,9 @@ impl MetaState {
             }
             Command::PutFeed(feed) => self.feeds.put(feed),
             Command::DeleteFeed { prefix } => self.feeds.delete(prefix),
-            Command::CreateIndex(index) => self.indexes.create(index),
+            Command::CreateIndex(index) => self.create_index(index, Creator::ClusterAdmin),
+            Command::CreateTenantIndex(index) => self.create_index(index, Creator::Tenant),
+            Command::RebuildIndex(step) => Ok(self.indexes.apply_rebuild(*step)),
             Command::DropIndex(id) => self.indexes.drop_index(*id),
             Command::StartTransfer(start) => self.start_transfer(at, start),
             Command::SwitchRing { job, expected, at_ms } => self.switch_ring(at, *job, *expected, *at_ms),

@@ -17,7 +17,7 @@ use crate::command::{Command, Enters, Join, StartChange};
 use crate::feeds::Feed;
 use crate::hash_tags::TagPhase;
 use crate::identity::{ClusterId, NodeUuid};
-use crate::indexes::NamedIndex;
+use crate::indexes::{NamedIndex, RebuildStep};
 use crate::job::{JobState, Reason};
 use crate::map::{META_REPLICAS_MAX, Replica, Role};
 use crate::member::{MemberState, NodeDescription};
@@ -174,6 +174,8 @@ fn to_wire(command: &Command) -> Wire {
         Command::PutFeed(feed) => Wire::PutFeed(feed.to_wire()),
         Command::DeleteFeed { prefix } => Wire::DeleteFeed(prefix),
         Command::CreateIndex(index) => Wire::CreateIndex(index.to_wire()),
+        Command::CreateTenantIndex(index) => Wire::CreateTenantIndex(index.to_wire()),
+        Command::RebuildIndex(step) => Wire::RebuildIndex(step.to_wire()),
         Command::DropIndex(id) => Wire::DropIndex(id.0),
         Command::StartTransfer(start) => Wire::StartTransfer(start.to_wire()),
         Command::SwitchRing { job, expected, at_ms } => {
@@ -281,6 +283,12 @@ fn from_wire(wire: Wire) -> Result<Command, CommandError> {
         Wire::CreateIndex(index) => {
             Command::CreateIndex(NamedIndex::from_wire(index).map_err(|_| Unknown("invalid index field"))?)
         }
+        Wire::CreateTenantIndex(index) => Command::CreateTenantIndex(
+            NamedIndex::from_wire(index).map_err(|_| Unknown("invalid index field"))?,
+        ),
+        Wire::RebuildIndex(step) => Command::RebuildIndex(
+            RebuildStep::from_wire(step).ok_or(Unknown("unknown step of an index rebuild"))?,
+        ),
         Wire::DropIndex(id) => Command::DropIndex(IndexId(id)),
         Wire::StartTransfer(m) => {
             Command::StartTransfer(StartTransfer::from_wire(&m).ok_or(Unknown("invalid transfer"))?)

@@ -271,6 +271,7 @@ fn visible_state(state: &MetaState, read: v1::ClusterRead) -> v1::MetaSnapshot {
         message.tokens.retain(|token| is_visible(AccessChange::RevokeToken(token.name.clone())));
         message.feeds.retain(|feed| viewer.may(Rights::ADMINISTER, &feed.prefix));
         message.indexes.retain(|index| viewer.may(Rights::ADMINISTER, &index.prefix));
+        message.hidden_indexes.clear();
         message.last_index_id = 0;
     }
     for token in message.tokens.iter_mut().filter(|_| !shows_digests) {

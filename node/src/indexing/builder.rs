@@ -4,20 +4,17 @@
 //! index. A write is therefore either visible to the builder, or has inserted its own entry, or both.
 
 use krita_node_base::failure::Failure;
-use krita_node_machine::command::index::{BuildBatch, IndexStep, STEP_ENTRIES_MAX};
+use krita_node_machine::command::index::{BuildBatch, IndexStep};
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{IndexId, Phase};
 use krita_runtime::{Rate, Runtime};
 
 use crate::indexing::cleaner;
-use crate::indexing::view::PAGE_ITEMS_MAX;
 use crate::indexing::worker::Worker;
 
-/// A core builds at most 100,000 keys, or 100 MB of values, per second.
+/// A core builds at most 100,000 keys, or 100 MB of values, per second. A key counts once for every two entries.
 pub(super) const KEY_RATE: Rate = Rate::per_second(100_000);
 const BYTE_RATE: Rate = Rate::per_second(100_000_000);
-
-const _: () = assert!(2 * PAGE_ITEMS_MAX <= STEP_ENTRIES_MAX, "a key has up to two entries");
 
 /// Reads and commits the next batch.
 pub(super) async fn build<R: Runtime>(worker: &Worker<R>, id: IndexId) -> Result<(), Failure> {
@@ -30,7 +27,8 @@ pub(super) async fn build<R: Runtime>(worker: &Worker<R>, id: IndexId) -> Result
     let Phase::Building { next: from } = index.phase else { return Ok(()) };
     let page = view.page_of_keys(&KeyRange { start: from.clone(), end: index.definition.keys().end }).await?;
     let keys = page.items.len() as u32;
-    let cost = KEY_RATE.cost(keys.into()).max(BYTE_RATE.cost(view.bytes_read()));
+    let work = page.items.iter().map(|entries| entries.len().div_ceil(2).max(1) as u64).sum();
+    let cost = KEY_RATE.cost(work).max(BYTE_RATE.cost(view.bytes_read()));
     drop(view);
     let (next, entries) = (page.next.unwrap_or_default(), page.items.into_iter().flatten().collect());
     worker.commit(IndexStep::Build(BuildBatch { id, from, next, keys, entries })).await?;

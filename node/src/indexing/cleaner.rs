@@ -13,7 +13,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::index::IndexStep;
 use krita_node_machine::command::step::KeyRange;
-use krita_node_machine::indexes::{IndexId, split};
+use krita_node_machine::indexes::{IndexId, LiveIndexes};
 use krita_proto::error::ErrorCode;
 use krita_runtime::{Rate, Runtime};
 
@@ -111,18 +111,25 @@ pub(super) async fn purge<R: Runtime>(worker: &Worker<R>, id: IndexId) -> Result
 async fn clean_window<R: Runtime>(worker: &Worker<R>, window: Window<R>) -> Result<(), Failure> {
     let Window { before, events, .. } = window;
     let before = worker.view()?.with_keys(before);
+    let indexes = before.indexes().clone();
     let (mut latest, mut replaced) = (BTreeMap::<&[u8], Entries>::new(), BTreeSet::new());
     for slice in events.chunks(EVENTS_PER_SLICE) {
         for event in slice {
             match event {
                 Event::Written(key) => replaced.extend(latest.entry(&key[..]).or_default().drain(..)),
-                Event::Inserted(entry) => latest.entry(key_of(entry)).or_default().push(entry.clone()),
+                Event::Inserted(entry) => {
+                    latest.entry(key_of(&indexes, entry)).or_default().push(entry.clone())
+                }
                 Event::Rejected(entry) => replaced.extend([entry.clone()]),
             }
         }
         worker.indexer.runtime.pause().await;
     }
-    let is_latest = |entry: &Bytes| latest.get(key_of(entry)).is_some_and(|entries| entries.contains(entry));
+    // A put inserts its entries in sorted order, but one command can put a key several times.
+    latest.values_mut().for_each(|entries| entries.sort_unstable());
+    let is_latest = |entry: &Bytes| {
+        latest.get(key_of(&indexes, entry)).is_some_and(|entries| entries.binary_search(entry).is_ok())
+    };
     let mut suspects: Vec<Bytes> = replaced.into_iter().filter(|entry| !is_latest(entry)).collect();
     let keys: Vec<&[u8]> = latest.keys().copied().collect();
     let mut unread = &keys[..];
@@ -146,17 +153,18 @@ async fn remove_if_stale<R: Runtime>(
     worker: &Worker<R>,
     mut suspects: Vec<Bytes>,
 ) -> Result<Removal, Failure> {
-    suspects.sort_by_cached_key(|entry| entry.slice_ref(key_of(entry)));
+    let indexes = worker.view()?.indexes().clone();
+    suspects.sort_by_cached_key(|entry| entry.slice_ref(key_of(&indexes, entry)));
     let (mut unchecked, mut removal) = (&suspects[..], Removal::default());
     while !unchecked.is_empty() {
         let view = worker.view()?;
         let by_key: Vec<&[Bytes]> = unchecked[..unchecked.len().min(PAGE_ITEMS_MAX)]
-            .chunk_by(|a, b| key_of(a) == key_of(b))
+            .chunk_by(|a, b| key_of(&indexes, a) == key_of(&indexes, b))
             .collect();
-        let keys: Vec<&[u8]> = by_key.iter().map(|entries| key_of(&entries[0])).collect();
+        let keys: Vec<&[u8]> = by_key.iter().map(|entries| key_of(&indexes, &entries[0])).collect();
         let mut stale = Vec::new();
         for (entries, needed) in by_key.into_iter().zip(view.entries_of(&keys).await?) {
-            stale.extend(entries.iter().filter(|entry| !needed.contains(entry)).cloned());
+            stale.extend(entries.iter().filter(|entry| needed.binary_search(entry).is_err()).cloned());
             unchecked = &unchecked[entries.len()..];
         }
         removal.bytes_read += view.bytes_read();
@@ -190,7 +198,8 @@ async fn remove<R: Runtime>(
     Ok(removed)
 }
 
-/// The data key of an entry. A malformed entry belongs to the empty key, which never exists.
-fn key_of(entry: &Bytes) -> &[u8] {
-    split(entry).map_or(&[], |(_, _, key)| key)
+/// The data key of an entry. A malformed entry, or one of a dropped index, belongs to the empty key, which never
+/// exists.
+fn key_of<'a>(indexes: &LiveIndexes, entry: &'a [u8]) -> &'a [u8] {
+    indexes.key_of(entry).unwrap_or_default()
 }

@@ -9,7 +9,7 @@ use krita_node_api::request::index::IndexRequest;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
-use krita_node_machine::indexes::{Phase, ShardIndex, split};
+use krita_node_machine::indexes::{Phase, ShardIndex};
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -112,13 +112,17 @@ async fn verify_page<R: Runtime>(
     reply: &mut v1::VerifyIndexReply,
 ) -> Result<(), Failure> {
     let page = view.page_of_keys(range).await?;
-    for keys in page.items.chunks(LOOKUPS_AT_ONCE) {
-        let lookups = keys.iter().flatten().map(async |entry| (entry, view.contains(entry).await));
+    let entries: Vec<&Bytes> = page.items.iter().flatten().collect();
+    let mut last_missing = None;
+    for chunk in entries.chunks(LOOKUPS_AT_ONCE) {
+        let lookups = chunk.iter().copied().map(async |entry| (entry, view.contains(entry).await));
         for (entry, is_present) in stream::iter(lookups).buffered(LOOKUPS_AT_ONCE).collect::<Vec<_>>().await {
-            if !is_present? {
+            // A key counts once, however many entries it lacks.
+            let key = view.indexes().key_of(entry);
+            if !is_present? && key != last_missing {
+                last_missing = key;
                 reply.missing += 1;
-                reply.missing_keys.extend(split(entry).map(|(_, _, key)| entry.slice_ref(key)));
-                reply.missing_keys.dedup();
+                reply.missing_keys.extend(key.map(|key| entry.slice_ref(key)));
                 reply.missing_keys.truncate(MISSING_KEYS_MAX);
             }
         }

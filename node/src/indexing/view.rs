@@ -2,15 +2,18 @@
 //! and `VerifyIndex` all read through it, in bounded memory.
 
 use std::cell::Cell;
+use std::future::ready;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use krita_engine::{Direction, PinnedView, ReadError, ScanPage, ScanRange, Slot};
 use krita_node_base::budget::Budget;
 use krita_node_base::failure::Failure;
+use krita_node_machine::command::index::STEP_ENTRIES_MAX;
 use krita_node_machine::command::step::KeyRange;
-use krita_node_machine::indexes::{Definition, IndexId, ShardIndex};
+use krita_node_machine::indexes::{Definition, IndexId, LiveIndexes, ShardIndex, VALUE_ENTRIES_MAX};
 use krita_node_machine::spaces::INDEXES;
 use krita_proto::keys::successor;
 use krita_proto::placement::KeyPlacement;
@@ -25,14 +28,20 @@ use crate::replica::source::ReadSource;
 pub(super) const PAGE_ITEMS_MAX: usize = 512;
 const PAGE_BYTES_MAX: u64 = 1 << 20;
 
+/// The most entries that the keys of one page need, if the page is read for the cleaner. Their bytes count against
+/// [`PAGE_BYTES_MAX`] too.
+const CHECKED_ENTRIES_MAX: usize = 16 * STEP_ENTRIES_MAX;
+
+const _: () = assert!(VALUE_ENTRIES_MAX <= STEP_ENTRIES_MAX, "one step holds a key's entries in one index");
+
 /// The most values that are read concurrently.
 const READS_AT_ONCE: usize = 16;
 
-/// The task yields after parsing this many bytes. Each value counts as its length plus [`VALUE_OVERHEAD_BYTES`].
+/// The task yields after parsing this many bytes. Each value, or each of its entries, adds [`VALUE_OVERHEAD_BYTES`].
 const SLICE_BYTES: u64 = 32 << 10;
 const VALUE_OVERHEAD_BYTES: u64 = 256;
 
-/// The entries that one key needs.
+/// The entries that one key needs, sorted.
 pub(super) type Entries = SmallVec<[Bytes; 1]>;
 
 /// Consecutive keys or entries.
@@ -46,7 +55,7 @@ pub(super) struct Page<T> {
 pub(super) struct IndexedView<R: Runtime> {
     source: Rc<ReadSource<R>>,
     keys: PinnedView<R>,
-    indexes: Vec<ShardIndex>,
+    indexes: Arc<LiveIndexes>,
     placement: KeyPlacement,
     reading: Rc<Budget>,
     bytes_read: Cell<u64>,
@@ -60,7 +69,7 @@ impl<R: Runtime> IndexedView<R> {
         let (indexes, _) = replica.led_indexes().ok_or_else(not_ready)?;
         let source = replica.source().clone();
         let keys = source.store.pinned(source.shard).map_err(failure)?;
-        let (indexes, reading) = (indexes.live().to_vec(), reading.clone());
+        let (indexes, reading) = (indexes.shared().clone(), reading.clone());
         let placement = source.owned.placement();
         Ok(Self { source, keys, indexes, placement, reading, bytes_read: Cell::new(0) })
     }
@@ -72,8 +81,8 @@ impl<R: Runtime> IndexedView<R> {
 
     /// Restricts the view to one index. Returns `None` if the view does not have that index.
     pub(super) fn only(mut self, id: IndexId) -> Option<(Self, ShardIndex)> {
-        self.indexes.retain(|index| index.definition.id == id);
-        let index = self.indexes.first()?.clone();
+        let index = self.indexes.get(id)?.clone();
+        self.indexes = Arc::new(LiveIndexes::from_iter([index.clone()]));
         Some((self, index))
     }
 
@@ -92,7 +101,11 @@ impl<R: Runtime> IndexedView<R> {
 
     /// The index definitions, sorted by id.
     pub(super) fn definitions(&self) -> impl Iterator<Item = &Definition> {
-        self.indexes.iter().map(|index| &index.definition)
+        self.indexes.all().iter().map(|index| &index.definition)
+    }
+
+    pub(super) fn indexes(&self) -> &Arc<LiveIndexes> {
+        &self.indexes
     }
 
     /// The total length of the values that have been read.
@@ -101,15 +114,16 @@ impl<R: Runtime> IndexedView<R> {
     }
 
     /// Reads the first stored keys of a range, including expired ones, and returns the index entries that each needs.
+    /// In a view of one index, they fit into one step.
     pub(super) async fn page_of_keys(&self, range: &KeyRange) -> Result<Page<Entries>, Failure> {
         let mut page = self.keys.page(forward(range), PAGE_ITEMS_MAX).await.map_err(failure)?;
         let count =
             count_within_page(page.items.iter().map(|(key, slot)| key.len() as u64 + slot.value_length()));
-        if count < page.items.len() {
-            page.items.truncate(count);
-            page.examined_to = page.items.last().map(|(key, _)| key.clone());
+        let keys = page.items[..count].iter().map(|(key, slot)| (&key[..], Some(slot)));
+        let items = self.read(keys, STEP_ENTRIES_MAX).await?;
+        if items.len() < page.items.len() {
+            page.examined_to = page.items[..items.len()].last().map(|(key, _)| key.clone());
         }
-        let items = self.read(page.items.iter().map(|(key, slot)| (&key[..], Some(slot)))).await?;
         Ok(Page { items, next: next_of(&page) })
     }
 
@@ -136,19 +150,35 @@ impl<R: Runtime> IndexedView<R> {
         slots.truncate(count_within_page(
             slots.iter().map(|slot| slot.as_ref().map_or(0, Slot::value_length)),
         ));
-        self.read(keys.iter().copied().zip(slots.iter().map(Option::as_ref))).await
+        self.read(keys.iter().copied().zip(slots.iter().map(Option::as_ref)), CHECKED_ENTRIES_MAX).await
     }
 
+    /// Returns the entries of the first keys, at least one key. Stops before a key that would exceed `entries_max`, or
+    /// once the entries fill a page.
     async fn read<'a>(
         &self,
         keys: impl Iterator<Item = (&'a [u8], Option<&'a Slot>)>,
+        entries_max: usize,
     ) -> Result<Vec<Entries>, Failure> {
-        let mut reads =
-            stream::iter(keys).map(|(key, slot)| self.read_one(key, slot)).buffered(READS_AT_ONCE);
+        // Reads that have started must finish, so a full page only stops new ones.
+        let is_full = Cell::new(false);
+        let keys = stream::iter(keys).take_while(|_| ready(!is_full.get()));
+        let mut reads = keys.map(|(key, slot)| self.read_one(key, slot)).buffered(READS_AT_ONCE);
         let (mut all, mut paused_at) = (Vec::new(), self.bytes_read());
+        let (mut count, mut bytes) = (0, 0);
         while let Some(entries) = reads.next().await {
-            all.push(entries.map_err(failure)?);
-            let work = self.bytes_read() + all.len() as u64 * VALUE_OVERHEAD_BYTES;
+            if is_full.get() {
+                continue;
+            }
+            let entries = entries.map_err(failure)?;
+            count += entries.len();
+            if !all.is_empty() && (count > entries_max || bytes >= PAGE_BYTES_MAX) {
+                is_full.set(true);
+                continue;
+            }
+            bytes += entries.iter().map(|entry| entry.len() as u64).sum::<u64>();
+            all.push(entries);
+            let work = self.bytes_read() + all.len().max(count) as u64 * VALUE_OVERHEAD_BYTES;
             if work >= paused_at + SLICE_BYTES {
                 paused_at = work;
                 self.source.runtime.pause().await;
@@ -162,10 +192,7 @@ impl<R: Runtime> IndexedView<R> {
         let _memory = self.reading.take(slot.value_length()).await;
         let value = self.source.value(key, slot).await?;
         self.bytes_read.update(|bytes| bytes + slot.value_length());
-        Ok(self
-            .definitions()
-            .flat_map(|definition| definition.entries_of(self.placement, key, &value))
-            .collect())
+        Ok(self.indexes.entries_of(self.placement, key, &value).into())
     }
 }
 

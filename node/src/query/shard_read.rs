@@ -19,7 +19,6 @@ use krita_json::{Term, TermRange, term_of};
 use krita_node_api::range::position::Position;
 use krita_node_api::range::query::Query;
 use krita_node_machine::command::step::KeyRange;
-use krita_node_machine::indexes;
 use krita_proto::keys::successor;
 use krita_proto::placement::PlacedRange;
 use krita_proto::routing::PAGE_BYTES_MAX;
@@ -244,7 +243,8 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
                 let (chunk, skipped) = self.read_entries(&entries, CHUNK_MAX).await?;
                 self.part.examined += (chunk.items.len() + skipped) as u64;
                 for entry in &chunk.items {
-                    if let Some((_, _, key)) = indexes::split(entry).filter(|(_, _, key)| keys.contains(key))
+                    if let Some((_, key)) =
+                        Term::split(&entry[index.prefix.len()..]).filter(|(_, key)| keys.contains(key))
                     {
                         bytes += entry.len();
                         found.push(entry.slice_ref(key));

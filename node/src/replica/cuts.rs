@@ -336,10 +336,7 @@ impl<R: Runtime> PinnedCut<R> {
             return Err(Failure::unavailable("the shard's index is corrupt"));
         }
         if let Some(put) = write.action.value() {
-            let indexes = machine.indexes().live().iter();
-            for entry in
-                indexes.flat_map(|index| index.definition.entries_of(machine.placement(), key, &put.value))
-            {
+            for entry in machine.indexes().shared().entries_of(machine.placement(), key, &put.value) {
                 self.view.keys.insert_index_entry(entry);
             }
         }

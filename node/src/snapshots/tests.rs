@@ -319,7 +319,7 @@ fn shard_that_has_passed_the_version_fails_the_cut() {
 #[test]
 fn prepared_transaction_is_included_if_it_commits_at_or_below_the_version() {
     run(async |fixture| {
-        let index = Definition { id: IndexId(1), prefix: "a".into(), field: Path::parse("n").unwrap() };
+        let index = Definition::with_text_terms(IndexId(1), "a".into(), Path::parse("n").unwrap());
         fixture.propose(Vec::new(), Step::Index(IndexStep::Add(index.clone()))).await.unwrap().unwrap();
         fixture.write(vec![put("b", "old"), put("c", "old"), put("d", "old")]).await;
         let (document, delete) = (r#"{"n":1}"#, Operation::delete("b".into(), Condition::None));

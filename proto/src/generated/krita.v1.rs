@@ -1208,12 +1208,13 @@ pub struct ListIndexesReply {
     #[prost(message, repeated, tag = "1")]
     pub indexes: ::prost::alloc::vec::Vec<IndexInfo>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct IndexInfo {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "2")]
     pub prefix: ::prost::bytes::Bytes,
+    /// The member names of the first of `fields`.
     #[prost(message, optional, tag = "3")]
     pub field: ::core::option::Option<JsonPath>,
     /// Every shard has built the index.
@@ -1232,6 +1233,12 @@ pub struct IndexInfo {
     /// An estimate of the build's progress, 0 to 1,000.
     #[prost(uint32, tag = "9")]
     pub progress_per_mille: u32,
+    /// The indexed fields, in order. A node of an earlier release sets only `field`.
+    #[prost(message, repeated, tag = "25")]
+    pub fields: ::prost::alloc::vec::Vec<JsonPath>,
+    /// No two keys may have the same values in the fields.
+    #[prost(bool, tag = "26")]
+    pub unique: bool,
 }
 /// Checks one page of a shard's keys against an index, on the shard's leader. Requires admin permission on the index's
 /// prefix.
@@ -2974,7 +2981,7 @@ pub struct MetaCommand {
     pub feature: u32,
     #[prost(
         oneof = "meta_command::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 30, 40, 41"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41"
     )]
     pub command: ::core::option::Option<meta_command::Command>,
 }
@@ -3036,6 +3043,10 @@ pub mod meta_command {
         SwitchRing(super::MetaSwitchRing),
         #[prost(message, tag = "27")]
         RemoveShard(super::MetaRemoveShard),
+        #[prost(message, tag = "28")]
+        CreateTenantIndex(super::MetaIndex),
+        #[prost(message, tag = "29")]
+        RebuildIndex(super::MetaRebuildIndex),
         #[prost(message, tag = "30")]
         SetTagPhase(super::MetaSetTagPhase),
         #[prost(message, tag = "40")]
@@ -3053,7 +3064,7 @@ pub struct MetaFeed {
     #[prost(uint64, tag = "2")]
     pub retain_ms: u64,
 }
-/// A secondary index on one field of the JSON values under a key prefix.
+/// A secondary index on fields of the JSON values under a key prefix.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaIndex {
     /// Assigned by the cluster. Ids increase, and are never reused.
@@ -3063,9 +3074,46 @@ pub struct MetaIndex {
     pub name: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "3")]
     pub prefix: ::prost::bytes::Bytes,
-    /// As in JsonPath.
+    /// As in JsonPath. Set only for an index on one field, without elements, that is not unique. A program that predates
+    /// `fields` thus rejects any other index, instead of mistaking it for such an index.
     #[prost(string, repeated, tag = "4")]
     pub field: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Otherwise the fields, in their text form, such as `status` or `lines\[\].sku`. From feature version 18.
+    #[prost(string, repeated, tag = "25")]
+    pub fields: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// No two keys may have the same values in the fields. Requires `fields`.
+    #[prost(bool, tag = "26")]
+    pub unique: bool,
+    /// Set by the cluster: the index orders RFC 3339 times by instant.
+    #[prost(bool, tag = "27")]
+    pub instant_terms: bool,
+    /// Set by the node that authorizes a request: the caller administers only some prefixes, so a tenant's limits apply.
+    #[prost(bool, tag = "28")]
+    pub by_tenant: bool,
+}
+/// A step in rebuilding an index with instant terms.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaRebuildIndex {
+    /// The index with text terms.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(oneof = "meta_rebuild_index::Step", tags = "2, 3, 4")]
+    pub step: ::core::option::Option<meta_rebuild_index::Step>,
+}
+/// Nested message and enum types in `MetaRebuildIndex`.
+pub mod meta_rebuild_index {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Step {
+        /// Adds its hidden replacement, with this id or the next unused one.
+        #[prost(uint64, tag = "2")]
+        Start(u64),
+        /// Gives its name to the replacement, and hides it instead.
+        #[prost(bool, tag = "3")]
+        Swap(bool),
+        /// Drops it, after the swap.
+        #[prost(bool, tag = "4")]
+        Finish(bool),
+    }
 }
 /// A node's description of itself.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3506,6 +3554,10 @@ pub struct MetaSnapshot {
     /// The last transfers that changed the ring, oldest first.
     #[prost(message, repeated, tag = "22")]
     pub recent_transfers: ::prost::alloc::vec::Vec<MetaPastTransfer>,
+    /// The indexes that shards maintain but queries do not use, sorted by id: the replacement of an index that is being
+    /// rebuilt, and indexes that have just been replaced.
+    #[prost(message, repeated, tag = "25")]
+    pub hidden_indexes: ::prost::alloc::vec::Vec<MetaIndex>,
     /// The attempt to turn on hash tags that is in progress; 0 = none. Its `hash_tags_fencing` phase follows the check.
     #[prost(uint64, tag = "30")]
     pub hash_tags_attempt: u64,
@@ -5744,17 +5796,25 @@ pub struct KeyScanReply {
     #[prost(message, optional, tag = "4")]
     pub check_range: ::core::option::Option<OperationCheckRange>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct IndexCreate {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// The index covers the keys with this prefix.
     #[prost(bytes = "bytes", tag = "2")]
     pub prefix: ::prost::bytes::Bytes,
+    /// The indexed field. Set either this or `fields`.
     #[prost(message, optional, tag = "3")]
     pub field: ::core::option::Option<JsonPath>,
     #[prost(uint32, tag = "4")]
     pub timeout_ms: u32,
+    /// 1 to 8 fields, in the order in which the index sorts by them. At most one may refer to array elements.
+    #[prost(message, repeated, tag = "25")]
+    pub fields: ::prost::alloc::vec::Vec<JsonPath>,
+    /// No two keys may have the same values in the fields. Requires `fields`, so that a node of an earlier release rejects
+    /// the request.
+    #[prost(bool, tag = "26")]
+    pub unique: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IndexDrop {

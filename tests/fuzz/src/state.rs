@@ -14,7 +14,7 @@ use krita_node::machine::command::{
     Action, Condition, DueKey, Expiry, Operation, PutValue, RequestId, Sweep, WriteCommand, is_sound_put,
     regions_of,
 };
-use krita_node::machine::indexes::{Definition, IndexId, split};
+use krita_node::machine::indexes::{Definition, IndexId, id_of};
 use krita_node::machine::ownership::journal::{self, JournalPosition};
 use krita_node::machine::sessions::SessionCursor;
 use krita_node::machine::{FailedOperation, KeyVersions, Machine};
@@ -48,7 +48,7 @@ pub fn command(input: &[u8]) {
         let end = region.offset as usize + region.length as usize;
         assert!(end <= input.len() && region.key_offset + region.key_length <= region.offset);
     }
-    if let Some((_, term, key)) = split(input) {
+    if let Some((term, key)) = id_of(input).and_then(|id| index(id.0).split(input)) {
         assert!(input.ends_with(&[term, key].concat()), "an index entry ends with its term and key");
     }
     if let Some((position, _)) = journal::parse_item(&payload) {
@@ -212,7 +212,7 @@ fn importing_machine() -> Machine {
 }
 
 fn index(id: u64) -> Definition {
-    Definition { id: IndexId(id), prefix: Bytes::new(), field: "f.g".parse().expect("a path") }
+    Definition::with_text_terms(IndexId(id), Bytes::new(), "f.g".parse().expect("a path"))
 }
 
 /// Steps that leave one index ready, one being built, and one dropped.

@@ -1,11 +1,11 @@
-//! `kritactl index`: secondary indexes on a field of the JSON values under a prefix.
+//! `kritactl index`: secondary indexes on fields of the JSON values under a prefix.
 
 use std::io::{self, Write};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use kritaclient::blocking::Client;
-use kritaclient::{Error, Index, Path};
+use kritaclient::{Error, Index, IndexDefinition, Path};
 use serde_json::{Map, Value, json};
 
 use super::access::end_list;
@@ -27,7 +27,9 @@ again to wait for it.
 
 Examples:
   kritactl index create by_email --prefix acct/ --field email
-  kritactl index create by_city --prefix acct/ --field address.city --no-wait")]
+  kritactl index create by_city --prefix acct/ --field address.city --no-wait
+  kritactl index create open_by_date --prefix order/ --fields status,created
+  kritactl index create by_sku --prefix order/ --field 'lines[].sku'")]
     Create(CreateArguments),
     /// List the indexes and their states.
     List,
@@ -58,9 +60,15 @@ pub struct CreateArguments {
     /// Index the keys with this prefix; '' means all keys.
     #[arg(long)]
     prefix: String,
-    /// Index this field of the JSON values, such as email or address.city.
+    /// Index this field of the JSON values, such as email, address.city or `tags[]`.
+    #[arg(long, required_unless_present = "fields", conflicts_with = "fields")]
+    field: Option<String>,
+    /// Index up to 8 fields, separated by commas. The index sorts by them in this order.
     #[arg(long)]
-    field: String,
+    fields: Option<String>,
+    /// Reject a write that would give two keys the same values in the fields.
+    #[arg(long)]
+    unique: bool,
     /// Return at once, while the build continues.
     #[arg(long)]
     no_wait: bool,
@@ -84,7 +92,8 @@ pub(super) fn run(target: &Target, command: &IndexCommand, print: &mut Printer<'
         IndexCommand::Drop { name, yes, dry_run } => {
             let client = target.client()?;
             let index = existing(client, name)?;
-            let what = format!("drop index {name} on {} of {}", index.field, label(&index.prefix));
+            let what =
+                format!("drop index {name} on {} of {}", fields(&index).join(","), label(&index.prefix));
             if !dry_run {
                 if !yes {
                     confirm::confirm(&what)?;
@@ -98,10 +107,17 @@ pub(super) fn run(target: &Target, command: &IndexCommand, print: &mut Printer<'
 }
 
 fn create(target: &Target, arguments: &CreateArguments, print: &mut Printer<'_>) -> Result<(), Failure> {
-    let CreateArguments { name, prefix, field, no_wait } = arguments;
-    let field = Path::parse(field).map_err(|error| Failure::syntax("--field", field, &error))?;
+    let CreateArguments { name, prefix, field, fields, unique, no_wait } = arguments;
+    let fields = match (field, fields.as_deref().unwrap_or_default()) {
+        (Some(field), _) => {
+            vec![Path::parse(field).map_err(|error| Failure::syntax("--field", field, &error))?]
+        }
+        (None, list) => Path::parse_list(list).map_err(|error| Failure::syntax("--fields", list, &error))?,
+    };
+    let mut definition = IndexDefinition::new(prefix.clone(), fields);
+    definition.is_unique = *unique;
     let client = target.client()?;
-    match client.create_index(name, prefix.clone(), &field) {
+    match client.create_index_with(name, definition) {
         // The name is taken. The usual advice for this code, to read the key again, does not apply.
         Err(Error::ConditionFailed { detail, .. }) => return Err(Failure::Refused(detail.message)),
         created => created?,
@@ -142,6 +158,10 @@ fn state(index: &Index) -> &'static str {
     }
 }
 
+fn fields(index: &Index) -> Vec<String> {
+    index.fields.iter().map(Path::to_string).collect()
+}
+
 fn shards(index: &Index) -> String {
     let ready = format!("{} of {} shards ready", index.shards_ready, index.shards_total);
     match index.unreachable_shards.len() {
@@ -151,7 +171,10 @@ fn shards(index: &Index) -> String {
 }
 
 fn write_line(out: &mut dyn Write, index: &Index) -> io::Result<()> {
-    write!(out, "{}  {}  {}  {}", index.name, label(&index.prefix), index.field, state(index))?;
+    write!(out, "{}  {}  {}  {}", index.name, label(&index.prefix), fields(index).join(","), state(index))?;
+    if index.is_unique {
+        write!(out, "  unique")?;
+    }
     if !index.is_ready {
         write!(out, "  {} %, {}", index.progress_per_mille / 10, shards(index))?;
     }
@@ -159,7 +182,16 @@ fn write_line(out: &mut dyn Write, index: &Index) -> io::Result<()> {
 }
 
 fn write_details(out: &mut dyn Write, index: &Index) -> io::Result<()> {
-    writeln!(out, "name: {}\nprefix: {}\nfield: {}", index.name, label(&index.prefix), index.field)?;
+    writeln!(
+        out,
+        "name: {}\nprefix: {}\nfield: {}",
+        index.name,
+        label(&index.prefix),
+        fields(index).join(",")
+    )?;
+    if index.is_unique {
+        writeln!(out, "unique: yes")?;
+    }
     writeln!(out, "state: {}, {}", state(index), shards(index))?;
     writeln!(out, "build: {} %, {} keys examined", index.progress_per_mille / 10, index.keys_built)?;
     if !index.unreachable_shards.is_empty() {
@@ -173,6 +205,8 @@ fn to_json(index: &Index) -> Value {
         [
             ("name", json!(index.name)),
             ("field", json!(index.field.to_string())),
+            ("fields", json!(fields(index))),
+            ("unique", json!(index.is_unique)),
             ("state", json!(state(index))),
             ("shards_total", json!(index.shards_total)),
             ("shards_ready", json!(index.shards_ready)),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 from abc import abstractmethod
 from collections.abc import Iterable
@@ -28,7 +29,7 @@ class Index:
     name: str
     #: The keys that it covers.
     prefix: Data
-    #: The indexed field, as a path such as ``address.city``.
+    #: The first of :attr:`fields`.
     field: str
     #: Whether every shard has built it.
     is_ready: bool
@@ -38,6 +39,10 @@ class Index:
     shards_total: int
     #: The shards that did not respond. The other counts exclude them.
     unreachable_shards: list[int]
+    #: The indexed fields, as paths such as ``address.city`` or ``lines[].sku``.
+    fields: list[str] = dataclasses.field(default_factory=list)
+    #: Whether no two keys may have the same values in the fields.
+    unique: bool = False
 
 
 class BaseQueries(Runner, Generic[QueryT]):
@@ -158,15 +163,33 @@ class RangeAndIndexMethods(Runner):
             _logger.warning("delete_range: an empty bound leaves that side of the range open; pass None if you mean it")
         return await self._run(self._handle.delete_range(None, start, end, timeout))
 
-    async def create_index(self, name: str, *, prefix: Bytes, field: Field) -> None:
-        """Declares an index on one field of the JSON values under a prefix. It requires ``admin`` on the prefix.
+    async def create_index(
+        self,
+        name: str,
+        *,
+        prefix: Bytes,
+        field: Field | None = None,
+        fields: Iterable[Field] | None = None,
+        unique: bool = False,
+    ) -> None:
+        """Declares an index on fields of the JSON values under a prefix. It requires ``admin`` on the prefix.
 
         The cluster builds the index in the background; see :meth:`wait_for_index`. Queries then use it by themselves.
         Repeating the call has no effect.
 
+        :param field: the field of an index that has only one. Pass either this or ``fields``.
+        :param fields: up to 8 fields. The index serves equality on its leading fields, with a range and an order on
+            the next. One field may refer to array elements, as ``lines[].sku`` does.
+        :param unique: reject a write that would give two keys the same values in the fields.
         :raises kritaclient.ConditionFailed: the name belongs to an index with another definition.
         """
-        await self._run(self._handle.create_index(name, prefix, path_of(field)))
+        if field is not None and fields is None:
+            paths = [path_of(field)]
+        elif field is None and fields is not None and not isinstance(fields, str):
+            paths = [path_of(each) for each in fields]
+        else:
+            raise TypeError("create_index needs either field='name' or fields=['first', 'second']")
+        await self._run(self._handle.create_index(name, prefix, paths, unique))
 
     async def wait_for_index(self, name: str, *, timeout: Duration | None = None) -> Index:
         """Waits until every shard has built an index.

@@ -8,7 +8,7 @@ use krita_json::Path;
 use serde::Serialize;
 
 use super::{Client, Snapshot, Threads, Transaction};
-use crate::client::indexes::{Index, IndexCheck};
+use crate::client::indexes::{Index, IndexCheck, IndexDefinition};
 use crate::core::query::RangeDelete;
 use crate::error::Result;
 use crate::expiry::Record;
@@ -116,6 +116,11 @@ impl Client {
     /// See [`crate::Client::create_index`].
     pub fn create_index(&self, name: &str, prefix: impl Into<Bytes>, field: &Path) -> Result<()> {
         self.runtime.block_on(self.client.create_index(name, prefix, field))
+    }
+
+    /// See [`crate::Client::create_index_with`].
+    pub fn create_index_with(&self, name: &str, definition: IndexDefinition) -> Result<()> {
+        self.runtime.block_on(self.client.create_index_with(name, definition))
     }
 
     /// See [`crate::Client::list_indexes`].

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_json::Path;
+use krita_json::{IndexFields, Path, TermKind, declare_index};
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 
 use super::Client;
 use crate::cluster::{Cluster, in_parallel, unexpected};
@@ -26,6 +27,40 @@ const VERIFICATIONS_IN_FLIGHT_MAX: usize = 8;
 /// The maximum number of missing keys that an [`IndexCheck`] lists.
 const MISSING_KEYS_MAX: usize = 10;
 
+/// What an index covers, for [`Client::create_index_with`].
+///
+/// ```
+/// use kritaclient::{IndexDefinition, Path};
+///
+/// let open_by_date = IndexDefinition::new("order/", Path::parse_list("status, created")?);
+/// let by_email = IndexDefinition::new("user/", [Path::parse("email")?]).unique();
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct IndexDefinition {
+    /// The index covers the keys with this prefix.
+    pub prefix: Bytes,
+    /// 1 to 8 fields of the JSON values, in the order in which the index sorts by them. One may refer to array
+    /// elements, as `lines[].sku` does.
+    pub fields: Vec<Path>,
+    /// No two keys may have the same values in the fields.
+    pub is_unique: bool,
+}
+
+impl IndexDefinition {
+    /// An index on these fields of the values under `prefix`.
+    pub fn new(prefix: impl Into<Bytes>, fields: impl IntoIterator<Item = Path>) -> Self {
+        Self { prefix: prefix.into(), fields: fields.into_iter().collect(), is_unique: false }
+    }
+
+    /// Makes the index unique.
+    #[must_use]
+    pub fn unique(self) -> Self {
+        Self { is_unique: true, ..self }
+    }
+}
+
 /// A secondary index and the progress of its build.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -34,8 +69,12 @@ pub struct Index {
     pub name: String,
     /// The index covers the keys with this prefix.
     pub prefix: Bytes,
-    /// The indexed field of the JSON values.
+    /// The first of `fields`.
     pub field: Path,
+    /// The indexed fields of the JSON values, in order.
+    pub fields: Vec<Path>,
+    /// No two keys may have the same values in the fields.
+    pub is_unique: bool,
     /// True if every shard has built the index.
     pub is_ready: bool,
     /// The number of shards.
@@ -52,16 +91,22 @@ pub struct Index {
 
 impl Index {
     fn from_wire(info: v1::IndexInfo) -> Result<Self> {
-        let field = Path::from_wire(&info.field.unwrap_or_default()).map_err(|error| {
-            Error::new(
-                ErrorCode::Internal,
-                format!("the index {:?} has an invalid field: {error}", info.name),
-            )
-        })?;
+        // A node of an earlier release reports only `field`.
+        let fields = if info.fields.is_empty() { vec![info.field.unwrap_or_default()] } else { info.fields };
+        let fields = fields.iter().map(Path::from_wire).collect::<std::result::Result<Vec<_>, _>>().map_err(
+            |error| {
+                Error::new(
+                    ErrorCode::Internal,
+                    format!("the index {:?} has an invalid field: {error}", info.name),
+                )
+            },
+        )?;
         Ok(Self {
             name: info.name,
             prefix: info.prefix,
-            field,
+            field: fields[0].clone(),
+            fields,
+            is_unique: info.unique,
             is_ready: info.ready,
             shards_total: info.shards_total,
             shards_ready: info.shards_ready,
@@ -91,14 +136,27 @@ impl Client {
     /// [`Client::wait_for_index`]. Creating the same index again changes nothing. Requires admin permission on the
     /// prefix.
     pub async fn create_index(&self, name: &str, prefix: impl Into<Bytes>, field: &Path) -> Result<()> {
-        let index = v1::MetaIndex {
-            id: 0,
-            name: name.to_owned(),
-            prefix: prefix.into(),
-            field: field.names().to_vec(),
-        };
+        self.create_index_with(name, IndexDefinition::new(prefix, [field.clone()])).await
+    }
+
+    /// Like [`Client::create_index`], for an index that has several fields, lists array elements or is unique.
+    pub async fn create_index_with(&self, name: &str, definition: IndexDefinition) -> Result<()> {
+        let IndexDefinition { prefix, fields, is_unique } = definition;
+        let fields = IndexFields::new(TermKind::Instant, fields)
+            .map_err(|error| Error::invalid(format!("cannot create the index: {error}")))?;
+        let index =
+            v1::MetaIndex { name: name.to_owned(), prefix, ..declare_index(fields.paths(), is_unique) };
+        let needs_new_release = index.field.is_empty();
         match self.change_cluster(Change::CreateIndex(index)).await {
             Ok(_) => Ok(()),
+            Err(error @ Error::InvalidRequest(_)) if needs_new_release => match self.read_cluster(true).await
+            {
+                Ok(state) if state.feature < Feature::CompoundIndexes.version() => Err(Error::new(
+                    ErrorCode::NotReady,
+                    "compound, element and unique indexes require feature version 18: upgrade every node",
+                )),
+                Ok(_) | Err(_) => Err(error),
+            },
             Err(error @ Error::InvalidRequest(_)) => {
                 self.cluster.with_topology(&mut self.call(CallKind::Read, None), |_| ()).await?;
                 Err(self.cluster.explain_rejection(1, error).await)

@@ -282,7 +282,10 @@ impl Authorizer {
                 on_range(OperationKind::Snapshot, &snapshot.range.start, &snapshot.range.end)
             }
             ShardOperation::MetaRead { .. } => restrict_meta_read(permissions, request),
-            ShardOperation::MetaChange(change) => self.check_meta_change(permissions, change),
+            ShardOperation::MetaChange(change) => {
+                self.check_meta_change(permissions, change)?;
+                apply_tenant_limits(permissions, request)
+            }
             // The session ID cannot be guessed, so any client that knows it and has some write permission may settle
             // the write.
             ShardOperation::Settle(settle) if settle.key.is_empty() => {
@@ -442,6 +445,29 @@ fn restrict_meta_read(permissions: &Permissions, request: &mut ShardRequest) -> 
     Ok(())
 }
 
+/// Marks a request to create an index if the caller administers only some prefixes, so that the leader of shard 0
+/// applies the limits of a tenant.
+fn apply_tenant_limits(permissions: &Permissions, request: &mut ShardRequest) -> Result<(), Failure> {
+    use v1::cluster_change::Change;
+    use v1::cluster_trial::Change as Trial;
+
+    if permissions.may_everywhere(Rights::ADMINISTER) {
+        return Ok(());
+    }
+    let mut wire = v1::ClusterChange::decode(request.body.clone())
+        .map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")))?;
+    if let Some(
+        Change::CreateIndex(index)
+        | Change::Trial(v1::ClusterTrial { change: Some(Trial::CreateIndex(index)) }),
+    ) = &mut wire.change
+    {
+        index.by_tenant = true;
+        request.body = wire.encode_to_vec().into();
+        request.operation = ShardOperation::MetaChange(Box::new(MetaChange::from_wire(wire)?));
+    }
+    Ok(())
+}
+
 fn denied(action: &str, permissions: &Permissions, required: Rights) -> Failure {
     let verb = match required {
         Rights::READ => "read",
@@ -561,8 +587,13 @@ mod tests {
         for (token, prefix, expected) in
             [("owner", "shop/a/", Ok(())), ("owner", "sho", DENIED), ("writer", "shop/", DENIED)]
         {
-            let index =
-                v1::MetaIndex { id: 0, name: "a".into(), prefix: prefix.into(), field: vec!["f".into()] };
+            let index = v1::MetaIndex {
+                id: 0,
+                name: "a".into(),
+                prefix: prefix.into(),
+                field: vec!["f".into()],
+                ..Default::default()
+            };
             let trial =
                 v1::ClusterTrial { change: Some(v1::cluster_trial::Change::CreateIndex(index.clone())) };
             for change in [Change::CreateIndex(index.clone()), Change::DropIndex(index), Change::Trial(trial)]
@@ -573,6 +604,20 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn index_of_a_prefix_admin_is_forwarded_with_the_limits_of_a_tenant() {
+        use v1::cluster_change::Change;
+        let index = |by_tenant| {
+            let (name, fields) = ("a".to_owned(), vec!["f".to_owned()]);
+            let index =
+                v1::MetaIndex { name, prefix: "shop/".into(), fields, by_tenant, ..Default::default() };
+            v1::ClusterChange { change: Some(Change::CreateIndex(index)), timeout_ms: 0 }
+        };
+        let (authorizer, mut request) = (authorizer(), shard_request(&index(false)));
+        authorizer.authorize(&authorizer.authenticate("owner").unwrap(), &mut request).unwrap();
+        assert_eq!(v1::ClusterChange::decode(request.body).unwrap(), index(true));
     }
 
     #[test]
@@ -597,6 +642,7 @@ mod tests {
                 name: name.into(),
                 prefix: format!("{name}/").into(),
                 field: vec!["f".into()],
+                ..Default::default()
             };
             state.indexes.create(&krita_node_meta::NamedIndex::from_wire(index).unwrap()).unwrap();
         }

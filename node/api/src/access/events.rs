@@ -168,7 +168,11 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
             changing("feed delete", format!("{:?}", String::from_utf8_lossy(&prefix)))
         }
         Some(Change::CreateIndex(index)) => {
-            changing("index create", format!("{}, field {:?}", with_prefix(&index), index.field))
+            let fields = match index.fields.is_empty() {
+                true => format!("field {:?}", index.field),
+                false => format!("{}fields {:?}", if index.unique { "unique " } else { "" }, index.fields),
+            };
+            changing("index create", format!("{}, {fields}", with_prefix(&index)))
         }
         Some(Change::DropIndex(index)) => changing("index drop", with_prefix(&index)),
         // Only nodes send these changes, never clients.
@@ -290,8 +294,13 @@ mod tests {
             described(Change::Setting(v1::ClusterSetting { setting: 9, value: 0 })),
             (text("cluster set"), text("balance 0"), true)
         );
-        let index =
-            v1::MetaIndex { id: 0, name: "by_f".into(), prefix: "a/".into(), field: vec!["f".into()] };
+        let index = v1::MetaIndex {
+            id: 0,
+            name: "by_f".into(),
+            prefix: "a/".into(),
+            field: vec!["f".into()],
+            ..Default::default()
+        };
         assert_eq!(
             described(Change::CreateIndex(index)),
             (text("index create"), text(r#"by_f on "a/", field ["f"]"#), true)

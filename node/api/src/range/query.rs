@@ -189,10 +189,14 @@ impl Query {
     pub fn term_ranges(&self, index: &Definition) -> Option<Vec<TermRange>> {
         let is_covered =
             self.range.is_empty() || self.range.intersection(&index.keys()).as_ref() == Some(&self.range);
-        if !is_covered || self.order_by.as_ref().is_some_and(|field| *field != index.field) {
+        let [indexed] = index.fields.paths() else { return None };
+        if !is_covered
+            || indexed.has_elements()
+            || self.order_by.as_ref().is_some_and(|field| field != indexed)
+        {
             return None;
         }
-        let of_filter = self.filter.as_ref().and_then(|filter| filter.term_ranges(&index.field));
+        let of_filter = self.filter.as_ref().and_then(|filter| filter.term_ranges(indexed));
         of_filter.or_else(|| self.order_by.is_some().then(|| vec![TermRange::all()]))
     }
 

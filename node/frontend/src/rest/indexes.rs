@@ -63,7 +63,7 @@ const CREATE: Operation = Operation {
     endpoint: Endpoint::CreateIndex,
     id: "createIndex",
     summary: "Create a secondary index",
-    description: "Declares an index on one field of the JSON values under a prefix, which the shards then build in the \
+    description: "Declares an index on fields of the JSON values under a prefix, which the shards then build in the \
                   background. Requires admin permission on the prefix.",
     parameters: &[DRY_RUN],
     body: &[Content::json::<IndexBody>()],

@@ -6,8 +6,7 @@
 //!    1  step: 40 = add, 41 = build, 42 = drop, 43 = forget, 44 = remove, 45 = cleaned
 //!    8  for remove and cleaned: a log index; for the others: the index's id
 //!  then, for add:
-//!    -  the prefix, a string
-//!    2  number of names in the field's path; then each as a string
+//!    -  the rest of the definition; see `Definition::encode`
 //!  for build:
 //!    -  the position from which the batch continues, a string
 //!    -  the position after it, a string; empty = the build is complete

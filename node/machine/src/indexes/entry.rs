@@ -3,11 +3,12 @@
 //! ```text
 //! size  field
 //!    8  the index's id, big-endian
-//!    -  the term, which is self-delimiting; see `krita_json::term_of`
+//!    -  the compound term, which is self-delimiting given the fields; see `krita_json::IndexFields`
 //!    -  the data key
 //! ```
 //!
-//! The entries of one index are therefore adjacent, and sorted by term and then by key.
+//! The entries of one index are therefore adjacent, and sorted by term and then by key. In an index on array
+//! elements, a key has an entry for each of its terms.
 //!
 //! In a shard that places keys by their hash tags, a key with a tag also has a **tag entry**. After the id, it has the
 //! byte `FF`, with which no term starts, and an 8-byte hash of the key up to the tag's closing brace. The tag entries
@@ -17,7 +18,10 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::SPACE_KEY_BYTES_MAX;
-use krita_json::{PATH_BYTES_MAX, PATH_DEPTH_MAX, Path, TERM_BYTES_MAX, Term, term_of};
+use krita_json::{
+    COMPOUND_TERM_BYTES_MAX, INDEX_ELEMENTS_MAX, INDEX_FIELDS_MAX, IndexFields, PATH_DEPTH_MAX, Path,
+    TermKind, declare_index,
+};
 use krita_proto::keys::prefix_end;
 use krita_proto::placement::{KeyPlacement, common_hash_tag, through_hash_tag};
 use krita_proto::routing::KEY_BYTES_MAX;
@@ -31,14 +35,20 @@ pub const PREFIX_BYTES_MAX: usize = 1024;
 /// The length of [`entry_prefix`].
 pub const ID_BYTES: usize = size_of::<u64>();
 
+/// The limit on [`Definition::fields_bytes`].
+pub const FIELDS_BYTES_MAX: usize = 2048;
+
+/// The most entries of one key in one index, including tag entries.
+pub const VALUE_ENTRIES_MAX: usize = 2 * INDEX_ELEMENTS_MAX;
+
 pub(super) const DEFINITION_BYTES_MAX: usize =
-    ID_BYTES + 2 + PREFIX_BYTES_MAX + 2 + 2 * PATH_DEPTH_MAX + PATH_BYTES_MAX;
+    ID_BYTES + 2 + PREFIX_BYTES_MAX + 4 + INDEX_FIELDS_MAX * (2 + 2 * PATH_DEPTH_MAX) + FIELDS_BYTES_MAX;
 
 /// The byte that follows the id in a tag entry, and the length of that byte and the hash.
 const TAG_ENTRY: u8 = 0xff;
 const TAG_BYTES: usize = 1 + size_of::<u64>();
 
-const _: () = assert!(ID_BYTES + TAG_BYTES + TERM_BYTES_MAX + KEY_BYTES_MAX <= SPACE_KEY_BYTES_MAX);
+const _: () = assert!(ID_BYTES + TAG_BYTES + COMPOUND_TERM_BYTES_MAX + KEY_BYTES_MAX <= SPACE_KEY_BYTES_MAX);
 
 /// Identifies an index in the cluster. Ids increase, and are never reused. 0 is no index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
@@ -61,18 +71,40 @@ impl IndexId {
     }
 }
 
-/// Defines which keys an index covers, and which field of their values it indexes.
+/// Defines which keys an index covers, and which fields of their values it indexes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Definition {
     /// Its id.
     pub id: IndexId,
     /// The index covers the keys with this prefix.
     pub prefix: Bytes,
-    /// The indexed field.
-    pub field: Path,
+    /// The indexed fields, and how their terms encode times.
+    pub fields: IndexFields,
+    /// No two keys may have the same values in the fields. Such an index has instant terms.
+    pub unique: bool,
 }
 
 impl Definition {
+    /// An index as earlier releases created it: on one field, with text terms.
+    ///
+    /// # Panics
+    /// If the field has elements.
+    pub fn with_text_terms(id: IndexId, prefix: Bytes, field: Path) -> Self {
+        let fields = IndexFields::new(TermKind::Text, vec![field]).expect("the field has no elements");
+        Self { id, prefix, fields, unique: false }
+    }
+
+    /// Whether the index was created below feature version 18, and orders times as text.
+    pub fn has_text_terms(&self) -> bool {
+        self.fields.kind() == TermKind::Text
+    }
+
+    /// The length of the fields in their declaration.
+    pub fn fields_bytes(&self) -> usize {
+        let declared = declare_index(self.fields.paths(), self.unique);
+        declared.field.iter().chain(&declared.fields).map(String::len).sum()
+    }
+
     /// Whether the key has the index's prefix.
     #[inline]
     pub fn covers(&self, key: &[u8]) -> bool {
@@ -84,41 +116,78 @@ impl Definition {
         KeyRange { start: self.prefix.clone(), end: prefix_end(&self.prefix) }
     }
 
-    /// The entry that a key with this value must have; `None` if the key is not covered, or the value has no term.
-    pub fn entry_of(&self, key: &[u8], value: &[u8]) -> Option<Bytes> {
-        let term = self.covers(key).then(|| term_of(value, &self.field))??;
-        Some(entry_key(self.id, term.as_bytes(), key))
+    /// The terms under which the index lists a key with this value, sorted; none if the key is not covered. An entry
+    /// with any other term is stale.
+    pub fn terms_of(&self, key: &[u8], value: &[u8]) -> Vec<Vec<u8>> {
+        if self.covers(key) { self.fields.stored_terms(key, value) } else { Vec::new() }
     }
 
-    /// All entries that a key with this value must have: that of [`Self::entry_of`], and its tag entry if it has one.
-    pub fn entries_of(
+    /// The first entry that a key with this value must have. Apart from its tag entry, it is the only one unless a
+    /// field has elements.
+    pub fn entry_of(&self, key: &[u8], value: &[u8]) -> Option<Bytes> {
+        self.entries_of(KeyPlacement::WholeKey, key, value).next()
+    }
+
+    /// All entries that a key with this value must have: one for each term, and a tag entry for each if it has a tag.
+    pub fn entries_of<'a>(
         &self,
         placement: KeyPlacement,
-        key: &[u8],
+        key: &'a [u8],
         value: &[u8],
-    ) -> impl Iterator<Item = Bytes> + use<> {
-        let entry = self.entry_of(key, value);
-        let of_tag = entry.as_ref().filter(|_| placement.uses_tags()).and_then(|entry| {
-            Some([&tag_entry_prefix(self.id, key)?[..], &entry[ID_BYTES..]].concat().into())
-        });
-        entry.into_iter().chain(of_tag)
+    ) -> impl Iterator<Item = Bytes> + use<'a> {
+        let id = self.id;
+        let tag_prefix = placement.uses_tags().then(|| tag_entry_prefix(id, key)).flatten();
+        self.terms_of(key, value).into_iter().flat_map(move |term| {
+            let of_tag =
+                tag_prefix.as_ref().map(|prefix| Bytes::from([&prefix[..], &term[..], key].concat()));
+            std::iter::once(entry_key(id, &term, key)).chain(of_tag)
+        })
+    }
+
+    /// The compound term and the data key of one of this index's entries; `None` if it is malformed.
+    pub fn split<'a>(&self, entry: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+        let rest = entry.strip_prefix(&entry_prefix(self.id)[..])?;
+        let rest = if rest.first() == Some(&TAG_ENTRY) { rest.get(TAG_BYTES..)? } else { rest };
+        self.fields.split(rest).filter(|(_, key)| (1..=KEY_BYTES_MAX).contains(&key.len()))
     }
 
     pub(crate) fn is_valid(&self) -> bool {
-        (IndexId(1)..=IndexId::MAX).contains(&self.id) && self.prefix.len() <= PREFIX_BYTES_MAX
+        (IndexId(1)..=IndexId::MAX).contains(&self.id)
+            && self.prefix.len() <= PREFIX_BYTES_MAX
+            && self.fields_bytes() <= FIELDS_BYTES_MAX
+            && !(self.unique && self.has_text_terms())
     }
 
     pub(crate) fn encoded_bytes(&self) -> usize {
-        let names_bytes: usize = self.field.names().iter().map(|name| 2 + name.len()).sum();
-        ID_BYTES + 2 + self.prefix.len() + 2 + names_bytes
+        let mut out = BytesMut::new();
+        self.encode(&mut out);
+        out.len()
     }
 
-    /// Appends the id (u64), the prefix, the number of names (u16) and the names. Each string follows its length (u16).
+    /// Appends the definition. Each string follows its length (u16).
+    ///
+    /// ```text
+    /// size  field
+    ///    8  the id
+    ///    -  the prefix, a string
+    ///  then, with text terms:
+    ///    -  the path
+    ///  or, with instant terms (since feature version 18):
+    ///    2  0, which earlier releases reject as an empty path
+    ///    1  1 if the index is unique, else 0
+    ///    1  number of paths; then each path
+    /// ```
+    ///
+    /// A path is the number of its names (u16), and each name as a string. A path with elements is 0, and its text form
+    /// as a string.
     pub fn encode(&self, out: &mut BytesMut) {
         out.put_u64_le(self.id.0);
         put_string(out, &self.prefix);
-        out.put_u16_le(self.field.names().len() as u16);
-        self.field.names().iter().for_each(|name| put_string(out, name.as_bytes()));
+        if !self.has_text_terms() {
+            out.put_u16_le(0);
+            out.put_slice(&[u8::from(self.unique), self.fields.paths().len() as u8]);
+        }
+        self.fields.paths().iter().for_each(|path| put_path(out, path));
     }
 
     /// Reads a definition and copies its bytes, so that it pins no frame in memory. The caller checks
@@ -126,12 +195,22 @@ impl Definition {
     pub fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
         let id = IndexId(reader.u64("index id")?);
         let prefix = Bytes::copy_from_slice(&take_string(reader, "index prefix")?);
-        let names = (0..reader.u16("number of field names")?).map(|_| {
-            String::from_utf8(take_string(reader, "field name")?.to_vec())
-                .map_err(|_| CommandError::InvalidIndexStep)
-        });
-        let field = Path::new(names.collect::<Result<Vec<_>, _>>()?);
-        Ok(Self { id, prefix, field: field.map_err(|_| CommandError::InvalidIndexStep)? })
+        let (kind, unique, paths) = match reader.u16("number of field names")? {
+            0 => {
+                let [unique @ (0 | 1), count] = reader.u16("uniqueness and number of fields")?.to_le_bytes()
+                else {
+                    return Err(CommandError::InvalidIndexStep);
+                };
+                let paths = (0..count).map(|_| {
+                    let names = reader.u16("number of field names")?;
+                    take_path(reader, names)
+                });
+                (TermKind::Instant, unique == 1, paths.collect::<Result<Vec<_>, _>>()?)
+            }
+            names => (TermKind::Text, false, vec![take_path(reader, names)?]),
+        };
+        let fields = IndexFields::new(kind, paths).map_err(|_| CommandError::InvalidIndexStep)?;
+        Ok(Self { id, prefix, fields, unique })
     }
 }
 
@@ -160,12 +239,32 @@ pub fn entry_key(id: IndexId, term: &[u8], key: &[u8]) -> Bytes {
     [&entry_prefix(id), term, key].concat().into()
 }
 
-/// The index, the term and the data key of an entry; `None` if it is malformed.
-pub fn split(entry: &[u8]) -> Option<(IndexId, &[u8], &[u8])> {
-    let (id, rest) = entry.split_first_chunk()?;
-    let rest = if rest.first() == Some(&TAG_ENTRY) { rest.get(TAG_BYTES..)? } else { rest };
-    let (term, key) = Term::split(rest)?;
-    (1..=KEY_BYTES_MAX).contains(&key.len()).then_some((IndexId(u64::from_be_bytes(*id)), term, key))
+/// The index to which an entry belongs; `None` if the entry is too short.
+pub fn id_of(entry: &[u8]) -> Option<IndexId> {
+    entry.first_chunk().map(|id| IndexId(u64::from_be_bytes(*id)))
+}
+
+fn put_path(out: &mut BytesMut, path: &Path) {
+    if path.has_elements() {
+        out.put_u16_le(0);
+        put_string(out, path.to_string().as_bytes());
+    } else {
+        out.put_u16_le(path.names().len() as u16);
+        path.names().iter().for_each(|name| put_string(out, name.as_bytes()));
+    }
+}
+
+/// Reads what [`put_path`] wrote after the number of names.
+fn take_path(reader: &mut Reader<'_>, names: u16) -> Result<Path, CommandError> {
+    let mut take_text = || -> Result<String, CommandError> {
+        String::from_utf8(take_string(reader, "field name")?.to_vec())
+            .map_err(|_| CommandError::InvalidIndexStep)
+    };
+    let path = match names {
+        0 => Path::parse(&take_text()?).ok().filter(Path::has_elements),
+        _ => Path::new((0..names).map(|_| take_text()).collect::<Result<Vec<_>, _>>()?).ok(),
+    };
+    path.ok_or(CommandError::InvalidIndexStep)
 }
 
 /// Appends the length (u16) and then the bytes. The caller has checked that the length fits.

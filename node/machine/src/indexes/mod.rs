@@ -1,11 +1,13 @@
 //! The secondary indexes of one shard, as replicated state. `docs/internals/queries.md` describes the design.
 //!
-//! Every command that stores a value also inserts an **entry** for each index that covers the key, atomically with the
-//! change. It does not remove the entry of the previous value, so puts stay blind.
+//! Every command that stores a value also inserts its **entries** in each index that covers the key, atomically with
+//! the change. It does not remove the entries of the previous value, so puts stay blind.
 //!
-//! Invariant: in a ready index, every stored key whose value has a term has the entry for that term. While the index is
+//! Invariant: in a ready index, every stored key has an entry for each term of its value. While the index is
 //! being built, this holds for the keys before the build's position, and for those written since it was added. There
 //! may be other, **stale** entries, so a reader must check each entry against the key's value.
+
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Change;
@@ -18,35 +20,47 @@ use crate::{Applied, Changes, Machine, MachineError, OperationOutcome, Outcome};
 
 mod entry;
 mod last_inserts;
+mod live;
+mod prefix_tree;
 #[cfg(test)]
 mod tests;
 
 pub use entry::{
-    Definition, ID_BYTES, IndexId, PREFIX_BYTES_MAX, entry_key, entry_prefix, entry_prefix_for, split,
+    Definition, FIELDS_BYTES_MAX, ID_BYTES, IndexId, PREFIX_BYTES_MAX, VALUE_ENTRIES_MAX, entry_key,
+    entry_prefix, entry_prefix_for, id_of,
 };
 pub(super) use entry::{put_string, take_string};
 use last_inserts::{EntryHash, LastInserts};
+pub use live::LiveIndexes;
+pub use prefix_tree::PrefixTree;
 
 /// The most indexes in a cluster.
-pub const INDEXES_MAX: usize = 64;
+pub const INDEXES_MAX: usize = 1024;
+
+/// The most indexes in a cluster below feature version 18, where all have text terms. Older nodes enforce it when they
+/// apply a command, so it remains the limit for adding such an index.
+pub const TEXT_INDEXES_MAX: usize = 64;
+
+/// The maximum number of indexes that a shard maintains. An index with text terms counts twice while it is rebuilt.
+const LIVE_MAX: usize = INDEXES_MAX + TEXT_INDEXES_MAX;
 
 /// The maximum number of indexes on a shard, including dropped ones that still have entries.
-const TRACKED_MAX: usize = 2 * INDEXES_MAX;
+const TRACKED_MAX: usize = 2 * LIVE_MAX;
 
 /// The maximum length of a build's position: one byte more than the longest key.
 pub(super) const POSITION_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
 
 /// The maximum size of the encoded state, in bytes.
 pub(super) const INDEXES_BYTES_MAX: usize = 3 * 8
-    + (2 + INDEXES_MAX * (entry::DEFINITION_BYTES_MAX + 2 * 8 + 2 + POSITION_BYTES_MAX))
+    + (2 + LIVE_MAX * (entry::DEFINITION_BYTES_MAX + 2 * 8 + 2 + POSITION_BYTES_MAX))
     + (2 + TRACKED_MAX * ID_BYTES)
     + (2 + last_inserts::ENCODED_BYTES);
 
 /// What a shard knows about its indexes, apart from the entries.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Indexes {
-    /// The indexes that have not been dropped, sorted by id; at most [`INDEXES_MAX`].
-    live: Vec<ShardIndex>,
+    /// The indexes that have not been dropped; at most [`LIVE_MAX`]. The leader's views share them.
+    live: Arc<LiveIndexes>,
     /// The dropped indexes that may still have entries. This list and `live` together have at most [`TRACKED_MAX`]
     /// indexes.
     dropped: Vec<IndexId>,
@@ -93,12 +107,17 @@ pub enum Phase {
 impl Indexes {
     /// The indexes that writes maintain, sorted by id.
     pub fn live(&self) -> &[ShardIndex] {
+        self.live.all()
+    }
+
+    /// The indexes that writes maintain now. Later commands do not change the result.
+    pub fn shared(&self) -> &Arc<LiveIndexes> {
         &self.live
     }
 
     /// The index with this id, unless it has been dropped.
     pub fn get(&self, id: IndexId) -> Option<&ShardIndex> {
-        self.live.iter().find(|index| index.definition.id == id)
+        self.live.get(id)
     }
 
     /// Whether the index is complete in a view of the shard at this log index, and has not been dropped since.
@@ -111,11 +130,17 @@ impl Indexes {
         &self.dropped
     }
 
-    /// Whether [`IndexStep::Add`] would add an index with this id. An id is added at most once.
-    pub fn can_add(&self, id: IndexId) -> bool {
-        id > self.last_id
-            && self.live.len() < INDEXES_MAX
-            && self.live.len() + self.dropped.len() < TRACKED_MAX
+    /// The highest id that was ever added.
+    pub fn last_id(&self) -> IndexId {
+        self.last_id
+    }
+
+    /// Whether [`IndexStep::Add`] would add this index. An id is added at most once.
+    pub fn can_add(&self, definition: &Definition) -> bool {
+        let live_max = if definition.has_text_terms() { TEXT_INDEXES_MAX } else { LIVE_MAX };
+        definition.id > self.last_id
+            && self.live().len() < live_max
+            && self.live().len() + self.dropped.len() < 2 * live_max
     }
 
     /// The log index of the last command that put or deleted a covered key, and so may have made an entry stale.
@@ -132,7 +157,7 @@ impl Indexes {
     /// Whether some index covers the key.
     #[inline]
     pub fn cover(&self, key: &[u8]) -> bool {
-        self.live.iter().any(|index| index.definition.covers(key))
+        self.live.covering(key).next().is_some()
     }
 
     /// Encodes the indexes' section of the machine state; `docs/internals/disk_format.md` has its layout. `None` if the
@@ -145,8 +170,8 @@ impl Indexes {
         for field in [self.last_id.0, self.last_write, self.cleaned_through] {
             out.put_u64_le(field);
         }
-        out.put_u16_le(self.live.len() as u16);
-        for ShardIndex { definition, keys_built, phase } in &self.live {
+        out.put_u16_le(self.live().len() as u16);
+        for ShardIndex { definition, keys_built, phase } in self.live() {
             definition.encode(&mut out);
             out.put_u64_le(*keys_built);
             match phase {
@@ -182,7 +207,7 @@ impl Indexes {
             };
             Ok(ShardIndex { definition, keys_built, phase })
         });
-        let live = live.collect::<Result<_, CommandError>>()?;
+        let live = Arc::new(live.collect::<Result<LiveIndexes, CommandError>>()?);
         let dropped = (0..reader.u16("number of dropped indexes")?).map(|_| reader.u64("id").map(IndexId));
         let dropped = dropped.collect::<Result<_, _>>()?;
         let last_inserts = LastInserts::decode(reader)?;
@@ -195,29 +220,31 @@ impl Indexes {
             definition.is_valid() && definition.id <= self.last_id && !is_too_long
         };
         (IndexId(1)..=IndexId::MAX).contains(&self.last_id)
-            && self.live.len() <= INDEXES_MAX
-            && self.live.len() + self.dropped.len() <= TRACKED_MAX
-            && self.live.iter().all(is_valid)
-            && self.live.is_sorted_by(|first, second| first.definition.id < second.definition.id)
+            && self.live().len() <= LIVE_MAX
+            && self.live().len() + self.dropped.len() <= TRACKED_MAX
+            && self.live().iter().all(is_valid)
+            && self.live().is_sorted_by(|first, second| first.definition.id < second.definition.id)
             && self.dropped.iter().all(|id| *id <= self.last_id && self.get(*id).is_none())
     }
 
     fn add(&mut self, definition: &Definition) {
-        if self.can_add(definition.id) {
+        if self.can_add(definition) {
             self.last_id = definition.id;
             let phase = Phase::Building { next: definition.prefix.clone() };
-            self.live.push(ShardIndex { definition: definition.clone(), keys_built: 0, phase });
+            Arc::make_mut(&mut self.live).push(ShardIndex {
+                definition: definition.clone(),
+                keys_built: 0,
+                phase,
+            });
         }
     }
 
     /// Applies a build batch without checking the keys' current values. If a key was written after the leader read it,
     /// that write has inserted its own entry.
     fn build(&mut self, batch: &BuildBatch, log_index: u64, changes: &mut Changes) {
-        let continues = |index: &&mut ShardIndex| {
-            index.definition.id == batch.id
-                && matches!(&index.phase, Phase::Building { next } if *next == batch.from)
-        };
-        let Some(index) = self.live.iter_mut().find(continues) else { return };
+        let continues =
+            |index: &&mut ShardIndex| matches!(&index.phase, Phase::Building { next } if *next == batch.from);
+        let Some(index) = Arc::make_mut(&mut self.live).get_mut(batch.id).filter(continues) else { return };
         index.keys_built = index.keys_built.saturating_add(batch.keys.into());
         index.phase = match batch.next.is_empty() {
             true => Phase::Ready { since: log_index },
@@ -229,13 +256,15 @@ impl Indexes {
     /// Drops an index. If its id is below that of the oldest live index, its entries are trimmed at once. Otherwise the
     /// leader removes them in batches.
     fn drop_index(&mut self, id: IndexId, changes: &mut Changes) {
-        let Some(position) = self.live.iter().position(|index| index.definition.id == id) else { return };
-        self.live.remove(position);
+        if self.get(id).is_none() {
+            return;
+        }
+        self.live = Arc::new(self.live().iter().filter(|index| index.definition.id != id).cloned().collect());
         self.dropped.push(id);
-        let oldest = self.live.first().map_or(self.last_id.next(), |index| index.definition.id);
+        let oldest = self.live().first().map_or(self.last_id.next(), |index| index.definition.id);
         self.dropped.retain(|dropped| *dropped > oldest);
         changes.push(Change::Trim { space: INDEXES, below: oldest.entries().start });
-        if self.live.is_empty() {
+        if self.live().is_empty() {
             self.last_inserts = LastInserts::default();
         }
     }
@@ -244,7 +273,7 @@ impl Indexes {
     /// result's `existed` says whether that entry was removed.
     fn remove(&self, checked: u64, entries: &[Bytes], changes: &mut Changes) -> Vec<OperationOutcome> {
         let results = entries.iter().map(|entry| {
-            let is_live = split(entry).is_some_and(|(id, _, _)| self.get(id).is_some());
+            let is_live = id_of(entry).is_some_and(|id| self.get(id).is_some());
             let is_kept = is_live && self.last_inserts.may_be_after(EntryHash::of(entry), checked);
             changes.extend((!is_kept).then(|| Change::Remove { space: INDEXES, key: entry.clone() }));
             OperationOutcome { version: 0, existed: !is_kept, sum: None }
@@ -285,19 +314,17 @@ impl Machine {
         let Indexes { live, last_write, last_inserts, .. } = &mut self.indexes;
         let mut digest = 0_u64;
         for position in 0..changes.len() {
-            for ShardIndex { definition, .. } in live.iter() {
-                let Some((key, value)) = written(&changes[position]) else { break };
-                if !definition.covers(key) {
-                    continue;
-                }
-                *last_write = self.applied_index;
-                let Some(value) = value else { continue };
-                for entry in definition.entries_of(placement, key, value) {
-                    let hash = EntryHash::of(&entry);
-                    last_inserts.record(hash, self.applied_index);
-                    digest = digest.wrapping_add(hash.0);
-                    changes.push(insert(entry));
-                }
+            let Some((key, value)) = written(&changes[position]) else { continue };
+            if live.covering(key).next().is_none() {
+                continue;
+            }
+            *last_write = self.applied_index;
+            let Some(value) = value else { continue };
+            for entry in live.entries_of(placement, key, value) {
+                let hash = EntryHash::of(&entry);
+                last_inserts.record(hash, self.applied_index);
+                digest = digest.wrapping_add(hash.0);
+                changes.push(insert(entry));
             }
         }
         if digest != 0 {

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use krita_json::Path;
+use krita_json::{IndexFields, Path, TermKind};
+use krita_proto::placement::KeyPlacement::{HashTag, WholeKey};
 use krita_proto::sharding::ShardNumber;
 
 use super::*;
@@ -92,7 +93,12 @@ impl Shard {
 }
 
 fn definition(id: u64) -> Definition {
-    Definition { id: IndexId(id), prefix: "a/".into(), field: Path::new(["f"]).unwrap() }
+    Definition::with_text_terms(IndexId(id), "a/".into(), Path::new(["f"]).unwrap())
+}
+
+fn compound(id: u64, fields: &str) -> Definition {
+    let fields = IndexFields::new(TermKind::Instant, Path::parse_list(fields).unwrap()).unwrap();
+    Definition { fields, ..definition(id) }
 }
 
 fn document(field: u32) -> Bytes {
@@ -111,7 +117,9 @@ fn entry(id: u64, key: &str, field: u32) -> Bytes {
 fn index_entry_keeps_its_released_encoding() {
     let entry = definition(0x0102).entry_of(b"a/1", br#"{"f":"x"}"#).unwrap();
     assert_eq!(entry[..], *b"\0\0\0\0\0\0\x01\x02\x07y\0a/1");
-    assert_eq!(split(&entry), Some((IndexId(0x0102), &b"\x07y\0"[..], &b"a/1"[..])));
+    let split = |entry| definition(0x0102).split(entry);
+    assert_eq!(id_of(&entry), Some(IndexId(0x0102)));
+    assert_eq!(split(&entry[..]), Some((&b"\x07y\0"[..], &b"a/1"[..])));
     assert!((0..=ID_BYTES + 3).all(|length| split(&entry[..length]).is_none()));
 }
 
@@ -235,25 +243,24 @@ fn a_shard_without_indexes_keeps_its_old_format() {
 
 #[test]
 fn largest_index_state_fits_within_the_encoded_size_limit() {
-    let field = Path::new(vec!["n".repeat(64); 16]).unwrap();
+    // Each field has 16 names, and 255 bytes in text form.
+    let field = |number: u8| vec![char::from(b'a' + number).to_string().repeat(15); 16].join(".");
+    let fields = (0..8).map(field).collect::<Vec<_>>().join(",");
+    let largest = Definition { prefix: vec![1; PREFIX_BYTES_MAX].into(), ..compound(1, &fields) };
     let largest = |id| ShardIndex {
-        definition: Definition {
-            id: IndexId(id),
-            prefix: vec![1; PREFIX_BYTES_MAX].into(),
-            field: field.clone(),
-        },
+        definition: Definition { id: IndexId(id), ..largest.clone() },
         keys_built: 0,
         phase: Phase::Building { next: vec![1; POSITION_BYTES_MAX].into() },
     };
     let mut indexes = Indexes {
-        live: (1..=INDEXES_MAX as u64).map(largest).collect(),
-        dropped: (101..).take(TRACKED_MAX - INDEXES_MAX).map(IndexId).collect(),
-        last_id: IndexId(999),
+        live: Arc::new((1..=LIVE_MAX as u64).map(largest).collect()),
+        dropped: (2_001..).take(TRACKED_MAX - LIVE_MAX).map(IndexId).collect(),
+        last_id: IndexId(9_999),
         ..Indexes::default()
     };
     indexes.last_inserts.record(EntryHash(1), 1);
     let section = indexes.encode().unwrap();
-    assert!(section.len() <= INDEXES_BYTES_MAX && !indexes.can_add(IndexId(1_000)));
+    assert!(section.len() <= INDEXES_BYTES_MAX && !indexes.can_add(&compound(10_000, "f")));
     assert_eq!(Indexes::decode(Some(&section)), Ok(indexes));
 }
 
@@ -265,7 +272,7 @@ fn invalid_steps_are_rejected() {
         IndexStep::Add(definition(0)),
         IndexStep::Add(definition(u64::MAX)),
         IndexStep::Build(batch(vec![entry(2, "a/1", 5)])),
-        IndexStep::Remove { checked: 1, entries: vec![vec![0; 5_000].into()] },
+        IndexStep::Remove { checked: 1, entries: vec![vec![0; 8_000].into()] },
     ];
     for step in steps {
         let command = WriteCommand::of_step(NOW_MS, RequestId::default(), Vec::new(), Step::Index(step));
@@ -275,8 +282,6 @@ fn invalid_steps_are_rejected() {
 
 #[test]
 fn key_with_a_tag_has_a_tag_entry_only_where_keys_are_placed_by_tag() {
-    use krita_proto::placement::KeyPlacement::{HashTag, WholeKey};
-
     let entries_after_put = |placement, key| {
         let mut shard = Shard { machine: Machine::default().with_placement(placement), ..Shard::default() };
         shard.index_step(IndexStep::Add(definition(1)));
@@ -286,11 +291,55 @@ fn key_with_a_tag_has_a_tag_entry_only_where_keys_are_placed_by_tag() {
     assert_eq!(entries_after_put(WholeKey, "a/{t}/1"), [entry(1, "a/{t}/1", 7)]);
     assert_eq!(entries_after_put(HashTag, "a/1"), [entry(1, "a/1", 7)]);
     let [plain, of_tag] = &entries_after_put(HashTag, "a/{t}/1")[..] else { panic!("two entries") };
-    assert_eq!((plain, split(of_tag)), (&entry(1, "a/{t}/1", 7), split(plain)));
-    assert!(IndexId(1).entries().contains(of_tag) && split(&of_tag[..ID_BYTES + 5]).is_none());
+    let index = definition(1);
+    assert_eq!((plain, index.split(of_tag)), (&entry(1, "a/{t}/1", 7), index.split(plain)));
+    assert!(IndexId(1).entries().contains(of_tag) && index.split(&of_tag[..ID_BYTES + 5]).is_none());
     let is_read_for = |start: &'static str, end: &'static str| {
         let keys = crate::command::step::KeyRange { start: start.into(), end: end.into() };
         of_tag.starts_with(&entry_prefix_for(IndexId(1), HashTag, &keys))
     };
     assert!(is_read_for("a/{t}/", "a/{t}0") && !is_read_for("a/{u}/", "a/{u}0"));
+}
+
+#[test]
+fn definitions_keep_their_encodings() {
+    let unique = Definition { unique: true, ..compound(1, "f, g[]") };
+    let encodings: [(Definition, &[u8]); 2] = [
+        (definition(1), b"\x01\0\0\0\0\0\0\0\x02\0a/\x01\0\x01\0f"),
+        (unique, b"\x01\0\0\0\0\0\0\0\x02\0a/\0\0\x01\x02\x01\0\x01\0f\0\0\x03\0g[]"),
+    ];
+    for (definition, expected) in encodings {
+        let mut out = BytesMut::new();
+        definition.encode(&mut out);
+        let encoded = out.freeze();
+        assert_eq!(encoded, expected);
+        assert_eq!(Definition::decode(&mut Reader::new(&encoded)), Ok(definition));
+    }
+}
+
+#[test]
+fn put_gets_an_entry_and_a_tag_entry_for_each_distinct_element() {
+    let mut shard = Shard { machine: Machine::default().with_placement(HashTag), ..Shard::default() };
+    let index = compound(1, "f, g[].h");
+    shard.index_step(IndexStep::Add(index.clone()));
+    let value = r#"{"f":1,"g":[{"h":"x"},{"h":"y"},{"h":"x"}]}"#;
+    shard.write(vec![Operation::put("a/{t}".into(), value.into(), Condition::None)]);
+    assert_eq!(shard.entries.len(), 4);
+    let parts: BTreeSet<_> = shard.entries.iter().map(|entry| index.split(entry).unwrap()).collect();
+    assert!(parts.len() == 2 && parts.iter().all(|(_, key)| *key == b"a/{t}"));
+}
+
+#[test]
+fn long_key_is_not_repeated_for_many_elements() {
+    let (index, value) = (compound(1, "f[]"), format!(r#"{{"f":{:?}}}"#, (0..256).collect::<Vec<u32>>()));
+    let count = |key: String| index.entries_of(WholeKey, key.as_bytes(), value.as_bytes()).count();
+    assert_eq!([count("a/1".to_owned()), count(format!("a/{}", "x".repeat(4_000)))], [256, 1]);
+}
+
+#[test]
+fn index_with_text_terms_keeps_the_limit_that_older_nodes_apply() {
+    let mut indexes = Indexes::default();
+    (1..=100).for_each(|id| indexes.add(&definition(id)));
+    assert_eq!(indexes.live().len(), TEXT_INDEXES_MAX);
+    assert!(indexes.can_add(&compound(101, "f")));
 }

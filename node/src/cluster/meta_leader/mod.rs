@@ -1,14 +1,17 @@
 //! The reconciliation loop of the leader of shard 0. It runs on core 0 of every node, and acts only on the leader.
 //!
 //! Each round records which nodes are down ([`health`]), raises the feature version, measures the shards
-//! ([`observer`]), advances the running jobs ([`jobs`]) and starts new ones ([`planning`]). The loop has no durable
-//! state. Every proposal names the versions that it is based on, so a new leader can safely repeat it.
+//! ([`observer`]), advances the running jobs ([`jobs`]) and starts new ones ([`planning`]). It also rebuilds the
+//! indexes of earlier releases ([`index_rebuilds`]).
+//!
+//! The loop has no durable state. Every proposal names the versions that it is based on, so a new leader can safely
+//! repeat it.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join;
+use futures_util::future::join3;
 use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_meta::planner::factor::Outages;
 use krita_node_meta::{Command, FEATURE_MAX, Member, MemberState, MetaState, NodeDescription, NodeNumber};
@@ -16,6 +19,7 @@ use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
 
 use self::health::{DOWN_AFTER, HealthMonitor, StalledDisks, health_commands};
+use self::index_rebuilds::IndexRebuilds;
 use self::jobs::{JobCursor, JobDriver};
 use self::observer::{Observer, PollSchedule};
 use self::planning::{PlanSchedule, Rebalancer};
@@ -24,6 +28,7 @@ use crate::context::{Handles, LogClock};
 
 mod decisions;
 pub(super) mod health;
+mod index_rebuilds;
 mod jobs;
 mod observer;
 pub(super) mod planning;
@@ -53,6 +58,7 @@ struct Memory {
     cursor: JobCursor,
     polls: PollSchedule,
     schedule: PlanSchedule,
+    rebuilds: IndexRebuilds,
 }
 
 impl<R: Runtime, H: MetaGroup + ShardRequests + AuditTrail> MetaLeader<R, H> {
@@ -102,9 +108,12 @@ impl<R: Runtime, H: MetaGroup + ShardRequests + AuditTrail> MetaLeader<R, H> {
         for command in &commands {
             is_busy |= self.host.try_command(command).await;
         }
-        // Run both concurrently, because they may wait for the same leaderless shard.
+        // Run these concurrently, because they may wait for the same leaderless shard.
         let reconcile = self.jobs.reconcile_map(&self.host, state, &mut memory.cursor);
-        is_busy |= join(reconcile, self.observer.poll(&self.host, state, &mut memory.polls)).await.0;
+        let rebuild = memory.rebuilds.advance(&self.host, state, now, self.clock.now_ms());
+        let poll = self.observer.poll(&self.host, state, &mut memory.polls);
+        let (has_reconciled, has_rebuilt, _) = join3(reconcile, rebuild, poll).await;
+        is_busy |= has_reconciled || has_rebuilt;
         let progress = self.jobs.drive_all(&self.host, state, &health, &mut memory.cursor).await;
         is_busy |= progress.iter().any(|job| job.has_advanced);
         memory.schedule.exclude(progress.iter().filter_map(|job| job.full_node), self.runtime.now());

@@ -100,8 +100,7 @@ impl Fixture {
 
     /// Declares an index on a field of the keys under `a/`, named like the field.
     fn create(&self, field: &str) -> IndexId {
-        let definition =
-            Definition { id: IndexId(0), prefix: "a/".into(), field: Path::new([field]).unwrap() };
+        let definition = Definition::with_text_terms(IndexId(0), "a/".into(), Path::new([field]).unwrap());
         let index = NamedIndex { name: field.into(), definition };
         self.change_metadata(|state| assert!(state.indexes.create(&index).is_ok()));
         self.catalog().last_id()

@@ -206,8 +206,7 @@ impl Fixture {
 
     /// Declares an index with the name of its field, which no shard has yet.
     fn declare_index(&self, prefix: &'static str, field: &str) -> Definition {
-        let definition =
-            Definition { id: IndexId(1), prefix: prefix.into(), field: Path::parse(field).unwrap() };
+        let definition = Definition::with_text_terms(IndexId(1), prefix.into(), Path::parse(field).unwrap());
         let index = NamedIndex { name: field.to_owned(), definition };
         self.change_metadata(|state| assert!(state.indexes.create(&index).is_ok()));
         let index = self.context.meta.state().as_ref().unwrap().indexes().named(field).unwrap().clone();

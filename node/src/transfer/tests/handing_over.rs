@@ -69,7 +69,7 @@ fn the_source_does_not_seal_before_the_target_has_its_indexes() {
         let job = fixture.shift(1, QUARTER);
         fixture.wait_until(|| fixture.phase(1) == "waiting for locks").await;
         fixture.hides_indexes.set(true);
-        let definition = Definition { id: IndexId(0), prefix: "a/".into(), field: Path::new(["f"]).unwrap() };
+        let definition = Definition::with_text_terms(IndexId(0), "a/".into(), Path::new(["f"]).unwrap());
         let index = NamedIndex { name: "f".into(), definition };
         fixture.change_metadata(|state| assert!(state.indexes.create(&index).is_ok()));
         fixture.wait_until(|| fixture.phase(1) == "waiting for indexes").await;

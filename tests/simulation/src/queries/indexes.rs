@@ -99,7 +99,7 @@ pub(super) async fn await_clean(events: EventLog, mut client: Client) {
 impl Index {
     fn to_wire(self) -> v1::MetaIndex {
         let field = vec![self.field.name().to_owned()];
-        v1::MetaIndex { id: 0, name: self.name.to_owned(), prefix: self.prefix.into(), field }
+        v1::MetaIndex { name: self.name.to_owned(), prefix: self.prefix.into(), field, ..Default::default() }
     }
 }
 

@@ -36,8 +36,14 @@ pub(super) struct Metadata {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Index {
     prefix: Base64,
-    /// The path of the indexed field: JSON member names, outermost first.
+    /// The path of the indexed field: JSON member names, outermost first. Empty if `fields` is set, so that a release
+    /// without `fields` fails to restore the index, instead of restoring a different one.
     field: Vec<String>,
+    /// The fields of a compound, element or unique index, in text form.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    fields: Vec<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    unique: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -143,7 +149,9 @@ impl Metadata {
             indexes: state
                 .indexes
                 .into_iter()
-                .map(|index| (index.name, Index { prefix: Base64(index.prefix), field: index.field }))
+                .map(|v1::MetaIndex { name, prefix, field, fields, unique, .. }| {
+                    (name, Index { prefix: Base64(prefix), field, fields, unique })
+                })
                 .collect(),
             feature: state.feature,
             roles: state.roles.into_iter().map(|role| (role.name, grants_from_wire(role.grants))).collect(),
@@ -217,15 +225,21 @@ impl Metadata {
         for (name, index) in &self.indexes {
             let reason = if present.feature < Feature::Queries.version() {
                 "indexes require feature version 14; upgrade the cluster, then create it"
+            } else if index.field.is_empty() && index.fields.is_empty() {
+                "an older kritactl made the backup, and could not store its fields; create it again"
+            } else if index.field.is_empty() && present.feature < Feature::CompoundIndexes.version() {
+                "compound, element and unique indexes require feature version 18; upgrade the cluster, then create it"
             } else if present.indexes.get(name).is_some_and(|other| other != index) {
                 "a different index has this name"
             } else {
-                let (prefix, field) = (index.prefix.0.clone(), index.field.clone());
+                let Index { prefix: Base64(prefix), field, fields, unique } = index.clone();
                 plan.changes.push(Change::CreateIndex(v1::MetaIndex {
-                    id: 0,
                     name: name.clone(),
                     prefix,
                     field,
+                    fields,
+                    unique,
+                    ..Default::default()
                 }));
                 continue;
             };
@@ -406,8 +420,13 @@ mod tests {
     }
 
     fn with_index(field: &str) -> Metadata {
-        let index =
-            v1::MetaIndex { id: 7, name: "i".to_owned(), prefix: "a/".into(), field: vec![field.to_owned()] };
+        let index = v1::MetaIndex {
+            id: 7,
+            name: "i".to_owned(),
+            prefix: "a/".into(),
+            field: vec![field.to_owned()],
+            ..Default::default()
+        };
         Metadata::of(v1::MetaSnapshot {
             feature: Feature::Queries.version(),
             indexes: vec![index],
@@ -425,6 +444,26 @@ mod tests {
             (plan.counts().indexes, plan.skipped.len())
         });
         assert_eq!(planned, [(1, 0), (0, 1), (0, 1)]);
+    }
+
+    #[test]
+    fn compound_unique_index_is_restored_exactly_or_not_at_all() {
+        let (name, fields) = ("i".to_owned(), vec!["x".to_owned(), "y[]".to_owned()]);
+        let index = v1::MetaIndex { name, prefix: "a/".into(), fields, unique: true, ..Default::default() };
+        let cluster = |feature: Feature, indexes| {
+            Metadata::of(v1::MetaSnapshot { feature: feature.version(), indexes, ..Default::default() })
+                .unwrap()
+        };
+        let mut json = serde_json::to_value(cluster(Feature::CompoundIndexes, vec![index.clone()])).unwrap();
+        let plan = |json: &serde_json::Value, feature| {
+            serde_json::from_value::<Metadata>(json.clone()).unwrap().plan(&cluster(feature, vec![]))
+        };
+        assert_eq!(plan(&json, Feature::CompoundIndexes).changes, [Change::CreateIndex(index)]);
+        assert_eq!(plan(&json, Feature::HashTags).skipped.len(), 1);
+        // This is all that an older kritactl reads or writes.
+        json["indexes"]["i"].as_object_mut().unwrap().retain(|name, _| name == "prefix" || name == "field");
+        assert_eq!(json["indexes"]["i"]["field"], serde_json::json!([]));
+        assert_eq!(plan(&json, Feature::CompoundIndexes).skipped.len(), 1);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The bodies of `/v1/indexes`.
 
-use krita_json::Path;
+use krita_json::{Path, declare_index};
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -12,19 +12,32 @@ use crate::rest::error::RestError;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(transform = rules::required_prefix)]
+#[schemars(transform = rules::required_prefix, transform = rules::index_fields)]
 pub(crate) struct IndexBody {
     name: String,
     /// The keys to index. An empty prefix means all keys.
     prefix: Option<String>,
     prefix_base64: Option<Base64<String>>,
-    field: FieldBody,
+    /// The indexed field. Set either this or `fields`.
+    field: Option<FieldBody>,
+    /// The indexed fields, in the order in which the index sorts by them. One may refer to array elements, as
+    /// `lines[].sku` does.
+    #[schemars(length(min = 1, max = 8))]
+    fields: Option<Vec<FieldBody>>,
+    /// No two keys may have the same values in the fields.
+    unique: Option<bool>,
 }
 
 impl IndexBody {
     pub(crate) fn into_wire(self) -> Result<v1::MetaIndex, RestError> {
         let prefix = encoding::decode("prefix", self.prefix, self.prefix_base64)?;
-        Ok(v1::MetaIndex { id: 0, name: self.name, prefix, field: self.field.into_path()?.to_wire().names })
+        let fields = match (self.field, self.fields) {
+            (Some(field), None) => vec![field],
+            (None, Some(fields)) => fields,
+            _ => return Err(RestError::invalid("an index must have either field or fields")),
+        };
+        let fields: Vec<Path> = fields.into_iter().map(FieldBody::into_path).collect::<Result<_, _>>()?;
+        Ok(v1::MetaIndex { name: self.name, prefix, ..declare_index(&fields, self.unique.unwrap_or(false)) })
     }
 }
 
@@ -41,8 +54,12 @@ pub(crate) struct Index<'a> {
     /// The prefix as text; null if it is not UTF-8.
     prefix: Option<&'a str>,
     prefix_base64: Base64<&'a [u8]>,
-    /// The indexed field, as a path such as address.city.
+    /// The first of `fields`.
     field: String,
+    /// The indexed fields, as paths such as address.city or `lines[].sku`.
+    fields: Vec<String>,
+    /// No two keys may have the same values in the fields.
+    unique: bool,
     /// Every shard has built the index.
     ready: bool,
     /// An estimate of the build's progress.
@@ -58,12 +75,15 @@ pub(crate) struct Index<'a> {
 
 impl<'a> Index<'a> {
     pub(crate) fn from_wire(index: &'a v1::IndexInfo) -> Self {
-        let field = index.field.as_ref().and_then(|field| Path::from_wire(field).ok());
+        let fields: Vec<String> =
+            index.fields.iter().filter_map(|field| Some(Path::from_wire(field).ok()?.to_string())).collect();
         Self {
             name: &index.name,
             prefix: encoding::text(&index.prefix),
             prefix_base64: Base64(&index.prefix[..]),
-            field: field.as_ref().map(Path::to_string).unwrap_or_default(),
+            field: fields.first().cloned().unwrap_or_default(),
+            fields,
+            unique: index.unique,
             ready: index.ready,
             progress_per_mille: index.progress_per_mille,
             shards_ready: index.shards_ready,

@@ -51,6 +51,13 @@ pub(super) fn required_prefix(schema: &mut Schema) {
     exactly_one(schema, "prefix");
 }
 
+/// An index has exactly one of `field` and `fields`.
+pub(super) fn index_fields(schema: &mut Schema) {
+    let is_set =
+        |name: &str| json!({ "required": [name], "properties": { name: { "type": ["string", "array"] } } });
+    forbid(schema, json!({ "not": { "oneOf": [is_set("field"), is_set("fields")] } }));
+}
+
 /// The coordinator's key is set as text, as base64 or not at all.
 pub(super) fn coordinator_key(schema: &mut Schema) {
     not_both(schema, is_set("coordinator_key"), is_set("coordinator_key_base64"));

@@ -1,0 +1,71 @@
+//! The indexes that a shard's writes maintain, searchable by id and by key.
+
+use bytes::Bytes;
+use krita_proto::placement::KeyPlacement;
+
+use super::{Definition, IndexId, PrefixTree, ShardIndex, id_of};
+
+/// A shard's indexes that have not been dropped.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct LiveIndexes {
+    /// Sorted by id.
+    indexes: Vec<ShardIndex>,
+    /// The position in `indexes` of each index, by its prefix.
+    prefixes: PrefixTree<usize>,
+}
+
+impl LiveIndexes {
+    /// All indexes, sorted by id.
+    pub fn all(&self) -> &[ShardIndex] {
+        &self.indexes
+    }
+
+    /// The index with this id.
+    pub fn get(&self, id: IndexId) -> Option<&ShardIndex> {
+        Some(&self.indexes[self.position(id)?])
+    }
+
+    /// The indexes that cover a key.
+    #[inline]
+    pub fn covering(&self, key: &[u8]) -> impl Iterator<Item = &Definition> {
+        self.prefixes.covering(key).map(|position| &self.indexes[*position].definition)
+    }
+
+    /// The entries that a key with this value must have in all indexes, sorted.
+    pub fn entries_of(&self, placement: KeyPlacement, key: &[u8], value: &[u8]) -> Vec<Bytes> {
+        let mut entries: Vec<Bytes> =
+            self.covering(key).flat_map(|index| index.entries_of(placement, key, value)).collect();
+        entries.sort_unstable();
+        entries
+    }
+
+    /// The data key of an entry; `None` if the entry is malformed, or belongs to none of these indexes.
+    pub fn key_of<'a>(&self, entry: &'a [u8]) -> Option<&'a [u8]> {
+        self.get(id_of(entry)?)?.definition.split(entry).map(|(_, key)| key)
+    }
+
+    /// The caller must not change the index's definition.
+    pub(super) fn get_mut(&mut self, id: IndexId) -> Option<&mut ShardIndex> {
+        let position = self.position(id)?;
+        Some(&mut self.indexes[position])
+    }
+
+    /// Adds an index whose id is above all others.
+    pub(super) fn push(&mut self, index: ShardIndex) {
+        self.prefixes.insert(&index.definition.prefix, self.indexes.len());
+        self.indexes.push(index);
+    }
+
+    fn position(&self, id: IndexId) -> Option<usize> {
+        self.indexes.binary_search_by_key(&id, |index| index.definition.id).ok()
+    }
+}
+
+impl FromIterator<ShardIndex> for LiveIndexes {
+    /// Collects indexes that are sorted by id.
+    fn from_iter<I: IntoIterator<Item = ShardIndex>>(indexes: I) -> Self {
+        let mut live = Self::default();
+        indexes.into_iter().for_each(|index| live.push(index));
+        live
+    }
+}
