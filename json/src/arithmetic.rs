@@ -116,6 +116,15 @@ impl Number {
         quotient((doubled + 1u32) / 2u32, extra_digits, true)
     }
 
+    /// An upper bound on the digits that the number has beyond those of a 128-bit integer.
+    pub(crate) fn excess_digits(&self) -> usize {
+        let of_coefficient = match &self.coefficient {
+            Coefficient::Small(_) => 0,
+            Coefficient::Big(big) => big.bits() as usize / 3,
+        };
+        of_coefficient.max((self.scale as usize).saturating_sub(SMALL_DIGITS_MAX))
+    }
+
     /// The coefficient for a `scale` that is at least this number's, if it fits in 128 bits.
     fn small_at(&self, scale: u32) -> Option<i128> {
         match &self.coefficient {

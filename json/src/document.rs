@@ -62,7 +62,7 @@ pub(crate) fn visit_matches<'a>(stem: &'a str, path: &Path, visit: &mut dyn FnMu
 }
 
 /// Continues [`visit_matches`] at `text`, to which the first `depth` names lead. `elements` has the remaining `[]`.
-fn visit_from<'a>(
+pub(crate) fn visit_from<'a>(
     text: &'a str,
     names: &[String],
     depth: usize,

@@ -14,6 +14,7 @@
 //! # Ok::<(), krita_json::Error>(())
 //! ```
 
+mod aggregate;
 mod arithmetic;
 mod decimal;
 mod declaration;
@@ -30,6 +31,9 @@ mod term;
 mod text;
 mod time;
 
+pub use aggregate::{
+    Aggregation, Aggregator, Function, GROUP_FIELDS_MAX, GROUPS_BYTES_MAX, GROUPS_MAX, Groups, MEASURES_MAX,
+};
 pub use arithmetic::{NUMBER_DIGITS_MAX, Number, QUOTIENT_DIGITS, Quotient};
 pub use declaration::{declare_index, declared_fields};
 pub use document::{is_json, validate_json};

@@ -11,7 +11,7 @@ use crate::text::{Cursor, is_bare_name, is_keyword};
 use crate::{Error, PATH_BYTES_MAX, PATH_DEPTH_MAX};
 
 /// Names a field: one member name for each level of nesting. After a name, `[]` stands for any element of an
-/// array. Only filters and indexes accept such a path.
+/// array. Only filters, indexes and aggregates accept such a path.
 ///
 /// The text form joins the names with dots, and quotes those that are not plain words: `a.b."c.d"`, `lines[].sku`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -85,7 +85,9 @@ impl Path {
     /// Fails if the path has elements. `action` completes "cannot ... FIELD", as `order by` does.
     pub fn reject_elements(&self, action: &str) -> Result<(), Error> {
         if self.has_elements() {
-            return Err(Error::new(format!("cannot {action} {self}: only filters and indexes accept `[]`")));
+            return Err(Error::new(format!(
+                "cannot {action} {self}: only filters, indexes and aggregates accept `[]`"
+            )));
         }
         Ok(())
     }

@@ -38,6 +38,13 @@ pub const TRANSACTION_RANGES_MAX: usize = 64;
 /// The maximum number of keys in all ranges of a transaction. Writes to the ranges are blocked during the check.
 pub const TRANSACTION_RANGE_KEYS_MAX: usize = 100_000;
 
+/// The most keys and index entries that one page of a query in a transaction may examine. The commit repeats that work
+/// while the range is locked.
+pub const TRANSACTION_EXAMINED_MAX: u64 = 250_000;
+
+/// The most bytes of `Query.except_keys`.
+pub const EXCEPT_KEYS_BYTES_MAX: usize = 256 * 1024;
+
 /// The maximum number of items in a scan page.
 pub const SCAN_ITEMS_MAX: usize = 10_000;
 

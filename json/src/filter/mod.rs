@@ -15,6 +15,7 @@ use std::cmp::Ordering;
 use std::ops::{BitAnd, BitOr, Not};
 
 use krita_proto::feature::Feature;
+use smallvec::SmallVec;
 
 pub use field::Field;
 pub use mismatch::{FieldType, TypeMismatch};
@@ -75,6 +76,17 @@ impl Filter {
     /// The feature that a cluster needs for this filter, if it has conditions on elements or times.
     pub fn required_feature(&self) -> Option<Feature> {
         self.root.is_rich().then_some(Feature::RichFilters)
+    }
+
+    /// The fields that the filter reads, sorted and distinct.
+    pub(crate) fn stems(&self) -> &[Path] {
+        &self.stems
+    }
+
+    /// Like [`Filter::matches`], given the valid JSON text at each of the [stems](Filter::stems).
+    pub(crate) fn holds_for<'a>(&self, texts: impl Iterator<Item = Option<&'a str>>) -> bool {
+        let fields: SmallVec<[_; 4]> = texts.map(|text| text.map(FieldValue::new)).collect();
+        self.root.holds(&self.stems, &fields)
     }
 
     /// Returns the field at each of `self.stems`, or `None` if `value` is not JSON.

@@ -200,7 +200,11 @@ impl<R: Runtime> Host for TransactionHost<R> {
         let source = self.replicas.inspect(shard, |replica| replica.source().clone()).ok_or_else(moved)?;
         let (as_of, basis) = (AsOf::now(&source), Basis::Lock(transaction.number));
         let mut digests = Vec::with_capacity(ranges.len());
-        for ScannedRange { range, seen } in ranges {
+        for scanned @ ScannedRange { range, seen, .. } in ranges {
+            if scanned.is_query() {
+                digests.push(RangeDigest::default());
+                continue;
+            }
             let time = self
                 .replicas
                 .inspect(shard, |replica| replica.state().time_of_range(basis, range))
@@ -232,6 +236,10 @@ impl<R: Runtime> Host for TransactionHost<R> {
 
     async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure> {
         self.core()?.ask(&Caller::Node, batch).await
+    }
+
+    async fn query(&self, query: &v1::Query) -> Result<v1::QueryReply, Failure> {
+        self.core()?.ask(&Caller::Node, query).await
     }
 }
 

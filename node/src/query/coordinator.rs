@@ -30,6 +30,8 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::context::fan_out::{Destination, LeaderCache, RETRY_BACKOFF};
 use crate::context::{Handles, ReplicaSet};
+use crate::query::aggregates::PageGroups;
+use crate::query::check;
 use crate::query::merge::{EXAMINED_MAX, Level, Merge, Round};
 use crate::query::node_reader::PARTS_MAX;
 use crate::query::plan::{self, Part};
@@ -132,6 +134,7 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
         let cluster = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?;
         let state = self.meta.state().clone().filter(|state| state.feature().0 >= Feature::Queries.version());
         let state = state.ok_or_else(|| Failure::needs_upgrade("queries"))?;
+        request.check_features(state.feature().0)?;
         let parts = match &request.snapshot {
             None => plan::of_ring(&self.host.ring(), &request.query.range),
             Some(snapshot) => {
@@ -165,7 +168,7 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
             fallen_back: BTreeSet::new(),
             used_index: BTreeMap::new(),
         };
-        let (reply, position) = page.run().await?.finish();
+        let (reply, position) = page.run().await?;
         let shards_scanned = page.used_index.values().filter(|used| !**used).count();
         let index = index.filter(|_| shards_scanned < page.used_index.len());
         Ok(v1::QueryReply {
@@ -205,15 +208,16 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
 }
 
 impl<R: Runtime, H: Host> Page<'_, R, H> {
-    async fn run(&mut self) -> Result<Merge, Failure> {
+    /// Returns the page without its cursor, and the position of that cursor.
+    async fn run(&mut self) -> Result<(v1::QueryReply, Position), Failure> {
         let Coordinator { runtime, memory, .. } = self.coordinator;
-        let mut merge = self.new_merge();
+        let (mut merge, mut groups) = (self.new_merge(), PageGroups::new(&self.request.query));
         let (mut failure, mut failed_rounds, mut _held) = (Failure::deadline(), 0, None);
         loop {
-            if runtime.now() >= self.times.close_at {
+            if runtime.now() >= self.times.close_at && self.request.for_check.is_none() {
                 merge.close();
             }
-            let Some(round) = merge.next_round() else { return Ok(merge) };
+            let Some(round) = merge.next_round() else { break };
             // The first failure usually names the new leader, so its retry does not wait.
             if failed_rounds > 1 {
                 runtime
@@ -232,7 +236,7 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
                 last_failure = self.receive(&mut merge, &round, response)?.or(last_failure);
             }
             if last_failure.is_some() && self.replan() {
-                merge = self.new_merge();
+                (merge, groups) = (self.new_merge(), PageGroups::new(&self.request.query));
             }
             failed_rounds = if last_failure.is_some() { failed_rounds + 1 } else { 0 };
             failure = last_failure.unwrap_or_else(Failure::deadline);
@@ -240,9 +244,16 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
                 self.index_id = 0;
             }
             merge.advance();
-            let bytes = merge.held_bytes();
+            groups.absorb(&mut merge)?;
+            check::limit_work(self.request, merge.examined())?;
+            let bytes = merge.held_bytes() + groups.bytes();
             _held = (bytes > UNMETERED_BYTES).then(|| memory.charge(Lane::Scans, bytes));
         }
+        let last_item = self.request.for_check.as_ref().and_then(|_| merge.last_item());
+        let (mut page, position) = merge.finish();
+        page.aggregates = groups.to_partial();
+        let position = check::attach(self.request, &mut page, position, last_item)?;
+        Ok((page, position))
     }
 
     /// Groups the parts into sources, and starts the page.
@@ -251,6 +262,7 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         let ClientQuery { query, items_max, start, .. } = self.request;
         let shard_counts = self.sources.iter().map(|source| source.parts.len());
         Merge::new(query.direction, query.output, *items_max, start.clone(), self.level, shard_counts)
+            .for_query(query)
     }
 
     /// Groups parts by the node and the consistency level of their next request.

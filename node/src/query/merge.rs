@@ -11,15 +11,19 @@
 //! - A source's count covers everything between two positions. If the page ends between them, the source counts again,
 //!   up to the end of the page.
 //! - Some of a node's shards fail, and become sources of their own. The node's buffered matches include theirs.
+//!
+//! The partial result of an aggregation travels with the count of the same keys.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use krita_engine::Direction;
 use krita_node_api::range::position::Position;
+use krita_node_api::range::query::Query;
 use krita_node_base::failure::Failure;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::v1::{self, QueryOutput};
+use prost::Message as _;
 
 /// The bounds on the keys that a shard examines in one round: enough to be worth the request, but few enough that the
 /// shards stay close to the frontier.
@@ -69,6 +73,10 @@ pub(super) struct Merge {
     page_bytes: usize,
     /// The matches that the sources have returned, for the estimate of the filter's selectivity.
     matches: u64,
+    /// The partial results of the counts that have entered the page, until [`Merge::take_partials`].
+    partials: Vec<v1::Aggregates>,
+    /// The next [`Merge::close`] first lets the slower sources catch up, so that the faster ones repeat no work.
+    may_catch_up: bool,
 }
 
 /// What the sources of a merge are.
@@ -121,7 +129,7 @@ struct Buffered {
 
 enum Content {
     Item(v1::ScanItem),
-    Count(u64),
+    Count(u64, Option<v1::Aggregates>),
 }
 
 impl Merge {
@@ -152,12 +160,19 @@ impl Merge {
             terms: Vec::new(),
             page_bytes: 0,
             matches: 0,
+            partials: Vec::new(),
+            may_catch_up: false,
         }
     }
 
     /// Restricts the page, so that it can be a node's part of a larger one. `until` must be after the start.
     pub(super) fn within(self, until: Position, bytes_max: usize) -> Self {
         Self { until, bytes_max: bytes_max.clamp(1, PAGE_BYTES_MAX), ..self }
+    }
+
+    /// Makes the first [`Merge::close`] take one more round, if the query's counts are expensive to repeat.
+    pub(super) fn for_query(self, query: &Query) -> Self {
+        Self { may_catch_up: query.aggregation.is_some(), ..self }
     }
 
     /// Plans the next round. Returns `None` if the page is complete.
@@ -176,7 +191,7 @@ impl Merge {
             *bytes += match &entry.content {
                 Content::Item(item) if item.omitted => limits.bytes_max,
                 Content::Item(item) => item_bytes(item),
-                Content::Count(_) => 0,
+                Content::Count(..) => 0,
             };
         }
         let is_reading = matches!(self.phase, Phase::Reading);
@@ -228,8 +243,10 @@ impl Merge {
             self.buffer.insert((position, source), Buffered { after, content: Content::Item(item) });
         }
         if self.output == QueryOutput::Count && part.count > 0 {
-            self.buffer
-                .insert((examined_to, source), Buffered { after, content: Content::Count(part.count) });
+            self.buffer.insert(
+                (examined_to, source),
+                Buffered { after, content: Content::Count(part.count, part.aggregates) },
+            );
         }
         Ok(())
     }
@@ -240,7 +257,7 @@ impl Merge {
         let first = self.buffer.iter().find(|((_, of), _)| *of == source);
         let rewound = first.map(|(_, Buffered { after, content })| match content {
             Content::Item(_) => after.max(&self.position).clone(),
-            Content::Count(_) => after.clone(),
+            Content::Count(..) => after.clone(),
         });
         let has_moved_back = rewound.is_some();
         if let Some(position) = rewound {
@@ -275,7 +292,10 @@ impl Merge {
         while let Some(next) = self.buffer.first_entry().filter(|next| next.key().0 <= frontier) {
             let ((position, source), Buffered { after, content }) = next.remove_entry();
             match content {
-                Content::Count(count) => self.page.count += count,
+                Content::Count(count, partial) => {
+                    self.page.count += count;
+                    self.partials.extend(partial);
+                }
                 Content::Item(item) if !self.fits(&item) => return self.close(),
                 // The value exceeds this whole page, so the larger page must fetch it.
                 Content::Item(item) if item.omitted && fetched.as_ref() == Some(&position) => {
@@ -301,9 +321,12 @@ impl Merge {
         if self.position == self.start || matches!(self.phase, Phase::Closing) {
             return;
         }
+        if std::mem::take(&mut self.may_catch_up) && self.end_at_fastest_source() {
+            return;
+        }
         self.phase = Phase::Closing;
         for ((_, source), Buffered { after, content }) in std::mem::take(&mut self.buffer) {
-            if matches!(content, Content::Count(_)) && after < self.position {
+            if matches!(content, Content::Count(..)) && after < self.position {
                 self.sources[source as usize - 1].examined_to = after;
             }
         }
@@ -313,9 +336,25 @@ impl Merge {
     pub(super) fn held_bytes(&self) -> usize {
         let buffered = self.buffer.values().map(|entry| match &entry.content {
             Content::Item(item) => item_bytes(item),
-            Content::Count(_) => 0,
+            Content::Count(_, partial) => partial.as_ref().map_or(0, v1::Aggregates::encoded_len),
         });
         self.page_bytes + buffered.sum::<usize>()
+    }
+
+    /// Removes the partial results that have entered the page.
+    pub(super) fn take_partials(&mut self) -> Vec<v1::Aggregates> {
+        std::mem::take(&mut self.partials)
+    }
+
+    /// The position of the page's last item.
+    pub(super) fn last_item(&self) -> Option<Position> {
+        let term = self.terms.last().map_or(&[][..], |term| &term[..]);
+        Some(Position::after(self.direction, [term, &self.page.items.last()?.key[..]].concat().into()))
+    }
+
+    /// The keys that the sources have examined so far.
+    pub(super) fn examined(&self) -> u64 {
+        self.page.examined
     }
 
     /// The keys that the sources have examined so far, per shard.
@@ -334,6 +373,21 @@ impl Merge {
         let v1::QueryReply { items, count, examined, stale, .. } = self.page;
         let (terms, examined_to) = (self.terms, self.position.to_wire());
         v1::ShardPage { items, terms, examined_to, count, examined, stale, ..v1::ShardPage::default() }
+    }
+
+    /// Makes a page of counts end at the furthest source that has not finished. Returns false if none is ahead.
+    fn end_at_fastest_source(&mut self) -> bool {
+        let unfinished = self.sources.iter().map(|source| &source.examined_to).filter(|to| **to < self.until);
+        let Some(until) = unfinished.max().filter(|to| **to > self.position).cloned() else { return false };
+        self.buffer.retain(|(position, source), Buffered { after, .. }| {
+            let examined_to = &mut self.sources[*source as usize - 1].examined_to;
+            if *position > until && *after < *examined_to {
+                examined_to.clone_from(after);
+            }
+            *position <= until
+        });
+        self.until = until;
+        true
     }
 
     fn append(&mut self, position: Position, item: v1::ScanItem) {

@@ -11,10 +11,14 @@
 //! | `plan` | The client's core | Divides the ring among the shards, or among a snapshot's views |
 //! | `node_reader` | One core of each node | Answers `QueryNode`: runs the rounds of the node's own shards |
 //! | `merge`, `rounds` | Both of those cores | Order the parts and plan each round; send `QueryShards` |
+//! | `aggregates` | Both of those cores | Merges the partial results of an aggregation |
+//! | `check` | The client's core | Summarizes a page for the commit of a transaction |
 //! | `service` | The shards' core | Answers `QueryShards`: pins a view of each shard |
 //! | `shard_read` | The shards' core | Reads one shard's part, by a scan or from the index |
 //! | `pacer` | The shards' core | Keeps long reads from delaying other requests |
 
+mod aggregates;
+mod check;
 mod coordinator;
 mod merge;
 mod node_reader;

@@ -18,6 +18,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
+use crate::query::aggregates::PageGroups;
 use crate::query::merge::{EXAMINED_MAX, Level, Merge, NODE_EXAMINED_MAX, Round};
 use crate::query::rounds::{Host, Reads, ShardPart, timeout_ms};
 
@@ -145,7 +146,8 @@ impl<R: Runtime, H: Host> NodeReader<R, H> {
             Level::Shards,
             shard_counts,
         );
-        let mut merge = merge.within(until.clone(), request.bytes_max);
+        let mut merge = merge.within(until.clone(), request.bytes_max).for_query(query);
+        let mut groups = PageGroups::new(query);
         let (mut index_id, mut indexed, mut _held) = (request.index_id, BTreeSet::new(), None);
         while let Some(round) = merge.next_round() {
             let mut failed = Vec::new();
@@ -167,15 +169,16 @@ impl<R: Runtime, H: Host> NodeReader<R, H> {
                 index_id = 0;
             }
             merge.advance();
+            groups.absorb(&mut merge).map_err(Stopped::Request)?;
             if self.runtime.now() >= request.close_at || merge.examined_per_shard() >= request.examined_max {
                 merge.close();
             }
-            let bytes = merge.held_bytes();
+            let bytes = merge.held_bytes() + groups.bytes();
             _held = (bytes > UNMETERED_BYTES).then(|| self.memory.charge(Lane::Scans, bytes));
         }
         let scanned = parts.iter().copied().filter(|part| request.index_id != 0 && !indexed.contains(part));
         Ok(v1::QueryNodeReply {
-            page: Some(merge.into_part()),
+            page: Some(v1::ShardPage { aggregates: groups.to_partial(), ..merge.into_part() }),
             failed: Vec::new(),
             scanned: scanned.collect(),
         })

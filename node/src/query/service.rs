@@ -197,6 +197,10 @@ impl<R: Runtime> QueryService<R> {
                     return Err(Failure::unavailable(failure.message));
                 }
                 Err(Stopped::Failed(failure)) => return Err(failure),
+                // An ordinary read would wait for the transaction's own writes.
+                Err(Stopped::Postponed(_)) if query.transaction != 0 => {
+                    return Err(Failure::unavailable("a key of the query is expiring"));
+                }
                 Err(Stopped::Postponed(postponed)) => {
                     pinned = Pinned::Later(source.pin_after(postponed, keys.clone(), *deadline));
                 }
@@ -231,6 +235,10 @@ impl<R: Runtime> QueryService<R> {
                 Some(_) | None => Failure::new(ErrorCode::NotLeader, "this core has no replica of the shard"),
             });
         };
+        let locked = Some(request.query.transaction).filter(|number| *number != 0);
+        if let Some(view) = locked.and_then(|number| replica.unconfirmed_reads().pin_locked(number, keys)) {
+            return Ok((replica.source().clone(), Pinned::Now(Rc::new(view))));
+        }
         let pinned = if request.query.consistency == v1::Consistency::Any {
             Pinned::Now(Rc::new(replica.unconfirmed_reads().pin_applied()?))
         } else {

@@ -15,7 +15,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_engine::{Direction, ScanPage, ScanRange, Slot};
-use krita_json::{Term, TermRange, term_of};
+use krita_json::{Aggregator, Term, TermRange, term_of};
 use krita_node_api::range::position::Position;
 use krita_node_api::range::query::Query;
 use krita_node_machine::command::step::KeyRange;
@@ -25,6 +25,7 @@ use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::v1::{self, QueryOutput};
 use krita_runtime::{Instant, Runtime};
 
+use crate::query::aggregates::aggregation_failure;
 use crate::query::merge::Limits;
 use crate::query::pacer::Slice;
 use crate::replica::reads::{Stopped, index_failure};
@@ -68,6 +69,7 @@ pub(super) struct ShardRead<'a, R: Runtime> {
     limits: Limits,
     stop_at: Instant,
     part: v1::ShardPage,
+    aggregator: Option<Aggregator<'a>>,
     bytes: usize,
     /// The work done so far, which counts against `limits.examined_max`.
     examined: usize,
@@ -114,6 +116,7 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
             limits,
             stop_at,
             part: v1::ShardPage::default(),
+            aggregator: query.aggregation.as_ref().map(|it| Aggregator::new(it, query.filter.as_ref())),
             bytes: 0,
             examined: 0,
         }
@@ -139,6 +142,7 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
         };
         self.part.examined += self.examined as u64;
         self.part.examined_to = flow.break_value().unwrap_or_default();
+        self.part.aggregates = self.aggregator.map(|aggregator| aggregator.groups().to_partial());
         Ok(self.part)
     }
 
@@ -284,7 +288,7 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
     /// Adds the key to the part if it matches. In an ordered query, `term` is that of the entry that nominated it.
     async fn examine(&mut self, key: &[u8], term: Option<&[u8]>, slot: &Slot) -> Result<(), Stopped> {
         self.examined += 1;
-        let is_in_part = self.filter.is_none_or(|part| part.contains_key(key));
+        let is_in_part = self.filter.is_none_or(|part| part.contains_key(key)) && !self.query.excepts(key);
         if !is_in_part || !self.view.time.is_live(key, slot.deadline).map_err(Stopped::Postponed)? {
             return Ok(());
         }
@@ -304,6 +308,12 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
                 &loaded[..]
             }
         };
+        if let Some(aggregator) = &mut self.aggregator {
+            // The aggregator applies the filter, so that the value is parsed once.
+            self.part.count += u64::from(aggregator.add(value).map_err(aggregation_failure)?);
+            self.bytes = aggregator.groups().bytes();
+            return Ok(());
+        }
         // Ignore a stale entry. Otherwise the key would also appear at the position of an earlier value.
         let is_current = |field| term_of(value, field).as_ref().map(Term::as_bytes) == term;
         let is_match = query.filter.as_ref().is_none_or(|filter| filter.matches(value))

@@ -10,11 +10,12 @@ use std::rc::Rc;
 use krita_node_api::request::{RESUMED, Scan, ShardOperation, ShardRequest};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::KeyRange;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
-use crate::replica::expiry::ReadTime;
+use crate::replica::expiry::{Basis, ReadTime};
 use crate::replica::group::Group;
 use crate::replica::lifecycle::ReplicaLifecycle;
 use crate::replica::reads::{self, BatchGets, Confirmed, Read, index_failure, snapshot_ended};
@@ -145,6 +146,17 @@ impl<R: Runtime> UnconfirmedReads<'_, R> {
             .source
             .pinned(ReadTime::stale(self.state.machine.log_time_ms()))
             .map_err(|error| index_failure(&error))
+    }
+
+    /// Pins a range that the transaction with this number has locked. Returns `None` unless this replica has applied
+    /// that lock, and not its end. The range cannot change in between, so the view needs no quorum, and does not wait
+    /// for the transaction's own writes.
+    pub(crate) fn pin_locked(&self, transaction: u64, range: &KeyRange) -> Option<ShardView<R>> {
+        let is_locked = self.state.machine.transactions()?.prepared().any(|id| id.number == transaction);
+        if !is_locked || self.unreadable().is_some() {
+            return None;
+        }
+        self.state.source.pinned(self.state.time_of_range(Basis::Lock(transaction), range)).ok()
     }
 
     /// The view of one part of a cluster-wide snapshot, which `version` identifies as in a scan.

@@ -143,10 +143,12 @@ impl<H: Host> Coordinator<H> {
     async fn wait_for_turn(&self, request: &Request) -> Result<(Turn, RangeState), Failure> {
         let transaction = &request.transaction;
         let ranges = transaction.ranges.iter().map(|(_, scanned)| scanned.range.clone()).collect();
+        let on_write = if transaction.has_queries() { RangeState::Unchanged } else { RangeState::Changed };
         let writes = transaction.operations.iter().filter(|(_, operation)| operation.is_write());
         let writes = writes.map(|(_, operation)| operation.key.clone()).collect();
         let time_left = request.deadline.since(self.host.now());
-        let turn = timeout(self.host.runtime(), time_left, self.range_order.enter(ranges, writes)).await;
+        let turn =
+            timeout(self.host.runtime(), time_left, self.range_order.enter(ranges, writes, on_write)).await;
         turn.map_err(|_| {
             Failure::overloaded("timed out waiting for conflicting transactions; nothing was applied")
         })
@@ -276,6 +278,9 @@ fn check_feature(feature: u32, transaction: &Transaction) -> Result<(), Failure>
         _ if feature < Feature::RangeChecks.version() && !transaction.ranges.is_empty() => "range checks",
         _ if feature < Feature::Contention.version() && transaction.has_adds() => "adds",
         _ if feature < Feature::Expiry.version() && transaction.has_expiry() => "TTLs",
+        _ if feature < Feature::QueryChecks.version() && transaction.has_queries() => {
+            "queries in transactions"
+        }
         _ => return Ok(()),
     };
     Err(Failure::needs_upgrade(missing))
@@ -283,12 +288,11 @@ fn check_feature(feature: u32, transaction: &Transaction) -> Result<(), Failure>
 
 /// Replaces the message of a failed range check, because a range has no version.
 fn describe_range_failure(transaction: &Transaction, failure: Failure) -> Failure {
-    let is_range = transaction.ranges.iter().any(|(position, _)| *position == failure.operation as usize);
-    match failure.code == ErrorCode::ConditionFailed && is_range {
-        true => Failure {
-            message: "keys in the range have changed since it was scanned; nothing was applied".to_owned(),
-            ..failure
-        },
-        false => failure,
-    }
+    let range = transaction.ranges.iter().find(|(position, _)| *position == failure.operation as usize);
+    let message = match range.filter(|_| failure.code == ErrorCode::ConditionFailed) {
+        Some((_, range)) if range.is_query() => "the result of the query has changed; nothing was applied",
+        Some(_) => "keys in the range have changed since it was scanned; nothing was applied",
+        None => return failure,
+    };
+    Failure { message: message.to_owned(), ..failure }
 }

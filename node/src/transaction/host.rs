@@ -129,7 +129,8 @@ pub(crate) trait Host: Clone + 'static {
         deadline: Instant,
     ) -> Result<Vec<KeyOperation>, Failure>;
 
-    /// Digests the keys in `part` of each range, which the transaction has locked.
+    /// Digests the keys in `part` of each range, which the transaction has locked. It does not read the range of a
+    /// query.
     async fn digest_ranges(
         &self,
         shard: ShardNumber,
@@ -148,6 +149,9 @@ pub(crate) trait Host: Clone + 'static {
 
     /// Reads keys as a client would.
     async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure>;
+
+    /// Reads a page of a query as a client would.
+    async fn query(&self, query: &v1::Query) -> Result<v1::QueryReply, Failure>;
 }
 
 /// Conveniences on top of [`Host`].

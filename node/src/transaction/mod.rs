@@ -32,6 +32,7 @@ mod lock_queue;
 mod pacing;
 mod participant;
 mod prepare;
+mod query_checks;
 mod range_order;
 mod read_for_update;
 mod resolver;

@@ -21,6 +21,7 @@ use krita_runtime::{Instant, Rng as _};
 
 use crate::transaction::host::{Host, HostExt as _};
 use crate::transaction::lock_manager::conflict;
+use crate::transaction::query_checks::check_queries;
 use crate::transaction::wire::{
     STEP_TIMEOUT, fan_out_step, operation_to_wire, range_to_wire, send_step, step_message,
 };
@@ -189,10 +190,15 @@ pub(super) async fn prepare_all(
     if let Some(failure) = unavailable {
         return Err(AttemptError::Retry(failure));
     }
-    match ranges.iter().zip(found).find(|((_, range), found)| range.seen != *found) {
-        Some(((position, _), _)) => Err(AttemptError::Rejected(condition_failed(*position, 0))),
-        None => Ok(if host.feature() >= Feature::ClockVersions.version() { above } else { 0 }),
+    let changed =
+        ranges.iter().zip(found).find(|((_, range), found)| !range.is_query() && range.seen != *found);
+    if let Some(((position, _), _)) = changed {
+        return Err(AttemptError::Rejected(condition_failed(*position, 0)));
     }
+    if request.transaction.has_queries() {
+        Box::pin(check_queries(host, request, id.number)).await?;
+    }
+    Ok(if host.feature() >= Feature::ClockVersions.version() { above } else { 0 })
 }
 
 fn conflict_of(request: &Request, part: &Part, reply: &v1::TransactionStepReply) -> AttemptError {

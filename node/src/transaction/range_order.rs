@@ -47,8 +47,14 @@ pub(super) struct Turn {
 }
 
 impl RangeOrder {
-    /// Waits for the earlier transactions that conflict with this one.
-    pub(super) async fn enter(&self, ranges: Vec<KeyRange>, mut writes: Vec<Bytes>) -> (Turn, RangeState) {
+    /// Waits for the earlier transactions that conflict with this one. `on_write` is what a committed write into
+    /// `ranges` implies: it changes a scan, but may leave the result of a query unchanged.
+    pub(super) async fn enter(
+        &self,
+        ranges: Vec<KeyRange>,
+        mut writes: Vec<Bytes>,
+        on_write: RangeState,
+    ) -> (Turn, RangeState) {
         writes.sort_unstable();
         let entry =
             Rc::new(Entry { ranges, writes, has_committed: Cell::new(false), waiters: RefCell::default() });
@@ -64,7 +70,7 @@ impl RangeOrder {
         self.0.borrow_mut().push(entry.clone());
         let turn = Turn { order: self.clone(), entry };
         for (invalidates, ended) in earlier {
-            if ended.await == Ok(true) && invalidates {
+            if ended.await == Ok(true) && invalidates && on_write == RangeState::Changed {
                 return (turn, RangeState::Changed);
             }
         }
@@ -101,7 +107,7 @@ mod tests {
     ) -> impl Future<Output = (Turn, RangeState)> + use<> {
         let range = KeyRange { start: range.0.into(), end: range.1.into() };
         let order = order.clone();
-        async move { order.enter(vec![range], vec![write.into()]).await }
+        async move { order.enter(vec![range], vec![write.into()], RangeState::Changed).await }
     }
 
     #[test]

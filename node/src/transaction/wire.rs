@@ -143,6 +143,6 @@ fn expiry_to_wire(expiry: Expiry) -> v1::Expiry {
 }
 
 pub(super) fn range_to_wire(scanned: &ScannedRange) -> v1::OperationCheckRange {
-    let ScannedRange { range: KeyRange { start, end }, seen } = scanned.clone();
-    v1::OperationCheckRange { start, end, keys: seen.keys, digest: seen.digest }
+    let ScannedRange { range: KeyRange { start, end }, seen, query } = scanned.clone();
+    v1::OperationCheckRange { start, end, keys: seen.keys, digest: seen.digest, query }
 }

@@ -745,6 +745,11 @@ pub struct OperationCheckRange {
     /// The sum, modulo 2^64, of one hash per key: XXH3-64 of the version (8 bytes, little-endian) followed by the key.
     #[prost(fixed64, tag = "4")]
     pub digest: u64,
+    /// If set, the check is that of a query, from `QueryReply.check`: this encoded Query must still have the same result
+    /// in the range. Other changes to the range do not matter. Its `items_max` is the number of first matches to compare,
+    /// or 0 for all. `keys` is the number of matches. `digest` is 0 for a count, and covers the groups of an aggregation.
+    #[prost(bytes = "bytes", tag = "50")]
+    pub query: ::prost::bytes::Bytes,
 }
 /// A transaction on keys of any shards: either all conditions hold and all writes are applied atomically, or nothing
 /// is applied. A transaction that contains only gets reads all its keys atomically. Gets cannot be mixed with other
@@ -1026,6 +1031,20 @@ pub struct Query {
     /// If an index finds nothing, check up to 8 values per shard for `QueryReply.type_mismatch`. `examined` excludes them.
     #[prost(bool, tag = "31")]
     pub check_types: bool,
+    /// With the output COUNT: also return the partial aggregates of the page's matches. The gRPC method Aggregate merges
+    /// all pages.
+    #[prost(message, optional, tag = "50")]
+    pub aggregation: ::core::option::Option<Aggregation>,
+    /// Return `QueryReply.check`, for a transaction. The page then ends only when it is full, so a count or an aggregation
+    /// has one page. It may examine at most 250,000 keys and index entries.
+    #[prost(bool, tag = "51")]
+    pub for_check: bool,
+    /// Ignore these keys, which the caller's transaction has written. At most 256 KiB.
+    #[prost(bytes = "bytes", repeated, tag = "52")]
+    pub except_keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Set by nodes only: the number of the transaction that has locked the range, and is checking this query.
+    #[prost(fixed64, tag = "53")]
+    pub transaction: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct QueryReply {
@@ -1060,6 +1079,60 @@ pub struct QueryReply {
     /// Set if the page has no match, and the filter compares a field with a constant of another type than its values.
     #[prost(string, tag = "32")]
     pub type_mismatch: ::prost::alloc::string::String,
+    /// Set if the query has an aggregation. A node below feature version 18 never sets it.
+    #[prost(message, optional, tag = "50")]
+    pub aggregates: ::core::option::Option<Aggregates>,
+    /// Set with `for_check`. A transaction that includes it commits only if this page would still be the same.
+    #[prost(message, optional, tag = "51")]
+    pub check: ::core::option::Option<OperationCheckRange>,
+}
+/// What to compute from the matches of a query. Only values that are JSON can match.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Aggregation {
+    /// At most 32. Every group also has a count.
+    #[prost(message, repeated, tag = "1")]
+    pub measures: ::prost::alloc::vec::Vec<Measure>,
+    /// At most 8 fields. If one names array elements, each element is a row; otherwise each value is.
+    #[prost(message, repeated, tag = "2")]
+    pub group_by: ::prost::alloc::vec::Vec<JsonPath>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Measure {
+    #[prost(enumeration = "AggregateFunction", tag = "1")]
+    pub function: i32,
+    #[prost(message, optional, tag = "2")]
+    pub field: ::core::option::Option<JsonPath>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Aggregates {
+    /// At most 10,000. A final result is sorted by key, and without `group_by` it has exactly one group.
+    #[prost(message, repeated, tag = "1")]
+    pub groups: ::prost::alloc::vec::Vec<AggregateGroup>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AggregateGroup {
+    /// The JSON text of each `group_by` field; `null` if it is missing.
+    #[prost(string, repeated, tag = "1")]
+    pub key: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The number of rows.
+    #[prost(uint64, tag = "2")]
+    pub count: u64,
+    /// One for each measure, in order.
+    #[prost(message, repeated, tag = "3")]
+    pub values: ::prost::alloc::vec::Vec<MeasureValue>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MeasureValue {
+    /// JSON text, with exact numbers; `null` for a minimum, maximum or average of nothing. In a partial result, an average
+    /// holds its sum.
+    #[prost(string, tag = "1")]
+    pub json: ::prost::alloc::string::String,
+    /// The number of fields that contributed.
+    #[prost(uint64, tag = "2")]
+    pub count: u64,
+    /// The average has no finite decimal form, and was rounded to 34 significant digits.
+    #[prost(bool, tag = "3")]
+    pub rounded: bool,
 }
 /// Names a field of a JSON object: one member name for each level of nesting.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2600,6 +2673,47 @@ impl QueryOutput {
             "QUERY_OUTPUT_VALUES" => Some(Self::Values),
             "QUERY_OUTPUT_KEYS" => Some(Self::Keys),
             "QUERY_OUTPUT_COUNT" => Some(Self::Count),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum AggregateFunction {
+    Unspecified = 0,
+    /// How often the field is present and not null.
+    Count = 1,
+    /// Ignores everything but numbers, as AVERAGE does.
+    Sum = 2,
+    /// Ignores null, arrays and objects, as MAX does. Times compare as instants.
+    Min = 3,
+    Max = 4,
+    Average = 5,
+}
+impl AggregateFunction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "AGGREGATE_FUNCTION_UNSPECIFIED",
+            Self::Count => "AGGREGATE_FUNCTION_COUNT",
+            Self::Sum => "AGGREGATE_FUNCTION_SUM",
+            Self::Min => "AGGREGATE_FUNCTION_MIN",
+            Self::Max => "AGGREGATE_FUNCTION_MAX",
+            Self::Average => "AGGREGATE_FUNCTION_AVERAGE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "AGGREGATE_FUNCTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "AGGREGATE_FUNCTION_COUNT" => Some(Self::Count),
+            "AGGREGATE_FUNCTION_SUM" => Some(Self::Sum),
+            "AGGREGATE_FUNCTION_MIN" => Some(Self::Min),
+            "AGGREGATE_FUNCTION_MAX" => Some(Self::Max),
+            "AGGREGATE_FUNCTION_AVERAGE" => Some(Self::Average),
             _ => None,
         }
     }
@@ -5142,6 +5256,9 @@ pub struct ShardPage {
     pub error: ::core::option::Option<Error>,
     #[prost(message, optional, tag = "30")]
     pub report: ::core::option::Option<ShardReport>,
+    /// The partial aggregates of the matches that `count` covers, if the query has an aggregation.
+    #[prost(message, optional, tag = "50")]
+    pub aggregates: ::core::option::Option<Aggregates>,
 }
 /// Reads the next part of a query from shards of one node, whichever of its cores own them. The receiving core sends
 /// QueryShards to those cores, and merges their pages.
@@ -5870,6 +5987,16 @@ pub struct SnapshotGetReply {
     /// One result per key, in order.
     #[prost(message, repeated, tag = "1")]
     pub results: ::prost::alloc::vec::Vec<OperationResult>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AggregateQuery {
+    /// The range, the filter and the `aggregation`. `output` is ignored, and `cursor` and `snapshot` must not be set.
+    /// `timeout_ms` covers the whole call; 0 = the maximum.
+    #[prost(message, optional, tag = "1")]
+    pub query: ::core::option::Option<Query>,
+    /// The token of a snapshot to read; empty = the current state.
+    #[prost(string, tag = "2")]
+    pub snapshot: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotQuery {

@@ -148,7 +148,7 @@ pub(super) async fn scan(
         }
     }
     let RangeDigest { keys, digest } = seen;
-    Ok((found, Wire::CheckRange(v1::OperationCheckRange { start, end, keys, digest })))
+    Ok((found, Wire::CheckRange(v1::OperationCheckRange { start, end, keys, digest, ..Default::default() })))
 }
 
 pub(super) fn put(key: Bytes, number: u64, version: Option<u64>) -> Wire {

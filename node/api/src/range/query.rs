@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::Direction;
-use krita_json::{Filter, Path, Projection, TermRange};
+use krita_json::{Aggregation, Filter, Path, Projection, TermRange};
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
@@ -15,8 +15,11 @@ use krita_node_machine::indexes::Definition;
 use krita_node_meta::Rights;
 use krita_node_meta::indexes::NamedIndex;
 use krita_node_meta::permissions::Permissions;
+use krita_proto::feature::Feature;
 use krita_proto::keys::prefix_end;
-use krita_proto::routing::{KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX};
+use krita_proto::routing::{
+    EXCEPT_KEYS_BYTES_MAX, KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX,
+};
 use krita_proto::v1::{self, QueryOutput};
 use prost::Message as _;
 
@@ -35,6 +38,8 @@ pub struct ClientQuery {
     pub snapshot: Option<v1::MomentReply>,
     /// The query that the shards receive. It omits the cursor, the limit and the snapshot's per-shard lists.
     pub for_shards: v1::Query,
+    /// If a transaction will check the page: the query that its commit must repeat, without the range and the limit.
+    pub for_check: Option<v1::Query>,
     pub tenant: Tenant,
     timeout: Duration,
     index_use: IndexUse,
@@ -54,6 +59,12 @@ pub struct Query {
     pub direction: Direction,
     pub output: QueryOutput,
     pub consistency: v1::Consistency,
+    /// If set, the output is a count, without a projection or an order.
+    pub aggregation: Option<Aggregation>,
+    /// The keys that never match, sorted.
+    except_keys: Vec<Bytes>,
+    /// The number of the transaction that has locked the range, and is checking the query; 0 = none.
+    pub transaction: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -87,7 +98,11 @@ impl ClientQuery {
         timeout_default: Duration,
     ) -> Result<Self, Failure> {
         let mut wire = v1::Query::decode(body.clone()).map_err(malformed)?;
+        if wire.transaction != 0 && !matches!(caller, Caller::Node) {
+            return Err(Failure::invalid("a client must not set the transaction of a query"));
+        }
         let query = Query::from_wire(&wire)?;
+        let for_check = wire.for_check.then(|| repeatable(&wire));
         let KeyRange { start, end } = &query.range;
         authorizer.authorize_access(caller, KeyAccess::range(OperationKind::Query, start, end))?;
         if wire.without_index && query.order_by.is_some() {
@@ -118,8 +133,12 @@ impl ClientQuery {
                 select: wire.select,
                 output: wire.output,
                 snapshot: snapshot_id,
+                aggregation: wire.aggregation,
+                except_keys: wire.except_keys,
+                transaction: wire.transaction,
                 ..identity
             },
+            for_check,
             tenant: caller.tenant(),
             timeout: match wire.timeout_ms {
                 0 => timeout_default,
@@ -129,6 +148,18 @@ impl ClientQuery {
             permissions: authorizer.permissions(caller)?,
             query,
         })
+    }
+
+    /// Fails if the request aggregates or belongs to a transaction, and the cluster's version lacks that feature.
+    pub fn check_features(&self, feature_version: u32) -> Result<(), Failure> {
+        if self.query.aggregation.is_some() && feature_version < Feature::Aggregates.version() {
+            return Err(Failure::needs_upgrade("aggregates"));
+        }
+        let is_in_transaction = self.for_check.is_some() || !self.query.except_keys.is_empty();
+        if is_in_transaction && feature_version < Feature::QueryChecks.version() {
+            return Err(Failure::needs_upgrade("queries in transactions"));
+        }
+        Ok(())
     }
 
     /// The request's own timeout, or the default if it has none.
@@ -181,6 +212,9 @@ impl Query {
             direction: if wire.reverse { Direction::Backward } else { Direction::Forward },
             output,
             consistency: consistency(wire.consistency)?,
+            aggregation: aggregation_of(wire)?,
+            except_keys: except_keys_of(wire)?,
+            transaction: wire.transaction,
         })
     }
 
@@ -202,8 +236,45 @@ impl Query {
 
     /// Whether matching a key requires its value.
     pub fn inspects_values(&self) -> bool {
-        self.filter.is_some() || self.projection.is_some() || self.order_by.is_some()
+        self.filter.is_some()
+            || self.projection.is_some()
+            || self.order_by.is_some()
+            || self.aggregation.is_some()
     }
+
+    /// Whether the query ignores this key, whatever its value.
+    pub fn excepts(&self, key: &[u8]) -> bool {
+        self.except_keys.binary_search_by(|excepted| excepted[..].cmp(key)).is_ok()
+    }
+}
+
+fn aggregation_of(wire: &v1::Query) -> Result<Option<Aggregation>, Failure> {
+    let Some(aggregation) = &wire.aggregation else { return Ok(None) };
+    if wire.output() != QueryOutput::Count || !wire.select.is_empty() || wire.order_by.is_some() {
+        return Err(Failure::invalid(
+            "an aggregation must have the output COUNT, without select or order_by",
+        ));
+    }
+    Aggregation::from_wire(aggregation).map(Some).map_err(|error| Failure::invalid(error.to_string()))
+}
+
+fn except_keys_of(wire: &v1::Query) -> Result<Vec<Bytes>, Failure> {
+    // An empty key counts too, so that their number is bounded.
+    if wire.except_keys.iter().map(|key| key.len().max(1)).sum::<usize>() > EXCEPT_KEYS_BYTES_MAX {
+        return Err(Failure::invalid(format!(
+            "the keys that a transaction has written in the range of a query must have at most \
+             {EXCEPT_KEYS_BYTES_MAX} bytes: run the query before the writes"
+        )));
+    }
+    let mut keys = wire.except_keys.clone();
+    keys.sort_unstable();
+    Ok(keys)
+}
+
+/// The query without what a check does not need, or states by itself.
+fn repeatable(wire: &v1::Query) -> v1::Query {
+    let (start, end, prefix) = Default::default();
+    v1::Query { start, end, prefix, snapshot: None, timeout_ms: 0, for_check: false, ..wire.clone() }
 }
 
 /// Conversions for the fake backends of tests. In their scripted replies, a cursor is just the last key of the previous

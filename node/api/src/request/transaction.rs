@@ -43,11 +43,24 @@ pub struct ScannedRange {
     /// The count and digest of the keys that the client saw. The check fails as soon as the shards have reported more
     /// keys than this count.
     pub seen: RangeDigest,
+    /// The encoded query whose result `seen` summarizes. It is empty for a scan.
+    pub query: Bytes,
+}
+
+impl ScannedRange {
+    /// Whether the coordinator checks the range by running a query. Its shards then only lock it.
+    pub fn is_query(&self) -> bool {
+        !self.query.is_empty()
+    }
 }
 
 impl Transaction {
     pub fn has_adds(&self) -> bool {
         self.operations.iter().any(|(_, operation)| operation.action.is_add())
+    }
+
+    pub fn has_queries(&self) -> bool {
+        self.ranges.iter().any(|(_, range)| range.is_query())
     }
 
     pub fn has_expiry(&self) -> bool {
@@ -198,9 +211,9 @@ pub(super) fn decode_step(body: &Bytes) -> Decoded {
 }
 
 fn scanned(wire: v1::OperationCheckRange) -> Result<ScannedRange, Failure> {
-    let v1::OperationCheckRange { start, end, keys, digest } = wire;
+    let v1::OperationCheckRange { start, end, keys, digest, query } = wire;
     check_range(&start, &end)?;
-    Ok(ScannedRange { range: KeyRange { start, end }, seen: RangeDigest { keys, digest } })
+    Ok(ScannedRange { range: KeyRange { start, end }, seen: RangeDigest { keys, digest }, query })
 }
 
 fn check_ranges(ranges: &[(usize, ScannedRange)]) -> Result<(), Failure> {
@@ -210,7 +223,13 @@ fn check_ranges(ranges: &[(usize, ScannedRange)]) -> Result<(), Failure> {
             "a transaction must check at most {TRANSACTION_RANGES_MAX} ranges, not {count}: merge adjacent ranges"
         )));
     }
-    let keys = ranges.iter().fold(0_u64, |keys, (_, range)| keys.saturating_add(range.seen.keys));
+    if ranges.iter().map(|(_, range)| range.query.len()).sum::<usize>() > TRANSACTION_BYTES_MAX {
+        return Err(Failure::invalid(format!(
+            "the queries of a transaction must have at most {TRANSACTION_BYTES_MAX} bytes"
+        )));
+    }
+    let scans = ranges.iter().filter(|(_, range)| !range.is_query());
+    let keys = scans.fold(0_u64, |keys, (_, range)| keys.saturating_add(range.seen.keys));
     if keys > TRANSACTION_RANGE_KEYS_MAX as u64 {
         return Err(Failure::invalid(format!(
             "the ranges of a transaction must contain at most {TRANSACTION_RANGE_KEYS_MAX} keys, not {keys}: use a \

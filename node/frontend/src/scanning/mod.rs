@@ -116,7 +116,13 @@ impl Page {
             Some(last) if self.more => successor(&last.key),
             Some(_) | None => end.clone(),
         };
-        v1::OperationCheckRange { start: start.clone(), end, keys: seen.keys, digest: seen.digest }
+        v1::OperationCheckRange {
+            start: start.clone(),
+            end,
+            keys: seen.keys,
+            digest: seen.digest,
+            ..Default::default()
+        }
     }
 }
 

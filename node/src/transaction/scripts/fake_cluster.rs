@@ -378,6 +378,10 @@ impl Host for FakeHost {
         Ok(operations)
     }
 
+    async fn query(&self, _: &v1::Query) -> Result<v1::QueryReply, Failure> {
+        Err(Failure::invalid("the scripts have no queries"))
+    }
+
     async fn digest_ranges(
         &self,
         shard: ShardNumber,

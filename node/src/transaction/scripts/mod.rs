@@ -369,7 +369,13 @@ fn operation(client: &Client, word: &str) -> v1::Operation {
     let (kind, argument) = word.split_once(':').expect("an operation names its kind");
     if kind == "range" {
         let (KeyRange { start, end }, seen) = (range(argument), digest(&client.items));
-        let check = v1::OperationCheckRange { start, end, keys: seen.keys, digest: seen.digest };
+        let check = v1::OperationCheckRange {
+            start,
+            end,
+            keys: seen.keys,
+            digest: seen.digest,
+            ..Default::default()
+        };
         return v1::Operation { operation: Some(Wire::CheckRange(check)) };
     }
     let (name, value) = argument.split_once('=').unwrap_or((argument, ""));

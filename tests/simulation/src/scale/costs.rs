@@ -64,7 +64,7 @@ pub(super) fn measure(world: &World) -> Costs {
     }
 
     let key = Bytes::from_static(b"checked");
-    let empty = v1::OperationCheckRange { start: "none/".into(), end: "none0".into(), keys: 0, digest: 0 };
+    let empty = v1::OperationCheckRange { start: "none/".into(), end: "none0".into(), ..Default::default() };
     let operations = wrap([put(&key, key.clone(), None, None), Operation::CheckRange(empty)]);
     let shard = slice_of(&key, SLICES);
     let transact = Request::Transact(v1::Transact { shard, operations, ..Default::default() });

@@ -116,7 +116,7 @@ impl Client {
 
     /// A transaction that checks that a range is empty.
     async fn lock_range(&self, timeout_ms: u32) -> Result<v1::TransactReply, ErrorCode> {
-        let range = v1::OperationCheckRange { start: "x".into(), end: "y".into(), keys: 0, digest: 0 };
+        let range = v1::OperationCheckRange { start: "x".into(), end: "y".into(), ..Default::default() };
         let operation = v1::Operation { operation: Some(v1::operation::Operation::CheckRange(range)) };
         self.call(v1::Transact { shard: 1, operations: vec![operation], timeout_ms, ..Default::default() })
             .await

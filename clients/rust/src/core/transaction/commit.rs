@@ -99,7 +99,10 @@ impl Commit {
         }
         for ScannedRange { start, end, keys, digest } in ranges {
             let subject = Subject::Range(KeyRange { start: start.clone(), end: end.clone() });
-            commit.push(Wire::CheckRange(v1::OperationCheckRange { start, end, keys, digest }), subject);
+            commit.push(
+                Wire::CheckRange(v1::OperationCheckRange { start, end, keys, digest, query: Bytes::new() }),
+                subject,
+            );
         }
         if commit.operations.is_empty() {
             return Err(Error::invalid("a transaction must have at least one operation"));

@@ -1,7 +1,7 @@
 //! The bodies of `/v1/scan`: a page, or the lines of a stream.
 
 use bytes::Bytes;
-use krita_proto::routing::TRANSACTION_RANGE_KEYS_MAX;
+use krita_proto::routing::TRANSACTION_EXAMINED_MAX;
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -67,8 +67,8 @@ impl ShardVersion {
     }
 }
 
-/// The range that a scan page covered. Pass it as `check_range` in an atomic batch to require that the range has not
-/// changed.
+/// The range that a scan page covered, or the result of a query. Pass it as `check_range` in an atomic batch to require
+/// that it has not changed.
 // `required` is explicit so that the type has the same schema in requests and responses.
 #[derive(Serialize, Deserialize, JsonSchema, PartialEq, Eq, Debug)]
 #[serde(deny_unknown_fields)]
@@ -80,11 +80,14 @@ pub(crate) struct CheckedRange {
     #[serde(skip_serializing_if = "Option::is_none")]
     end: Option<String>,
     end_base64: Option<Base64<String>>,
-    #[schemars(range(max = TRANSACTION_RANGE_KEYS_MAX))]
+    #[schemars(range(max = TRANSACTION_EXAMINED_MAX))]
     keys: u64,
     // Text, because many JSON parsers round 64-bit numbers.
     #[schemars(pattern("^[0-9a-f]{16}$"))]
     digest: String,
+    /// The query to repeat, in an opaque form. Omitted for a scan.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    query: Option<Base64<String>>,
 }
 
 impl CheckedRange {
@@ -97,6 +100,7 @@ impl CheckedRange {
             end_base64: bound(&range.end),
             keys: range.keys,
             digest: hex::encode(range.digest.to_be_bytes()),
+            query: bound(&range.query),
         }
     }
 
@@ -104,6 +108,7 @@ impl CheckedRange {
         Ok(v1::OperationCheckRange {
             start: encoding::decode_or_empty("start", self.start, self.start_base64)?,
             end: encoding::decode_or_empty("end", self.end, self.end_base64)?,
+            query: encoding::decode_or_empty("query", None, self.query)?,
             keys: self.keys,
             digest: hex::FromHex::from_hex(&self.digest).map(u64::from_be_bytes).map_err(|_| {
                 RestError::invalid("digest must be the 16 hexadecimal digits that the scan returned")
@@ -124,8 +129,13 @@ mod tests {
     #[test]
     fn checked_range_round_trips() {
         let end = Bytes::from_static(b"\xff\0");
-        let range =
-            v1::OperationCheckRange { start: Bytes::new(), end, keys: 3, digest: 0x0123_4567_89ab_cdef };
+        let range = v1::OperationCheckRange {
+            start: Bytes::new(),
+            end,
+            keys: 3,
+            digest: 0x0123_4567_89ab_cdef,
+            ..Default::default()
+        };
         let text = serde_json::to_string(&CheckedRange::from_wire(&range)).unwrap();
         assert_eq!(text, r#"{"start_base64":null,"end_base64":"/wA=","keys":3,"digest":"0123456789abcdef"}"#);
         assert_eq!(decode(&text).unwrap(), range);
