@@ -252,7 +252,7 @@ def _from_code(
         return WriteConditionFailed(message, retry_after=retry_after, current_version=current_version, key=key)
     if issubclass(error_class, ConditionFailed):
         return error_class(message, retry_after=retry_after, current_version=current_version, operation=operation)
-    if issubclass(error_class, (AddFailed, NotJson)):
+    if issubclass(error_class, (AddFailed, NotJson, NotANumber)):
         return error_class(message, retry_after=retry_after, key=key, operation=operation)
     error = error_class(message, retry_after=retry_after)
     if isinstance(error, OutcomeUnknown):

@@ -21,6 +21,7 @@ mod declaration;
 mod document;
 mod error;
 mod filter;
+mod increment;
 mod index;
 mod limits;
 mod patch;
@@ -39,6 +40,7 @@ pub use declaration::{declare_index, declared_fields};
 pub use document::{is_json, validate_json};
 pub use error::Error;
 pub use filter::{Field, FieldType, Filter, TypeMismatch};
+pub use increment::{INCREMENTS_MAX, Increment, IncrementError, Increments};
 pub use index::{Access, COMPOUND_TERM_BYTES_MAX, IndexFields, RangeOrder};
 pub use limits::{
     CONSTANT_BYTES_MAX, CONSTANT_EXPONENT_MAX, FILTER_BYTES_MAX, FILTER_CONDITIONS_MAX, FILTER_CONSTANTS_MAX,

@@ -151,6 +151,7 @@ impl v1::Operation {
             Kind::Touch(touch) => Some(&touch.key),
             Kind::Renew(renew) => Some(&renew.key),
             Kind::Patch(patch) => Some(&patch.key),
+            Kind::PatchExtended(patch) => Some(&patch.key),
             Kind::CheckRange(_) | Kind::Send(_) | Kind::Ack(_) | Kind::Nack(_) | Kind::Extend(_) => None,
         }
     }

@@ -37,7 +37,7 @@ pub enum ErrorCode {
     Internal = 14,
     /// The snapshot has expired or was released. Nothing was read.
     SnapshotEnded = 15,
-    /// The sum of an add would violate one of its bounds. Nothing was applied.
+    /// The sum of an add or an increment would violate one of its bounds. Nothing was applied.
     OutOfBounds = 16,
     /// The sum of an add does not fit in a signed 64-bit integer. Nothing was applied.
     IntegerOverflow = 17,
@@ -55,6 +55,8 @@ pub enum ErrorCode {
     JobLost = 23,
     /// The queue has reached its maximum depth. Nothing was applied.
     QueueFull = 24,
+    /// A field that a patch increments is not a number. Nothing was applied.
+    NotANumber = 25,
 }
 
 /// One row of the error table.
@@ -80,7 +82,7 @@ use ErrorCode as E;
 
 /// All error codes, in numeric order.
 #[rustfmt::skip]
-pub const ERRORS: [ErrorRow; 24] = [
+pub const ERRORS: [ErrorRow; 25] = [
     row(E::InvalidArgument,   "INVALID_ARGUMENT",    3, 400, 1, false, "correct the request; docs/reference/limits.md lists the limits"),
     row(E::WrongCluster,      "WRONG_CLUSTER",       9, 421, 1, false, "check --cluster-name and the address"),
     row(E::Unauthenticated,   "UNAUTHENTICATED",    16, 401, 4, false, "pass a valid token with --token or KRITA_TOKEN"),
@@ -105,6 +107,7 @@ pub const ERRORS: [ErrorRow; 24] = [
     row(E::UniqueViolation,   "UNIQUE_VIOLATION",    6, 409, 1, false, "use another value, or change the key that has this one"),
     row(E::JobLost,           "JOB_LOST",            9, 409, 1, false, "drop the job; extend the visibility timeout of long jobs"),
     row(E::QueueFull,         "QUEUE_FULL",          8, 429, 1, false, "add workers or raise the queue's maximum depth, then send again"),
+    row(E::NotANumber,        "NOT_A_NUMBER",        9, 409, 1, false, "set the field to a number, or remove it"),
 ];
 
 const fn row(

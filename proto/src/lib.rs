@@ -18,6 +18,7 @@ pub mod feature;
 pub mod frame;
 pub mod keys;
 pub mod merge;
+mod patch;
 pub mod paths;
 pub mod pinning;
 pub mod placement;

@@ -5,8 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kritaclient::{
     Add, Added, BatchOperation, BatchOutcome, Condition, Consistency, Deleted, Error, ErrorCode, ExpiringPut,
-    Explanation, Index, MemberHealth, Operation, OperationOutcome, Patch, Record, RecordRead, Touch, Written,
-    v1,
+    Explanation, Index, MemberHealth, Operation, OperationOutcome, Record, RecordRead, Touch, Written, v1,
 };
 use pyo3::exceptions::{PyOverflowError, PyTypeError, PyValueError};
 use pyo3::intern;
@@ -16,6 +15,7 @@ use pyo3::types::{PyByteArray, PyBytes, PyDict, PyList, PyMemoryView, PyString, 
 
 use crate::expiry::{ExpiryArguments, expiry, ttl};
 use crate::lock::Lock;
+use crate::patch::{self, PatchArguments};
 use crate::query::index_fields;
 use crate::snapshot::Taken;
 use crate::transaction::Attempt;
@@ -148,8 +148,8 @@ pub(crate) fn operation(object: &Bound<'_, PyAny>) -> PyResult<BatchOperation> {
         }
         "persist" => Touch::persist(data(&key)?).condition(condition(rest.extract()?)?).into(),
         "patch" => {
-            let (patch, precondition): (Any<'_>, _) = rest.extract()?;
-            Patch::new(data(&key)?, data(&patch)?).condition(condition(precondition)?).into()
+            let (arguments, precondition): (PatchArguments<'_>, _) = rest.extract()?;
+            patch::build(&key, arguments)?.condition(condition(precondition)?).into()
         }
         "add" => {
             let (delta, at_least, at_most, lifetime, return_value): (

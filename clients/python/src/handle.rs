@@ -469,18 +469,17 @@ impl Handle {
     fn patch(
         &self,
         key: &Bound<'_, PyAny>,
-        patch: &Bound<'_, PyAny>,
+        patch: crate::patch::PatchArguments<'_>,
         if_version: Option<u64>,
         if_value: Option<&Bound<'_, PyAny>>,
         timeout: Option<f64>,
     ) -> PyResult<Call> {
-        let options =
-            WriteOptions { condition: condition(if_version, if_value)?, timeout: duration(timeout)? };
-        let (py, key, patch) = (key.py(), data(key)?, data(patch)?);
-        self.call(
-            py,
-            |client| async move { client.patch_with(key, patch, options).await.map(Reply::Written) },
-        )
+        let patch = crate::patch::build(key, patch)?.condition(condition(if_version, if_value)?);
+        let timeout = duration(timeout)?;
+        self.call(key.py(), |client| async move {
+            let client = timeout.map(|timeout| client.with_timeout(timeout)).unwrap_or(client);
+            client.apply_patch(patch).await.map(Reply::Written)
+        })
     }
 
     /// Deletes the keys in a range. Returns how many were deleted.

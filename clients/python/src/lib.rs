@@ -25,6 +25,7 @@ mod convert;
 mod expiry;
 mod handle;
 mod lock;
+mod patch;
 mod process;
 mod query;
 mod scan;

@@ -2,8 +2,8 @@
 
 use kritaclient::json::FILTER_DEPTH_MAX;
 use kritaclient::{
-    Direction, Error, Explanation, Field, Filter, Index, Patch, Path, QueryPage, QueryResults, Scalar,
-    ScanOptions, json,
+    Direction, Error, Explanation, Field, Filter, Index, Path, QueryPage, QueryResults, Scalar, ScanOptions,
+    json,
 };
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -88,12 +88,13 @@ impl Query {
 #[pyfunction]
 pub(crate) fn merge_patch<'py>(
     py: Python<'py>,
-    key: &[u8],
+    key: &Bound<'_, PyAny>,
     current: Option<&[u8]>,
-    patch: &[u8],
+    patch: crate::patch::Changes<'_>,
 ) -> PyResult<Bound<'py, PyBytes>> {
-    let value =
-        Patch::new(key.to_vec(), patch.to_vec()).apply(current).map_err(|error| failure(py, &error))?;
+    let value = crate::patch::build(key, (patch, false, None))?
+        .apply(current)
+        .map_err(|error| failure(py, &error))?;
     Ok(PyBytes::new(py, &value))
 }
 

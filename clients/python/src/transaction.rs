@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kritaclient::core::transaction::{FunctionOutcome, Intent};
-use kritaclient::{Patch, ScanOptions, TransactionAttempt};
+use kritaclient::{ScanOptions, TransactionAttempt};
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 
@@ -13,6 +13,7 @@ use crate::call::Call;
 use crate::convert::{Reply, addition, condition, confirmed, data};
 use crate::expiry::{self, ExpiryArguments};
 use crate::handle::scan_options;
+use crate::patch::PatchArguments;
 use crate::process::{Owned, Process};
 
 /// An attempt, from its start until `finish` or `abort`.
@@ -105,8 +106,8 @@ impl Attempt {
     }
 
     /// Reads a key and buffers a put of its patched value.
-    fn patch(&self, key: &Bound<'_, PyAny>, patch: &Bound<'_, PyAny>) -> PyResult<Call> {
-        let patch = Patch::new(data(key)?, data(patch)?);
+    fn patch(&self, key: &Bound<'_, PyAny>, patch: PatchArguments<'_>) -> PyResult<Call> {
+        let patch = crate::patch::build(key, patch)?;
         let (process, attempt) = self.running()?;
         Ok(Call::new(process, async move { attempt.patch(patch).await.map(|()| Reply::Nothing) }))
     }

@@ -36,8 +36,8 @@ pub enum Error {
         /// The error's code and message.
         detail: Detail,
     },
-    /// The condition of a `put_if` or `delete_if` in a transaction did not hold. Contention never causes this error.
-    /// Nothing was applied.
+    /// The condition of a `put_if`, a `delete_if` or a patch in a transaction did not hold. Contention never causes
+    /// this error. Nothing was applied.
     #[error("{detail}")]
     WriteConditionFailed {
         /// The key of the write.
@@ -47,7 +47,8 @@ pub enum Error {
         /// The error's code, which is `CONDITION_FAILED`, and its message.
         detail: Detail,
     },
-    /// An add violated a bound, overflowed, or found a value that is not an integer. Nothing was applied.
+    /// An add violated a bound, overflowed, or found a value that is not an integer; or an increment of a patch
+    /// violated a bound. Nothing was applied.
     #[error("{detail}")]
     AddFailed {
         /// The key of the add.
@@ -57,14 +58,14 @@ pub enum Error {
         /// The error's code and message.
         detail: Detail,
     },
-    /// A patch found a stored value that is not JSON. Nothing was applied.
+    /// A patch found a stored value that is not JSON, or increments a field that is not a number. Nothing was applied.
     #[error("{detail}")]
     PatchFailed {
         /// The key of the patch.
         key: Bytes,
         /// The zero-based index of the patch in the batch, or 0 for a single patch or one in a transaction.
         operation: usize,
-        /// The error's code, which is `NOT_JSON`, and its message.
+        /// The error's code, which is `NOT_JSON` or `NOT_A_NUMBER`, and its message.
         detail: Detail,
     },
     /// The client cannot encode a typed value, or a stored value does not fit its type. The code is `INVALID_ARGUMENT`.
@@ -131,7 +132,9 @@ impl Error {
             ErrorCode::OutOfBounds | ErrorCode::IntegerOverflow | ErrorCode::NotAnInteger => {
                 Self::AddFailed { key: Bytes::new(), operation: 0, detail }
             }
-            ErrorCode::NotJson => Self::PatchFailed { key: Bytes::new(), operation: 0, detail },
+            ErrorCode::NotJson | ErrorCode::NotANumber => {
+                Self::PatchFailed { key: Bytes::new(), operation: 0, detail }
+            }
             ErrorCode::NotLeader
             | ErrorCode::Unavailable
             | ErrorCode::Overloaded

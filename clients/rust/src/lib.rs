@@ -83,7 +83,7 @@ pub use error::{Detail, Error, Result};
 pub use expiry::{Deadline, ExpiringPut, Expiry, Record, RecordRead, Touch};
 /// Filters, paths and merge patches, as the nodes evaluate them.
 pub use krita_json as json;
-pub use krita_json::{Field, Filter, Path, Scalar};
+pub use krita_json::{Field, Filter, Increment, Path, Scalar};
 /// Names and descriptions for cluster metadata.
 pub use krita_proto::admin;
 /// The status strings that nodes report.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_json::PatchError;
+use krita_json::{Increment, IncrementError, Increments, PatchError};
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::prefix_end;
 use krita_proto::routing::RangeDigest;
@@ -264,7 +264,8 @@ pub struct Added {
 }
 
 /// A JSON merge patch (RFC 7396) of a key's value: objects are merged, `null` removes a member, and anything else
-/// replaces it. Untouched fields keep their exact text, the key keeps its deadline, and a missing key is created.
+/// replaces it. Untouched fields keep their exact text, and by default the key keeps its deadline and a missing key
+/// is created. A patch can also [increment](Patch::increment) numeric fields.
 ///
 /// A patch requires read and write permission on the key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -276,12 +277,47 @@ pub struct Patch {
     pub patch: Bytes,
     /// The precondition.
     pub condition: Condition,
+    /// Whether the patch fails instead of creating the key. It cannot be combined with `condition`.
+    pub if_exists: bool,
+    /// The key's new TTL, or `None` to keep its deadline.
+    pub ttl: Option<Duration>,
+    /// The increments, which are applied after `patch`.
+    pub increments: Vec<Increment>,
 }
 
 impl Patch {
     /// An unconditional patch.
     pub fn new(key: impl Into<Bytes>, patch: impl Into<Bytes>) -> Self {
-        Self { key: key.into(), patch: patch.into(), condition: Condition::None }
+        let (key, patch) = (key.into(), patch.into());
+        Self { key, patch, condition: Condition::None, if_exists: false, ttl: None, increments: Vec::new() }
+    }
+
+    /// Makes the patch fail with `CONDITION_FAILED` if the key is absent or has expired, instead of creating it.
+    #[must_use]
+    pub fn if_exists(self) -> Self {
+        Self { if_exists: true, ..self }
+    }
+
+    /// Makes the key expire `ttl` after the patch is applied.
+    #[must_use]
+    pub fn ttl(self, ttl: Duration) -> Self {
+        Self { ttl: Some(ttl), ..self }
+    }
+
+    /// Also adds to a numeric field, exactly. For a patch that only increments, start with the patch `{}`.
+    #[must_use]
+    pub fn increment(mut self, increment: Increment) -> Self {
+        self.increments.push(increment);
+        self
+    }
+
+    /// Validates everything but the patch's text, and returns the increments.
+    pub(crate) fn check(&self) -> crate::Result<Increments> {
+        if self.if_exists && self.condition != Condition::None {
+            return Err(crate::Error::invalid("if_exists cannot be combined with other conditions"));
+        }
+        self.ttl.map(ttl_ms).transpose()?;
+        Increments::new(self.increments.iter().cloned()).map_err(crate::Error::invalid_json)
     }
 
     /// Sets the precondition.
@@ -303,17 +339,27 @@ impl Patch {
         }
     }
 
-    /// Returns the result of applying the patch to `current`, as the servers compute it. It ignores the condition.
+    /// Returns the result of applying the patch to `current`, as the servers compute it. It ignores the conditions.
     ///
     /// # Errors
-    /// [`Error::PatchFailed`](crate::Error::PatchFailed) if `current` is not JSON, or
-    /// [`Error::InvalidRequest`](crate::Error::InvalidRequest) if the patch is invalid.
+    /// - [`Error::PatchFailed`](crate::Error::PatchFailed) if `current` is not JSON, or an incremented field is not a
+    ///   number.
+    /// - [`Error::AddFailed`](crate::Error::AddFailed) if an increment violates a bound.
+    /// - [`Error::InvalidRequest`](crate::Error::InvalidRequest) if the patch is invalid.
     pub fn apply(&self, current: Option<&[u8]>) -> crate::Result<Bytes> {
-        krita_json::merge_patch(current, &self.patch).map(Bytes::from).map_err(|error| match error {
+        let failed = |code, reason: &dyn std::fmt::Display| {
+            let message = format!("cannot patch \"{}\": {reason}", self.key.escape_ascii());
+            crate::Error::new(code, message).with_failed_key(|_| Some(&self.key))
+        };
+        let increments = self.check()?;
+        let merged = krita_json::merge_patch(current, &self.patch).map_err(|error| match error {
             PatchError::InvalidPatch(error) => crate::Error::invalid_json(error),
-            PatchError::NotJson => {
-                let message = format!("cannot patch \"{}\": its value is not JSON", self.key.escape_ascii());
-                crate::Error::new(ErrorCode::NotJson, message).with_failed_key(|_| Some(&self.key))
+            PatchError::NotJson => failed(ErrorCode::NotJson, &"its value is not JSON"),
+        })?;
+        increments.apply(merged).map(Bytes::from).map_err(|error| match error {
+            IncrementError::NotANumber => failed(ErrorCode::NotANumber, &error),
+            IncrementError::OutOfBounds | IncrementError::TooManyDigits => {
+                failed(ErrorCode::OutOfBounds, &error)
             }
         })
     }
@@ -334,7 +380,7 @@ pub enum BatchOperation {
     Touch(Touch),
     /// A get that also returns the key's deadline.
     GetRecord(Bytes),
-    /// A merge patch. Its outcome is that of a put. It cannot be part of an atomic commit across shards.
+    /// A patch. Its outcome is that of a put.
     Patch(Patch),
 }
 

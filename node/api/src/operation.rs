@@ -216,8 +216,9 @@ impl<'a> KeyAccess<'a> {
             Operation::PutExpiring(put) => write(OperationKind::Put, &put.key, &put.condition),
             Operation::Touch(touch) => write(OperationKind::Touch, &touch.key, &touch.condition),
             Operation::Renew(renew) => Self::key(OperationKind::Renew, &renew.key),
-            Operation::Patch(patch) => {
-                Self { reveals_value: true, ..Self::key(OperationKind::Patch, &patch.key) }
+            Operation::Patch(v1::OperationPatch { key, .. })
+            | Operation::PatchExtended(v1::OperationPatchExtended { key, .. }) => {
+                Self { reveals_value: true, ..Self::key(OperationKind::Patch, key) }
             }
             Operation::Add(add) => {
                 let access = write(OperationKind::Add, &add.key, &add.condition);

@@ -1,13 +1,14 @@
 //! The errors that clients receive for commands that a shard did not apply.
 
 use bytes::Bytes;
+use krita_json::IncrementError;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::patch::PatchError;
 use krita_node_machine::sessions::{REGISTER_WINDOW_MAX_MS, SEQUENCE_WINDOW};
 use krita_node_machine::{FailedOperation, Outcome};
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
-use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX};
+use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX, TRANSACTION_BYTES_MAX};
 use krita_proto::sharding::ShardNumber;
 
 /// The error for a write that arrives after it was settled as not applied.
@@ -48,17 +49,23 @@ pub fn name_add_key<'a>(failure: Failure, key_at: impl FnOnce(usize) -> Option<&
     }
 }
 
-fn patch_failed(error: PatchError) -> Failure {
-    match error {
-        PatchError::NotJson => Failure::new(
-            ErrorCode::NotJson,
-            "cannot patch the key: its value is not JSON; nothing was applied",
-        ),
+/// Returns the error for the failed patch at `position`.
+pub fn patch_failed(position: u16, error: PatchError) -> Failure {
+    let cannot = |code, reason: &dyn std::fmt::Display| {
+        Failure::new(code, format!("cannot patch the key: {reason}; nothing was applied"))
+    };
+    let failure = match error {
+        PatchError::NotJson => cannot(ErrorCode::NotJson, &"its value is not JSON"),
+        PatchError::NotANumber => cannot(ErrorCode::NotANumber, &IncrementError::NotANumber),
+        PatchError::OutOfBounds => cannot(ErrorCode::OutOfBounds, &IncrementError::OutOfBounds),
+        PatchError::TooManyDigits => cannot(ErrorCode::OutOfBounds, &IncrementError::TooManyDigits),
         PatchError::TooLarge => Failure::invalid(format!(
-            "a value must be at most {PATCH_BYTES_MAX} bytes before and after a patch, and the values of a batch at \
-             most {ENTRY_BYTES_MAX} bytes: use a put, or smaller batches; nothing was applied"
+            "a value must be at most {PATCH_BYTES_MAX} bytes before and after a patch, the values of a batch at most \
+             {ENTRY_BYTES_MAX} bytes, and those of a transaction across shards at most {TRANSACTION_BYTES_MAX}: use a \
+             put, or smaller batches; nothing was applied"
         )),
-    }
+    };
+    Failure { operation: position.into(), ..failure }
 }
 
 /// Returns the error for a request that timed out waiting for a lock on the key of the operation at `position`. If a
@@ -91,9 +98,7 @@ pub fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
             )
         },
         Outcome::AddFailed { operation, error } => add_failed(usize::from(operation.encode()), *error),
-        Outcome::PatchFailed { operation, error } => {
-            Failure { operation: u32::from(*operation), ..patch_failed(*error) }
-        }
+        Outcome::PatchFailed { operation, error } => patch_failed(*operation, *error),
         Outcome::SessionUnknown => Failure::unknown_outcome(format!(
             "the shard does not know this session or no longer has this request's result; this attempt was not \
              applied. In a new session, register_until_ms must be from the log time, now {log_time_ms}, to \

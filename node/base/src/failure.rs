@@ -131,6 +131,7 @@ impl Failure {
             | ErrorCode::Corruption
             | ErrorCode::SnapshotEnded
             | ErrorCode::OutOfBounds
+            | ErrorCode::NotANumber
             | ErrorCode::IntegerOverflow
             | ErrorCode::NotAnInteger
             | ErrorCode::HistoryGone

@@ -32,7 +32,8 @@
 //!      0     1  kind: 1 = put, 2 = delete, 3 = check, which has only a condition (only in steps);
 //!               since feature version 11: 4 = add; since feature version 12: 5 = put with an expiry, 6 = touch,
 //!               7 = renew, 8 = add with a TTL
-//!      1     1  condition: 0 = none, 1 = the key has the version; since feature version 16: 2 = it has not
+//!      1     1  condition: 0 = none, 1 = the key has the version; since feature version 16: 2 = it has not;
+//!               since feature version 18: 3 = like 1, but a failure is not recorded
 //!      2     8  the version (0 = the key is absent); 0 if there is no condition
 //!     10     2  key length, 1 to 4,096
 //!     12     -  key
@@ -126,6 +127,7 @@ const OPERATION_ADD_EXPIRING: u8 = 8;
 const CONDITION_NONE: u8 = 0;
 const CONDITION_IF_VERSION: u8 = 1;
 const CONDITION_IF_NOT_VERSION: u8 = 2;
+const CONDITION_IF_UNCHANGED: u8 = 3;
 
 const HEADER_BYTES: usize = 1 + 1 + 8 + 4 * 8 + 2;
 const OPERATION_HEADER_BYTES: usize = 1 + 1 + 8 + 2;
@@ -600,7 +602,7 @@ fn check_limits(operations: &[Operation], step: Option<&Step>) -> Result<(), Com
                 return Err(CommandError::UnknownOperation { operation, kind: OPERATION_CHECK });
             }
             Action::Get => unreachable!("a get is answered from the index and never logged"),
-            Action::Patch(_) => unreachable!("a patch is resolved to a put before it is logged"),
+            Action::Patch(..) => unreachable!("a patch is resolved to a put before it is logged"),
             Action::Put(_)
             | Action::PutExpiring(..)
             | Action::Delete

@@ -38,7 +38,7 @@ struct FoundKey {
 pub fn needs_version(operation: &Operation) -> bool {
     operation.condition != Condition::None
         || match operation.action {
-            Action::Put(_) | Action::Check | Action::Get | Action::Patch(_) => false,
+            Action::Put(_) | Action::Check | Action::Get | Action::Patch(..) => false,
             Action::PutExpiring(_, expiry) => expiry == Expiry::Keep,
             Action::Delete | Action::Add { .. } | Action::Touch { .. } | Action::Renew { .. } => true,
         }
@@ -64,6 +64,9 @@ impl Evaluation<'_> {
             let found =
                 if needs_version(operation) { self.find(&operation.key, keys)? } else { FoundKey::default() };
             if !holds(operation, found) {
+                if matches!(operation.condition, Condition::IfUnchanged(_)) {
+                    return Err(Outcome::LostRace);
+                }
                 return Err(Outcome::ConditionFailed {
                     operation: position(),
                     current_version: found.version,
@@ -145,7 +148,7 @@ impl Evaluation<'_> {
                     OperationOutcome { existed, ..UNCHANGED },
                 )
             }
-            Action::Delete | Action::Touch { .. } | Action::Check | Action::Get | Action::Patch(_) => {
+            Action::Delete | Action::Touch { .. } | Action::Check | Action::Get | Action::Patch(..) => {
                 return Ok(UNCHANGED);
             }
         };
@@ -167,7 +170,7 @@ impl Evaluation<'_> {
 fn holds(operation: &Operation, found: FoundKey) -> bool {
     let is_version_right = match operation.condition {
         Condition::None => true,
-        Condition::IfVersion(expected) => expected == found.version,
+        Condition::IfVersion(expected) | Condition::IfUnchanged(expected) => expected == found.version,
         Condition::IfNotVersion(excluded) => excluded != found.version,
     };
     is_version_right && (found.deadline.is_lease() || !operation.action.is_renewal())

@@ -28,7 +28,7 @@ impl Machine {
         }
         let applied = self.change(self.version(), self.log_time_ms, operations, versions);
         let applied = match (step, &applied.outcome) {
-            (_, Outcome::Locked(_)) => return applied,
+            (_, Outcome::Locked(_) | Outcome::LostRace) => return applied,
             (_, Outcome::ConditionFailed { operation: FailedOperation::Index(operation), .. })
                 if checks_version_read(step, *operation) =>
             {
@@ -57,7 +57,7 @@ fn checks_version_read(step: &PatchStep, operation: u16) -> bool {
 /// version.
 fn rejected(operation: u16, reason: Rejection, checks: &[Operation]) -> Outcome {
     let current_version = match checks.first().map(|check| check.condition) {
-        Some(Condition::IfVersion(version)) => version,
+        Some(Condition::IfVersion(version) | Condition::IfUnchanged(version)) => version,
         Some(Condition::None | Condition::IfNotVersion(_)) | None => 0,
     };
     match reason {

@@ -131,7 +131,7 @@ impl ReplyShape {
                 | Action::Add { .. }
                 | Action::Touch { .. }
                 | Action::Renew { .. }
-                | Action::Patch(_)
+                | Action::Patch(..)
                 | Action::Check => None,
             });
         let adds = write.operations.iter().enumerate().filter_map(|(position, operation)| {

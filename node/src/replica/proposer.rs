@@ -199,6 +199,7 @@ pub(crate) fn command_operation(operation: KeyOperation) -> Option<command::Oper
         None => command::Condition::None,
         Some(Condition::Version(version)) => command::Condition::IfVersion(version),
         Some(Condition::NotVersion(version)) => command::Condition::IfNotVersion(version),
+        Some(Condition::Unchanged(version)) => command::Condition::IfUnchanged(version),
         Some(Condition::Value(_) | Condition::VersionIn(_) | Condition::VersionNotIn(_)) => {
             unreachable!("conditions on values and lists are resolved before proposing")
         }

@@ -310,7 +310,7 @@ pub(super) fn result_of(host: &impl Host, request: &Request, outcome: &Outcome) 
             Err(condition_failed(position(operation), *current_version).into())
         }
         Outcome::AddFailed { operation, error } => Err(add_failed(position(operation), *error).into()),
-        Outcome::Locked(_) | Outcome::Over | Outcome::NoRoom | Outcome::NotOwner => {
+        Outcome::Locked(_) | Outcome::LostRace | Outcome::Over | Outcome::NoRoom | Outcome::NotOwner => {
             Err(AttemptError::Retry(host.refusal(shard, outcome)))
         }
         _ => Err(host.refusal(shard, outcome).into()),

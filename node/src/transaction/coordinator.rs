@@ -6,13 +6,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_api::metrics::transactions::AbortCause;
-use krita_node_api::rejection::name_add_key;
+use krita_node_api::rejection::{name_add_key, patch_failed};
 use krita_node_api::request::transaction::Transaction;
 use krita_node_api::request::{Condition, KeyOperationExt as _};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::shares::LockShares;
 use krita_node_base::tenant::Tenant;
+use krita_node_machine::command::patch::{PatchStep, Rejection};
 use krita_node_machine::command::step::{Step, TransactionId};
 use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_node_machine::{FailedOperation, Outcome};
@@ -30,6 +31,7 @@ use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::lock_manager::{LockManager, conflict};
 use crate::transaction::lock_queue::Priority;
 use crate::transaction::pacing::within_share;
+use crate::transaction::patches::run_with_patches;
 use crate::transaction::prepare::{AttemptError, AttemptIds, Request, condition_failed, is_rejection};
 use crate::transaction::range_order::{RangeOrder, RangeState, Turn};
 use crate::transaction::seniority::Retried;
@@ -117,7 +119,11 @@ impl<H: Host> Coordinator<H> {
                 responder.message(&v1::TransactReply { served_by, results, contended, trace: Vec::new() });
             }
             Err(failure) => {
-                let failure = name_add_key(failure, |position| request.transaction.key_at(position));
+                let failure = name_add_key(failure, |position| {
+                    let add =
+                        request.transaction.operation_at(position).filter(|found| found.action.is_add());
+                    add.map(|add| &add.key)
+                });
                 responder.fail(&describe_range_failure(&request.transaction, failure));
             }
         }
@@ -169,12 +175,21 @@ impl<H: Host> Coordinator<H> {
             id.read_only =
                 host.feature() >= Feature::Contention.version() && !request.transaction.changes_data();
             let ring = host.ring()?;
-            let result = Attempt { host, locks, finisher, request, id, ring: &ring }.run().await;
+            let attempt = Attempt { host, locks, finisher, request, id, ring: &ring };
+            let result = match request.transaction.has_patches() {
+                // Boxed, so that other transactions do not pay for the size of its future.
+                true => Box::pin(run_with_patches(attempt)).await,
+                false => attempt.run().await,
+            };
             self.count(&id, &result);
             let failure = match result {
                 Ok(results) => return Ok(results),
                 Err(AttemptError::Fatal(failure)) => return Err(failure),
                 Err(AttemptError::Rejected(failure)) => return self.reject(request, failure).await,
+                Err(AttemptError::PatchRejected { position, error }) => {
+                    let step = PatchStep::Reject { operation: position, reason: Rejection::Value(error) };
+                    return self.record(request, Step::Patch(step), patch_failed(position, error)).await;
+                }
                 Err(AttemptError::Stale { position }) => {
                     match Box::pin(self.confirm_stale(request, position)).await {
                         failure if is_rejection(&failure) => return self.reject(request, failure).await,
@@ -202,7 +217,9 @@ impl<H: Host> Coordinator<H> {
             || self.host.transactions(id.coordinator, |known| known.has_ended(id, 0)) == Some(true);
         metrics.count_abort(match result {
             Ok(_) => return metrics.count_commit(),
-            Err(AttemptError::Rejected(_) | AttemptError::Stale { .. }) => AbortCause::Condition,
+            Err(
+                AttemptError::Rejected(_) | AttemptError::PatchRejected { .. } | AttemptError::Stale { .. },
+            ) => AbortCause::Condition,
             Err(AttemptError::Fatal(failure)) if is_rejection(failure) => AbortCause::Condition,
             Err(AttemptError::Fatal(failure)) if failure.code == ErrorCode::UnknownOutcome => return,
             Err(AttemptError::Retry(_)) if is_wounded() => AbortCause::Wounded,
@@ -247,15 +264,20 @@ impl<H: Host> Coordinator<H> {
     /// Fails the request because of one of its operations. The session records the failure; otherwise a delayed copy of
     /// the request could be applied after the client has seen the error. An earlier copy's outcome takes precedence.
     async fn reject(&self, request: &Request, failure: Failure) -> TransactResult {
-        let Request { shard, ref transaction, deadline, .. } = *request;
-        if !transaction.request.is_recorded() {
-            return Err(failure);
-        }
         let operation = FailedOperation::InRequest(u16::try_from(failure.operation).unwrap_or(0));
         let step = match AddError::from_code(failure.code) {
             Some(error) => Step::RefuseAdd { operation, error },
             None => Step::Refuse { operation, current_version: failure.current_version },
         };
+        self.record(request, step, failure).await
+    }
+
+    /// Proposes the step that records `failure`, if the request has a session or an idempotency key.
+    async fn record(&self, request: &Request, step: Step, failure: Failure) -> TransactResult {
+        let Request { shard, ref transaction, deadline, .. } = *request;
+        if !transaction.request.is_recorded() {
+            return Err(failure);
+        }
         let outcome = self.host.execute(shard, transaction.request, Vec::new(), step, deadline).await;
         let outcome = outcome.map_err(|failure| not_applied_if_read_only(request, failure))?;
         self.final_result(request, &outcome)
@@ -267,6 +289,7 @@ impl<H: Host> Coordinator<H> {
             AttemptError::Retry(failure) | AttemptError::Rejected(failure) | AttemptError::Fatal(failure) => {
                 failure
             }
+            AttemptError::PatchRejected { position, error } => patch_failed(position, error),
             AttemptError::Stale { .. } => conflict(),
         })
     }
@@ -280,6 +303,9 @@ fn check_feature(feature: u32, transaction: &Transaction) -> Result<(), Failure>
         _ if feature < Feature::Expiry.version() && transaction.has_expiry() => "TTLs",
         _ if feature < Feature::QueryChecks.version() && transaction.has_queries() => {
             "queries in transactions"
+        }
+        _ if feature < Feature::ExtendedPatches.version() && transaction.has_patches() => {
+            "patches in atomic writes"
         }
         _ => return Ok(()),
     };

@@ -395,7 +395,7 @@ pub(super) fn stale_condition<'a>(
     operations: impl IntoIterator<Item = &'a KeyOperation>,
 ) -> Option<usize> {
     operations.into_iter().position(|operation| match operation.condition {
-        Some(Condition::Version(expected)) => {
+        Some(Condition::Version(expected) | Condition::Unchanged(expected)) => {
             shard.cached_version(&operation.key).is_some_and(|version| version != expected)
         }
         Some(

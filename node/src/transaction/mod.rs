@@ -31,6 +31,7 @@ mod lock_manager;
 mod lock_queue;
 mod pacing;
 mod participant;
+mod patches;
 mod prepare;
 mod query_checks;
 mod range_order;

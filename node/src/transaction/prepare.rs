@@ -8,6 +8,7 @@ use krita_node_api::rejection::lock_timeout;
 use krita_node_api::request::KeyOperation;
 use krita_node_api::request::transaction::Transaction;
 use krita_node_base::failure::Failure;
+use krita_node_machine::command::patch::PatchError;
 use krita_node_machine::command::step::TransactionId;
 use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_proto::counter::AddError;
@@ -107,6 +108,11 @@ pub(super) enum AttemptError {
     Retry(Failure),
     /// A condition or an add has failed. The coordinator has yet to record that in the client's session.
     Rejected(Failure),
+    /// The patch at this position cannot be applied. The coordinator has yet to record that.
+    PatchRejected {
+        position: u16,
+        error: PatchError,
+    },
     /// The operation at this position seems to expect an outdated version. The coordinator has yet to confirm that.
     Stale {
         position: usize,

@@ -100,7 +100,7 @@ pub(super) fn operation_to_wire(operation: &KeyOperation) -> v1::Operation {
     let KeyOperation { key, action, condition } = operation.clone();
     let condition = condition.map(|condition| {
         let condition = match condition {
-            Condition::Version(version) => WireCondition::IfVersion(version),
+            Condition::Version(version) | Condition::Unchanged(version) => WireCondition::IfVersion(version),
             Condition::Value(value) => WireCondition::IfValue(value),
             Condition::NotVersion(_) | Condition::VersionIn(_) | Condition::VersionNotIn(_) => {
                 unreachable!("a transaction has no lists of versions")
@@ -124,7 +124,7 @@ pub(super) fn operation_to_wire(operation: &KeyOperation) -> v1::Operation {
             Wire::Touch(v1::OperationTouch { key, ttl_ms, persist: ttl_ms.is_none(), condition })
         }
         Action::Renew { .. } => unreachable!("a transaction with a renewal is rejected when it is decoded"),
-        Action::Patch(_) => unreachable!("a transaction with a patch is rejected when it is decoded"),
+        Action::Patch(..) => unreachable!("the coordinator has resolved the patches"),
         Action::Check => Wire::Check(v1::OperationCheck { key, condition }),
         Action::Get => Wire::Get(v1::OperationGet { key, shared: false }),
     };

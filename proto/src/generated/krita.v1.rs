@@ -398,17 +398,17 @@ pub struct LockRequest {
     #[prost(bool, tag = "4")]
     pub release: bool,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Operation {
     #[prost(
         oneof = "operation::Operation",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 70, 71, 72, 73"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 60, 70, 71, 72, 73"
     )]
     pub operation: ::core::option::Option<operation::Operation>,
 }
 /// Nested message and enum types in `Operation`.
 pub mod operation {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Operation {
         #[prost(message, tag = "1")]
         Put(super::OperationPut),
@@ -431,6 +431,8 @@ pub mod operation {
         Renew(super::OperationRenew),
         #[prost(message, tag = "10")]
         Patch(super::OperationPatch),
+        #[prost(message, tag = "60")]
+        PatchExtended(super::OperationPatchExtended),
         /// The operations on jobs are allowed only in a transaction or an atomic batch. They require feature version 18.
         #[prost(message, tag = "70")]
         Send(super::OperationSend),
@@ -557,7 +559,7 @@ pub struct OperationRenew {
 }
 /// Applies a JSON merge patch (RFC 7396) to the key's value, atomically. Untouched fields keep their exact text, and the
 /// key keeps its deadline. An absent key is created. Fails with NOT_JSON if the stored value is not JSON. Requires read
-/// and write permission. Not allowed in a transaction.
+/// and write permission. In a transaction, it requires feature version 18, and may have any condition.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OperationPatch {
     #[prost(bytes = "bytes", tag = "1")]
@@ -567,6 +569,41 @@ pub struct OperationPatch {
     pub patch: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "3")]
     pub condition: ::core::option::Option<Condition>,
+}
+/// A patch with a TTL or increments. It is a separate operation so that a node of an older release rejects it, instead
+/// of ignoring them. Otherwise it is like OperationPatch. Requires feature version 18.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OperationPatchExtended {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// JSON text; empty = `{}`.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub patch: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "3")]
+    pub condition: ::core::option::Option<Condition>,
+    /// Fail with CONDITION_FAILED instead of creating the key. It cannot be combined with `condition`.
+    #[prost(bool, tag = "4")]
+    pub if_exists: bool,
+    /// The key's new TTL, with the limits of `Expiry.ttl_ms`; not set = the key keeps its deadline.
+    #[prost(uint64, optional, tag = "5")]
+    pub ttl_ms: ::core::option::Option<u64>,
+    /// At most 64. They are applied after `patch`.
+    #[prost(message, repeated, tag = "6")]
+    pub increments: ::prost::alloc::vec::Vec<FieldIncrement>,
+}
+/// Adds to a numeric field, exactly. A missing field counts as 0. Fails with NOT_A_NUMBER if the field holds something
+/// else, and with OUT_OF_BOUNDS if the sum violates a bound. The numbers are in JSON syntax.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FieldIncrement {
+    #[prost(message, optional, tag = "1")]
+    pub path: ::core::option::Option<JsonPath>,
+    #[prost(string, tag = "2")]
+    pub delta: ::prost::alloc::string::String,
+    /// Inclusive bounds on the sum.
+    #[prost(string, optional, tag = "3")]
+    pub at_least: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, optional, tag = "4")]
+    pub at_most: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// Waits until the key does not exist, and then creates it as a lease. Requests for the same key wait on the shard's
 /// leader and are granted in order. Requires read and write permission.
@@ -5774,6 +5811,26 @@ pub struct UpdateJobsReply {
     /// The zero-based positions of the operations that failed with JOB_LOST, in ascending order. All others were applied.
     #[prost(uint32, repeated, tag = "1")]
     pub lost: ::prost::alloc::vec::Vec<u32>,
+}
+/// The fields are as in OperationPatchExtended and Put.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeyPatchExtended {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub patch: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "3")]
+    pub condition: ::core::option::Option<Condition>,
+    #[prost(bool, tag = "4")]
+    pub if_exists: bool,
+    #[prost(uint64, optional, tag = "5")]
+    pub ttl_ms: ::core::option::Option<u64>,
+    #[prost(message, repeated, tag = "6")]
+    pub increments: ::prost::alloc::vec::Vec<FieldIncrement>,
+    #[prost(message, optional, tag = "7")]
+    pub request_id: ::core::option::Option<RequestId>,
+    #[prost(uint32, tag = "8")]
+    pub timeout_ms: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyAddReply {

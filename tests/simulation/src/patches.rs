@@ -87,6 +87,55 @@ pub fn pipelined_patches_all_apply(seed: u64) {
     });
 }
 
+/// Builds an increment of the key on shard 1.
+fn increment(text: &str) -> Wire {
+    let increments = kritaclient::json::Increments::parse(text).expect("the increment is valid").to_wire();
+    Wire::PatchExtended(v1::OperationPatchExtended { key: key(1), increments, ..Default::default() })
+}
+
+/// Builds a transaction that increments the key on shard 1, and puts the key on shard 2.
+fn incrementing(coordinator: u32, text: &str, request_id: Option<v1::RequestId>) -> Request {
+    let operations = operations([put(2), increment(text)]);
+    Request::Transact(v1::Transact { shard: coordinator, operations, request_id, ..Default::default() })
+}
+
+/// Transactions of two coordinators and plain patches increment one field concurrently.
+///
+/// # Panics
+/// If an increment is lost, is applied twice, or starves.
+pub fn transactions_that_patch_one_key_all_commit(seed: u64) {
+    begin(seed, 10).run_script(|mut node, runtime| async move {
+        call(&mut node, &transaction(None, [set("{}")])).await.expect("it commits");
+        let plain = v1::Batch { shard: 1, operations: operations([increment("n=1")]), ..Default::default() };
+        let requests = (0..16).flat_map(|_| {
+            [incrementing(1, "n=1", None), incrementing(2, "n=1", None), Request::Batch(plain.clone())]
+        });
+        node.link.send_without_reading(&requests.collect::<Vec<_>>()).await;
+        runtime.sleep(5 * PAUSE).await;
+        assert_eq!(value(&mut node).await, r#"{"n":48}"#);
+    });
+}
+
+/// A transaction's increment is applied and another violates its bound. Both are retried after the value has changed.
+///
+/// # Panics
+/// If a retry does not return the first outcome, or changes the value.
+pub fn a_retried_transaction_patches_once(seed: u64) {
+    begin(seed, 10).run_script(|mut node, _| async move {
+        call(&mut node, &transaction(None, [set("{}")])).await.expect("it commits");
+        let applied = incrementing(1, "n=1,at_most=1", Some(first_request_id(7, &mut node).await));
+        let rejected = incrementing(1, "n=1,at_most=1", Some(first_request_id(8, &mut node).await));
+        for _ in 0..2 {
+            call(&mut node, &applied).await.expect("it is applied once");
+            let error = call(&mut node, &rejected).await.expect_err("the bound is violated");
+            assert_eq!((ErrorCode::from_number(error.code), error.operation), (ErrorCode::OutOfBounds, 1));
+            call(&mut node, &transaction(None, [set(r#"{"n":0}"#)])).await.expect("it commits");
+        }
+        call(&mut node, &applied).await.expect("it was applied");
+        assert_eq!(value(&mut node).await, r#"{"n":0}"#);
+    });
+}
+
 /// The disk fills up, and then has space again.
 ///
 /// # Panics

@@ -31,6 +31,7 @@ const OPERATIONS: &[(&str, [&str; 6])] = &[
     ("Add",         ["OperationAdd",         "Add",           "addToKey",      "add",            "add",           "kritaclient add"]),
     ("Touch",       ["OperationTouch",       "Touch",         "touchKey",      "touch",          "touch",         "kritaclient touch"]),
     ("Patch",       ["OperationPatch",       "Patch",         "patchKey",      "patch",          "patch",         "kritaclient patch"]),
+    ("PatchExtended", ["OperationPatchExtended", "PatchExtended", "patchKey",  "apply_patch",    "patch",         "kritaclient patch"]),
     ("Batch",       ["Batch",                "Batch",         "batch",         "batch",          "batch",         "kritaclient batch"]),
     ("Transact",    ["Transact",             "Batch",         "batch",         "transact",       "transact",      "kritaclient batch"]),
     ("Check",       ["OperationCheck",       "Batch",         "batch",         "commit",         "transact",      "kritaclient batch"]),

@@ -440,6 +440,7 @@ pub(super) fn problem(error: &ServerError) -> Problem {
         | ErrorCode::Corruption
         | ErrorCode::SnapshotEnded
         | ErrorCode::OutOfBounds
+        | ErrorCode::NotANumber
         | ErrorCode::IntegerOverflow
         | ErrorCode::NotAnInteger
         | ErrorCode::HistoryGone

@@ -138,12 +138,13 @@ An add may have bounds. Without --atomic, it can also return its sum:
   {\"op\":\"add\",\"key\":\"stock\",\"delta\":-5,\"at_least\":0,\"at_most\":100}
   {\"op\":\"add\",\"key\":\"visits\",\"delta\":1,\"return_value\":true}
 
-A put or an add may have a TTL, in seconds or with units. A touch changes only the TTL:
+A put, a patch or an add may have a TTL, in seconds or with units. A touch changes only the TTL:
   {\"op\":\"put\",\"key\":\"f\",\"value\":\"1\",\"ttl\":\"1h\"}
   {\"op\":\"put\",\"key\":\"g\",\"value\":\"1\",\"keep_ttl\":true}
   {\"op\":\"touch\",\"key\":\"h\",\"ttl\":60}
   {\"op\":\"touch\",\"key\":\"i\",\"persist\":true}
   {\"op\":\"patch\",\"key\":\"j\",\"value\":\"{\\\"paid\\\":true}\"}
+  {\"op\":\"patch\",\"key\":\"k\",\"increment\":\"stock=-1,at_least=0\",\"if_exists\":true}
 
 With --atomic, the batch is one transaction. It cannot contain gets, but it can check that a key is unchanged, or a \
 range that a REST scan returned:

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kritaclient::json::validate_patch;
+use kritaclient::json::{Increments, validate_patch};
 use kritaclient::{
     Add, Added, BatchOperation, BatchOutcome, Condition, Error, ExpiringPut, Expiry, Operation,
     OperationOutcome, Patch, Record, ScannedRange, Touch, Written,
@@ -265,6 +265,9 @@ fn parse(line: &[u8]) -> Result<Line, String> {
     if object.get("op").is_some_and(|op| op == "add") {
         return add(&object).map(|add| Line::Operation(add.into()));
     }
+    if object.get("op").is_some_and(|op| op == "patch") {
+        return patch(&object).map(|patch| Line::Operation(patch.into()));
+    }
     check_fields(&object, &FIELDS)?;
     let key = key(&object)?;
     let value = bytes_of(&object, "value")?;
@@ -276,11 +279,7 @@ fn parse(line: &[u8]) -> Result<Line, String> {
             Some(expiry) => ExpiringPut::new(key, value, expiry).condition(condition).into(),
             None => Operation::Put { key, value, condition }.into(),
         })),
-        (Some("patch"), Some(patch)) => {
-            validate_patch(&patch).map_err(|error| format!("invalid patch: {error}"))?;
-            Ok(Line::Operation(BatchOperation::Patch(Patch::new(key, patch).condition(condition))))
-        }
-        (Some(op @ ("put" | "patch")), None) => Err(format!("a {op} needs \"value\" or \"value_base64\"")),
+        (Some("put"), None) => Err("a put needs \"value\" or \"value_base64\"".to_owned()),
         (Some("touch"), None) => match expiry {
             Some(Expiry::After(ttl)) => Ok(Line::Operation(Touch::new(key, ttl).condition(condition).into())),
             Some(_) => Ok(Line::Operation(Touch::persist(key).condition(condition).into())),
@@ -313,7 +312,7 @@ fn expiry(object: &Map<String, Value>, op: Option<&str>) -> Result<Option<Expiry
         (Some("touch"), None, false, true) => Ok(Some(Expiry::Never)),
         (Some("put"), ..) => Err("a put takes either \"ttl\" or \"keep_ttl\"".to_owned()),
         (Some("touch"), ..) => Err("a touch takes either \"ttl\" or \"persist\"".to_owned()),
-        _others => Err("only a put, an add or a touch takes a TTL".to_owned()),
+        _others => Err("only a put, a patch, an add or a touch takes a TTL".to_owned()),
     }
 }
 
@@ -362,6 +361,27 @@ fn add(object: &Map<String, Value>) -> Result<Add, String> {
     (add.at_least, add.at_most, add.return_value) = (at_least, at_most, return_value);
     add.ttl = ttl(object)?;
     Ok(add)
+}
+
+fn patch(object: &Map<String, Value>) -> Result<Patch, String> {
+    let shared = FIELDS.into_iter().filter(|field| !matches!(*field, "keep_ttl" | "persist"));
+    check_fields(object, &shared.chain(["if_exists", "increment"]).collect::<Vec<_>>())?;
+    let increments = match object.get("increment").map(Value::as_str) {
+        Some(Some(text)) => {
+            Increments::parse(text).map_err(|error| format!("invalid increment: {error}"))?.into_vec()
+        }
+        Some(None) => return Err("\"increment\" must be text such as \"stock=-1,at_least=0\"".to_owned()),
+        None => Vec::new(),
+    };
+    let text = bytes_of(object, "value")?.or((!increments.is_empty()).then_some(Bytes::from_static(b"{}")));
+    let text = text.ok_or("a patch needs \"value\", \"value_base64\" or \"increment\"")?;
+    validate_patch(&text).map_err(|error| format!("invalid patch: {error}"))?;
+    let mut patch = Patch::new(key(object)?, text).condition(condition(object)?);
+    (patch.if_exists, patch.ttl, patch.increments) = (flag(object, "if_exists")?, ttl(object)?, increments);
+    if patch.if_exists && patch.condition != Condition::None {
+        return Err("an operation cannot have more than one condition".to_owned());
+    }
+    Ok(patch)
 }
 
 /// Parses the range and digest that a REST scan returned with a page.
@@ -524,6 +544,11 @@ mod tests {
     fn patch_is_parsed() {
         let line = parse(br#"{"op":"patch","key":"a","value":"{}"}"#);
         assert_eq!(line, Ok(Line::Operation(BatchOperation::Patch(Patch::new("a", "{}")))));
+        let line =
+            parse(br#"{"op":"patch","key":"a","increment":"n=-1,at_least=0","if_exists":true,"ttl":5}"#);
+        let increment = kritaclient::Increment::new("n".parse().unwrap(), -1).at_least(0);
+        let patch = Patch::new("a", "{}").increment(increment).if_exists().ttl(Duration::from_secs(5));
+        assert_eq!(line, Ok(Line::Operation(patch.into())));
     }
 
     #[test]

@@ -1,12 +1,14 @@
 //! `patch`: applies a JSON merge patch to one key.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
-use kritaclient::json::validate_patch;
-use kritaclient::{Error, Patch, WriteOptions, Written};
+use kritaclient::json::{Increments, validate_patch};
+use kritaclient::{Error, ErrorCode, Patch, Written};
 
 use super::arguments::{ConditionArguments, key_bytes};
+use super::expiry::parse_ttl;
 use super::write::{input_bytes, settled, would};
 use crate::connection::Target;
 use crate::failure::Failure;
@@ -16,11 +18,14 @@ use crate::print;
 
 pub(super) const PATCH_HELP: &str = "\
 The patch is a JSON merge patch (RFC 7396): objects are merged, null removes a field, and anything else replaces it. \
-Other fields keep their exact text, the key keeps its TTL, and a missing key is created. If the stored value is not \
-JSON, nothing changes and the exit code is 1. A patch that is not an object replaces the whole value, with a warning.
+Other fields keep their exact text, and by default the key keeps its TTL and a missing key is created. If the stored \
+value is not JSON or an increment fails, nothing changes and the exit code is 1. \
+A patch that is not an object replaces the whole value, with a warning.
 
 Examples:
   kritaclient patch pay/17 '{\"status\": \"paid\", \"reminder\": null}'
+  kritaclient patch session/4 '{\"seen\": true}' --if-exists --ttl 30m
+  kritaclient patch item/7 --increment stock=-1,at_least=0 --increment sold=1
   kritaclient patch acct/ann --file change.json --if-version 41";
 
 /// The second half of the warning that is printed if a patch is not a JSON object.
@@ -33,11 +38,20 @@ pub struct PatchArguments {
     /// The key.
     key: String,
     /// The patch, or `-` to read it from stdin.
-    #[arg(required_unless_present = "file")]
+    #[arg(required_unless_present_any = ["file", "increment"])]
     patch: Option<String>,
     /// Read the patch from a file.
     #[arg(long, value_name = "FILE", conflicts_with = "patch")]
     file: Option<PathBuf>,
+    /// Add to a numeric field, exactly: FIELD=DELTA, optionally followed by `,at_least=N` and `,at_most=N`. Repeatable.
+    #[arg(long, value_name = "FIELD=DELTA")]
+    increment: Vec<String>,
+    /// Expire the key after this time, such as 30s or 1h.
+    #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
+    ttl: Option<Duration>,
+    /// Fail instead of creating the key.
+    #[arg(long, conflicts_with_all = ["if_version", "if_value"])]
+    if_exists: bool,
     /// Decode the key from base64 (RFC 4648).
     #[arg(long)]
     base64: bool,
@@ -51,7 +65,7 @@ pub struct PatchArguments {
 impl PatchArguments {
     /// The file and the argument that can supply the patch. Only one of them is used.
     pub(super) fn input(&self) -> (Option<&Path>, Option<&str>) {
-        (self.file.as_deref(), self.patch.as_deref())
+        (self.file.as_deref(), self.patch.as_deref().or(self.file.is_none().then_some("{}")))
     }
 }
 
@@ -65,18 +79,28 @@ pub(super) fn run(
     let patch = input_bytes(arguments.input())?;
     validate_patch(&patch)
         .map_err(|error| Failure::syntax("patch", &String::from_utf8_lossy(&patch), &error))?;
-    if Patch::new(key.clone(), patch.clone()).replaces_value() {
+    let mut patch = Patch::new(key, patch).condition(arguments.condition.condition(false));
+    (patch.if_exists, patch.ttl) = (arguments.if_exists, arguments.ttl);
+    for text in &arguments.increment {
+        let increments =
+            Increments::parse(text).map_err(|error| Failure::syntax("increment", text, &error))?;
+        patch.increments.extend(increments.into_vec());
+    }
+    if patch.replaces_value() {
         note::say(format_args!("warning: the patch {REPLACES_VALUE}"));
     }
-    let condition = arguments.condition.condition(false);
     let client = target.client()?;
     if arguments.dry_run {
-        let current = client.get(key.clone())?;
-        let value = Patch::new(key.clone(), patch).apply(current.as_ref().map(|entry| &entry.value[..]))?;
+        let current = client.get(patch.key.clone())?;
+        if patch.if_exists && current.is_none() {
+            let message = format!("would not patch {}: the key does not exist", arguments.key);
+            return Err(Error::new(ErrorCode::ConditionFailed, message).into());
+        }
+        let value = patch.apply(current.as_ref().map(|entry| &entry.value[..]))?;
         let what = format!("set {} to {}", arguments.key, crate::output::shown(&value));
-        return would(&what, key, &condition, target, print);
+        return would(&what, patch.key, &patch.condition, target, print);
     }
-    let written = match client.patch_with(key, patch, WriteOptions::from(condition)) {
+    let written = match client.apply_patch(patch) {
         Err(error @ Error::UnknownOutcome(_)) => Written { version: settled(client, error)? },
         ended => ended?,
     };

@@ -24,6 +24,7 @@ from ._client import KritaClient, Scan, Snapshot
 from ._codecs import Codec, Json, MessagePack, Protobuf
 from ._documents import Index
 from ._filters import F, Filter
+from ._increments import Increment
 from ._lock import AsyncDistributedLock, DistributedLock
 from ._native import VERSION as __version__  # noqa: N811
 from ._query import AsyncQuery, Explanation, Query, QueryPage
@@ -67,6 +68,7 @@ from .errors import (
     LockTimeout,
     ManyFailed,
     NotAnInteger,
+    NotANumber,
     NotApplied,
     NotJson,
     OutcomeUnknown,
@@ -107,6 +109,7 @@ __all__ = [
     "Filter",
     "Get",
     "HistoryGone",
+    "Increment",
     "Index",
     "IntegerOverflow",
     "Item",
@@ -120,6 +123,7 @@ __all__ = [
     "ManyFailed",
     "MemberHealth",
     "MessagePack",
+    "NotANumber",
     "NotAnInteger",
     "NotApplied",
     "NotJson",

@@ -14,6 +14,7 @@ from typing import Any, Generic, TypeVar
 
 from . import _calls, _json, _native
 from ._documents import BaseQueries, QueriesMethods, RangeAndIndexMethods
+from ._increments import split_patch
 from ._query import Pager
 from ._resources import Resources
 from ._values import (
@@ -301,6 +302,8 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         key: Bytes,
         patch: Mapping[str, object],
         *,
+        if_exists: bool = False,
+        ttl: Duration | None = None,
         if_version: int | None = None,
         if_value: Bytes | None = None,
         timeout: float | None = None,
@@ -308,12 +311,17 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         """Changes some fields of a JSON value, atomically and exactly once, and returns the key's new version.
 
         ``patch`` is a JSON merge patch (RFC 7396): nested mappings are merged, ``None`` removes a field, and any other
-        value replaces it. Other fields and the key's deadline stay as they are. A missing key is created. It requires
+        value replaces it. A :class:`kritaclient.Increment` adds to a number. Other fields stay as they are. It requires
         both read and write permission. Conditions and errors are the same as for :meth:`put`.
 
+        :param if_exists: raise :class:`kritaclient.ConditionFailed` instead of creating a missing or expired key.
+        :param ttl: the key's new TTL. By default, the key keeps its deadline.
         :raises kritaclient.NotJson: the key holds something else, and nothing was written.
+        :raises kritaclient.NotANumber: an incremented field holds something else, and nothing was written.
+        :raises kritaclient.OutOfBounds: an increment would violate a bound, and nothing was written.
         """
-        return await self._run(self._handle.patch(key, _json.dumps_patch(patch), if_version, if_value, timeout))
+        arguments = (split_patch(patch), if_exists, ttl)
+        return await self._run(self._handle.patch(key, arguments, if_version, if_value, timeout))
 
     async def get(
         self, key: Bytes, *, consistency: Consistency = "linearizable", timeout: float | None = None

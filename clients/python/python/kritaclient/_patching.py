@@ -1,13 +1,14 @@
 """Typed patches, which check that their codec can decode the result. The servers do not know the codec's type.
 
-A patch is *independent* if the type checks each patched member on its own, and the patch need not store a null.
+A patch is *independent* if the type checks each patched member on its own, and the patch has no increments
+and need not store a null.
 
 - An independent patch that is a valid value by itself keeps every valid value valid. The client just sends it.
 - For any other patch, the client reads the key, applies the patch, decodes the result, and writes it on the condition
   that the key is unchanged.
 - On a contended key that could starve. So after a few conflicts, the client sends an independent patch as it is. Only a
-  concurrent removal of the key, or of an object that the patch merges into, can then leave an incomplete value: no
-  condition says "if it exists".
+  concurrent removal of the key, or of an object that the patch merges into, can then leave an incomplete value;
+  ``if_exists`` rules out the first.
 """
 
 from __future__ import annotations
@@ -21,9 +22,10 @@ from typing import Any
 
 from . import _hints, _json, _native
 from ._codecs import Json
-from ._records import ChangeOptions, Namespace
+from ._increments import split_patch
+from ._records import BufferedPatchOptions, Namespace, PatchOptions
 from ._values import Data, Value
-from .errors import ConditionFailed, DeadlineExceeded, RequestError
+from .errors import ConditionFailed, DeadlineExceeded, RequestError, WriteConditionFailed
 
 _ATTEMPTS_MAX = 1000
 
@@ -36,19 +38,38 @@ _PAUSE_MAX = 2.0
 
 def patched(namespace: Namespace[Any], key: bytes, current: Value | None, patch: Mapping[str, object]) -> bytes:
     """Returns what the patch makes of a stored value. Raises if the codec cannot decode that."""
-    text = _json.dumps_patch(patch)
+    text, increments = split_patch(patch)
     # A merge patch cannot store null, so a unique string takes its place during the merge.
     marker = secrets.token_hex(16)
     if isinstance(namespace.codec, Json):
         members = _json.loads(text)
         if _hints.mark_nulls(namespace.codec._kind, members, marker):
             text = _json.dumps(members)
-    merged = _native.merge_patch(key, current, text).replace(_json.dumps(marker), b"null")
+    merged = _native.merge_patch(key, current, (text, increments)).replace(_json.dumps(marker), b"null")
     return namespace.checked(key, merged)
 
 
+def has_increments(patch: Mapping[str, object]) -> bool:
+    """Whether a patch increments a field."""
+    return bool(split_patch(patch)[1])
+
+
+def expiry(options: BufferedPatchOptions) -> dict[str, Any]:
+    """Returns the arguments with which a put sets the deadline like a patch with these options."""
+    ttl = options.get("ttl")
+    return {"keep_ttl": True} if ttl is None else {"ttl": ttl}
+
+
+def check_buffered(key: bytes, current: Value | None, options: BufferedPatchOptions) -> None:
+    """Raises if a patch in a transaction has an unknown option, or must find its key and does not."""
+    if unknown := options.keys() - {"if_exists", "ttl"}:
+        raise TypeError(f"patch() got an unexpected keyword argument {min(unknown)!r}")
+    if options.get("if_exists") and current is None:
+        raise WriteConditionFailed(f"cannot patch {Data(key)}: the key does not exist", key=Data(key))
+
+
 def _is_independent(namespace: Namespace[Any], patch: Mapping[str, object]) -> bool:
-    if type(namespace.codec) is not Json:
+    if type(namespace.codec) is not Json or has_increments(patch):
         return False
     kind, members = namespace.codec._kind, _json.loads(_json.dumps_patch(patch))
     return _hints.has_independent_members(kind, members) and not _hints.mark_nulls(kind, members, "")
@@ -67,9 +88,9 @@ class Attempts:
     """The attempts of one patch outside a transaction. The caller makes the requests."""
 
     def __init__(
-        self, namespace: Namespace[Any], key: bytes, patch: Mapping[str, object], options: ChangeOptions
+        self, namespace: Namespace[Any], key: bytes, patch: Mapping[str, object], options: PatchOptions
     ) -> None:
-        if unknown := options.keys() - {"if_version", "if_value", "timeout"}:
+        if unknown := options.keys() - {"if_version", "if_value", "if_exists", "ttl", "timeout"}:
             raise TypeError(f"patch() got an unexpected keyword argument {min(unknown)!r}")
         self._key = Data(key)
         self._options: Mapping[str, Any] = options
@@ -99,7 +120,8 @@ class Attempts:
         """Returns the version that the write must find. Raises if the caller's own condition does not hold."""
         version = 0 if current is None else current.version
         if_version, if_value = self._options.get("if_version"), self._options.get("if_value")
-        if if_version not in (None, version) or (if_value is not None and current != if_value):
+        is_missing = current is None and self._options.get("if_exists")
+        if is_missing or if_version not in (None, version) or (if_value is not None and current != if_value):
             message = f"the condition does not hold: {self._key} has version {version}"
             raise ConditionFailed(message, current_version=version)
         return version

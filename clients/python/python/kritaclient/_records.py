@@ -150,6 +150,15 @@ class ChangeOptions(Condition, Timeout, total=False):
     pass
 
 
+class BufferedPatchOptions(TypedDict, total=False):
+    if_exists: bool
+    ttl: Duration | None
+
+
+class PatchOptions(ChangeOptions, BufferedPatchOptions, total=False):
+    pass
+
+
 class BufferedPutOptions(Condition, Expiry, total=False):
     pass
 

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TypeVar
 
 from . import _calls, _json, _native
+from ._increments import split_patch
 from ._running import Runner, blocking
 from ._values import Bytes, Duration, Item, Timestamp, Value
 from .errors import KritaError
@@ -144,9 +145,15 @@ class TransactionMethods(BaseTransaction):
         """Like :meth:`touch`, but removes the key's deadline."""
         return await self._run(self._use().persist(key))
 
-    async def patch(self, key: Bytes, patch: Mapping[str, object]) -> None:
-        """Reads a key and writes it back with a merge patch applied; see :meth:`kritaclient.KritaClient.patch`."""
-        await self._run(self._use().patch(key, _json.dumps_patch(patch)))
+    async def patch(
+        self, key: Bytes, patch: Mapping[str, object], *, if_exists: bool = False, ttl: Duration | None = None
+    ) -> None:
+        """Reads a key and writes it back with a patch applied; see :meth:`kritaclient.KritaClient.patch`.
+
+        It sees this transaction's own writes, and raises its errors at once. With ``if_exists``, the error for a
+        missing key is :class:`kritaclient.WriteConditionFailed`. A patch with increments reads its key for update.
+        """
+        await self._run(self._use().patch(key, (split_patch(patch), if_exists, ttl)))
 
     async def scan(
         self,

@@ -13,11 +13,13 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 from . import _patching
 from ._query import Query
 from ._records import (
+    BufferedPatchOptions,
     BufferedPutOptions,
     ChangeOptions,
     Condition,
     CountOptions,
     Namespace,
+    PatchOptions,
     PutManyOptions,
     PutOptions,
     QueryOptions,
@@ -94,7 +96,7 @@ class Typed(TypedReader[T]):
         """See :meth:`kritaclient.KritaClient.put_many`."""
         return self._client.put_many(self._namespace.pairs(pairs), **options)
 
-    def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[ChangeOptions]) -> int:
+    def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[PatchOptions]) -> int:
         """See :meth:`kritaclient.KritaClient.patch`. An optional field that is set to ``None`` is read as ``None``.
 
         Unless the patch alone shows that the result fits the type, it first reads the key to check that.
@@ -103,12 +105,13 @@ class Typed(TypedReader[T]):
         """
         stored = self._namespace.key(key)
         attempts = _patching.Attempts(self._namespace, stored, patch, options)
+        expiry = _patching.expiry(options)
         while attempts.must_read:
             current = self._client.get(stored, timeout=attempts.timeout())
             version = attempts.version_of(current)
             value = _patching.patched(self._namespace, stored, current, patch)
             try:
-                return self._client.put(stored, value, if_version=version, keep_ttl=True, timeout=attempts.timeout())
+                return self._client.put(stored, value, if_version=version, timeout=attempts.timeout(), **expiry)
             except ConditionFailed as conflict:
                 time.sleep(attempts.record_conflict(conflict))
         return self._client.patch(stored, patch, **attempts.options())
@@ -158,11 +161,13 @@ class TypedTransaction(Generic[T]):
         """See :meth:`kritaclient.Transaction.put`."""
         self._transaction.put(*self._namespace.pair(key, value), **options)
 
-    def patch(self, key: Bytes, patch: Mapping[str, object]) -> None:
+    def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[BufferedPatchOptions]) -> None:
         """See :meth:`kritaclient.Transaction.patch` and :meth:`kritaclient.Typed.patch`."""
         stored = self._namespace.key(key)
-        value = _patching.patched(self._namespace, stored, self._transaction.get(stored), patch)
-        self._transaction.put(stored, value, keep_ttl=True)
+        current = self._transaction.get(stored, for_update=_patching.has_increments(patch))
+        _patching.check_buffered(stored, current, options)
+        value = _patching.patched(self._namespace, stored, current, patch)
+        self._transaction.put(stored, value, **_patching.expiry(options))
 
     def delete(self, key: Bytes, **options: Unpack[Condition]) -> None:
         """See :meth:`kritaclient.Transaction.delete`."""

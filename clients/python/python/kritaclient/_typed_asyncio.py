@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 from . import _patching
 from ._query import AsyncQuery
 from ._records import (
+    BufferedPatchOptions,
     BufferedPutOptions,
     ChangeOptions,
     Condition,
     CountOptions,
     Namespace,
+    PatchOptions,
     PutManyOptions,
     PutOptions,
     QueryOptions,
@@ -90,18 +92,17 @@ class AsyncTyped(AsyncTypedReader[T]):
         """See :meth:`kritaclient.KritaClient.put_many`."""
         return await self._client.put_many(self._namespace.pairs(pairs), **options)
 
-    async def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[ChangeOptions]) -> int:
+    async def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[PatchOptions]) -> int:
         """See :meth:`kritaclient.Typed.patch`."""
         stored = self._namespace.key(key)
         attempts = _patching.Attempts(self._namespace, stored, patch, options)
+        expiry = _patching.expiry(options)
         while attempts.must_read:
             current = await self._client.get(stored, timeout=attempts.timeout())
             version = attempts.version_of(current)
             value = _patching.patched(self._namespace, stored, current, patch)
             try:
-                return await self._client.put(
-                    stored, value, if_version=version, keep_ttl=True, timeout=attempts.timeout()
-                )
+                return await self._client.put(stored, value, if_version=version, timeout=attempts.timeout(), **expiry)
             except ConditionFailed as conflict:
                 await asyncio.sleep(attempts.record_conflict(conflict))
         return await self._client.patch(stored, patch, **attempts.options())
@@ -152,11 +153,13 @@ class AsyncTypedTransaction(Generic[T]):
         """See :meth:`kritaclient.Transaction.put`."""
         self._transaction.put(*self._namespace.pair(key, value), **options)
 
-    async def patch(self, key: Bytes, patch: Mapping[str, object]) -> None:
+    async def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[BufferedPatchOptions]) -> None:
         """See :meth:`kritaclient.Transaction.patch` and :meth:`kritaclient.Typed.patch`."""
         stored = self._namespace.key(key)
-        value = _patching.patched(self._namespace, stored, await self._transaction.get(stored), patch)
-        self._transaction.put(stored, value, keep_ttl=True)
+        current = await self._transaction.get(stored, for_update=_patching.has_increments(patch))
+        _patching.check_buffered(stored, current, options)
+        value = _patching.patched(self._namespace, stored, current, patch)
+        self._transaction.put(stored, value, **_patching.expiry(options))
 
     def delete(self, key: Bytes, **options: Unpack[Condition]) -> None:
         """See :meth:`kritaclient.Transaction.delete`."""

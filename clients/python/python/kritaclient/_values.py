@@ -9,6 +9,7 @@ from decimal import Decimal
 from typing import Any, Literal, NamedTuple, Union
 
 from . import _json
+from ._increments import split_patch
 from .errors import KritaError
 
 #: The accepted types of keys and values. A ``str`` is stored as UTF-8.
@@ -243,9 +244,14 @@ class Patch:
     if_version: int | None = None
     #: Apply the operation only if the key has this value.
     if_value: Bytes | None = None
+    #: Fail instead of creating the key.
+    if_exists: bool = field(default=False, kw_only=True)
+    #: The key's new TTL. By default, the key keeps its deadline.
+    ttl: Duration | None = field(default=None, kw_only=True)
 
     def _native(self) -> tuple[Any, ...]:
-        return ("patch", self.key, (_json.dumps_patch(self.patch), (self.if_version, self.if_value)))
+        arguments = (split_patch(self.patch), self.if_exists, self.ttl)
+        return ("patch", self.key, (arguments, (self.if_version, self.if_value)))
 
 
 Operation = Union[Put, Delete, Get, Add, Touch, Persist, Patch]

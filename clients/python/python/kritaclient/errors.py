@@ -33,6 +33,7 @@ the deadline whether the write was applied. The client retries internally, and r
      |    +-- SnapshotEnded
      |    +-- HistoryGone
      |    +-- NotJson
+     |    +-- NotANumber
      |    +-- LockLost
      |    +-- LockTimeout
      +-- OutcomeUnknown
@@ -382,6 +383,25 @@ class NotJson(NotApplied):
         self.operation = operation
 
 
+class NotANumber(NotApplied):
+    """Set the field to a number, or remove it."""
+
+    code = 25
+    name = "NOT_A_NUMBER"
+    advice = "set the field to a number, or remove it"
+    retryable = False
+    exit_code = 1
+
+    def __init__(
+        self, message: str = "", *, retry_after: float | None = None, key: bytes = b"", operation: int = 0
+    ) -> None:
+        super().__init__(message, retry_after=retry_after)
+        #: The key of the patch.
+        self.key = cast("Data", key)
+        #: The zero-based index of the patch in a batch.
+        self.operation = operation
+
+
 class LockLost(NotApplied):
     """The lock that fences a transaction was lost or released. Stop the work, or acquire the lock again."""
 
@@ -461,6 +481,7 @@ BY_CODE: dict[int, type[KritaError]] = {
     19: HistoryGone,
     20: NotJson,
     21: RangeMoved,
+    25: NotANumber,
 }
 
 
@@ -479,7 +500,7 @@ def _from_code(
         return WriteConditionFailed(message, retry_after=retry_after, current_version=current_version, key=key)
     if issubclass(error_class, ConditionFailed):
         return error_class(message, retry_after=retry_after, current_version=current_version, operation=operation)
-    if issubclass(error_class, (AddFailed, NotJson)):
+    if issubclass(error_class, (AddFailed, NotJson, NotANumber)):
         return error_class(message, retry_after=retry_after, key=key, operation=operation)
     error = error_class(message, retry_after=retry_after)
     if isinstance(error, OutcomeUnknown):

@@ -63,6 +63,11 @@ impl Client {
         self.runtime.block_on(self.client.patch(key, patch))
     }
 
+    /// See [`crate::Client::apply_patch`].
+    pub fn apply_patch(&self, patch: Patch) -> Result<Written> {
+        self.runtime.block_on(self.client.apply_patch(patch))
+    }
+
     /// See [`crate::Client::patch_with`].
     pub fn patch_with(
         &self,

@@ -178,8 +178,10 @@ impl Client {
 fn outcomes_of_puts(group: &Group, version: u64) -> Option<Vec<Outcome>> {
     use v1::operation::Operation as Wire;
     let outcome = |operation: &v1::Operation| {
-        let is_put =
-            matches!(operation.operation, Some(Wire::Put(_) | Wire::PutExpiring(_) | Wire::Patch(_)));
+        let is_put = matches!(
+            operation.operation,
+            Some(Wire::Put(_) | Wire::PutExpiring(_) | Wire::Patch(_) | Wire::PatchExtended(_))
+        );
         is_put.then(|| (v1::OperationResult { version, ..Default::default() }, None))
     };
     group.operations.iter().map(outcome).collect()

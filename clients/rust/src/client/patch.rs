@@ -43,4 +43,21 @@ impl Client {
         let result = self.write_one(patch.into(), options.timeout).await?;
         Ok(Written { version: result.version })
     }
+
+    /// Like [`Client::patch`], for a [`Patch`] with any of its options.
+    ///
+    /// ```no_run
+    /// # use kritaclient::{Increment, Patch, parse_path};
+    /// # async fn sell(client: &kritaclient::Client) -> kritaclient::Result<()> {
+    /// let take_one = Increment::new(parse_path("stock")?, -1).at_least(0);
+    /// client.apply_patch(Patch::new("item/7", "{}").increment(take_one).if_exists()).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`Patch::apply`], and [`Error::ConditionFailed`](crate::Error::ConditionFailed).
+    pub async fn apply_patch(&self, patch: Patch) -> Result<Written> {
+        let result = self.write_one(patch.into(), None).await?;
+        Ok(Written { version: result.version })
+    }
 }

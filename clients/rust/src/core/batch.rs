@@ -283,6 +283,7 @@ fn expected_value(operation: &Wire) -> Option<&Bytes> {
         Wire::PutExpiring(put) => &put.condition,
         Wire::Touch(touch) => &touch.condition,
         Wire::Patch(patch) => &patch.condition,
+        Wire::PatchExtended(patch) => &patch.condition,
         Wire::Delete(delete) => &delete.condition,
         Wire::Get(_) | Wire::Add(_) | Wire::Renew(_) | Wire::Check(_) | Wire::CheckRange(_) => return None,
         Wire::Send(_) | Wire::Ack(_) | Wire::Nack(_) | Wire::Extend(_) => return None,
@@ -300,6 +301,7 @@ fn operation_bytes(operation: &Wire) -> usize {
         Wire::Put(put) => put.key.len() + put.value.len(),
         Wire::PutExpiring(put) => put.key.len() + put.value.len(),
         Wire::Patch(patch) => patch.key.len() + patch.patch.len(),
+        Wire::PatchExtended(patch) => prost::Message::encoded_len(patch),
         Wire::Delete(v1::OperationDelete { key, .. })
         | Wire::Touch(v1::OperationTouch { key, .. })
         | Wire::Renew(v1::OperationRenew { key, .. })
@@ -378,10 +380,13 @@ impl Plannable for BatchOperation {
             }
             Self::Patch(patch) => {
                 patch.warn_if_it_replaces_value();
-                let Patch { key, patch, condition } = patch;
+                let increments = patch.check()?.to_wire();
+                let Patch { key, patch, condition, if_exists, ttl, .. } = patch;
                 check_value(&patch)?;
                 krita_json::validate_patch(&patch).map_err(Error::invalid_json)?;
-                Wire::Patch(v1::OperationPatch { key, patch, condition: condition_to_wire(&condition)? })
+                let (condition, ttl_ms) = (condition_to_wire(&condition)?, ttl.map(ttl_ms).transpose()?);
+                v1::OperationPatchExtended { key, patch, condition, if_exists, ttl_ms, increments }
+                    .into_operation()
             }
             Self::Touch(Touch { key, ttl, condition }) => Wire::Touch(v1::OperationTouch {
                 key,
@@ -435,6 +440,7 @@ pub fn outcome(operation: &v1::Operation, result: v1::OperationResult) -> Operat
             | Wire::Touch(_)
             | Wire::Renew(_)
             | Wire::Patch(_)
+            | Wire::PatchExtended(_)
             | Wire::Send(_)
             | Wire::Ack(_)
             | Wire::Nack(_)

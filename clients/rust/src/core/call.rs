@@ -362,6 +362,7 @@ impl Call {
             | ErrorCode::Corruption => self.end(error.to_error()),
             // The session records these errors, so they are the outcome of every attempt.
             ErrorCode::OutOfBounds
+            | ErrorCode::NotANumber
             | ErrorCode::IntegerOverflow
             | ErrorCode::NotAnInteger
             | ErrorCode::NotJson => Next::Fail(error.to_error()),

@@ -128,7 +128,9 @@ impl TransactionAttempt {
 
     /// See [`crate::Transaction::patch_with`].
     pub async fn patch(&self, patch: Patch) -> Result<()> {
-        self.before_deadline(self.fetch(std::slice::from_ref(&patch.key), Intent::Read)).await?;
+        // A field is incremented because many clients change it, so queue for the key instead of conflicting.
+        let intent = if patch.increments.is_empty() { Intent::Read } else { Intent::Update };
+        self.before_deadline(self.fetch(std::slice::from_ref(&patch.key), intent)).await?;
         self.with_attempt(|attempt| attempt.patch(patch))?
     }
 

@@ -92,7 +92,8 @@ impl Transaction {
         self.patch_with(Patch::new(key, patch)).await
     }
 
-    /// Like [`Transaction::patch`], with a condition as for [`Transaction::put_if`].
+    /// Like [`Transaction::patch`], with a TTL, increments, or a condition as for [`Transaction::put_if`]. A patch with
+    /// increments reads its key for update. If an increment or `if_exists` fails, this call returns the error.
     pub async fn patch_with(&mut self, patch: Patch) -> Result<()> {
         self.attempt.patch(patch).await
     }
@@ -282,10 +283,12 @@ impl Client {
         self.commit_batch(checks, ranges, operations.into_iter().map(Into::into).collect()).await
     }
 
-    /// Like [`Client::commit_scanned`], and also accepts adds, expiring puts and touches. It returns no results.
+    /// Like [`Client::commit_scanned`], and also accepts adds, patches, expiring puts and touches. It returns no
+    /// results.
     ///
     /// # Errors
-    /// The same as for [`Client::commit_scanned`], and [`Error::AddFailed`](crate::Error::AddFailed).
+    /// The same as for [`Client::commit_scanned`], [`Error::AddFailed`](crate::Error::AddFailed) and
+    /// [`Error::PatchFailed`](crate::Error::PatchFailed).
     pub async fn commit_batch(
         &self,
         checks: Vec<(Bytes, u64)>,

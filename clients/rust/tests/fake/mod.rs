@@ -422,7 +422,11 @@ impl World {
             Wire::Get(get) => (&get.key, false),
             Wire::Check(check) => (&check.key, true),
             Wire::Add(add) => (&add.key, false),
-            Wire::PutExpiring(_) | Wire::Touch(_) | Wire::Renew(_) | Wire::Patch(_) => {
+            Wire::PutExpiring(_)
+            | Wire::Touch(_)
+            | Wire::Renew(_)
+            | Wire::Patch(_)
+            | Wire::PatchExtended(_) => {
                 unreachable!("no test sends it")
             }
             Wire::Send(_) | Wire::Ack(_) | Wire::Nack(_) | Wire::Extend(_) => {
@@ -470,7 +474,11 @@ impl World {
                     let existed = self.data.remove(&delete.key).is_some();
                     v1::OperationResult { version: 0, existed, value: Bytes::new(), deadline: None }
                 }
-                Wire::PutExpiring(_) | Wire::Touch(_) | Wire::Renew(_) | Wire::Patch(_) => {
+                Wire::PutExpiring(_)
+                | Wire::Touch(_)
+                | Wire::Renew(_)
+                | Wire::Patch(_)
+                | Wire::PatchExtended(_) => {
                     unreachable!("no test sends it")
                 }
                 Wire::Send(_) | Wire::Ack(_) | Wire::Nack(_) | Wire::Extend(_) => {

@@ -25,6 +25,9 @@ pub enum Condition {
     VersionIn(Box<[u64]>),
     /// The key has none of these versions.
     VersionNotIn(Box<[u64]>),
+    /// The key still has this version, which the coordinator read to compute the operation. No client sends it. Its
+    /// failure is not a result of the request: the coordinator reads the key again. Requires feature version 18.
+    Unchanged(u64),
 }
 
 impl Condition {
@@ -50,7 +53,7 @@ impl Condition {
     pub(crate) fn is_unresolved(&self) -> bool {
         match self {
             Self::Value(_) | Self::VersionIn(_) | Self::VersionNotIn(_) => true,
-            Self::Version(_) | Self::NotVersion(_) => false,
+            Self::Version(_) | Self::NotVersion(_) | Self::Unchanged(_) => false,
         }
     }
 
@@ -58,7 +61,7 @@ impl Condition {
     pub(crate) fn is_list(&self) -> bool {
         match self {
             Self::NotVersion(_) | Self::VersionIn(_) | Self::VersionNotIn(_) => true,
-            Self::Version(_) | Self::Value(_) => false,
+            Self::Version(_) | Self::Value(_) | Self::Unchanged(_) => false,
         }
     }
 
@@ -76,14 +79,24 @@ impl Condition {
                 (false, true) => Self::NotVersion(0),
                 (false, false) => Self::NotVersion(VERSION_NEVER),
             },
-            Self::Version(_) | Self::NotVersion(_) | Self::Value(_) => self,
+            Self::Version(_) | Self::NotVersion(_) | Self::Value(_) | Self::Unchanged(_) => self,
+        }
+    }
+
+    /// Whether any condition holds for a live key with this version and value, or for version 0.
+    pub fn holds_for(&self, version: u64, value: &[u8]) -> bool {
+        match self {
+            Self::Value(expected) => version != 0 && expected[..] == *value,
+            Self::VersionIn(versions) => versions.contains(&version),
+            Self::VersionNotIn(versions) => !versions.contains(&version),
+            Self::Version(_) | Self::NotVersion(_) | Self::Unchanged(_) => self.holds(version),
         }
     }
 
     /// Whether a resolved condition holds for a key with this version.
     pub fn holds(&self, version: u64) -> bool {
         match self {
-            Self::Version(expected) => version == *expected,
+            Self::Version(expected) | Self::Unchanged(expected) => version == *expected,
             Self::NotVersion(excluded) => version != *excluded,
             Self::Value(_) | Self::VersionIn(_) | Self::VersionNotIn(_) => {
                 unreachable!("the leader has resolved the condition")

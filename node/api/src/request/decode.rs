@@ -12,8 +12,8 @@ use krita_node_meta::recovery::Recovery;
 use krita_proto::counter::Addition;
 use krita_proto::frame::FrameKind;
 use krita_proto::routing::{
-    BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, KEY_BYTES_MAX, PATCH_BYTES_MAX, SCAN_ITEMS_DEFAULT,
-    SCAN_ITEMS_MAX, TIMEOUT_MS_MAX, VALUE_BYTES_MAX,
+    BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX,
+    VALUE_BYTES_MAX,
 };
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
@@ -25,7 +25,7 @@ use super::{
 };
 use crate::request::parts::Parts;
 use crate::request::receipt::{self, receipt_of};
-use crate::request::{KeyOperationExt as _, expiry, index, lock, long_poll, transaction, transfer};
+use crate::request::{KeyOperationExt as _, expiry, index, lock, long_poll, patch, transaction, transfer};
 
 impl ShardRequest {
     /// Whether frames of this kind are requests to one shard.
@@ -235,10 +235,8 @@ pub fn batch_operation(wire: v1::Operation) -> Result<KeyOperation, Failure> {
             let action = expiry::touch(&touch)?;
             KeyOperation { key: touch.key, action, condition: condition(touch.condition)? }
         }
-        Some(Kind::Patch(wire)) => {
-            let action = patch_action(wire.patch)?;
-            KeyOperation { key: wire.key, action, condition: condition(wire.condition)? }
-        }
+        Some(Kind::Patch(wire)) => patch::decode(wire)?,
+        Some(Kind::PatchExtended(wire)) => patch::decode_extended(wire)?,
         Some(Kind::Renew(renew)) => expiry::renewal(renew)?,
         Some(Kind::Check(_) | Kind::CheckRange(_)) => {
             return Err(Failure::invalid(
@@ -382,7 +380,7 @@ fn single(operation: KeyOperation, request_id: Option<v1::RequestId>, body: &[u8
     })
 }
 
-fn condition(wire: Option<v1::Condition>) -> Result<Option<Condition>, Failure> {
+pub(super) fn condition(wire: Option<v1::Condition>) -> Result<Option<Condition>, Failure> {
     use v1::condition::Condition as Kind;
     match wire {
         None => Ok(None),
@@ -440,15 +438,4 @@ pub fn malformed(error: prost::DecodeError) -> Failure {
 fn decode_verify(body: &Bytes) -> Decoded {
     let verify = v1::Verify::decode(body.clone()).map_err(malformed)?;
     Ok(Checked::new(Route::to_shard(ShardNumber(verify.shard))?, ShardOperation::Verify, verify.timeout_ms))
-}
-
-/// Checks the size of a patch. Only the leader parses it, after the request has been authorized.
-fn patch_action(patch: Bytes) -> Result<Action, Failure> {
-    if patch.len() > PATCH_BYTES_MAX {
-        let length = patch.len();
-        return Err(Failure::invalid(format!(
-            "a patch must be at most {PATCH_BYTES_MAX} bytes, not {length}"
-        )));
-    }
-    Ok(Action::Patch(patch))
 }

@@ -71,7 +71,7 @@ impl KeyOperationExt for KeyOperation {
             Action::Get => OperationKind::Get,
             Action::Add { .. } => OperationKind::Add,
             Action::Check => OperationKind::Check,
-            Action::Patch(_) => OperationKind::Patch,
+            Action::Patch(..) => OperationKind::Patch,
         };
         let reveals_value = self.has_value_condition()
             || self.action.is_patch()

@@ -9,6 +9,7 @@ mod key_operation;
 pub mod lock;
 pub mod long_poll;
 pub mod parts;
+pub mod patch;
 pub mod receipt;
 mod route;
 mod tenant;

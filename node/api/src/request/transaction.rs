@@ -63,13 +63,22 @@ impl Transaction {
         self.ranges.iter().any(|(_, range)| range.is_query())
     }
 
+    pub fn has_patches(&self) -> bool {
+        self.operations.iter().any(|(_, operation)| operation.action.is_patch())
+    }
+
     pub fn has_expiry(&self) -> bool {
         self.operations.iter().any(|(_, operation)| operation.action.has_expiry())
     }
 
+    /// The operation at this position of the request, unless it is a range check.
+    pub fn operation_at(&self, position: usize) -> Option<&KeyOperation> {
+        self.operations.iter().find(|(at, _)| *at == position).map(|(_, operation)| operation)
+    }
+
     /// The key of the operation at this position of the request.
     pub fn key_at(&self, position: usize) -> Option<&Bytes> {
-        self.operations.iter().find(|(at, _)| *at == position).map(|(_, operation)| &operation.key)
+        self.operation_at(position).map(|operation| &operation.key)
     }
 
     /// False for an atomic read, and for a transaction that only validates reads.
@@ -189,7 +198,7 @@ pub(super) fn decode_step(body: &Bytes) -> Decoded {
     };
     let action = match step {
         Step::Prepare(prepare) => StepAction::Prepare {
-            operations: operations_of(prepare.operations)?,
+            operations: without_patches(operations_of(prepare.operations)?)?,
             ranges: prepare.ranges.into_iter().map(scanned).collect::<Result<_, _>>()?,
         },
         Step::Commit(true) => StepAction::Finish(Decision::Commit { version: message.commit_version }),
@@ -254,19 +263,21 @@ fn operations_of(wire: Vec<v1::Operation>) -> Result<Vec<KeyOperation>, Failure>
     if operations.iter().any(|operation| operation.action.is_renewal()) {
         return Err(Failure::invalid("cannot renew a lease in a transaction: send the renewal on its own"));
     }
-    if operations.iter().any(|operation| operation.action.is_patch()) {
-        return Err(Failure::invalid(
-            "cannot apply a patch in a transaction or an atomic batch: get the value and put the result, or send the \
-             patch on its own",
-        ));
-    }
-    if operations.iter().any(KeyOperation::has_extended_condition) {
+    // The coordinator evaluates the condition of a patch, so that may be of any kind.
+    if operations.iter().any(|operation| operation.has_extended_condition() && !operation.action.is_patch()) {
         return Err(Failure::invalid(
             "a transaction cannot have a list of versions or a conditional add: use if_version on a put or a check",
         ));
     }
     check_distinct(&operations)?;
     Ok(operations)
+}
+
+fn without_patches(operations: Vec<KeyOperation>) -> Result<Vec<KeyOperation>, Failure> {
+    match operations.iter().any(|operation| operation.action.is_patch()) {
+        true => Err(Failure::invalid("a prepare must not contain a patch")),
+        false => Ok(operations),
+    }
 }
 
 /// Converts a transaction's id to its protobuf message.

@@ -106,6 +106,28 @@ pub(super) async fn patch<R: Runtime>(
     .await
 }
 
+/// Applies a patch with a TTL or increments.
+pub(super) async fn patch_extended<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    write(call, body, |request: v1::KeyPatchExtended| {
+        let v1::KeyPatchExtended {
+            key,
+            patch,
+            condition,
+            if_exists,
+            ttl_ms,
+            increments,
+            request_id,
+            timeout_ms,
+        } = request;
+        let patch = v1::OperationPatchExtended { key, patch, condition, if_exists, ttl_ms, increments };
+        (Kind::PatchExtended(patch), request_id, timeout_ms)
+    })
+    .await
+}
+
 /// Extends a lease.
 pub(super) async fn renew<R: Runtime>(
     call: &Call<R>,

@@ -150,6 +150,7 @@ async fn dispatch<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Respo
         "/krita.v1.Krita/Query" => data::native(&call, FrameKind::Query, body).await,
         "/krita.v1.Krita/DeleteRange" => data::native(&call, FrameKind::DeleteRange, body).await,
         "/krita.v1.Krita/Patch" => data::patch(&call, body).await,
+        "/krita.v1.Krita/PatchExtended" => data::patch_extended(&call, body).await,
         "/krita.v1.Krita/ListIndexes" => data::native(&call, FrameKind::ListIndexes, body).await,
         "/krita.v1.Krita/CreateIndex" => Box::pin(indexes::create(&call, body)).await,
         "/krita.v1.Krita/DropIndex" => Box::pin(indexes::remove(&call, body)).await,

@@ -118,9 +118,13 @@ impl ResultKind {
     fn of(operation: &v1::Operation, is_atomic: bool) -> Self {
         use v1::operation::Operation as Kind;
         match operation.operation {
-            Some(Kind::Put(_) | Kind::PutExpiring(_) | Kind::Renew(_) | Kind::Patch(_)) if !is_atomic => {
-                Self::Put
-            }
+            Some(
+                Kind::Put(_)
+                | Kind::PutExpiring(_)
+                | Kind::Renew(_)
+                | Kind::Patch(_)
+                | Kind::PatchExtended(_),
+            ) if !is_atomic => Self::Put,
             Some(Kind::Add(_)) if !is_atomic => Self::Add,
             Some(Kind::Touch(_)) if !is_atomic => Self::Touch,
             Some(Kind::Delete(_)) if !is_atomic => Self::Delete,
@@ -130,6 +134,7 @@ impl ResultKind {
                 | Kind::Touch(_)
                 | Kind::Renew(_)
                 | Kind::Patch(_)
+                | Kind::PatchExtended(_)
                 | Kind::Add(_)
                 | Kind::Delete(_)
                 | Kind::Check(_)

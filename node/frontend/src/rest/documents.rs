@@ -2,22 +2,23 @@
 //! They access the same keys as `/v1/kv/{key}`, where a JSON body is instead an envelope around the value.
 
 use bytes::Bytes;
+use krita_json::Increments;
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::PATCH_BYTES_MAX;
 use krita_proto::v1;
-use krita_proto::v1::operation::Operation as Write;
 use krita_runtime::Runtime;
 use schemars::SchemaGenerator;
 use serde_json::Value;
 
 use super::error::RestError;
+use super::expiry_routes::TTL;
 use super::kv::{self, Form, JSON_BODY_BYTES_MAX, PutOptions};
 use super::response::{self, JSON};
 use super::routes::{
     Content, DELETE_KEY, Endpoint, GET_KEY, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH_PUT, KEY, KEY_ENCODING,
-    NOT_MODIFIED, Operation, PUT_KEY, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
+    Kind, Location, NOT_MODIFIED, Operation, PUT_KEY, Parameter, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
 };
 use super::{Call, conditions};
 use crate::gateway::Gateway;
@@ -61,15 +62,49 @@ const PUT: Operation = Operation {
     ..PUT_KEY
 };
 
+const PATCH_TTL: Parameter = Parameter {
+    description: "The key's new TTL: seconds, or a duration such as 500ms or 1h30m. By default, the key keeps its \
+                  deadline.",
+    ..TTL
+};
+
+const IF_EXISTS: Parameter = Parameter {
+    name: "if_exists",
+    location: Location::Query,
+    is_required: false,
+    kind: Kind::Flag,
+    description: "Fail with 412 instead of creating the key, like If-Match: *.",
+};
+
+const INCREMENT: Parameter = Parameter {
+    name: "increment",
+    location: Location::Query,
+    is_required: false,
+    kind: Kind::Text { min: 3, max: 8192 },
+    description: "Exact additions to numeric fields, applied after the body. Each is FIELD=DELTA, optionally followed \
+                  by its bounds, as in stock=-1,at_least=0,sold=1. A missing field counts as 0.",
+};
+
 pub(super) const PATCH: Operation = Operation {
     endpoint: Endpoint::PatchKey,
     method: "PATCH",
     id: "patchKey",
     summary: "Change fields of a JSON value",
     description: "Applies a JSON merge patch (RFC 7396) atomically: objects are merged, and null removes a member. \
-                  Other members and the key's deadline stay as they are. A missing key is created. Requires read and \
-                  write permission.",
-    parameters: &[KEY, KEY_ENCODING, TIMEOUT, IF_MATCH, IF_NONE_MATCH_PUT, IDEMPOTENCY_KEY, REQUEST_ID],
+                  Other members stay as they are. A missing key is created, unless if_exists is set. Requires read \
+                  and write permission.",
+    parameters: &[
+        KEY,
+        KEY_ENCODING,
+        TIMEOUT,
+        IF_MATCH,
+        IF_NONE_MATCH_PUT,
+        IDEMPOTENCY_KEY,
+        REQUEST_ID,
+        PATCH_TTL,
+        IF_EXISTS,
+        INCREMENT,
+    ],
     body: &[
         Content { media_type: MERGE_PATCH, schema: Some(SchemaGenerator::subschema_for::<Value>) },
         DOCUMENT,
@@ -125,10 +160,15 @@ pub(super) async fn patch<R: Runtime>(
         return Err(RestError::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
     }
     let request_id = conditions::request_id(call.headers)?;
-    let patch = v1::OperationPatch {
+    let increments = call.query.text("increment")?.map(Increments::parse).transpose();
+    let increments = increments.map_err(|error| RestError::invalid(format!("invalid increment: {error}")))?;
+    let patch = v1::OperationPatchExtended {
         key: call.key()?,
         condition: conditions::write_condition(call.headers)?,
+        if_exists: call.query.switch("if_exists")?,
+        ttl_ms: call.query.ttl_ms()?,
+        increments: increments.unwrap_or_default().to_wire(),
         patch: kv::collect(body, PATCH_BYTES_MAX).await?,
     };
-    Ok(kv::written(kv::execute_operation(gateway, call, Write::Patch(patch), request_id).await?.version))
+    Ok(kv::written(kv::execute_operation(gateway, call, patch.into_operation(), request_id).await?.version))
 }

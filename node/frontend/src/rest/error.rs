@@ -177,7 +177,9 @@ impl RestError {
 
 /// Whether the failure is a failed add, patch or lock wait, whose `operation` identifies the key.
 fn concerns_key(failure: &Failure) -> bool {
-    failure.contended || failure.code == ErrorCode::NotJson || AddError::from_code(failure.code).is_some()
+    failure.contended
+        || matches!(failure.code, ErrorCode::NotJson | ErrorCode::NotANumber)
+        || AddError::from_code(failure.code).is_some()
 }
 
 #[cfg(test)]

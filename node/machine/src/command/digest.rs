@@ -35,7 +35,8 @@ pub fn of_operations<'a, V: 'a, C: 'a>(
             // The checksum is inverted, as for a delete, so that an add or a patch differs from a put of the same
             // bytes.
             Action::Add { addition, .. } => !value_checksum(key, &encode_addition(addition)),
-            Action::Patch(patch) => !checksum(key, patch),
+            Action::Patch(patch, None) => !checksum(key, patch),
+            Action::Patch(patch, Some(options)) => options.digest(!checksum(key, patch)),
             Action::Get => return None,
         };
         Some(action.encode_expiry().map_or(part, |expiry| value_checksum(&part.to_le_bytes(), &expiry)))

@@ -9,11 +9,12 @@ use krita_proto::counter::{AddError, Addition};
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::value_checksum;
 
+use super::patch::PatchOptions;
 use super::{
-    ADDITION_BYTES, CHECKSUM_BYTES, CONDITION_IF_NOT_VERSION, CONDITION_IF_VERSION, CONDITION_NONE,
-    CommandError, EXPIRY_BYTES, OPERATION_ADD, OPERATION_ADD_EXPIRING, OPERATION_CHECK, OPERATION_DELETE,
-    OPERATION_HEADER_BYTES, OPERATION_PUT, OPERATION_PUT_EXPIRING, OPERATION_RENEW, OPERATION_TOUCH, Reader,
-    VALUE_LENGTH_BYTES,
+    ADDITION_BYTES, CHECKSUM_BYTES, CONDITION_IF_NOT_VERSION, CONDITION_IF_UNCHANGED, CONDITION_IF_VERSION,
+    CONDITION_NONE, CommandError, EXPIRY_BYTES, OPERATION_ADD, OPERATION_ADD_EXPIRING, OPERATION_CHECK,
+    OPERATION_DELETE, OPERATION_HEADER_BYTES, OPERATION_PUT, OPERATION_PUT_EXPIRING, OPERATION_RENEW,
+    OPERATION_TOUCH, Reader, VALUE_LENGTH_BYTES,
 };
 
 const EXPIRY_NONE: u8 = 0;
@@ -67,7 +68,7 @@ pub enum Action<V = PutValue> {
     Get,
     /// Applies a JSON merge patch. This action occurs only in requests, never in the log: the leader resolves it to a
     /// put.
-    Patch(V),
+    Patch(V, Option<Box<PatchOptions>>),
 }
 
 /// How a put sets the key's deadline. A TTL counts from the log time at which the put is applied.
@@ -101,6 +102,9 @@ pub enum Condition {
     IfVersion(u64),
     /// The key's version must not be this; 0 = the key must exist.
     IfNotVersion(u64),
+    /// The key must still have this version, from which a node computed the operation. Otherwise the outcome is
+    /// [`LostRace`](crate::Outcome::LostRace), which is not recorded, so that the node can compute it again.
+    IfUnchanged(u64),
 }
 
 /// A value, and its position in the encoded command.
@@ -123,7 +127,7 @@ impl<V> Action<V> {
             | Self::Add { .. }
             | Self::Touch { .. }
             | Self::Renew { .. }
-            | Self::Patch(_) => true,
+            | Self::Patch(..) => true,
             Self::Check | Self::Get => false,
         }
     }
@@ -158,7 +162,7 @@ impl<V> Action<V> {
             | Self::Add { ttl_ms: None, .. }
             | Self::Check
             | Self::Get
-            | Self::Patch(_) => {
+            | Self::Patch(..) => {
                 return None;
             }
             Self::Touch { ttl_ms: None } => (EXPIRY_NONE, 0),
@@ -183,7 +187,7 @@ impl<V> Action<V> {
     /// Whether it stores a value, and so is rejected while the disk is full.
     pub fn stores_value(&self) -> bool {
         match self {
-            Self::Put(_) | Self::PutExpiring(..) | Self::Add { .. } | Self::Patch(_) => true,
+            Self::Put(_) | Self::PutExpiring(..) | Self::Add { .. } | Self::Patch(..) => true,
             Self::Delete | Self::Touch { .. } | Self::Renew { .. } | Self::Check | Self::Get => false,
         }
     }
@@ -195,13 +199,13 @@ impl<V> Action<V> {
 
     /// Whether it is a patch.
     pub fn is_patch(&self) -> bool {
-        matches!(self, Self::Patch(_))
+        matches!(self, Self::Patch(..))
     }
 
     /// The value or the patch that it carries, if any.
     pub fn value(&self) -> Option<&V> {
         match self {
-            Self::Put(value) | Self::PutExpiring(value, _) | Self::Patch(value) => Some(value),
+            Self::Put(value) | Self::PutExpiring(value, _) | Self::Patch(value, _) => Some(value),
             Self::Delete
             | Self::Touch { .. }
             | Self::Renew { .. }
@@ -222,7 +226,7 @@ impl<V> Action<V> {
             Self::Renew { ttl_ms } => Action::Renew { ttl_ms },
             Self::Check => Action::Check,
             Self::Get => Action::Get,
-            Self::Patch(patch) => Action::Patch(convert(patch)),
+            Self::Patch(patch, options) => Action::Patch(convert(patch), options),
         }
     }
 }
@@ -291,7 +295,7 @@ impl Operation {
                 }
                 Action::Add { ttl_ms, .. } => ADDITION_BYTES + ttl_ms.map_or(0, |_| EXPIRY_BYTES),
                 Action::Touch { .. } | Action::Renew { .. } => EXPIRY_BYTES,
-                Action::Delete | Action::Check | Action::Get | Action::Patch(_) => 0,
+                Action::Delete | Action::Check | Action::Get | Action::Patch(..) => 0,
             }
     }
 
@@ -305,12 +309,13 @@ impl Operation {
             Action::Touch { .. } => OPERATION_TOUCH,
             Action::Renew { .. } => OPERATION_RENEW,
             Action::Add { ttl_ms: Some(_), .. } => OPERATION_ADD_EXPIRING,
-            Action::Get | Action::Patch(_) => unreachable!("a command has no gets and no patches"),
+            Action::Get | Action::Patch(..) => unreachable!("a command has no gets and no patches"),
         });
         let (condition, version) = match self.condition {
             Condition::None => (CONDITION_NONE, 0),
             Condition::IfVersion(version) => (CONDITION_IF_VERSION, version),
             Condition::IfNotVersion(version) => (CONDITION_IF_NOT_VERSION, version),
+            Condition::IfUnchanged(version) => (CONDITION_IF_UNCHANGED, version),
         };
         out.put_u8(condition);
         out.put_u64_le(version);
@@ -329,7 +334,7 @@ impl Operation {
             | Action::Renew { .. }
             | Action::Check
             | Action::Get
-            | Action::Patch(_) => {}
+            | Action::Patch(..) => {}
         }
         if let Some(expiry) = self.action.encode_expiry() {
             out.put_slice(&expiry);
@@ -346,6 +351,7 @@ impl Operation {
             CONDITION_NONE => Condition::None,
             CONDITION_IF_VERSION => Condition::IfVersion(version),
             CONDITION_IF_NOT_VERSION => Condition::IfNotVersion(version),
+            CONDITION_IF_UNCHANGED => Condition::IfUnchanged(version),
             condition => return Err(CommandError::UnknownCondition { operation, condition }),
         };
         let key_length = usize::from(reader.u16("key length")?);

@@ -6,12 +6,15 @@
 //!      1     2  number of patches; then 2 for each: its position among the command's operations, ascending
 //!  61, reject a patch:
 //!      1     2  the position of the patch among the batch's writes
-//!      3     1  why: 1 = the value is not JSON, 2 = it is too large, 3 = the client's condition does not hold
+//!      3     1  why: 1 = the value is not JSON, 2 = it is too large, 3 = the client's condition does not hold;
+//!               since feature version 18, for an increment: 4 = not a number, 5 = out of bounds, 6 = too many digits
 //! ```
 
 use std::ops::RangeInclusive;
 
 use bytes::{BufMut, BytesMut};
+use krita_json::{IncrementError, Increments};
+use krita_proto::routing::value_checksum;
 
 use super::{CommandError, OPERATIONS_MAX, Reader};
 
@@ -21,6 +24,23 @@ const REJECT: u8 = 61;
 /// The step numbers of [`PatchStep`].
 pub(super) const STEPS: RangeInclusive<u8> = APPLY..=REJECT;
 
+/// What a patch does besides its merge. It requires feature version 18.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PatchOptions {
+    /// The key's new TTL; `None` keeps its deadline.
+    pub ttl_ms: Option<u64>,
+    /// The increments, which follow the merge.
+    pub increments: Increments,
+}
+
+impl PatchOptions {
+    /// Extends the digest of the patch's key and text.
+    pub(super) fn digest(&self, patch: u32) -> u32 {
+        let options = format!("{} {}", self.ttl_ms.unwrap_or(0), self.increments);
+        value_checksum(&patch.to_le_bytes(), options.as_bytes())
+    }
+}
+
 /// The result of resolving a batch's patches against the versions that the leader read. `crate::patches` applies it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PatchStep {
@@ -28,6 +48,7 @@ pub enum PatchStep {
     /// puts the result of a patch, on condition that the key still has the version that was read.
     Apply(Vec<u16>),
     /// Fails the batch. The command has one operation, which checks that the key still has the version that was read.
+    /// The coordinator of a transaction has read the key linearizably, so its command has no operation.
     Reject {
         /// The position of the patch among the batch's writes.
         operation: u16,
@@ -52,6 +73,22 @@ pub enum PatchError {
     NotJson = 1,
     /// The value or the result exceeds the size limit for patches, or the batch's results do not fit in one log entry.
     TooLarge = 2,
+    /// An incremented field is not a number.
+    NotANumber = 4,
+    /// An incremented field would violate a bound.
+    OutOfBounds = 5,
+    /// An incremented field would have too many digits.
+    TooManyDigits = 6,
+}
+
+impl From<IncrementError> for PatchError {
+    fn from(error: IncrementError) -> Self {
+        match error {
+            IncrementError::NotANumber => Self::NotANumber,
+            IncrementError::OutOfBounds => Self::OutOfBounds,
+            IncrementError::TooManyDigits => Self::TooManyDigits,
+        }
+    }
 }
 
 const REASON_CONDITION: u8 = 3;
@@ -59,7 +96,9 @@ const REASON_CONDITION: u8 = 3;
 impl PatchError {
     /// The error with this discriminant; `None` if it is unknown.
     pub fn decode(byte: u8) -> Option<Self> {
-        [Self::NotJson, Self::TooLarge].into_iter().find(|error| *error as u8 == byte)
+        [Self::NotJson, Self::TooLarge, Self::NotANumber, Self::OutOfBounds, Self::TooManyDigits]
+            .into_iter()
+            .find(|error| *error as u8 == byte)
     }
 }
 

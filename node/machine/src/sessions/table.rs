@@ -264,7 +264,7 @@ impl Table {
     ///   1: it was changed, bit 2: its `sum i64` follows).
     /// - 2 (condition failed): `operation u16, current version u64`.
     /// - 5 (add failed): `operation u16, error code u8`.
-    /// - 6 (patch failed): `operation u16, error u8` (1: the value is not JSON, 2: it is too large).
+    /// - 6 (patch failed): `operation u16, error u8` (see `PatchError`).
     /// - 3, 4, 7 and 8: the write's digest (u32), then the fields of kind 1, 2, 5 and 6 respectively.
     ///
     /// Only adds produce bit 2 and kinds 5 and 7. Only patches produce kinds 6 and 8.

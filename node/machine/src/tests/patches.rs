@@ -49,3 +49,25 @@ fn session_records_a_rejected_patch_with_or_without_a_request_digest() {
 fn patch_positions_must_be_in_ascending_order() {
     assert_eq!(step(Vec::new(), PatchStep::Apply(vec![1, 1])), Err(CommandError::InvalidPatchStep));
 }
+
+#[test]
+fn session_does_not_record_a_write_whose_key_has_changed_since_a_node_read_it() {
+    let write = |read_version| {
+        let put = Operation::put("k".into(), "{}".into(), Condition::IfUnchanged(read_version));
+        step(vec![put], PatchStep::Apply(Vec::new())).unwrap()
+    };
+    let mut shard = Shard::default();
+    shard.replicate(put(NOW, RequestId::default(), "k"));
+    assert_eq!(shard.replicate(write(0)), Outcome::LostRace);
+    assert_eq!(shard.replicate(write(1)), applied(3, false));
+}
+
+#[test]
+fn session_records_a_rejection_that_a_coordinator_proposes_without_operations() {
+    for error in [PatchError::NotANumber, PatchError::OutOfBounds, PatchError::TooManyDigits] {
+        let rejection = PatchStep::Reject { operation: 3, reason: Rejection::Value(error) };
+        let (mut shard, outcome) = (Shard::default(), Outcome::PatchFailed { operation: 3, error });
+        assert_eq!(shard.replicate(step(Vec::new(), rejection).unwrap()), outcome);
+        assert_eq!(shard.replicate(result(0)), outcome);
+    }
+}

@@ -1,7 +1,7 @@
 //! Executes batches with JSON merge patches, on the core of the shard's leader.
 //!
-//! Replicas never see a patch. The leader reads the value, merges the patch into it, and proposes a put that keeps the
-//! deadline, on condition that the key still has the version that it read. It proposes a rejection on the same
+//! Replicas never see a patch. The leader reads the value, merges the patch into it, and proposes a put of the
+//! result, on condition that the key still has the version that it read. It proposes a rejection on the same
 //! condition, so that the session records it and no other copy of the request can succeed later. The state machine
 //! checks that condition (`krita_node_machine::patches`), so the read needs no confirmation by a quorum.
 //!
@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 use krita_node_api::context::MetaView;
 use krita_node_api::metrics::{CoreMetrics, count};
-use krita_node_api::request::Write;
+use krita_node_api::request::{Action, Write};
 use krita_node_api::responder::Responder;
 use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
@@ -135,6 +135,11 @@ impl<R: Runtime> Patcher<R> {
         write: &Write,
         deadline: Instant,
     ) -> Result<Resolved, Failure> {
+        if self.meta.feature() < Feature::ExtendedPatches.version()
+            && write.operations.iter().any(|operation| matches!(operation.action, Action::Patch(_, Some(_))))
+        {
+            return Err(Failure::needs_upgrade("patches with a TTL or increments"));
+        }
         let now = self.runtime.now();
         let state = self
             .replicas

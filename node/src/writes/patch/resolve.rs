@@ -2,18 +2,18 @@
 
 use std::rc::Rc;
 
-use bytes::Bytes;
+use krita_node_api::request::patch::resolve as resolve_patch;
 use krita_node_api::request::{Action, Condition, KeyOperation, KeyOperationExt as _, Write};
 use krita_node_base::failure::Failure;
-use krita_node_machine::command::patch::{PatchError, PatchStep, Rejection};
-use krita_node_machine::command::{Expiry, Operation};
+use krita_node_machine::command::Operation;
+use krita_node_machine::command::patch::{PatchStep, Rejection};
 use krita_node_machine::expiry::has_expired;
-use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX};
+use krita_proto::routing::ENTRY_BYTES_MAX;
 use krita_runtime::{Instant, Runtime};
 
 use crate::replica::patch::Resolved;
 use crate::replica::proposer::command_operation;
-use crate::replica::reads::{AsOf, Stored, value_of};
+use crate::replica::reads::{AsOf, value_of};
 use crate::replica::source::ReadSource;
 
 /// The bytes of keys, values and patches that are processed before other tasks get their turn.
@@ -31,7 +31,7 @@ pub(super) async fn resolve<R: Runtime>(
     let mut entry_bytes: usize = write.operations.iter().map(KeyOperation::entry_bytes).sum();
     let (mut operations, mut patches, mut slice_bytes) = (Vec::new(), Vec::new(), 0);
     for (position, operation) in (0..).zip(&write.operations) {
-        let Action::Patch(patch) = &operation.action else {
+        let Action::Patch(patch, options) = &operation.action else {
             operations.extend(command_operation(operation.clone()));
             continue;
         };
@@ -48,9 +48,10 @@ pub(super) async fn resolve<R: Runtime>(
         slice_bytes += operation.entry_bytes() + live.as_ref().map_or(0, |live| live.value.len());
 
         let other_bytes = entry_bytes - patch.len();
-        let result_bytes_max = PATCH_BYTES_MAX.min(ENTRY_BYTES_MAX.saturating_sub(other_bytes));
-        let result = merge(live.as_ref(), patch, result_bytes_max)
-            .map_err(|error| Failure { operation: position, ..Failure::invalid(error.to_string()) })?;
+        let value = live.as_ref().map(|live| &live.value[..]);
+        let result =
+            resolve_patch(value, patch, options.as_deref(), ENTRY_BYTES_MAX.saturating_sub(other_bytes))
+                .map_err(|error| Failure { operation: position, ..Failure::invalid(error.to_string()) })?;
         let result = match operation.condition.as_ref().is_none_or(|condition| condition.holds(version)) {
             true => result.map_err(Rejection::Value),
             false => Err(Rejection::Condition),
@@ -59,15 +60,10 @@ pub(super) async fn resolve<R: Runtime>(
         let key = operation.key.clone();
         let write_position = u16::try_from(operations.len()).expect("a batch has fewer operations");
         match result {
-            Ok(value) => {
-                entry_bytes = other_bytes + value.len();
-                let (action, condition) =
-                    (Action::PutExpiring(value, Expiry::Keep), Condition::Version(version));
-                operations.extend(command_operation(KeyOperation {
-                    key,
-                    action,
-                    condition: Some(condition),
-                }));
+            Ok(action) => {
+                entry_bytes = other_bytes + action.value().map_or(0, |value| value.len());
+                let condition = Some(Condition::Version(version));
+                operations.extend(command_operation(KeyOperation { key, action, condition }));
                 patches.push(write_position);
             }
             Err(reason) => {
@@ -77,24 +73,4 @@ pub(super) async fn resolve<R: Runtime>(
         }
     }
     Ok(Resolved { operations, step: PatchStep::Apply(patches) })
-}
-
-/// Merges a patch into a value. The outer error means that the patch is invalid. Such a patch fails on every value, so
-/// the session need not record the failure.
-fn merge(
-    live: Option<&Stored>,
-    patch: &[u8],
-    result_bytes_max: usize,
-) -> Result<Result<Bytes, PatchError>, krita_json::Error> {
-    let target = live.map(|live| &live.value[..]);
-    if target.is_some_and(|target| target.len() > PATCH_BYTES_MAX) {
-        return Ok(Err(PatchError::TooLarge));
-    }
-    match krita_json::merge_patch(target, patch) {
-        Ok(result) if result.len() > result_bytes_max => Ok(Err(PatchError::TooLarge)),
-        // Drop the spare capacity, which the batch's memory budget does not count.
-        Ok(result) => Ok(Ok(result.into_boxed_slice().into())),
-        Err(krita_json::PatchError::NotJson) => Ok(Err(PatchError::NotJson)),
-        Err(krita_json::PatchError::InvalidPatch(error)) => Err(error),
-    }
 }

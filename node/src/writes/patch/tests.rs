@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use krita_node_api::request::{Action, KeyOperation, ShardOperation};
 use krita_node_machine::command::Expiry;
+use krita_node_machine::command::patch::PatchOptions;
 use krita_node_meta::MetaState;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
@@ -35,7 +36,12 @@ fn run(test: impl AsyncFnOnce(Rc<Leader>) + 'static) {
 }
 
 fn patch(key: impl Into<Bytes>, patch: impl Into<Bytes>) -> KeyOperation {
-    operation(key, Action::Patch(patch.into()))
+    operation(key, Action::Patch(patch.into(), None))
+}
+
+fn increment(increments: &str, ttl_ms: Option<u64>) -> KeyOperation {
+    let options = PatchOptions { ttl_ms, increments: krita_json::Increments::parse(increments).unwrap() };
+    operation("k", Action::Patch("{}".into(), Some(Box::new(options))))
 }
 
 fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> KeyOperation {
@@ -368,7 +374,7 @@ fn patches_need_their_feature_version() {
 }
 
 #[test]
-fn patch_is_accepted_only_in_a_batch_and_within_the_size_limit() {
+fn patch_is_accepted_within_the_size_limit() {
     let operations = |bytes| {
         let patch = v1::OperationPatch { key: "k".into(), patch: object_of(bytes), condition: None };
         vec![v1::Operation { operation: Some(v1::operation::Operation::Patch(patch)) }]
@@ -379,5 +385,27 @@ fn patch_is_accepted_only_in_a_batch_and_within_the_size_limit() {
     assert!(write.operations[0].action.stores_value(), "a full disk rejects it");
     assert_eq!(batch(PATCH_BYTES_MAX + 1).unwrap_err().code, ErrorCode::InvalidArgument);
     let transaction = v1::Transact { shard: SHARD.0, operations: operations(8), ..Default::default() };
-    assert_eq!(decode(&transaction).unwrap_err().code, ErrorCode::InvalidArgument);
+    assert!(matches!(decode(&transaction), Ok(ShardOperation::Transact(decoded)) if decoded.has_patches()));
+}
+
+#[test]
+fn increments_need_their_feature_version_and_apply_once() {
+    run(async |leader| {
+        let take = || vec![increment("n=1.5,at_most=3", Some(HOUR_MS))];
+        assert_eq!(failure(leader.execute(1, take()).await).0, ErrorCode::NotReady);
+        leader.set_feature(Feature::ExtendedPatches.version());
+        let first = leader.execute(1, take()).await;
+        assert_eq!(leader.execute(1, take()).await, first);
+        leader.execute(2, take()).await.unwrap();
+        assert_eq!(failure(leader.execute(3, take()).await).0, ErrorCode::OutOfBounds);
+        let stored = leader.shard.get("k").await;
+        assert!(stored.value == r#"{"n":3.0}"# && stored.deadline.is_some(), "{stored:?}");
+        leader.shard.write(put("k", r#"{"n":"0"}"#)).await;
+        assert_eq!(
+            failure(leader.execute(3, take()).await).0,
+            ErrorCode::OutOfBounds,
+            "the failure is final"
+        );
+        assert_eq!(failure(leader.execute(4, take()).await).0, ErrorCode::NotANumber);
+    });
 }

@@ -16,3 +16,13 @@ fn pipelined_patches_all_apply() {
 fn patches_are_rejected_on_a_full_disk() {
     patches::patches_are_rejected_on_a_full_disk(1);
 }
+
+#[test]
+fn transactions_that_patch_one_key_all_commit() {
+    patches::transactions_that_patch_one_key_all_commit(1);
+}
+
+#[test]
+fn a_retried_transaction_patches_once() {
+    patches::a_retried_transaction_patches_once(1);
+}

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::scan::{KeyRange, RangeRead, ScannedItems};
-use super::write::{PendingAdd, Write, check_condition};
+use super::write::{PendingAdd, Write, check_condition, condition_failed};
 use crate::error::{Error, Result};
 use crate::expiry::{Expiry, Record};
 use crate::query::Direction;
@@ -125,15 +125,20 @@ impl Attempt {
     }
 
     /// Applies a patch to a key's value, and buffers a put of the result. The key must not be
-    /// [missing](Attempt::missing), and keeps its deadline.
+    /// [missing](Attempt::missing). `if_exists` refers to the key as this attempt sees it.
     ///
     /// # Errors
-    /// Those of [`Attempt::get`] and [`Patch::apply`]. Nothing is buffered then.
+    /// Those of [`Attempt::get`] and [`Patch::apply`], and [`Error::WriteConditionFailed`] if the key must exist and
+    /// does not. Nothing is buffered then.
     pub fn patch(&mut self, patch: Patch) -> Result<()> {
         patch.warn_if_it_replaces_value();
         let current = self.get(&patch.key)?;
+        if patch.if_exists && current.is_none() {
+            patch.check()?;
+            return Err(condition_failed(&patch.key, 0));
+        }
         let value = patch.apply(current.as_ref().map(|record| &record.value[..]))?;
-        self.put_expiring(patch.key, value, Expiry::Keep, patch.condition);
+        self.put_expiring(patch.key, value, patch.ttl.map_or(Expiry::Keep, Expiry::After), patch.condition);
         Ok(())
     }
 

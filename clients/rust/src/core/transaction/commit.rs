@@ -118,7 +118,7 @@ impl Commit {
     /// Interprets the response, and records the keys that it reports as contended.
     ///
     /// # Errors
-    /// The commit failed. If an add caused the failure, the error includes the add's key.
+    /// The commit failed. If an add or a patch caused the failure, the error includes its key.
     pub fn received(&self, response: Result<Response>, hot_keys: &mut HotKeys) -> Result<()> {
         let written = |position: usize| self.subjects[..self.write_count].get(position)?.key();
         let response = response.map_err(|error| error.with_failed_key(written))?;
@@ -189,9 +189,8 @@ fn checked_write(write: &BatchOperation, version: Option<u64>) -> Result<Wire> {
         Wire::PutExpiring(put) => Some(&mut put.condition),
         Wire::Touch(touch) => Some(&mut touch.condition),
         Wire::Renew(_) => return Err(Error::invalid("a transaction cannot renew a lease")),
-        Wire::Patch(_) => {
-            return Err(Error::invalid("an atomic write across shards cannot contain patches: use transact"));
-        }
+        Wire::Patch(patch) => Some(&mut patch.condition),
+        Wire::PatchExtended(patch) => Some(&mut patch.condition),
         Wire::Add(add) => {
             add.return_value = false;
             None

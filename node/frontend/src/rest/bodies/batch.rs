@@ -20,7 +20,7 @@ use super::expiry::{BatchTouch, Deadline, Ttl};
 use super::kv::Version;
 use super::locks::LockToken;
 use super::object::Object;
-use super::patch::BatchPatch;
+use super::patch::{BatchPatch, json_text};
 use super::rules;
 use super::scan::CheckedRange;
 use crate::rest::durations;
@@ -93,13 +93,17 @@ enum OperationBody {
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
-#[schemars(inline, transform = rules::key, transform = rules::value)]
+#[schemars(inline, transform = rules::key, transform = rules::value_or_json)]
 #[schemars(transform = rules::condition, transform = rules::expiry)]
 struct BatchPut {
     key: Option<String>,
     key_base64: Option<Base64<String>>,
     value: Option<String>,
     value_base64: Option<Base64<String>>,
+    /// Instead of value: any JSON, which is stored exactly as it is written.
+    #[serde(default)]
+    #[schemars(with = "Option<Value>")]
+    json: Field<Box<RawValue>>,
     /// Expire the key after this time: seconds, or a duration such as 500ms or 1h30m.
     ttl: Option<Ttl>,
     /// Keep the key's deadline. Without this or ttl, a put removes the deadline.
@@ -158,7 +162,7 @@ impl OperationBody {
             Self::CheckRange(range) => Kind::CheckRange(range.into_wire()?),
             Self::Add(add) => Kind::Add(add.into_wire(nulls)?),
             Self::Touch(touch) => Kind::Touch(touch.into_wire(nulls)?),
-            Self::Patch(patch) => Kind::Patch(patch.into_wire(nulls)?),
+            Self::Patch(patch) => patch.into_wire(nulls)?.into_operation(),
         };
         Ok(v1::Operation { operation: Some(operation) })
     }
@@ -183,7 +187,15 @@ impl BatchPut {
     fn into_wire(self, nulls: Nulls) -> Result<Kind, RestError> {
         let Self { if_absent, if_version, if_value, if_value_base64, .. } = self;
         let key = encoding::decode("key", self.key, self.key_base64)?;
-        let value = encoding::decode("value", self.value, self.value_base64)?;
+        let has_value = self.value.is_some() || self.value_base64.is_some();
+        let value = match (has_value, json_text(self.json)) {
+            (false, Some(json)) => json,
+            // Generated clients send null for the fields that are not set.
+            (true, Some(json)) if json != "null" => {
+                return Err(RestError::invalid("json cannot be combined with value or value_base64"));
+            }
+            (_, Some(_) | None) => encoding::decode("value", self.value, self.value_base64)?,
+        };
         let condition = Conditions { if_absent, if_version, if_value, if_value_base64 }.into_wire(nulls)?;
         Ok(match durations::expiry(self.ttl.map(Ttl::into_ms).transpose()?, self.keep_ttl)? {
             None => Kind::Put(v1::OperationPut { key, value, condition }),
@@ -263,7 +275,8 @@ impl<'de> Visitor<'de> for OperationVisitor {
 /// Reads the rest of `{"op": "put", ...}`, whose `first` field name has been read.
 fn visit_flat_form<'de, A: MapAccess<'de>>(first: String, mut map: A) -> Result<OperationBody, A::Error> {
     let (mut fields, mut next) = (Map::new(), Some(first));
-    // Keep a patch as raw text, because parsing it into a `Value` would round its numbers.
+    // Keep documents and increments as raw text, because parsing them into a `Value` would round their numbers.
+    let mut increments_text: Option<Box<RawValue>> = None;
     let mut patch_text: Option<Box<RawValue>> = None;
     while let Some(field) = next {
         if fields.contains_key(&field) {
@@ -273,7 +286,14 @@ fn visit_flat_form<'de, A: MapAccess<'de>>(first: String, mut map: A) -> Result<
             patch_text = Some(map.next_value()?);
             fields.insert(field, Value::Null);
         } else {
-            fields.insert(field, map.next_value()?);
+            let value = match field.as_str() {
+                "increment" => {
+                    increments_text = map.next_value()?;
+                    Value::Null
+                }
+                _ => map.next_value()?,
+            };
+            fields.insert(field, value);
         }
         next = map.next_key()?;
     }
@@ -282,8 +302,11 @@ fn visit_flat_form<'de, A: MapAccess<'de>>(first: String, mut map: A) -> Result<
     let operation = name.and_then(|name| OperationBody::deserialize_named(name, fields));
     let mut operation =
         operation.ok_or_else(|| de::Error::custom(NO_OPERATION))?.map_err(de::Error::custom)?;
-    if let (OperationBody::Patch(patch), Some(text)) = (&mut operation, patch_text) {
-        patch.json = text;
+    let json = patch_text.map_or(Field::Omitted, Field::Set);
+    if let OperationBody::Patch(patch) = &mut operation {
+        (patch.json, patch.increment) = (json, increments_text);
+    } else if let OperationBody::Put(put) = &mut operation {
+        put.json = json;
     }
     Ok(operation)
 }
@@ -434,6 +457,36 @@ mod tests {
     }
 
     #[test]
+    fn put_stores_json_exactly_in_nested_and_flat_json_form() {
+        for json in [r#"{"n": 0.10}"#, "null", r#""text""#] {
+            let put = v1::OperationPut { key: "a".into(), value: json.into(), condition: None };
+            let expected = v1::Operation { operation: Some(Kind::Put(put)) };
+            let body = format!(
+                r#"{{"operations": [{{"put": {{"key": "a", "json": {json}}}}},
+                    {{"json": {json}, "op": "put", "key": "a"}}]}}"#
+            );
+            assert_eq!(read(&body).unwrap().operations, [expected.clone(), expected]);
+        }
+    }
+
+    #[test]
+    fn increments_stay_exact_in_nested_and_flat_json_form() {
+        let patch = v1::OperationPatchExtended {
+            key: "a".into(),
+            patch: "{}".into(),
+            condition: None,
+            if_exists: true,
+            ttl_ms: Some(5_000),
+            increments: krita_json::Increments::parse("b.c=-0.10,at_least=0").unwrap().to_wire(),
+        };
+        let expected = v1::Operation { operation: Some(Kind::PatchExtended(patch)) };
+        let fields = r#""key": "a", "if_exists": true, "ttl": 5,
+                        "increment": [{"field": "b.c", "delta": -0.10, "at_least": "0"}]"#;
+        let body = format!(r#"{{"operations": [{{"patch": {{{fields}}}}}, {{"op": "patch", {fields}}}]}}"#);
+        assert_eq!(read(&body).unwrap().operations, [expected.clone(), expected]);
+    }
+
+    #[test]
     fn nested_and_flat_operations_are_equivalent() {
         let nested = r#"{"operations": [{"put": {"key": "a", "value": "1", "if_version": 0}}, {"get": {"key": "b"}}]}"#;
         let flat = r#"{"operations": [{"key": "a", "op": "put", "value": "1", "if_absent": true},
@@ -446,6 +499,8 @@ mod tests {
         for wrong in [
             r#"{"operations": [{}]}"#,
             r#"{"operations": [{"op": "patch", "key": "a"}]}"#,
+            r#"{"operations": [{"op": "patch", "key": "a", "json": {}, "if_exists": true, "if_absent": true}]}"#,
+            r#"{"operations": [{"patch": {"key": "a", "increment": [{"field": "n", "delta": 1, "at_most": null}]}}]}"#,
             r#"{"operations": [{"op": "put", "key": "a", "value": "1", "json": 1}]}"#,
             r#"{"operations": [{"add": {"key": "a", "delta": -1, "at_least": null}}]}"#,
             r#"{"operations": [{"add": {"key": "a", "delta": 1, "if_version": 1}}]}"#,

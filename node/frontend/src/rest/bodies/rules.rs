@@ -24,6 +24,22 @@ pub(super) fn value(schema: &mut Schema) {
     exactly_one(schema, "value");
 }
 
+/// Exactly one of `value`, `value_base64` and `json` is set. Without a value, a `json` of null is the value.
+pub(super) fn value_or_json(schema: &mut Schema) {
+    let has_value = json!({ "anyOf": [is_set("value"), is_set("value_base64")] });
+    not_both(schema, is_set("value"), is_set("value_base64"));
+    not_both(schema, has_value.clone(), is_not_null("json"));
+    forbid(schema, json!({ "not": { "anyOf": [has_value, { "required": ["json"] }] } }));
+}
+
+/// A patch has `json` or `increment`, and `if_exists` is its only condition.
+pub(super) fn patch(schema: &mut Schema) {
+    forbid(schema, json!({ "not": { "anyOf": [{ "required": ["json"] }, is_not_null("increment")] } }));
+    let conditions =
+        [is_true("if_absent"), is_set("if_version"), is_set("if_value"), is_set("if_value_base64")];
+    not_both(schema, is_true("if_exists"), json!({ "anyOf": conditions }));
+}
+
 /// At most one condition is set. `if_absent: false` is not a condition.
 pub(super) fn condition(schema: &mut Schema) {
     let names = ["if_version", "if_value", "if_value_base64"];
@@ -75,6 +91,10 @@ pub(super) fn touch(schema: &mut Schema) {
 
 fn has_ttl() -> Value {
     json!({ "required": ["ttl"], "properties": { "ttl": { "type": ["string", "number"] } } })
+}
+
+fn is_not_null(name: &str) -> Value {
+    json!({ "required": [name], "properties": { name: { "not": { "type": "null" } } } })
 }
 
 fn is_true(name: &str) -> Value {

@@ -277,7 +277,7 @@ fn word(operation: &v1::Operation) -> String {
             };
             format!("{}={}~{ttl}{}", text(&put.key), text(&put.value), at(&put.condition))
         }
-        Wire::Touch(_) | Wire::Renew(_) | Wire::Patch(_) => format!("{operation:?}"),
+        Wire::Touch(_) | Wire::Renew(_) | Wire::Patch(_) | Wire::PatchExtended(_) => format!("{operation:?}"),
         Wire::Send(_) | Wire::Ack(_) | Wire::Nack(_) | Wire::Extend(_) => format!("{operation:?}"),
         Wire::Add(add) => {
             assert!(!add.return_value);

@@ -1,0 +1,238 @@
+//! Resolves a transaction's patches on its coordinator, before each attempt.
+//!
+//! The coordinator reads the patched keys for update, and replaces each patch with a put of its result on
+//! [`Condition::Unchanged`]. Participants and the log therefore never see a patch. If a key has changed, nothing is
+//! recorded, and the next attempt reads it again. The request id, digest and receipt remain those of the client's
+//! request.
+//!
+//! The advisory locks have the transaction's priority, which all its attempts share. Transactions that patch one key
+//! thus queue instead of invalidating each other, and the oldest always commits.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use krita_node_api::request::patch::resolve as resolve_patch;
+use krita_node_api::request::transaction::Transaction;
+use krita_node_api::request::{Action, Condition, KeyOperation, KeyOperationExt as _};
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_proto::batch::Size;
+use krita_proto::error::ErrorCode;
+use krita_proto::ring::HashRange;
+use krita_proto::routing::TRANSACTION_BYTES_MAX;
+use krita_proto::sharding::{ShardNumber, ShardRing};
+use krita_proto::v1;
+use krita_runtime::{Spawn as _, TaskClass};
+
+use crate::transaction::attempt::{Attempt, AttemptResult};
+use crate::transaction::gets::get_all;
+use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::lock_manager::conflict;
+use crate::transaction::lock_queue::Priority;
+use crate::transaction::prepare::{AttemptError, Request, condition_failed};
+use crate::transaction::wire::{STEP_TIMEOUT, send};
+
+/// The bytes of values and patches that are processed before other tasks get their turn.
+const BYTES_PER_TURN: usize = 32 << 10;
+
+/// Runs one attempt of a transaction that has patches.
+pub(super) async fn run_with_patches<H: Host>(attempt: Attempt<'_, H>) -> AttemptResult {
+    let Attempt { host, locks, finisher, request, id, ring } = attempt;
+    let Request { shard, ref transaction, deadline, .. } = *request;
+    let (session, anchor) = (transaction.request, transaction.position);
+    if host
+        .with_shard(shard, |shard| shard.machine().remembered(anchor, session.id, session.digest))?
+        .is_some()
+    {
+        // The attempt returns the outcome of the earlier copy, before it looks at any operation.
+        return Attempt { host, locks, finisher, request, id, ring }.run().await;
+    }
+    host.check_owns(shard, HashRange::at(anchor))?;
+
+    let owner =
+        transaction.lock_owner.unwrap_or(v1::LockOwner { began_ms: id.began_ms, id: id.number.max(1) });
+    let result = async {
+        let stored = read_for_update(host, request, ring, owner).await?;
+        let operations = resolve(host, transaction, stored, bytes_max(request, ring)).await?;
+        let transaction = Transaction { operations, lock_owner: Some(owner), ..transaction.clone() };
+        let resolved = Request { shard, transaction, deadline, contended: request.contended.clone() };
+        let result = Attempt { host, locks, finisher, request: &resolved, id, ring }.run().await;
+        request.contended.swap(&resolved.contended);
+        result.map_err(|error| retry_if_changed(&resolved.transaction, error))
+    }
+    .await;
+
+    locks.release(shard, Priority { began_ms: owner.began_ms, id: owner.id });
+    // A participant releases its advisory locks when it prepares, but a failed attempt may not have got that far.
+    if result.is_err() {
+        release_on_participants(host, request, ring, owner);
+    }
+    result
+}
+
+fn patches(transaction: &Transaction) -> impl Iterator<Item = (usize, &Bytes)> {
+    let patches = transaction.operations.iter().filter(|(_, operation)| operation.action.is_patch());
+    patches.map(|(position, operation)| (*position, &operation.key))
+}
+
+/// Locks and reads the patched keys. Returns one result for each patch.
+async fn read_for_update(
+    host: &impl Host,
+    request: &Request,
+    ring: &ShardRing,
+    owner: v1::LockOwner,
+) -> Result<Vec<v1::OperationResult>, AttemptError> {
+    let (positions, keys): (Vec<usize>, Vec<&Bytes>) = patches(&request.transaction).unzip();
+    let template = v1::Batch {
+        lock: Some(v1::LockRequest { owner: Some(owner), ..v1::LockRequest::default() }),
+        timeout_ms: timeout_ms(STEP_TIMEOUT.min(request.deadline.since(host.now()))),
+        ..v1::Batch::default()
+    };
+    match get_all(ring, &keys, template, |batch| send(host, batch, Tenant::default())).await {
+        // The read must be linearizable, because no shard validates it if a patch is rejected.
+        Ok(reply) if reply.stale || reply.results.len() != keys.len() => {
+            Err(AttemptError::Retry(Failure::unavailable("no quorum confirmed the read of a patched key")))
+        }
+        Ok(reply) => Ok(reply.results),
+        Err(failure) if failure.code == ErrorCode::InvalidArgument => Err(AttemptError::Fatal(failure)),
+        Err(failure) if failure.contended => {
+            let position = positions.get(failure.operation as usize).copied().unwrap_or(0);
+            Err(AttemptError::Retry(Failure { operation: position as u32, hint: None, ..failure }))
+        }
+        Err(failure) => Err(AttemptError::Retry(Failure::unavailable(format!(
+            "cannot read a patched key: {}",
+            failure.message
+        )))),
+    }
+}
+
+/// The limit on the size of the resolved operations, which is that of a transaction with such puts.
+fn bytes_max(request: &Request, ring: &ShardRing) -> usize {
+    let Transaction { operations, ranges, .. } = &request.transaction;
+    let is_local = operations.iter().all(|(_, operation)| ring.shard_of(&operation.key) == request.shard);
+    if is_local && ranges.is_empty() { Size::MAX.bytes } else { TRANSACTION_BYTES_MAX }
+}
+
+/// Returns the transaction's operations with a put for each patch.
+async fn resolve(
+    host: &impl Host,
+    transaction: &Transaction,
+    stored: Vec<v1::OperationResult>,
+    bytes_max: usize,
+) -> Result<Vec<(usize, KeyOperation)>, AttemptError> {
+    let mut operations = transaction.operations.clone();
+    let mut bytes: usize = operations.iter().map(|(_, operation)| operation.entry_bytes()).sum();
+    let mut turn_bytes = 0;
+    let patches = operations.iter_mut().filter(|(_, operation)| operation.action.is_patch());
+    for ((position, operation), stored) in patches.zip(stored) {
+        if turn_bytes > BYTES_PER_TURN {
+            host.runtime().pause().await;
+            turn_bytes = 0;
+        }
+        turn_bytes += operation.entry_bytes() + stored.value.len();
+        bytes -= operation.action.value().map_or(0, Bytes::len);
+        *operation = put_of(*position, operation, &stored, bytes_max.saturating_sub(bytes))?;
+        bytes += operation.action.value().map_or(0, Bytes::len);
+    }
+    Ok(operations)
+}
+
+/// Evaluates the patch at `position`, and its condition.
+fn put_of(
+    position: usize,
+    KeyOperation { key, condition, action }: &KeyOperation,
+    stored: &v1::OperationResult,
+    result_bytes_max: usize,
+) -> Result<KeyOperation, AttemptError> {
+    let Action::Patch(patch, options) = action else { unreachable!("the caller passes only patches") };
+    let value = stored.existed.then_some(&stored.value[..]);
+    let result = resolve_patch(value, patch, options.as_deref(), result_bytes_max)
+        .map_err(|error| Failure { operation: position as u32, ..Failure::invalid(error.to_string()) })?;
+    if condition.as_ref().is_some_and(|condition| !condition.holds_for(stored.version, &stored.value)) {
+        return Err(AttemptError::Rejected(condition_failed(position, stored.version)));
+    }
+    let position = u16::try_from(position).expect("a transaction has fewer operations");
+    let action = result.map_err(|error| AttemptError::PatchRejected { position, error })?;
+    Ok(KeyOperation { key: key.clone(), action, condition: Some(Condition::Unchanged(stored.version)) })
+}
+
+/// Turns the failure of a [`Condition::Unchanged`], which a participant reports like any other, into a retry.
+fn retry_if_changed(resolved: &Transaction, error: AttemptError) -> AttemptError {
+    let is_computed = |position: usize| {
+        let operation = resolved.operation_at(position);
+        operation.is_some_and(|operation| matches!(operation.condition, Some(Condition::Unchanged(_))))
+    };
+    let has_changed = match &error {
+        AttemptError::Stale { position } => is_computed(*position),
+        AttemptError::Rejected(failure) => {
+            failure.code == ErrorCode::ConditionFailed && is_computed(failure.operation as usize)
+        }
+        AttemptError::PatchRejected { .. } | AttemptError::Retry(_) | AttemptError::Fatal(_) => false,
+    };
+    if has_changed { AttemptError::Retry(conflict()) } else { error }
+}
+
+/// Releases the owner's advisory locks on the other shards, in the background. If that fails, they expire.
+fn release_on_participants(host: &impl Host, request: &Request, ring: &ShardRing, owner: v1::LockOwner) {
+    let shards: BTreeMap<ShardNumber, &Bytes> =
+        patches(&request.transaction).map(|(_, key)| (ring.shard_of(key), key)).collect();
+    for (_, key) in shards.into_iter().filter(|(shard, _)| *shard != request.shard) {
+        let release = v1::Batch {
+            shard: ring.slice_of(key).0,
+            hash_range: Some(HashRange::at(ring.position(key)).to_wire()),
+            lock: Some(v1::LockRequest { owner: Some(owner), release: true, ..v1::LockRequest::default() }),
+            timeout_ms: timeout_ms(STEP_TIMEOUT),
+            ..v1::Batch::default()
+        };
+        let sender = host.clone();
+        host.runtime().spawn(TaskClass::Foreground, "release-patched", async move {
+            drop(send(&sender, release, Tenant::default()).await);
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_node_machine::command::Expiry;
+    use krita_node_machine::command::patch::PatchError;
+
+    use super::*;
+
+    fn evaluate(
+        condition: Option<Condition>,
+        version: u64,
+        value: &'static str,
+    ) -> Result<KeyOperation, AttemptError> {
+        let patch =
+            KeyOperation { key: "k".into(), condition, action: Action::Patch(r#"{"b":2}"#.into(), None) };
+        let stored =
+            v1::OperationResult { version, existed: version != 0, value: value.into(), deadline: None };
+        put_of(3, &patch, &stored, 100)
+    }
+
+    #[test]
+    fn patch_becomes_a_put_that_depends_on_the_version_read() {
+        let Ok(put) = evaluate(Some(Condition::NotVersion(0)), 7, r#"{"a":1}"#) else {
+            panic!("the key exists")
+        };
+        assert_eq!(put.action, Action::PutExpiring(r#"{"a":1,"b":2}"#.into(), Expiry::Keep));
+        assert_eq!(put.condition, Some(Condition::Unchanged(7)));
+    }
+
+    #[test]
+    fn coordinator_evaluates_the_condition_and_the_patch() {
+        let failing =
+            [(Condition::NotVersion(0), 0), (Condition::Version(6), 7), (Condition::Value("".into()), 0)];
+        for (condition, version) in failing {
+            let Err(AttemptError::Rejected(failure)) = evaluate(Some(condition), version, "") else {
+                panic!("the condition does not hold");
+            };
+            assert_eq!((failure.operation, failure.current_version), (3, version));
+        }
+        let rejected = evaluate(None, 7, "text");
+        assert!(matches!(
+            rejected,
+            Err(AttemptError::PatchRejected { position: 3, error: PatchError::NotJson })
+        ));
+    }
+}
