@@ -231,7 +231,7 @@ enum Constant {
 }
 
 /// The value of a scalar, independent of its spelling. The derived order is the order of index terms.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Value<'a> {
     Null,
     Boolean(bool),

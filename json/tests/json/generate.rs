@@ -36,6 +36,37 @@ pub(crate) fn string() -> impl Strategy<Value = String> {
         .prop_map(|(padding, tail)| "a".repeat(padding) + &String::from_iter(tail))
 }
 
+/// Generates a time near the end of a month or of the calendar: a tuple that sorts by instant, and a spelling.
+pub(crate) fn time() -> impl Strategy<Value = ((i32, u8, String), String)> {
+    // Consecutive days have consecutive numbers.
+    let days = [
+        (0, "0000-01-01"),
+        (1, "0000-01-02"),
+        (10, "2023-12-31"),
+        (11, "2024-01-01"),
+        (20, "2024-02-28"),
+        (21, "2024-02-29"),
+        (22, "2024-03-01"),
+        (30, "2026-02-28"),
+        (31, "2026-03-01"),
+        (40, "9999-12-30"),
+        (41, "9999-12-31"),
+    ];
+    let zones = [(0, "Z"), (0, "z"), (0, "-00:00"), (60, "+01:00"), (1439, "+23:59"), (-1439, "-23:59")];
+    let clock = (select(&[0, 60, 720, 1439][..]), select(&[0u8, 0, 59, 60][..]));
+    let fraction = select(&["", "", ".0", ".5", ".50", ".05", ".5000000001"][..]);
+    (select(days.to_vec()), select(&["T", "t", " "][..]), clock, fraction, select(zones.to_vec())).prop_map(
+        |((day, date), separator, (minute, second), fraction, (offset, zone))| {
+            let instant =
+                (day * 1440 + minute - offset, second, fraction.trim_end_matches(['0', '.']).to_owned());
+            (
+                instant,
+                format!("{date}{separator}{:02}:{:02}:{second:02}{fraction}{zone}", minute / 60, minute % 60),
+            )
+        },
+    )
+}
+
 pub(crate) fn scalar() -> impl Strategy<Value = Scalar> {
     let long_number = (select(&["", "-"][..]), 625..629usize, 0..1000).prop_map(|(sign, zeros, tail)| {
         Scalar::number(&format!("{sign}1.{}{tail:03}", "0".repeat(zeros))).unwrap()

@@ -1,12 +1,15 @@
 //! Tests of the crate's public API, in one program so that it is linked once.
 
+mod elements;
 mod filters;
 mod generate;
 mod golden;
+mod indexes;
 mod patches;
 mod projections;
 mod syntax;
 mod terms;
+mod times;
 
 use krita_json::{Filter, Path};
 

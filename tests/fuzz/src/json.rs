@@ -1,11 +1,16 @@
 //! Fuzzes filters, index terms, projections and merge patches with arbitrary text and values.
 
-use krita_json::{Filter, PatchError, Path, Projection, Term, is_json, merge_patch, term_of};
+use krita_json::{
+    Filter, IndexFields, PatchError, Path, Projection, Term, TermKind, is_json, merge_patch, term_of,
+};
 use krita_proto::v1;
 use prost::Message as _;
 
 /// The fields that the examples use.
-const FIELDS: &str = "a, b, b.c";
+const FIELDS: &str = "a, b, b.c, t";
+
+/// The fields of indexes with instant terms.
+const INDEXES: [&str; 4] = ["t", "a, t", "b.d[]", "b.d[].e, t"];
 
 /// Runs an input that consists of a filter or a patch, a zero byte, and a value.
 pub fn json(input: &[u8]) {
@@ -38,7 +43,8 @@ pub fn json(input: &[u8]) {
 
 /// Example inputs: filters in both forms and a patch, each with a value.
 pub fn json_examples() -> Vec<Vec<u8>> {
-    let value = r#"{"a": 1, "b": {"c": "\u00e9\ud800x", "d": [null, {"e": true}]}, "\u0061": -12.50e+1}"#;
+    let value = r#"{"t": "2026-02-28T23:30:00.50-01:00",
+        "a": 1, "b": {"c": "\u00e9\ud800x", "d": [null, {"e": true}]}, "\u0061": -12.50e+1}"#;
     let filter = concat!(
         r#"(a >= -125 and a < 1e3 or a in (null, "x", true)) "#,
         r#"and not exists b."c.d" and b.c starts_with "\u00e9""#
@@ -48,6 +54,8 @@ pub fn json_examples() -> Vec<Vec<u8>> {
         filter.as_bytes(),
         br#"b.c > "a" and a not in (0.5)"#,
         br#"{"a": null, "b": {"c": {"x": 1.0}}}"#,
+        br#"b.d contains null and b.d[].e = true and t >= time "2026-03-01 00:00:00Z""#,
+        br#"a = -125 and t starts_with "2026-02""#,
         &wire,
     ];
     requests.map(|request| [request, b"\0", value.as_bytes()].concat()).to_vec()
@@ -58,6 +66,16 @@ fn check_filter(filter: &Filter, paths: &[Path], value: &[u8]) {
     assert_eq!(Filter::from_wire(&filter.to_wire()).as_ref(), Ok(filter));
     let matches = filter.matches(value);
     assert_eq!(matches || (!filter.clone()).matches(value), is_json(value));
+    assert!(!matches || filter.type_mismatches(value).is_empty());
+    for fields in INDEXES {
+        let paths = Path::parse_list(fields).expect("valid paths");
+        let index = IndexFields::new(TermKind::Instant, paths).expect("valid fields");
+        let terms = index.terms(value);
+        assert!(terms.iter().all(|term| index.split(term).is_some_and(|(_, rest)| rest.is_empty())));
+        if let Some(access) = index.access(Some(filter), None).filter(|_| matches) {
+            assert!(access.first_term(&terms).is_some(), "an index on {fields} misses a match");
+        }
+    }
     for path in paths {
         let term = term_of(value, path).map(Term::into_bytes);
         assert!(term.as_ref().is_none_or(|term| Term::split(term) == Some((term, &[]))));
