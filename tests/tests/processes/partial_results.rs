@@ -25,9 +25,18 @@ fn import_names_ignored_columns(cluster: &Cluster) {
         assert_eq!(answer.stderr.matches("not imported: payer;").count(), 1, "{source:?}: {answer:?}");
     }
     let import = ["import", &file, "--key-column", "id", "--whole-row", "--key-prefix", "payment/"];
-    assert_eq!(cluster.client(1, &import).expect(0).stderr, "");
+    let note = cluster.client(1, &import).expect(0).stderr;
+    assert!(note.contains("booleans: value; to change that, use --infer-types"), "{note}");
+    assert!(!note.contains("not imported"), "{note}");
     let stored = cluster.client(1, &["get", "payment/p1"]).expect(0).text();
     assert_eq!(stored, r#"{"id":"p1","payer":"ann","value":"12.50"}"#);
+    for (source, prefix) in [(file.as_str(), "file/"), ("-", "stdin/")] {
+        let import =
+            ["import", source, "--key-column", "id", "--whole-row", "--infer-types", "--key-prefix", prefix];
+        cluster.client_with_input(1, &import, table.as_bytes()).expect(0);
+        let stored = cluster.client(1, &["get", &format!("{prefix}p1")]).expect(0).text();
+        assert_eq!(stored, r#"{"id":"p1","payer":"ann","value":12.50}"#);
+    }
 }
 
 fn csv_export_guards_inner_formulas_and_imports_unchanged(cluster: &Cluster) {

@@ -208,7 +208,8 @@ overwritten. Progress is saved in FILE.import-state, so that --resume can contin
 
 The first row of a table must hold the column names. If there is a column \"value\" or \"value_base64\", only that \
 column is stored, and a warning lists the other columns. Otherwise, or with --whole-row, each row is stored as a JSON \
-object.
+object. Its cells are strings, unless you pass --type or --infer-types. Inference keeps postal codes and long IDs as \
+text, and numbers keep their digits. An empty cell is null in a column of any type but string.
 
 A table with duplicate keys is rejected unless you pass --last-wins. In JSON input, the last value of a key always \
 wins. The file may be UTF-8 or UTF-16, with any line endings.
@@ -217,6 +218,7 @@ Examples:
   kritaclient import backup.jsonl --dry-run
   kritaclient import backup.jsonl
   kritaclient import customers.csv --key-column id --whole-row --key-prefix customer/
+  kritaclient import items.csv --key-column sku --infer-types --type size=string
   zcat users.jsonl.gz | kritaclient import -")]
     Import {
         /// The input file, or `-` for stdin.

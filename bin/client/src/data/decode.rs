@@ -30,6 +30,16 @@ pub(super) struct Text<'r> {
 }
 
 impl<'r> Text<'r> {
+    /// The first byte that is not whitespace.
+    pub(super) fn first_byte(&self) -> Option<u8> {
+        self.head.iter().copied().find(|byte| !byte.is_ascii_whitespace())
+    }
+
+    /// Whether the text is a table, as opposed to JSON or nothing.
+    pub(super) fn is_table(&self) -> bool {
+        self.first_byte().is_some_and(|byte| byte != b'[' && byte != b'{')
+    }
+
     /// Decodes a file or a pipe. Blocks until it has `HEAD_BYTES` or the input ends.
     ///
     /// # Errors

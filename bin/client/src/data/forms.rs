@@ -3,12 +3,14 @@
 //!
 //! One column of a table is the key. The value is another column, or the whole row as a JSON object.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufRead};
 use std::iter;
 use std::rc::Rc;
 
 use serde_json::Value;
 
+use super::column_types::ColumnTypes;
 use super::converted::{ConvertedLine, as_text};
 use super::decode::{NOT_UTF8, Text};
 use super::elements::{Elements, fields};
@@ -42,6 +44,8 @@ pub struct Columns {
     /// Choose what to do with unquoted spaces around the fields of a table.
     #[arg(long, value_enum, default_value_t = Spaces::Auto)]
     pub spaces: Spaces,
+    #[command(flatten)]
+    pub types: ColumnTypes,
 }
 
 /// The kind of input that a row was read from.
@@ -94,6 +98,11 @@ impl Columns {
             .ok_or_else(|| shape.missing(row, key_name, "select the key with --key-column"))?;
         let value = if self.whole_row { None } else { taken(value_name)? };
         match value {
+            Some(_) if self.types.are_given() => {
+                Err("column types apply only to rows that are stored as JSON \
+                                                      objects: use --whole-row"
+                    .to_owned())
+            }
             Some(value) => {
                 ignored_columns(row, [key_name, value_name]).for_each(|name| warnings.ignore_column(name));
                 let deadline = find(row, DEADLINE).filter(|text| !["", "null"].contains(text));
@@ -108,7 +117,7 @@ impl Columns {
         }
     }
 
-    fn line_of_row(&self, row: &Row, warnings: &Warnings) -> Result<String, String> {
+    fn line_of_row(&self, row: &Row, line: u64, warnings: &Warnings) -> Result<String, String> {
         let mut present =
             row.iter().filter(|(_, text)| !text.is_empty() && !text.eq_ignore_ascii_case("false"));
         if let Some((name, _)) =
@@ -116,7 +125,12 @@ impl Columns {
         {
             return Err(batch_only_error(name));
         }
-        self.line(row, Shape::Table, warnings, || as_object(row))
+        self.line(row, Shape::Table, warnings, || {
+            if !self.types.are_given() {
+                warnings.store_as_text(row, line, self.key_name());
+            }
+            as_object(row, &self.types)
+        })
     }
 
     /// Converts an object to a line. Strings are unquoted; other values keep their JSON text.
@@ -210,14 +224,18 @@ fn bytes_of(row: &Row, name: &str) -> Result<Option<Vec<u8>>, String> {
 }
 
 /// Converts a row to a JSON object. Fails if more than one unnamed column has data.
-fn as_object(row: &Row) -> Result<String, String> {
+fn as_object(row: &Row, types: &ColumnTypes) -> Result<String, String> {
     if row.iter().filter(|(name, text)| name.is_empty() && !text.is_empty()).count() > 1 {
         let reason = "several unnamed columns contain data: name them in the header row, or select the value \
                       with --value-column";
         return Err(reason.to_owned());
     }
-    let fields = row.iter().map(|(name, text)| (name.clone(), Value::from(text.as_str())));
-    Ok(Value::Object(fields.collect()).to_string())
+    let cells: BTreeMap<&str, &str> = row.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect();
+    let mut members = Vec::with_capacity(cells.len());
+    for (name, text) in cells {
+        members.push(format!("{}:{}", Value::from(name), types.json_of(name, text)?));
+    }
+    Ok(format!("{{{}}}", members.join(",")))
 }
 
 /// What the input contains.
@@ -254,12 +272,14 @@ impl InputKind {
         }
     }
 
-    fn check_names(&self, names: Vec<String>) -> io::Result<()> {
-        let row: Row = names.into_iter().map(|name| (name, String::new())).collect();
+    /// Checks the header row, and finds the columns that have a declared type.
+    fn take_header(&mut self, names: &[String]) -> io::Result<()> {
+        let row: Row = names.iter().map(|name| (name.clone(), String::new())).collect();
         let is_there = |wanted: &str| row.iter().any(|(name, _)| name == wanted);
         match self {
             Self::Pairs(columns) => {
-                columns.line_of_row(&row, &Warnings::default()).map(drop).map_err(io::Error::other)
+                columns.line_of_row(&row, 0, &Warnings::default()).map_err(io::Error::other)?;
+                columns.types.resolve(names).map_err(io::Error::other)
             }
             Self::Operations if is_there("op") => Ok(()),
             Self::Operations => {
@@ -269,9 +289,9 @@ impl InputKind {
         }
     }
 
-    fn line_of_row(&self, row: &Row, warnings: &Warnings) -> io::Result<String> {
+    fn line_of_row(&self, row: &Row, line: u64, warnings: &Warnings) -> io::Result<String> {
         match self {
-            Self::Pairs(columns) => columns.line_of_row(row, warnings).map_err(io::Error::other),
+            Self::Pairs(columns) => columns.line_of_row(row, line, warnings).map_err(io::Error::other),
             Self::Operations => Ok(operation(row)),
         }
     }
@@ -315,12 +335,17 @@ pub(super) struct JsonLines<'r> {
 /// The input is unreadable, or is not text.
 pub(super) fn as_lines<'r>(from: impl BufRead + 'r, wanted: InputKind) -> io::Result<JsonLines<'r>> {
     let text = Text::of_file(from)?;
-    let warnings = Warnings::default();
-    let (lines, is_table) = match text.head.iter().find(|byte| !byte.is_ascii_whitespace()) {
-        None => (Lines::new(text.all, 0), false),
-        Some(b'[') => (of_elements(text, wanted, warnings.clone()), false),
-        Some(b'{') => (Lines::new(of_objects(text, wanted, warnings.clone()), 0), false),
-        Some(_) => (Lines::new(of_rows(text, wanted, warnings.clone()), 0), true),
+    let (warnings, is_table) = (Warnings::default(), text.is_table());
+    let lines = match text.first_byte() {
+        None => Lines::new(text.all, 0),
+        Some(_) if is_table => Lines::new(of_rows(text, wanted, warnings.clone()), 0),
+        Some(_) if matches!(&wanted, InputKind::Pairs(columns) if columns.types.are_given()) => {
+            return Err(io::Error::other(
+                "--type, --infer-types and --null apply only to CSV and TSV tables",
+            ));
+        }
+        Some(b'[') => of_elements(text, wanted, warnings.clone()),
+        Some(_) => Lines::new(of_objects(text, wanted, warnings.clone()), 0),
     };
     Ok(JsonLines { lines, is_table, warnings })
 }
@@ -349,13 +374,13 @@ fn of_objects<'r>(text: Text<'r>, wanted: InputKind, warnings: Warnings) -> Box<
     }))
 }
 
-fn of_rows<'r>(text: Text<'r>, wanted: InputKind, warnings: Warnings) -> Box<dyn BufRead + 'r> {
+fn of_rows<'r>(text: Text<'r>, mut wanted: InputKind, warnings: Warnings) -> Box<dyn BufRead + 'r> {
     let failed = |line, error| as_text(iter::once(ConvertedLine { line, text: Err(error) }));
-    let Table { names, line, is_trimmed, rows } = match rows(text, wanted.spaces()) {
+    let Table { names, line, is_trimmed, rows, .. } = match rows(text, wanted.spaces()) {
         Ok(table) => table,
         Err((line, error)) => return failed(line, error),
     };
-    if let Err(error) = wanted.check_names(names) {
+    if let Err(error) = wanted.take_header(&names) {
         return failed(line, error);
     }
     if is_trimmed && wanted.spaces() == Spaces::Auto {
@@ -363,7 +388,7 @@ fn of_rows<'r>(text: Text<'r>, wanted: InputKind, warnings: Warnings) -> Box<dyn
     }
     as_text(rows.map(move |(line, row)| ConvertedLine {
         line,
-        text: row.and_then(|row| wanted.line_of_row(&row, &warnings)),
+        text: row.and_then(|row| wanted.line_of_row(&row, line, &warnings)),
     }))
 }
 

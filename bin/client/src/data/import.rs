@@ -1,14 +1,15 @@
 //! `import`: writes the keys and values in a file to the cluster, in chunks.
 //!
 //! A file is read twice: first to validate all of it, then to write it. The progress is saved in `FILE.import-state`
-//! after each chunk, so that an interrupted import can resume. Writing a chunk twice is harmless.
+//! after each chunk, so that an interrupted import can resume. Writing a chunk twice is harmless. `--infer-types` reads
+//! the input once more, before the other passes.
 //!
 //! If a key appears more than once, its last value wins. In a table, a duplicate usually means the wrong key column, so
 //! it is rejected unless `--last-wins` is given.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, BufReader};
+use std::io::{self, BufRead, BufReader, Cursor, Read as _};
 use std::path::Path;
 
 use base64::Engine as _;
@@ -21,8 +22,10 @@ use ring::digest::{Context, SHA256};
 use serde_json::{Value, json};
 
 use super::arguments::AgainArguments;
+use super::column_types::ColumnTypes;
 use super::export::beside;
 use super::forms::Columns;
+use super::inference::infer;
 use super::lines::Line;
 use super::sequence::SequenceCheck;
 use super::source::ImportReader;
@@ -35,13 +38,18 @@ use crate::note;
 use crate::output::{Printer, shown};
 use crate::progress::Progress;
 
+/// The most input from stdin that `--infer-types` keeps in memory.
+const INFERRED_STDIN_BYTES_MAX: u64 = 256 << 20;
+
 /// Validates a file and counts its keys, for `--dry-run`.
 pub(super) fn check(file: &Path, columns: &Columns, print: &mut Printer<'_>) -> Result<(), Failure> {
     let found = if file == Path::new("-") {
-        check_and_warn(ImportReader::open(io::stdin().lock(), columns, "stdin")?, None)?
+        check_and_warn(open_stdin(columns)?, None)?
     } else {
-        let progress = Progress::of_bytes("checking", length(file)?);
-        let source = ImportReader::open(BufReader::new(open(file)?), columns, &file.display().to_string())?;
+        let (bytes, name) = (length(file)?, file.display().to_string());
+        let columns = with_inferred_types(BufReader::new(open(file)?), columns, &name);
+        let progress = Progress::of_bytes("checking", bytes);
+        let source = ImportReader::open(BufReader::new(open(file)?), &columns, &name)?;
         check_and_warn(source, Some(progress))?
     };
     report(print, file, &found, true)
@@ -60,7 +68,7 @@ pub(super) fn run(
             return Err(Failure::Usage("--resume needs a file: stdin cannot be read twice".to_owned()));
         }
         let mut import = Import::new(target.client()?, target.on_timeout());
-        let mut source = ImportReader::open(io::stdin().lock(), columns, "stdin")?;
+        let mut source = open_stdin(columns)?;
         let mut order = source.order();
         let put = import.put_all(&mut source, &mut order, "stdin", |_| Ok(()));
         if put.is_ok() || import.keys > 0 {
@@ -91,7 +99,8 @@ pub(super) fn run(
         }
         None => new,
     };
-    let source = || ImportReader::open(BufReader::new(open(file)?), columns, &name);
+    let columns = with_inferred_types(BufReader::new(open(file)?), columns, &name);
+    let source = || ImportReader::open(BufReader::new(open(file)?), &columns, &name);
     let found = check_and_warn(source()?, Some(Progress::of_bytes("checking", bytes)))?;
     let (mut import, mut source) = (Import::new(client, target.on_timeout()), source()?);
     import.skip_imported(&state, &mut source, &name)?;
@@ -104,6 +113,35 @@ pub(super) fn run(
     }
     remove(&state_file)?;
     report(print, file, &found, false)
+}
+
+/// Opens stdin. To infer types, it reads all of it first, because the last row can change the type of a column.
+fn open_stdin(columns: &Columns) -> Result<ImportReader<'static>, Failure> {
+    if !columns.types.infer_types {
+        return ImportReader::open(io::stdin().lock(), columns, "stdin");
+    }
+    let mut input = Vec::new();
+    let read = io::stdin().lock().take(INFERRED_STDIN_BYTES_MAX + 1).read_to_end(&mut input);
+    read.map_err(|error| Failure::Refused(format!("cannot read stdin: {error}; nothing was imported")))?;
+    if input.len() as u64 > INFERRED_STDIN_BYTES_MAX {
+        return Err(Failure::Refused(format!(
+            "cannot infer types from more than {} MiB of stdin: import a file, or declare the types with --type; \
+             nothing was imported",
+            INFERRED_STDIN_BYTES_MAX >> 20
+        )));
+    }
+    let columns = with_inferred_types(input.as_slice(), columns, "stdin");
+    ImportReader::open(Cursor::new(input), &columns, "stdin")
+}
+
+/// With `--infer-types`, reads the input, prints its types, and adds them to `columns`.
+fn with_inferred_types(from: impl BufRead, columns: &Columns, name: &str) -> Columns {
+    if !columns.types.infer_types {
+        return columns.clone();
+    }
+    let (columns, notes) = infer(from, columns);
+    notes.iter().for_each(|text| note::say(format_args!("note: {name}: {text}")));
+    columns
 }
 
 /// Checks that the last imported key still exists. The user may have deleted the imported keys in order to start over.
@@ -400,6 +438,24 @@ impl State {
             value[name].as_u64().ok_or_else(|| unreadable(format!("the field {name} is missing")))
         };
         let text = |name: &str| value[name].as_str().map(str::to_owned);
+        let texts = |name: &str| -> Vec<String> {
+            value[name]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_str)
+                .map(str::to_owned)
+                .collect()
+        };
+        let types = ColumnTypes {
+            declared: texts("types")
+                .iter()
+                .map(|text| text.parse())
+                .collect::<Result<_, String>>()
+                .map_err(unreadable)?,
+            infer_types: value["infer_types"].as_bool().unwrap_or_default(),
+            null_texts: texts("null_texts"),
+        };
         if value.get("cluster_id").is_some_and(Value::is_null) {
             return Err(unreadable("it has no cluster ID".to_owned()));
         }
@@ -416,6 +472,7 @@ impl State {
                     .and_then(|name| Spaces::from_str(&name, false).ok())
                     .unwrap_or_default(),
                 last_wins: value["last_wins"].as_bool().unwrap_or_default(),
+                types,
             },
             bytes: number("bytes")?,
             offset: number("offset")?,
@@ -436,6 +493,9 @@ impl State {
             "key_prefix": self.columns.key_prefix,
             "spaces": self.columns.spaces.to_possible_value().map(|value| value.get_name().to_owned()),
             "last_wins": self.columns.last_wins,
+            "types": self.columns.types.declared.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            "infer_types": self.columns.types.infer_types,
+            "null_texts": self.columns.types.null_texts,
             "bytes": self.bytes,
             "offset": self.offset,
             "keys": self.keys,
@@ -522,6 +582,11 @@ mod tests {
             key_prefix: "p/".to_owned(),
             last_wins: true,
             spaces: Spaces::Keep,
+            types: ColumnTypes {
+                declared: vec!["a=b=number-comma".parse().unwrap()],
+                infer_types: true,
+                null_texts: vec!["NA".to_owned()],
+            },
         };
         let (cluster_name, cluster_id) = ("c".to_owned(), Some("1".to_owned()));
         let (digest, last_key) = (Some("d".to_owned()), Some(Bytes::from_static(&[0, 255])));

@@ -2,6 +2,7 @@
 
 pub mod arguments;
 pub(crate) mod batch;
+pub(crate) mod column_types;
 mod converted;
 mod decode;
 mod delete;
@@ -12,6 +13,7 @@ mod export;
 pub(crate) mod forms;
 mod formula;
 mod import;
+mod inference;
 pub(crate) mod keys;
 mod lines;
 mod lock;

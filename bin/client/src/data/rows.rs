@@ -25,6 +25,7 @@ pub(super) struct Table<'r> {
     pub(super) names: Vec<String>,
     /// The line of the header row.
     pub(super) line: u64,
+    pub(super) separator: u8,
     /// Whether spaces around fields are removed.
     pub(super) is_trimmed: bool,
     pub(super) rows: Box<dyn Iterator<Item = Numbered> + 'r>,
@@ -83,7 +84,7 @@ pub(super) fn rows(text: Text<'_>, spaces: Spaces) -> Result<Table<'_>, (u64, io
     let rows = records.map(move |(line, row)| (line, row.and_then(|row| named(&columns, &row, text_of))));
     let is_blank = |row: &Row| row.iter().all(|(_, text)| text.is_empty());
     let rows = Box::new(rows.filter(move |(_, row)| !row.as_ref().is_ok_and(is_blank)));
-    Ok(Table { names, line, is_trimmed, rows })
+    Ok(Table { names, line, separator, is_trimmed, rows })
 }
 
 fn named(names: &[String], row: &csv::StringRecord, text_of: fn(&str) -> String) -> io::Result<Row> {

@@ -1,10 +1,12 @@
 //! Collects what `import` and `batch` must report about a file that they accept: ignored columns, spaces that were
-//! removed from fields or left in keys, and patches that replace a whole value.
+//! removed from fields or left in keys, numbers that are stored as text, and patches that replace a whole value.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use super::inference::Survey;
 use super::patch::REPLACES_VALUE;
+use super::rows::Row;
 use crate::note;
 use crate::output::shown;
 
@@ -21,6 +23,9 @@ struct Collected {
     ignored: Vec<String>,
     has_more_ignored: bool,
     is_trimmed: bool,
+    /// The rows whose cells are all stored as strings, and the name of their key column.
+    untyped: Survey,
+    key_column: Option<String>,
     padded_keys: u64,
     /// The line and the text of the first key that starts or ends with whitespace.
     first_padded: Option<(u64, String)>,
@@ -46,6 +51,13 @@ impl Warnings {
     /// Records that spaces were removed from fields although the user did not request that.
     pub(super) fn trim_spaces(&self) {
         self.0.borrow_mut().is_trimmed = true;
+    }
+
+    /// Records a row that is stored as an object of strings, because the user gave no column types.
+    pub(super) fn store_as_text(&self, row: &Row, line: u64, key_column: &str) {
+        let mut collected = self.0.borrow_mut();
+        collected.untyped.add(row, line);
+        collected.key_column.get_or_insert_with(|| key_column.to_owned());
     }
 
     /// Records a key from a table if it starts or ends with whitespace.
@@ -85,6 +97,18 @@ impl Warnings {
                 "note: {file}: the header row has a space after each separator, so spaces around all fields are \
                  removed; to keep them, {}",
                 advice.keep
+            ));
+        }
+        let is_key =
+            |name: &str| collected.key_column.as_ref().is_some_and(|key| key.eq_ignore_ascii_case(name));
+        let untyped: Vec<&str> =
+            collected.untyped.columns_with_types().filter(|name| !is_key(name)).collect();
+        if !untyped.is_empty() {
+            let more = if untyped.len() > NAMES_MAX { " and more" } else { "" };
+            messages.push(format!(
+                "note: {file}: these columns are stored as text, so filters cannot compare them as numbers or \
+                 booleans: {}{more}; to change that, use --infer-types or --type NAME=TYPE",
+                listed(untyped.into_iter().take(NAMES_MAX))
             ));
         }
         if let Some((line, key)) = &collected.first_padded {
