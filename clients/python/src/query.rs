@@ -156,7 +156,11 @@ fn filter_of_tree(tree: &Any<'_>, depth: usize) -> PyResult<Filter> {
         tree.get_item(1)?.try_iter()?.map(|operand| filter_of_tree(&operand?, depth + 1)).collect()
     };
     let field = || PyResult::Ok(Field::from(path(&tree.get_item(1)?)?));
-    let scalar = |text: &str| Scalar::from_json(text).map_err(|error| invalid(py, error.to_string()));
+    // A constant is JSON text, or `time ` followed by a time.
+    let scalar = |text: &str| {
+        let scalar = text.strip_prefix("time ").map_or_else(|| Scalar::from_json(text), Scalar::time);
+        scalar.map_err(|error| invalid(py, error.to_string()))
+    };
     let constant = || scalar(&tree.get_item(2)?.extract::<String>()?);
     Ok(match tree.get_item(0)?.extract::<String>()?.as_str() {
         "and" => Filter::all(operands()?),

@@ -17,8 +17,10 @@ use crate::output::{Document, Output, Printer, insert_bytes};
 use crate::print::{self, ValueForm};
 
 pub(super) const QUERY_HELP: &str = "\
-A filter compares fields with JSON constants: =, !=, <, <=, >, >=, `in (...)`, `starts_with` and `exists FIELD`, \
-combined with `and`, `or`, `not` and parentheses. Nested fields are written a.b. Values that are not JSON match nothing.
+A filter compares fields with JSON constants: =, !=, <, <=, >, >=, `in (...)`, `starts_with`, `contains` and \
+`exists FIELD`, combined with `and`, `or`, `not` and parentheses. Nested fields are written a.b, and `lines[].sku` \
+tests any element of an array. A constant such as `time \"2026-01-31T12:00:00Z\"` compares by instant. \
+Values that are not JSON match nothing.
 
 With -o json or -o yaml, a JSON value is printed in the field \"json\", with exact numbers. The other formats print \
 one column per selected field. The explanation and the cursor go to stderr.
@@ -26,6 +28,7 @@ one column per selected field. The explanation and the cursor go to stderr.
 Examples:
   kritaclient query pay/ --where 'status = \"open\" and amount >= 100' --select payer,amount -o table
   kritaclient query acct/ --where 'email = \"ann@example.org\"' --explain
+  kritaclient query order/ --where 'tags contains \"gift\" and created >= time \"2026-01-31T00:00:00+01:00\"'
   kritaclient query pay/ --order-by amount --reverse --limit 10
   kritaclient query pay/ --where 'status in (\"open\", \"late\")' --count";
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Iterable, Sequence
+from datetime import datetime
 from typing import Any, NoReturn, Union
 
 from . import _calls, _json
@@ -56,8 +57,12 @@ class F:
     A constant is a string, a number, a boolean or ``None``, or another scalar that ``put_json`` accepts. No comparison
     holds for a missing field. If the types differ, only ``!=`` holds.
 
-    :param path: names separated by dots. For a name that has other characters than letters, digits and underscores, or
-        that comes from a user, pass a list of names: ``F(['labels', name])``.
+    An aware ``datetime`` compares by instant with strings in RFC 3339 form. A naive ``datetime`` and a ``date`` name no
+    instant, so they compare as the text that ``put_json`` stores for them.
+
+    :param path: names separated by dots. ``[]`` stands for any element of an array: ``F('lines[].sku')``. For a name
+        that has other characters than letters, digits and underscores, or that comes from a user, pass a list of names:
+        ``F(['labels', name])``.
     """
 
     def __init__(self, path: str | Sequence[str]) -> None:
@@ -85,6 +90,18 @@ class F:
         """The field equals one of the constants."""
         return Filter("in", self._path, [_scalar_of(one) for one in _calls.collection_of(constants, "constants")])
 
+    def contains(self, constant: object) -> Filter:
+        """The field is an array with an element that equals the constant. It does not search in strings."""
+        return self.elements() == constant
+
+    def elements(self) -> F:
+        """Any element of this array. Two conditions on it may hold for different elements."""
+        return F(self._text() + "[]")
+
+    def member(self, name: str) -> F:
+        """The member of this field with exactly this name."""
+        return F(f"{self._text()}.{F([name])._text()}")
+
     def startswith(self, prefix: str) -> Filter:
         """The field is a string that starts with ``prefix``."""
         if not isinstance(prefix, str):
@@ -101,6 +118,14 @@ class F:
 
     def __repr__(self) -> str:
         return f"F({self._path!r})"
+
+    def __contains__(self, constant: object) -> NoReturn:
+        raise TypeError(f"`in` cannot build a filter: write {self!r}.contains({constant!r})")
+
+    def _text(self) -> str:
+        if isinstance(self._path, str):
+            return self._path.strip()
+        return ".".join(_json.dumps(name).decode("utf-8") for name in self._path)
 
     def _compare(self, operator: str, constant: object) -> Filter:
         return Filter(operator, self._path, _scalar_of(constant))
@@ -141,9 +166,11 @@ def filter_of(where: Where | None) -> str | tuple[Any, ...] | None:
 
 
 def _scalar_of(constant: object) -> str:
-    """Returns a constant as JSON text."""
+    """Returns a constant as JSON text, or as ``time`` and a time."""
     if isinstance(constant, (F, Filter)):
         raise TypeError(f"a field can be compared only with a constant, not with {constant!r}")
+    if isinstance(constant, datetime) and constant.utcoffset() is not None:
+        return f"time {_json.isoformat(constant)}"
     text = _json.dumps(constant).decode("utf-8")
     if text[0] in "[{":
         raise TypeError(f"a constant must be a string, a number, a boolean or None, not {type(constant).__name__}")

@@ -6,7 +6,7 @@ import dataclasses
 import json
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from datetime import date
+from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
 from typing import Any, NoReturn
@@ -50,6 +50,13 @@ def dumps(value: object) -> bytes:
 def escape_surrogates(text: str) -> bytes:
     """Returns UTF-8, with a JSON escape for each unpaired surrogate. JavaScript leaves one if it cuts an emoji."""
     return text.encode("utf-8", "backslashreplace")
+
+
+def isoformat(value: date) -> str:
+    """Returns the ISO 8601 form. For an aware datetime it is also RFC 3339, whose offsets have no seconds."""
+    if isinstance(value, datetime) and (value.utcoffset() or timedelta()) % timedelta(minutes=1):
+        return value.astimezone(timezone.utc).isoformat()
+    return value.isoformat()
 
 
 def dumps_patch(patch: Mapping[str, object]) -> bytes:
@@ -131,7 +138,7 @@ def _plain(value: Any, convert: _Convert) -> tuple[str | Iterable[Any], _Convert
     if isinstance(value, (Mapping, list, tuple, set, frozenset)):
         return value, convert
     if isinstance(value, date):
-        return _quote(value.isoformat()), convert
+        return _quote(isoformat(value)), convert
     if isinstance(value, UUID):
         return _quote(str(value)), convert
     if is_pydantic_model(type(value)):

@@ -202,13 +202,15 @@ impl Query {
         let output = QueryOutput::try_from(wire.output).map_err(|_| {
             Failure::invalid(format!("query output {} is not supported by this node", wire.output))
         })?;
+        let order_by = wire.order_by.as_ref().map(Path::from_wire).transpose().map_err(invalid)?;
+        order_by.iter().try_for_each(|path| path.reject_elements("order by")).map_err(invalid)?;
         let select = Some(&wire.select[..]).filter(|paths| !paths.is_empty());
         Ok(Self {
             range: key_range(&wire.start, &wire.end, &wire.prefix)?,
             filter: wire.filter.as_ref().map(Filter::from_wire).transpose().map_err(invalid)?,
             filter_bytes: wire.filter.as_ref().map_or(0, v1::Filter::encoded_len),
             projection: select.map(Projection::from_wire).transpose().map_err(invalid)?,
-            order_by: wire.order_by.as_ref().map(Path::from_wire).transpose().map_err(invalid)?,
+            order_by,
             direction: if wire.reverse { Direction::Backward } else { Direction::Forward },
             output,
             consistency: consistency(wire.consistency)?,
@@ -232,6 +234,16 @@ impl Query {
         }
         let of_filter = self.filter.as_ref().and_then(|filter| filter.term_ranges(indexed));
         of_filter.or_else(|| self.order_by.is_some().then(|| vec![TermRange::all()]))
+    }
+
+    /// Fails if the filter needs a higher feature version than the cluster's.
+    pub fn check_filter_feature(&self, feature_version: u32) -> Result<(), Failure> {
+        match self.filter.as_ref().and_then(Filter::required_feature) {
+            Some(needed) if feature_version < needed.version() => {
+                Err(Failure::needs_upgrade("filters on array elements and times"))
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Whether matching a key requires its value.

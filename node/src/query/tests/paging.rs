@@ -20,6 +20,8 @@ fn invalid_queries_are_rejected() {
             v1::Query { consistency: 9, ..all() },
             v1::Query { snapshot: Some(v1::MomentReply::default()), ..all() },
             v1::Query { end: vec![b'e'; 5_000].into(), ..all() },
+            v1::Query { select: vec![Path::parse("a[]").unwrap().to_wire()], ..all() },
+            ordered("a[]", all()),
             ordered("a", all()),
         ] {
             assert_eq!(code(fixture.page(&query).await), Some(ErrorCode::InvalidArgument), "{query:?}");
@@ -33,6 +35,17 @@ fn queries_wait_for_the_feature_version() {
     run(async |fixture| {
         fixture.change_metadata(|state| state.feature = Feature::Queries.version() - 1);
         assert_eq!(code(fixture.page(&all()).await), Some(ErrorCode::NotReady));
+    });
+}
+
+#[test]
+fn filters_on_elements_and_times_wait_for_the_feature_version() {
+    run(async |fixture| {
+        fixture.change_metadata(|state| state.feature = Feature::RichFilters.version() - 1);
+        for text in ["a contains 1", r#"a > time "2026-01-01T00:00:00Z""#] {
+            assert_eq!(code(fixture.page(&filtered(text)).await), Some(ErrorCode::NotReady));
+        }
+        assert_eq!(code(fixture.page(&filtered("a = 1")).await), None);
     });
 }
 

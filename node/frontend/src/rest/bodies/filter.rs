@@ -14,7 +14,8 @@ use serde_json::value::RawValue;
 use super::object::Object;
 use crate::rest::error::RestError;
 
-/// A field of a JSON object: a path such as address.city, or an array of member names.
+/// A field of a JSON object: a path such as address.city, or an array of member names. In the path of a filter or an
+/// index, `[]` stands for any element of an array, as in `lines[].sku`.
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(untagged, expecting = "a field must be a path such as \"address.city\", or an array of member names")]
 #[schemars(rename = "Field")]
@@ -92,6 +93,8 @@ pub(super) struct FilterBody {
     le: Option<Object<Comparison>>,
     gt: Option<Object<Comparison>>,
     ge: Option<Object<Comparison>>,
+    /// The field is an array with an element that equals the value.
+    contains: Option<Object<Comparison>>,
     r#in: Option<Object<OneOf>>,
     starts_with: Option<Object<StartsWith>>,
     exists: Option<Object<Exists>>,
@@ -131,14 +134,22 @@ struct Exists {
     field: FieldBody,
 }
 
-// The text of a scalar, so that a number stays exact.
+/// A JSON scalar, or a time such as {"time": "2026-01-31T12:00:00Z"}, which compares by instant with strings in RFC
+/// 3339 form.
+// It is kept as text, so that a number stays exact.
 #[derive(Deserialize, JsonSchema, Debug)]
-#[schemars(inline, extend("type" = ["string", "number", "boolean", "null"]))]
+#[schemars(inline, extend("type" = ["string", "number", "boolean", "null", "object"]))]
 struct Constant(#[schemars(with = "Value")] Box<RawValue>);
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Time {
+    time: String,
+}
 
 impl FilterBody {
     fn into_filter(self) -> Result<Filter, RestError> {
-        let Self { eq, ne, lt, le, gt, ge, r#in, starts_with, exists, and, or, not } = self;
+        let Self { eq, ne, lt, le, gt, ge, contains, r#in, starts_with, exists, and, or, not } = self;
         let compare = |comparison: Option<Object<Comparison>>, operator: fn(&Field, Scalar) -> Filter| {
             comparison
                 .map(|Object(Comparison { field, value })| Ok(operator(&field_of(field)?, value.parse()?)))
@@ -153,6 +164,7 @@ impl FilterBody {
             compare(le, Field::at_most),
             compare(gt, Field::greater_than),
             compare(ge, Field::at_least),
+            compare(contains, Field::contains),
             r#in.map(|Object(OneOf { field, values })| {
                 let values: Result<Vec<Scalar>, RestError> = values.iter().map(Constant::parse).collect();
                 Ok(field_of(field)?.one_of(values?))
@@ -167,8 +179,8 @@ impl FilterBody {
         match (members.next(), members.next()) {
             (Some(filter), None) => filter,
             _ => Err(RestError::invalid(
-                "a filter must have exactly one of the members eq, ne, lt, le, gt, ge, in, starts_with, exists, and, \
-                 or and not; to combine conditions, use {\"and\": [...]}",
+                "a filter must have exactly one of the members eq, ne, lt, le, gt, ge, contains, in, starts_with, \
+                 exists, and, or and not; to combine conditions, use {\"and\": [...]}",
             )),
         }
     }
@@ -176,7 +188,9 @@ impl FilterBody {
 
 impl Constant {
     fn parse(&self) -> Result<Scalar, RestError> {
-        Scalar::from_json(self.0.get())
+        let text = self.0.get();
+        let time = text.starts_with('{').then(|| serde_json::from_str::<Time>(text).ok()).flatten();
+        time.map_or_else(|| Scalar::from_json(text), |Time { time }| Scalar::time(&time))
             .map_err(|error| RestError::invalid(format!("invalid constant: {error}")))
     }
 }
@@ -208,6 +222,11 @@ mod tests {
             (r#"{"le": {"field": "a", "value": 0.10000000000000000001}}"#, "a <= 0.10000000000000000001"),
             (r#"{"gt": {"field": "a", "value": 1e999}, "lt": null}"#, "a > 1e999"),
             (r#"{"not": {"ge": {"field": "a", "value": true}}}"#, "not a >= true"),
+            (r#"{"contains": {"field": ["a[]"], "value": 1}}"#, r#""a[]"[] = 1"#),
+            (
+                r#"{"ge": {"field": "a[].b", "value": {"time": "2026-01-31T12:00:00Z"}}}"#,
+                r#"a[].b >= time "2026-01-31T12:00:00Z""#,
+            ),
             (r#"{"in": {"field": "a", "values": [1, "x"]}}"#, r#"a in (1, "x")"#),
             (r#"{"and": [{"exists": {"field": "a"}}, {"exists": {"field": "b"}}]}"#, "exists a and exists b"),
             (
@@ -228,6 +247,8 @@ mod tests {
             r#"{"eq": {"field": "a"}}"#,
             r#"{"eq": ["a", 1]}"#,
             r#"{"eq": {"field": "a", "value": [1]}}"#,
+            r#"{"eq": {"field": "a", "value": {"time": "2026-01-31"}}}"#,
+            r#"{"eq": {"field": "a", "value": {"date": "2026-01-31T12:00:00Z"}}}"#,
             r#"{"eq": {"field": [], "value": 1}}"#,
             r#"{"gt": {"field": "a", "value": 1}, "lt": {"field": "a", "value": 5}}"#,
             r#"{"like": {"field": "a", "value": 1}}"#,
