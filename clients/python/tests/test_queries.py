@@ -155,6 +155,22 @@ def test_index_is_used_for_filtering_and_sorting(client: KritaClient, payments: 
     assert (indexed.index, scanned.index) == (by_amount, None) and indexed.examined < 21 <= scanned.examined
 
 
+def test_index_can_have_several_fields_and_elements(client: KritaClient, payments: str) -> None:
+    name = f"compound_{secrets.token_hex(4)}"
+    with pytest.raises(TypeError):
+        client.create_index(name, prefix=payments, fields="status")
+    with pytest.raises(RequestError):
+        client.create_index(name, prefix=payments, fields=["tags[]", "lines[].sku"])
+    client.create_index(name, prefix=payments, fields=[F("status"), "tags[]"])
+    index = client.wait_for_index(name, timeout=60)
+    assert (index.field, index.fields, index.unique) == ("status", ["status", "tags[]"], False)
+    with pytest.raises(ConditionFailed):
+        client.create_index(name, prefix=payments, field="status")
+    client.put_json(payments + "20", {"status": "open", "tags": ["gift", "new", "gift"]})
+    assert numbers(client.query(payments, where='status = "open" and tags[] = "gift"')) == [20]
+    client.drop_index(name)
+
+
 def test_async_client_supports_queries_patches_and_range_deletes(payments: str) -> None:
     async def main() -> None:
         async with AsyncKritaClient() as client:

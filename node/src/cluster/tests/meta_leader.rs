@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use krita_node_meta::identity::NodeUuid;
 use krita_node_meta::testing::{description, raise_feature};
-use krita_node_meta::{Command, JobKind, META_SHARD, NodeDescription, NodeNumber, Setting, Version, node_of};
+use krita_node_meta::{
+    Command, JobKind, META_SHARD, NamedIndex, NodeDescription, NodeNumber, Setting, Version, node_of,
+};
+use krita_proto::v1;
 
 use super::{Fixture, run};
 use crate::cluster::meta_leader::MetaLeader;
@@ -108,5 +111,23 @@ fn change_of_the_floating_replication_factor_is_audited() {
             details.contains(&"shard 1 goes from 5 to 4 replicas: node node4 is lost".to_owned()),
             "{details:?}"
         );
+    });
+}
+
+#[test]
+fn rebuilt_index_is_not_swapped_in_while_a_shard_does_not_report_it_ready() {
+    run(async |fixture| {
+        fixture.lead(1).await;
+        raise_feature(Arc::make_mut(fixture.host.led.borrow_mut().as_mut().unwrap()));
+        for name in ["a", "b"] {
+            let index = v1::MetaIndex { name: name.into(), field: vec![name.into()], ..Default::default() };
+            fixture.host.apply(&Command::CreateIndex(NamedIndex::from_wire(index).unwrap())).unwrap();
+        }
+        start(&fixture);
+        fixture.pass_seconds(60).await;
+        let state = fixture.host.state();
+        assert!(state.indexes().all().iter().all(|index| index.definition.has_text_terms()));
+        let [replacement] = state.indexes().hidden() else { panic!("one index is rebuilt at a time") };
+        assert_eq!(replacement.name, "a");
     });
 }

@@ -18,6 +18,7 @@ use krita_node_machine::indexes::{Definition, IndexId, Indexes};
 use krita_node_machine::spaces::INDEXES;
 use krita_node_meta::{IndexCatalog, MetaState, NamedIndex};
 use krita_proto::feature::Feature;
+use krita_proto::placement::KeyPlacement::WholeKey;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
@@ -30,6 +31,7 @@ use crate::replication::Replication;
 
 mod building;
 mod cleaning;
+mod elements;
 mod transfers;
 
 const SHARD: ShardNumber = ShardNumber(1);
@@ -183,7 +185,7 @@ impl Fixture {
         let mut needed = BTreeSet::new();
         for (key, slot) in view.scan(&[], None, usize::MAX).await.unwrap() {
             let value = store.value(shard, &key, &slot).await.unwrap();
-            needed.extend(catalog.all().iter().filter_map(|index| index.definition.entry_of(&key, &value)));
+            needed.extend(catalog.maintained().flat_map(|index| index.entries_of(WholeKey, &key, &value)));
         }
         (needed.difference(&stored).count(), stored.difference(&needed).count())
     }

@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 const ATTEMPTS_MAX: usize = 300;
 
 /// One node with two cores and two shards, which was formed before hash tags existed and has been upgraded since.
-struct Upgraded {
+pub(crate) struct Upgraded {
     cluster: Cluster,
     clients: usize,
 }
@@ -194,15 +194,26 @@ pub fn oversized_tag_is_reported_and_not_split() {
 }
 
 impl Upgraded {
-    fn new(seed: u64) -> Self {
+    /// Forms the cluster at the version before `feature`, runs a script, and restarts it without that limit.
+    pub(crate) fn after(
+        seed: u64,
+        feature: Feature,
+        script: impl AsyncFnOnce(&mut NodeClient) + 'static,
+    ) -> Self {
         let plan = plan();
         let cluster = Cluster::new(&Simulation::new(seed, plan.options()), &plan);
-        cluster.feature_version_max.set(Some(Feature::HashTags.version() - 1));
+        cluster.feature_version_max.set(Some(feature.version() - 1));
         cluster.boot_on(0, plan.cores_max);
         let mut upgraded = Self { cluster, clients: 0 };
-        upgraded.run(async |node| put(node, "plain".into(), "kept").await);
+        upgraded.run(script);
         upgraded.cluster.feature_version_max.set(None);
         upgraded.restart();
+        upgraded
+    }
+
+    fn new(seed: u64) -> Self {
+        let mut upgraded =
+            Self::after(seed, Feature::HashTags, async |node| put(node, "plain".into(), "kept").await);
         upgraded.run(async |node| {
             for _ in 0..ATTEMPTS_MAX {
                 let read = call(node, Request::ClusterRead(v1::ClusterRead::default())).await;
@@ -223,7 +234,7 @@ impl Upgraded {
     }
 
     /// Runs a script on a new client, once the node serves.
-    fn run(&mut self, script: impl AsyncFnOnce(&mut NodeClient) + 'static) {
+    pub(crate) fn run(&mut self, script: impl AsyncFnOnce(&mut NodeClient) + 'static) {
         self.clients += 1;
         let (simulation, address) = (&self.cluster.simulation, self.cluster.addresses().remove(0));
         let client = simulation.add_host(&format!("client{}", self.clients));

@@ -5,9 +5,10 @@ use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use kritaclient::core::message::{Request, Response};
 use kritaclient::core::query::Pager;
-use kritaclient::{Error, Query};
+use kritaclient::json::declare_index;
+use kritaclient::{Error, Filter, Path, Query};
 
-use super::model::{Document, Field, PREFIX, TEMPORARY_PREFIX};
+use super::model::{Document, Field, LABELS, PREFIX, TEMPORARY_PREFIX, VALUES};
 use super::readers::read_pages;
 use crate::placement::shard_of;
 use crate::scenario::client::{Client, put, wrap};
@@ -20,18 +21,25 @@ const BULK_PREFIX: &str = "bulk/";
 /// The number of bulk keys: more than the index builder processes in one batch.
 const BULK_KEYS: usize = 600;
 
-const INDEXES: [Index; 4] = [
-    Index { name: "by_rank", prefix: PREFIX, field: Field::Rank },
-    Index { name: "by_tag", prefix: PREFIX, field: Field::Tag },
-    Index { name: "temporary_by_rank", prefix: TEMPORARY_PREFIX, field: Field::Rank },
-    Index { name: "bulk_by_tag", prefix: BULK_PREFIX, field: Field::Tag },
+const INDEXES: [Index; 7] = [
+    Index { name: "by_rank", prefix: PREFIX, leading: None, last: Some(Field::Rank) },
+    Index { name: "by_tag", prefix: PREFIX, leading: None, last: Some(Field::Tag) },
+    Index { name: "temporary_by_rank", prefix: TEMPORARY_PREFIX, leading: None, last: Some(Field::Rank) },
+    Index { name: "bulk_by_tag", prefix: BULK_PREFIX, leading: None, last: Some(Field::Tag) },
+    Index { name: "by_rank_and_tag", prefix: PREFIX, leading: Some("rank"), last: Some(Field::Tag) },
+    Index { name: "by_label", prefix: PREFIX, leading: Some(LABELS), last: None },
+    Index { name: "by_label_and_rank", prefix: PREFIX, leading: Some(LABELS), last: Some(Field::Rank) },
 ];
 
+/// An index on one or two fields.
 #[derive(Clone, Copy)]
 struct Index {
     name: &'static str,
     prefix: &'static str,
-    field: Field,
+    /// A path with numbers, which a query fixes by equality.
+    leading: Option<&'static str>,
+    /// The field by which a query can be ordered.
+    last: Option<Field>,
 }
 
 /// Creates and drops indexes until the faults end.
@@ -59,7 +67,7 @@ pub(super) async fn work(mut client: Client) {
             }
             Some(Some(_)) | None => {}
         }
-        client.pause(0, 600).await;
+        client.pause(0, 350).await;
     }
 }
 
@@ -98,8 +106,13 @@ pub(super) async fn await_clean(events: EventLog, mut client: Client) {
 
 impl Index {
     fn to_wire(self) -> v1::MetaIndex {
-        let field = vec![self.field.name().to_owned()];
-        v1::MetaIndex { name: self.name.to_owned(), prefix: self.prefix.into(), field, ..Default::default() }
+        let leading = self.leading.map(|path| Path::parse(path).expect("the path is valid"));
+        let fields: Vec<Path> = leading.into_iter().chain(self.last.map(Field::path)).collect();
+        v1::MetaIndex {
+            name: self.name.to_owned(),
+            prefix: self.prefix.into(),
+            ..declare_index(&fields, false)
+        }
     }
 }
 
@@ -155,12 +168,23 @@ async fn verify(client: &mut Client, index: Index, shard: u32) {
     }
 }
 
-/// Returns the number of stale entries. A count query that is ordered by an index examines all its entries, but counts
-/// only those that are not stale.
+/// Returns the number of stale entries. A count that reads an index in its order examines all entries of its range, but
+/// counts only those that are not stale.
 async fn stale_entries(client: &mut Client, index: Index) -> Option<u64> {
-    let mut pager = Pager::counting(Query::prefix(index.prefix).order_by(index.field.path()));
-    read_pages(client, &mut pager).await?;
-    let stale = pager.explanation().examined - pager.count();
+    let equals =
+        |path: &str, value: u64| Filter::parse(&format!("{path} = {value}")).expect("the filter is valid");
+    let filters: Vec<Option<Filter>> = match index.leading {
+        Some(path) => (0..VALUES).map(|value| Some(equals(path, value))).collect(),
+        None => vec![None],
+    };
+    let mut stale = 0;
+    for filter in filters {
+        let mut query = Query::prefix(index.prefix).use_index(index.name);
+        (query.filter, query.order_by) = (filter, index.last.map(Field::path));
+        let mut pager = Pager::counting(query);
+        read_pages(client, &mut pager).await?;
+        stale += pager.explanation().examined - pager.count();
+    }
     tracing::info!(index = index.name, stale, "stale entries");
     Some(stale)
 }

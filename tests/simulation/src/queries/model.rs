@@ -18,7 +18,10 @@ pub(super) const KEYS_PER_PREFIX: usize = 12;
 const PREFIXES: [&str; 3] = [EXPIRING_PREFIX, "doc/lasting{ann}/", TEMPORARY_PREFIX];
 
 /// The exclusive upper bound of a field's values. Single digits sort in the same order as numbers and as strings.
-const VALUES: u64 = 6;
+pub(super) const VALUES: u64 = 6;
+
+/// The elements of a document's array. They are the numbers of its rank and its tag, which may be equal.
+pub(super) const LABELS: &str = "labels[]";
 
 /// An indexed field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,6 +46,8 @@ pub(super) struct Selection {
     pub(super) prefix: &'static str,
     /// A document matches if it meets all of these conditions.
     conditions: Vec<(Field, Condition)>,
+    /// It must also meet this condition on its labels.
+    label: Option<Condition>,
     pub(super) order_by: Option<Field>,
     pub(super) direction: Direction,
 }
@@ -111,14 +116,19 @@ impl Document {
         let member =
             |field: Field| Some(format!("\"{}\":{},", field.name(), field.literal(self.get(field)?)));
         let members: String = Field::ALL.into_iter().filter_map(member).collect();
-        format!("{{{members}\"id\":{},\"filler\":\"{}\"}}", self.id, "x".repeat(filler_bytes)).into()
+        let (labels, filler) = (self.labels(), "x".repeat(filler_bytes));
+        format!("{{{members}\"labels\":{labels:?},\"id\":{},\"filler\":\"{filler}\"}}", self.id).into()
     }
 
     /// A merge patch that turns any document into this one, apart from the filler.
     pub(super) fn to_patch(self) -> Bytes {
         let [rank, tag] =
             Field::ALL.map(|field| self.get(field).map_or_else(|| "null".to_owned(), |n| field.literal(n)));
-        format!("{{\"rank\":{rank},\"tag\":{tag},\"id\":{}}}", self.id).into()
+        format!("{{\"rank\":{rank},\"tag\":{tag},\"labels\":{:?},\"id\":{}}}", self.labels(), self.id).into()
+    }
+
+    fn labels(self) -> Vec<u64> {
+        self.rank.into_iter().chain(self.tag).collect()
     }
 
     fn get(self, field: Field) -> Option<u64> {
@@ -132,7 +142,7 @@ impl Document {
 impl Selection {
     /// Returns a query that matches all documents.
     pub(super) fn all(order_by: Option<Field>) -> Self {
-        Self { prefix: PREFIX, conditions: Vec::new(), order_by, direction: Direction::Forward }
+        Self { prefix: PREFIX, conditions: Vec::new(), label: None, order_by, direction: Direction::Forward }
     }
 
     pub(super) fn draw(random: &Random) -> Self {
@@ -141,15 +151,22 @@ impl Selection {
         Self {
             prefix: if random.chance(0.6) { PREFIX } else { PREFIXES[random.index(PREFIXES.len())] },
             conditions: (0..condition_count).map(|_| (field(), Condition::draw(random))).collect(),
+            label: random.chance(0.25).then(|| Condition::draw(random)),
             order_by: random.chance(0.3).then(field),
             direction: if random.chance(0.4) { Direction::Reverse } else { Direction::Forward },
         }
     }
 
+    pub(super) fn has_elements(&self) -> bool {
+        self.label.is_some()
+    }
+
     pub(super) fn to_query(&self) -> Query {
         let mut query = Query::prefix(self.prefix);
-        let texts: Vec<String> =
-            self.conditions.iter().map(|(field, condition)| condition.to_text(*field)).collect();
+        let of_fields =
+            self.conditions.iter().map(|(field, condition)| condition.to_text(field.name(), *field));
+        let of_label = self.label.iter().map(|condition| condition.to_text(LABELS, Field::Rank));
+        let texts: Vec<String> = of_fields.chain(of_label).collect();
         query.filter =
             (!texts.is_empty()).then(|| Filter::parse(&texts.join(" and ")).expect("the filter is valid"));
         query.order_by = self.order_by.map(Field::path);
@@ -163,7 +180,8 @@ impl Selection {
         let matches = self
             .conditions
             .iter()
-            .all(|(field, condition)| document.get(*field).is_some_and(|value| condition.holds(value)));
+            .all(|(field, condition)| document.get(*field).is_some_and(|value| condition.holds(value)))
+            && self.label.as_ref().is_none_or(|condition| condition.holds_for_any(&document.labels()));
         self.order_by.map_or(Some(0), |field| document.get(field)).filter(|_| matches)
     }
 
@@ -194,8 +212,19 @@ impl Condition {
         }
     }
 
-    fn to_text(&self, field: Field) -> String {
-        let (name, literal) = (field.name(), |value: &u64| field.literal(*value));
+    /// The two bounds of a range are separate conditions, which different elements can meet.
+    fn holds_for_any(&self, values: &[u64]) -> bool {
+        match self {
+            Self::Equals(_) | Self::OneOf(_) => values.iter().any(|value| self.holds(*value)),
+            Self::Within(Range { start, end }) => {
+                values.iter().any(|value| value >= start) && values.iter().any(|value| value < end)
+            }
+        }
+    }
+
+    /// The condition on the path `name`, with constants of the type of `field`.
+    fn to_text(&self, name: &str, field: Field) -> String {
+        let literal = |value: &u64| field.literal(*value);
         match self {
             Self::Equals(value) => format!("{name} = {}", literal(value)),
             Self::OneOf([a, b]) => format!("{name} in ({}, {})", literal(a), literal(b)),

@@ -49,14 +49,15 @@ pub(super) async fn read_final_state(history: Rc<History>, mut client: Client) {
 pub(super) async fn read_pages(client: &mut Client, pager: &mut Pager) -> Option<Vec<(Bytes, Record)>> {
     let (mut items, mut pages) = (Vec::new(), 0);
     while let Some(request) = pager.request().expect("the filter is valid") {
-        let (shard, is_ordered) = (any_shard(client), request.order_by.is_some());
+        let (shard, needs_index) =
+            (any_shard(client), request.order_by.is_some() || !request.index.is_empty());
         let request = Request::Query(Box::new(request));
         let page = match client.worker.lane.run_within(CallKind::Read, shard, request, PAGE_TIMEOUT_MS).await
         {
             Ok(Response::Query(reply)) => pager.received(reply),
             Ok(other) => panic!("unexpected response to a query: {other:?}"),
-            // The index that the query is ordered by does not currently exist.
-            Err(Error::InvalidRequest(_)) if is_ordered => return None,
+            // The index that the query names or is ordered by does not currently exist.
+            Err(Error::InvalidRequest(_)) if needs_index => return None,
             Err(error) => Err(error),
         };
         items.extend(page.map_err(|error| client.classify(&error)).ok()?.items);
@@ -71,6 +72,7 @@ async fn query(history: &History, client: &mut Client, selection: Selection) -> 
     let began = client.now();
     let mut pager = Pager::new(paged(client, &selection));
     let items = read_items(client, &mut pager).await?;
+    client.add("queries on elements", u64::from(selection.has_elements()));
     client.add("ordered queries", u64::from(selection.order_by.is_some()));
     history.record_read(Read { selection, began, ended: client.now(), found: Found::Items(items) });
     Some(())

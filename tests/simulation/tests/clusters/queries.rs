@@ -18,6 +18,7 @@ fn queries_return_correct_results_while_indexes_are_built_and_dropped() {
             "old indexes found clean",
             "queries by index",
             "ordered queries",
+            "queries on elements",
             "pages merged from several cores",
             "queries of several pages",
             "snapshot comparisons by index",
@@ -29,4 +30,9 @@ fn queries_return_correct_results_while_indexes_are_built_and_dropped() {
             assert!(total.get(event) > 0, "the seeds had no {event}");
         }
     }
+}
+
+#[test]
+fn old_indexes_are_rebuilt_while_they_serve() {
+    queries::upgrade::old_indexes_are_rebuilt_while_they_serve();
 }
