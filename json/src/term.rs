@@ -115,6 +115,12 @@ impl Term {
         Some(bytes.split_at(last + 1))
     }
 
+    /// Returns whether `bytes` start with the term of a string whose first character is a digit. Text terms and instant
+    /// terms differ in order only among those.
+    pub fn may_be_time(bytes: &[u8]) -> bool {
+        matches!(bytes, [STRING, first, ..] if first.wrapping_sub(1).is_ascii_digit())
+    }
+
     pub(crate) fn encode(value: &Value<'_>) -> Self {
         Self(match value {
             Value::Null => vec![NULL],

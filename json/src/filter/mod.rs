@@ -73,6 +73,15 @@ impl Filter {
         self.fields(value).is_some_and(|fields| self.root.holds(&self.stems, &fields))
     }
 
+    /// Returns the fields that the conditions name, sorted and distinct.
+    pub fn paths(&self) -> Vec<&Path> {
+        let mut paths = Vec::new();
+        self.root.collect_paths(&mut paths);
+        paths.sort();
+        paths.dedup();
+        paths
+    }
+
     /// The feature that a cluster needs for this filter, if it has conditions on elements or times.
     pub fn required_feature(&self) -> Option<Feature> {
         self.root.is_rich().then_some(Feature::RichFilters)

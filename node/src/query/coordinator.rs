@@ -14,6 +14,7 @@ use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{Lane, MemoryBudget};
 use krita_node_api::context::MetaView;
 use krita_node_api::metrics::{CoreMetrics, Limit};
+use krita_node_api::range::planning::Plan;
 use krita_node_api::range::position::Position;
 use krita_node_api::range::query::ClientQuery;
 use krita_node_api::topology::cluster::Cluster;
@@ -32,7 +33,8 @@ use crate::context::fan_out::{Destination, LeaderCache, RETRY_BACKOFF};
 use crate::context::{Handles, ReplicaSet};
 use crate::query::aggregates::PageGroups;
 use crate::query::check;
-use crate::query::merge::{EXAMINED_MAX, Level, Merge, Round};
+use crate::query::explain::Reports;
+use crate::query::merge::{Level, Merge, Round};
 use crate::query::node_reader::PARTS_MAX;
 use crate::query::plan::{self, Part};
 use crate::query::rounds::{Host, Reads, ShardPart, failure_of_request, timeout_ms};
@@ -64,8 +66,10 @@ struct Page<'a, R: Runtime, H> {
     parts: Vec<Part>,
     /// The sources of the merge, which numbers them from 1. Each part belongs to exactly one.
     sources: Vec<Source>,
-    /// The ID of the index to use; 0 if there is none.
+    /// The ID of the most promising index; 0 if there is none.
     index_id: u64,
+    /// The indexes among which the shards choose, once all nodes can do that.
+    plan: Option<v1::QueryPlan>,
     times: Times,
     /// The shards that have failed in this page.
     failures: BTreeMap<ShardNumber, Failed>,
@@ -73,6 +77,7 @@ struct Page<'a, R: Runtime, H> {
     fallen_back: BTreeSet<ShardNumber>,
     /// For each shard, whether one of its parts was read from the index.
     used_index: BTreeMap<ShardNumber, bool>,
+    reports: Reports,
 }
 
 /// Parts that are read as one stream. At [`Level::Shards`], that is a single part.
@@ -90,6 +95,7 @@ enum Failed {
     Earlier,
 }
 
+#[derive(Clone, Copy)]
 struct Times {
     /// The time after which a page that has made progress starts no further round; see [`PAGE_TIME_MAX`].
     close_at: Instant,
@@ -111,6 +117,7 @@ struct Response {
     failed: BTreeMap<usize, Failure>,
     /// The parts that were not read from the index.
     scanned: BTreeSet<usize>,
+    reports: Vec<(usize, v1::ShardReport)>,
 }
 
 impl<R: Runtime, H: Host> Coordinator<R, H> {
@@ -143,41 +150,43 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
             }
         };
         let (_slot, times) = (self.admit(request)?, self.times(request, timeout));
+        let (feature, placement) = (state.feature().0, self.host.ring().placement());
+        // A hidden index with text terms has just been replaced. It still serves older cursors and snapshots.
+        let replaced = state.indexes().hidden().iter().filter(|index| index.definition.has_text_terms());
         let current;
-        let index = match request.choose_index(state.indexes().all()) {
-            Ok(index) => index,
+        let plans = match request.plans(state.indexes().all().iter().chain(replaced), feature, placement) {
+            Ok(plans) => plans,
             // The client does not retry this error, so confirm it with current metadata instead of a copy that may lag.
             Err(_) => {
                 current = self.host.current_indexes(timeout / 2).await?;
-                request.choose_index(&current)?
+                request.plans(&current, feature, placement)?
             }
         };
-        let mut page = Page {
-            coordinator: self,
-            request,
-            node_number: cluster.node_number,
-            level: if state.feature().0 >= Feature::NodeFanOut.version() {
-                Level::Nodes
-            } else {
-                Level::Shards
-            },
-            parts,
-            sources: Vec::new(),
-            index_id: index.map_or(0, |index| index.definition.id.0),
-            times,
-            failures: BTreeMap::new(),
-            fallen_back: BTreeSet::new(),
-            used_index: BTreeMap::new(),
-        };
-        let (reply, position) = page.run().await?;
-        let shards_scanned = page.used_index.values().filter(|used| !**used).count();
-        let index = index.filter(|_| shards_scanned < page.used_index.len());
-        Ok(v1::QueryReply {
-            cursor: request.cursor.encode(&position),
-            index: index.map(|index| index.name.clone()).unwrap_or_default(),
-            shards_scanned: shards_scanned as u32,
-            ..reply
-        })
+        let mut result = Err(Failure::deadline());
+        for plan in &plans {
+            let page = Page {
+                coordinator: self,
+                request,
+                node_number: cluster.node_number,
+                level: if feature >= Feature::NodeFanOut.version() { Level::Nodes } else { Level::Shards },
+                parts: parts.clone(),
+                sources: Vec::new(),
+                index_id: plan.candidates.first().map_or(0, |candidate| candidate.read.id.0),
+                plan: (feature >= Feature::ShardPlanning.version()).then(|| plan.to_wire()),
+                times,
+                failures: BTreeMap::new(),
+                fallen_back: BTreeSet::new(),
+                used_index: BTreeMap::new(),
+                reports: Reports::default(),
+            };
+            result = page.read(plan).await;
+            // A shard lacks the plan's indexes if they are still building, or were built after the snapshot.
+            let code = result.as_ref().err().map(|failure| failure.code);
+            if !matches!(code, Some(ErrorCode::NotReady | ErrorCode::InvalidArgument)) {
+                break;
+            }
+        }
+        result
     }
 
     fn admit(&self, request: &ClientQuery) -> Result<ScanSlot, Failure> {
@@ -209,6 +218,15 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
 }
 
 impl<R: Runtime, H: Host> Page<'_, R, H> {
+    /// Reads the page, and adds its cursor and its explanation.
+    async fn read(mut self, plan: &Plan<'_>) -> Result<v1::QueryReply, Failure> {
+        let (mut reply, position) = self.run().await?;
+        reply.cursor = self.request.encode_cursor(&position, plan.terms);
+        reply.shards_scanned = self.used_index.values().filter(|used| !**used).count() as u32;
+        self.reports.explain(self.request, plan, self.used_index.values().any(|used| *used), &mut reply);
+        Ok(reply)
+    }
+
     /// Returns the page without its cursor, and the position of that cursor.
     async fn run(&mut self) -> Result<(v1::QueryReply, Position), Failure> {
         let Coordinator { runtime, memory, .. } = self.coordinator;
@@ -241,9 +259,6 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
             }
             failed_rounds = if last_failure.is_some() { failed_rounds + 1 } else { 0 };
             failure = last_failure.unwrap_or_else(Failure::deadline);
-            if failed_rounds == 0 && self.is_index_useless(&round) {
-                self.index_id = 0;
-            }
             merge.advance();
             groups.absorb(&mut merge)?;
             check::limit_work(self.request, merge.examined())?;
@@ -296,21 +311,12 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         self.parts = parts;
         self.failures.clear();
         self.used_index.clear();
+        self.reports = Reports::default();
         true
     }
 
     fn source(&self, number: u32) -> &Source {
         &self.sources[number as usize - 1]
-    }
-
-    /// True if every shard preferred a scan to the index, even though the round had the highest work limit. The shards
-    /// then need not try the index again.
-    fn is_index_useless(&self, round: &Round) -> bool {
-        let is_optional = self.request.query.order_by.is_none();
-        is_optional
-            && self.level == Level::Shards
-            && round.limits.examined_max == EXAMINED_MAX
-            && !self.used_index.values().any(|used| *used)
     }
 
     /// Sends the requests of a round. While some shards are failing, only their sources are retried.
@@ -335,11 +341,12 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
 
     async fn send_to_node(&self, round: &Round, number: u32, after: &Position) -> Response {
         let source = self.source(number);
-        let Reads { query, index_id, limit, .. } = self.reads(round, source.consistency);
+        let Reads { query, index_id, plan, limit, .. } = self.reads(round, source.consistency);
         let request = v1::QueryNode {
             query: Some(query),
             index_id,
-            parts: source.parts.iter().map(|part| position(&self.parts[*part], &Position::Start)).collect(),
+            plan,
+            parts: source.parts.iter().map(|part| self.position(*part, &Position::Start)).collect(),
             after: after.to_wire(),
             until: round.until.to_wire(),
             items_max: round.limits.items_max as u32,
@@ -363,7 +370,8 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
             0 => source.parts.iter().copied().collect(),
             _ => reply.scanned.into_iter().filter_map(in_plan).collect(),
         };
-        Response { source: number, page: reply.page, failed, scanned }
+        let reports = source.parts.iter().copied().zip(reply.reports).collect();
+        Response { source: number, page: reply.page, failed, scanned, reports }
     }
 
     /// Reads those of the sources that need this consistency level. Each has one part.
@@ -375,16 +383,17 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
     ) -> Vec<Response> {
         let parts = asked.iter().filter_map(|(number, after)| {
             let source = Some(self.source(*number)).filter(|source| source.consistency == consistency)?;
-            let position = position(&self.parts[source.parts[0]], after);
+            let position = self.position(source.parts[0], after);
             Some(ShardPart { source: *number, node: source.node, position })
         });
         let reads = self.reads(round, consistency);
         let results = reads.send(&self.coordinator.host, parts.collect()).await;
         let response = |(number, result): (u32, Result<v1::ShardPage, Failure>)| match result {
-            Ok(page) => {
+            Ok(mut page) => {
+                let reports = self.source(number).parts.iter().copied().zip(page.report.take()).collect();
                 let scanned =
                     self.source(number).parts.iter().copied().filter(|_| !page.used_index).collect();
-                Response { source: number, page: Some(page), failed: BTreeMap::new(), scanned }
+                Response { source: number, page: Some(page), failed: BTreeMap::new(), scanned, reports }
             }
             Err(failure) => self.failed_response(number, &failure),
         };
@@ -400,12 +409,18 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
             timeout_ms: timeout_ms(left),
             ..self.request.for_shards.clone()
         };
-        Reads { round, query, index_id: self.index_id, limit: left + self.times.grace }
+        Reads {
+            round,
+            query,
+            index_id: self.index_id,
+            plan: self.plan.clone(),
+            limit: left + self.times.grace,
+        }
     }
 
     fn failed_response(&self, source: u32, failure: &Failure) -> Response {
         let failed = self.source(source).parts.iter().map(|part| (*part, failure.clone())).collect();
-        Response { source, page: None, failed, scanned: BTreeSet::new() }
+        Response { source, page: None, failed, scanned: BTreeSet::new(), reports: Vec::new() }
     }
 
     /// Passes a response to the merge, and routes its failed parts again. Returns one of their failures in `Ok`, or in
@@ -416,7 +431,8 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         round: &Round,
         response: Response,
     ) -> Result<Option<Failure>, Failure> {
-        let Response { source: number, mut page, failed, scanned } = response;
+        let Response { source: number, mut page, failed, scanned, reports } = response;
+        reports.into_iter().for_each(|(part, report)| self.reports.record(part, Some(report)));
         let (index, node) = (number as usize - 1, self.source(number).node);
         let mut last_failure = None;
         if !failed.is_empty() {
@@ -495,14 +511,16 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
             && host.voters(shard).contains(&node);
         if is_local { node } else { leaders.leader(host, shard).node }
     }
-}
 
-fn position(part: &Part, after: &Position) -> v1::QueryPosition {
-    v1::QueryPosition {
-        shard: part.shard.0,
-        after: after.to_wire(),
-        applied_index: part.view.as_ref().map_or(0, |view| view.applied_index),
-        hash_range: Some(part.hash_range.to_wire()),
+    fn position(&self, number: usize, after: &Position) -> v1::QueryPosition {
+        let part = &self.parts[number];
+        v1::QueryPosition {
+            shard: part.shard.0,
+            after: after.to_wire(),
+            applied_index: part.view.as_ref().map_or(0, |view| view.applied_index),
+            hash_range: Some(part.hash_range.to_wire()),
+            budget: self.reports.budget(number),
+        }
     }
 }
 

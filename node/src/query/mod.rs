@@ -13,22 +13,33 @@
 //! | `merge`, `rounds` | Both of those cores | Order the parts and plan each round; send `QueryShards` |
 //! | `aggregates` | Both of those cores | Merges the partial results of an aggregation |
 //! | `check` | The client's core | Summarizes a page for the commit of a transaction |
+//! | `explain` | Both of those cores | Collects the shards' reports, and describes the plan |
 //! | `service` | The shards' core | Answers `QueryShards`: pins a view of each shard |
-//! | `shard_read` | The shards' core | Reads one shard's part, by a scan or from the index |
+//! | `shard_read`, `matches` | The shards' core | Read one shard's part, and collect its matches |
+//! | `race` | The shards' core | Chooses among a scan and the indexes, by their cost so far |
+//! | `stream`, `sort` | The shards' core | Nominate keys: by reading in order, or by sorting a narrow range |
+//! | `progress`, `view_reader` | The shards' core | The position that those share, and their reads of the view |
 //! | `pacer` | The shards' core | Keeps long reads from delaying other requests |
 
 mod aggregates;
 mod check;
 mod coordinator;
+mod explain;
+mod matches;
 mod merge;
 mod node_reader;
 mod pacer;
 mod plan;
+mod progress;
+mod race;
 mod rounds;
 mod service;
 mod shard_read;
+mod sort;
+mod stream;
 #[cfg(test)]
 mod tests;
+mod view_reader;
 
 pub(crate) use coordinator::Coordinator;
 pub(crate) use node_reader::NodeReader;

@@ -19,7 +19,8 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
 use crate::query::aggregates::PageGroups;
-use crate::query::merge::{EXAMINED_MAX, Level, Merge, NODE_EXAMINED_MAX, Round};
+use crate::query::explain::Reports;
+use crate::query::merge::{Level, Merge, NODE_EXAMINED_MAX, Round};
 use crate::query::rounds::{Host, Reads, ShardPart, timeout_ms};
 
 /// The most hash ranges in one request.
@@ -45,6 +46,7 @@ struct Request {
     for_shards: v1::Query,
     parts: Vec<v1::QueryPosition>,
     index_id: u64,
+    plan: Option<v1::QueryPlan>,
     after: Position,
     until: Position,
     items_max: usize,
@@ -124,6 +126,7 @@ impl<R: Runtime, H: Host> NodeReader<R, H> {
             for_shards,
             parts: wire.parts,
             index_id: wire.index_id,
+            plan: wire.plan,
             after,
             until,
             items_max: (wire.items_max as usize).clamp(1, SCAN_ITEMS_MAX),
@@ -148,13 +151,14 @@ impl<R: Runtime, H: Host> NodeReader<R, H> {
         );
         let mut merge = merge.within(until.clone(), request.bytes_max).for_query(query);
         let mut groups = PageGroups::new(query);
-        let (mut index_id, mut indexed, mut _held) = (request.index_id, BTreeSet::new(), None);
+        let (mut reports, mut indexed, mut _held) = (Reports::default(), BTreeSet::new(), None);
         while let Some(round) = merge.next_round() {
             let mut failed = Vec::new();
-            for (source, result) in self.send(request, parts, &round, index_id).await {
+            for (source, result) in self.send(request, parts, &round, &reports).await {
                 let part = parts[source as usize - 1];
                 match result {
-                    Ok(page) => {
+                    Ok(mut page) => {
+                        reports.record(part as usize, page.report.take());
                         indexed.extend(page.used_index.then_some(part));
                         merge.receive(source, &round.until, page).map_err(Stopped::Request)?;
                     }
@@ -163,10 +167,6 @@ impl<R: Runtime, H: Host> NodeReader<R, H> {
             }
             if !failed.is_empty() {
                 return Err(Stopped::Parts(failed));
-            }
-            // If every shard preferred a scan to the index at the highest work limit, none needs to try it again.
-            if query.order_by.is_none() && round.limits.examined_max == EXAMINED_MAX && indexed.is_empty() {
-                index_id = 0;
             }
             merge.advance();
             groups.absorb(&mut merge).map_err(Stopped::Request)?;
@@ -181,6 +181,7 @@ impl<R: Runtime, H: Host> NodeReader<R, H> {
             page: Some(v1::ShardPage { aggregates: groups.to_partial(), ..merge.into_part() }),
             failed: Vec::new(),
             scanned: scanned.collect(),
+            reports: reports.into_wire(request.parts.len()),
         })
     }
 
@@ -189,11 +190,13 @@ impl<R: Runtime, H: Host> NodeReader<R, H> {
         request: &Request,
         parts: &[u32],
         round: &Round,
-        index_id: u64,
+        reports: &Reports,
     ) -> Vec<(u32, Result<v1::ShardPage, Failure>)> {
         let part = |(source, after): &(u32, Position)| {
-            let part = request.parts[parts[*source as usize - 1] as usize].clone();
-            let position = v1::QueryPosition { after: after.to_wire(), ..part };
+            let number = parts[*source as usize - 1] as usize;
+            let part = request.parts[number].clone();
+            let budget = reports.budget(number).or(part.budget);
+            let position = v1::QueryPosition { after: after.to_wire(), budget, ..part };
             ShardPart { source: *source, node: request.node, position }
         };
         // A shard may use up its timeout, and must leave enough time to read the others again without it.
@@ -201,7 +204,7 @@ impl<R: Runtime, H: Host> NodeReader<R, H> {
         let timeout_ms = timeout_ms(left * 7 / 8);
         let query = v1::Query { timeout_ms, ..request.for_shards.clone() };
         let limit = Duration::from_millis(u64::from(timeout_ms) + 1) + left / 16;
-        let reads = Reads { round, query, index_id, limit };
+        let reads = Reads { round, query, index_id: request.index_id, plan: request.plan.clone(), limit };
         reads.send(&self.host, round.sources.iter().map(part).collect()).await
     }
 }

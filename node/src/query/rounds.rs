@@ -57,6 +57,7 @@ pub(super) struct Reads<'a> {
     /// The query, with the consistency and the timeout for the shards.
     pub(super) query: v1::Query,
     pub(super) index_id: u64,
+    pub(super) plan: Option<v1::QueryPlan>,
     /// How long to wait for a response.
     pub(super) limit: Duration,
 }
@@ -91,6 +92,7 @@ impl Reads<'_> {
             query: Some(self.query.clone()),
             positions,
             index_id: self.index_id,
+            plan: self.plan.clone(),
             items_max: limits.items_max as u32,
             bytes_max: limits.bytes_max as u32,
             examined_max: limits.examined_max as u32,

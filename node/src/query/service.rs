@@ -1,19 +1,20 @@
 //! Answers `QueryShards` for the replicas of this core. One task pins a view of each shard of a request, decides
-//! whether that view has the index, and has [`ShardRead`] read it.
+//! which indexes that view has, and has [`ShardRead`] read it.
 
 use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use krita_json::TermRange;
+use krita_json::TermKind;
 use krita_node_api::metrics::CoreMetrics;
+use krita_node_api::range::planning::IndexRead;
 use krita_node_api::range::position::Position;
 use krita_node_api::range::query::Query;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
-use krita_node_machine::indexes::{IndexId, entry_prefix_for};
+use krita_node_machine::indexes::{INDEXES_MAX, IndexId, entry_prefix_for};
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{PAGE_BYTES_MAX, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX};
@@ -25,7 +26,10 @@ use crate::context::fan_out::{BATCH_SHARDS_MAX, requested_part};
 use crate::context::{Handles, ReplicaSet};
 use crate::query::merge::{EXAMINED_MAX, Limits};
 use crate::query::pacer::{Pacer, Slice};
-use crate::query::shard_read::{IndexAccess, ShardRead, sort_keys_between};
+use crate::query::progress::Progress;
+use crate::query::race::{ReadyIndex, Rules};
+use crate::query::shard_read::{Bounds, ShardRead};
+use crate::query::view_reader::ViewReader;
 use crate::replica::range_reads::PendingView;
 use crate::replica::reads::{Stopped, snapshot_ended};
 use crate::replica::source::{ReadSource, ShardView};
@@ -35,6 +39,11 @@ const REQUESTS_MAX: usize = 256;
 
 /// The shards' byte limits in one request add up to at most this.
 const REPLY_BYTES_MAX: usize = 2 * PAGE_BYTES_MAX;
+
+/// The memory for sorting: what the shards of a request share, and the bounds on the share of each.
+const REQUEST_SORT_BYTES: usize = 16 << 20;
+const SHARD_SORT_BYTES_MIN: usize = 512 << 10;
+const SHARD_SORT_BYTES_MAX: usize = 8 << 20;
 
 /// A shard stops reading after this time, or after a quarter of the request's timeout.
 const READ_TIME_MAX: Duration = Duration::from_millis(250);
@@ -51,9 +60,12 @@ pub(crate) struct QueryService<R: Runtime> {
 struct Request {
     query: Query,
     snapshot_id: Option<u64>,
-    index_id: IndexId,
-    /// The terms to read, once a replica has supplied the index's definition. This core's metadata may lag behind.
-    terms: OnceCell<Option<Vec<TermRange>>>,
+    /// The indexes that the shards may use. Each has its ranges once a replica has supplied its definition, since this
+    /// core's metadata may lag behind.
+    indexes: Vec<(IndexId, OnceCell<Option<IndexRead>>)>,
+    first_is_named: bool,
+    rules: Rules,
+    sort_bytes_max: usize,
     until: Position,
     limits: Limits,
     timeout: Duration,
@@ -109,10 +121,23 @@ impl<R: Runtime> QueryService<R> {
         };
         let query = Query::from_wire(asked)?;
         let timeout = Duration::from_millis(asked.timeout_ms.min(TIMEOUT_MS_MAX).into());
+        let plan = wire.plan.clone().unwrap_or_else(|| v1::QueryPlan {
+            index_ids: Vec::from_iter(Some(wire.index_id).filter(|id| *id != 0)),
+            ..Default::default()
+        });
+        let terms = if plan.instant_order { TermKind::Instant } else { TermKind::Text };
         Ok(Request {
             snapshot_id: asked.snapshot.as_ref().map(|snapshot| snapshot.scan_id),
-            index_id: IndexId(wire.index_id),
-            terms: OnceCell::new(),
+            indexes: plan
+                .index_ids
+                .iter()
+                .take(INDEXES_MAX)
+                .map(|id| (IndexId(*id), OnceCell::new()))
+                .collect(),
+            first_is_named: plan.first_is_named,
+            rules: Rules { terms, is_confined: plan.confined },
+            sort_bytes_max: (REQUEST_SORT_BYTES / wire.positions.len())
+                .clamp(SHARD_SORT_BYTES_MIN, SHARD_SORT_BYTES_MAX),
             until: Position::from_wire(query.direction, wire.until.clone()).unwrap_or(Position::End),
             limits: Limits {
                 items_max: (wire.items_max as usize).clamp(1, SCAN_ITEMS_MAX),
@@ -155,11 +180,11 @@ impl<R: Runtime> QueryService<R> {
     ) -> Result<v1::ShardPage, Failure> {
         let Request { query, limits, deadline, .. } = request;
         let after = Position::from_wire(query.direction, position.after.clone()).unwrap_or(Position::Start);
-        let sort_keys = sort_keys_between(query.direction, &after, &request.until);
+        let progress = Progress::new(query.direction, &after, &request.until);
         // In an ordered query, any key of the range can appear at any position.
         let keys = match query.order_by {
             Some(_) => query.range.intersection(&KeyRange::default()),
-            None => query.range.intersection(&sort_keys),
+            None => query.range.intersection(&progress.rest()),
         };
         let Some(keys) = keys else { return Ok(v1::ShardPage::default()) };
         let part = requested_part(
@@ -178,20 +203,17 @@ impl<R: Runtime> QueryService<R> {
                 return Err(Failure::range_moved(part));
             }
             view.check_readable(&keys)?;
-            let terms = self.index_terms(request, ShardNumber(position.shard), &view)?;
-            let prefix = terms.map(|_| entry_prefix_for(request.index_id, view.placement(), &query.range));
-            let index = terms.zip(prefix.as_deref()).map(|(terms, prefix)| IndexAccess { prefix, terms });
-            let stop_at = self.runtime.now() + READ_TIME_MAX.min(request.timeout / 4);
-            let read = ShardRead::new(
-                query,
-                &source,
-                &view,
-                view.filter(part),
-                slice,
-                *limits,
-                stop_at.min(*deadline),
-            );
-            match read.run(&keys, &sort_keys, index).await {
+            let indexes = self.ready_indexes(request, ShardNumber(position.shard), &view)?;
+            let stop_at = (self.runtime.now() + READ_TIME_MAX.min(request.timeout / 4)).min(*deadline);
+            let bounds = Bounds {
+                limits: *limits,
+                sort_bytes_max: request.sort_bytes_max,
+                stop_at,
+                deadline: *deadline,
+            };
+            let reader = ViewReader { source: &source, view: &view, part: view.filter(part), slice };
+            let read = ShardRead::new(query, request.rules, &reader, &keys, progress.clone(), bounds);
+            match read.run(&indexes, position.budget.unwrap_or_default()).await {
                 Ok(page) => return Ok(page),
                 Err(Stopped::Failed(failure)) if failure.code == ErrorCode::NotReady => {
                     return Err(Failure::unavailable(failure.message));
@@ -272,34 +294,43 @@ impl<R: Runtime> QueryService<R> {
         }
     }
 
-    /// Returns the terms to read from the request's index, if the view has all of its entries.
+    /// Returns those of the request's indexes of which the view has all entries.
     ///
     /// # Errors
-    /// The index is not complete in the view, and the query is ordered by it.
-    fn index_terms<'a>(
+    /// The query is ordered, and none of them follows its order.
+    fn ready_indexes<'a>(
         &self,
         request: &'a Request,
         shard: ShardNumber,
         view: &ShardView<R>,
-    ) -> Result<Option<&'a [TermRange]>, Failure> {
-        let terms_at = |log_index| {
-            self.replicas.inspect_stored(shard, |replica| {
+    ) -> Result<Vec<ReadyIndex<'a>>, Failure> {
+        let Request { query, rules, .. } = request;
+        let ready_at = |log_index| {
+            let ready = self.replicas.inspect_stored(shard, |replica| {
                 let indexes = replica.machine().data()?.indexes();
-                let index = indexes
-                    .get(request.index_id)
-                    .filter(|_| indexes.is_ready_at(request.index_id, log_index))?;
-                request.terms.get_or_init(|| request.query.term_ranges(&index.definition)).as_deref()
-            })?
+                let ready = request.indexes.iter().enumerate().filter_map(|(rank, (id, read))| {
+                    let index = indexes.get(*id).filter(|_| indexes.is_ready_at(*id, log_index))?;
+                    Some(ReadyIndex {
+                        read: read.get_or_init(|| IndexRead::new(query, &index.definition)).as_ref()?,
+                        prefix: entry_prefix_for(*id, view.placement(), &query.range),
+                        is_named: request.first_is_named && rank == 0,
+                    })
+                });
+                Some(ready.collect::<Vec<ReadyIndex<'a>>>())
+            });
+            ready.flatten().unwrap_or_default()
         };
-        match (terms_at(view.keys.applied().0), &request.query.order_by) {
-            (Some(terms), _) => Ok(Some(terms)),
-            (None, None) => Ok(None),
-            (None, Some(field)) if request.snapshot_id.is_some() && terms_at(u64::MAX).is_some() => {
+        let has_order =
+            |ready: &[ReadyIndex<'_>]| ready.iter().any(|index| index.read.follows_order(rules.terms));
+        let ready = ready_at(view.keys.applied().0);
+        match query.order_by.as_ref().filter(|_| !has_order(&ready)) {
+            None => Ok(ready),
+            Some(field) if request.snapshot_id.is_some() && has_order(&ready_at(u64::MAX)) => {
                 Err(Failure::invalid(format!(
                     "cannot order by {field}: its index was built after the snapshot; take a new snapshot"
                 )))
             }
-            (None, Some(field)) => Err(Failure::not_ready(format!(
+            Some(field) => Err(Failure::not_ready(format!(
                 "cannot order by {field}: its index is not ready yet; `kritactl index list` shows the progress"
             ))),
         }

@@ -1,443 +1,263 @@
 //! Reads one shard's part of a query from a pinned view, on the shard's core.
 //!
-//! | Query | Access path |
-//! |---|---|
-//! | Without an index | Scan the keys |
-//! | Ordered by the index, or for one term | Follow the index entries, which are in the query's order |
-//! | For several terms, in key order | Collect and sort their keys if they are few; otherwise scan |
+//! Streams nominate keys in the query's order, and [`Race`] decides whose turn it is, or that a range is to be sorted
+//! instead. An index entry only nominates a key, and may be stale. The key's value in the view decides, as in a scan:
+//! every match passes through [`Matches`].
 //!
 //! A query inside one hash tag reads only the entries of that tag.
-//!
-//! An index entry only nominates a key, and may be stale. The key's value in the view decides, as in a scan.
 
 use std::ops::ControlFlow;
-use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_engine::{Direction, ScanPage, ScanRange, Slot};
-use krita_json::{Aggregator, Term, TermRange, term_of};
-use krita_node_api::range::position::Position;
+use krita_engine::{Slot, Space};
+use krita_node_api::range::planning::IndexRead;
 use krita_node_api::range::query::Query;
+use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
-use krita_proto::keys::successor;
-use krita_proto::placement::PlacedRange;
-use krita_proto::routing::PAGE_BYTES_MAX;
-use krita_proto::v1::{self, QueryOutput};
+use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
-use crate::query::aggregates::aggregation_failure;
+use crate::query::matches::{Matches, TYPE_CHECKS_MAX};
 use crate::query::merge::Limits;
-use crate::query::pacer::Slice;
-use crate::replica::reads::{Stopped, index_failure};
-use crate::replica::source::{ReadSource, ShardView};
+use crate::query::progress::{Nominee, Progress};
+use crate::query::race::{Race, ReadyIndex, Rules, SortAttempt, Tally};
+use crate::query::sort::{Sorted, Sorter};
+use crate::query::view_reader::{CHUNK_MAX, LOOKUPS_MAX, ViewReader};
+use crate::replica::reads::Stopped;
 
-/// The most keys or entries in one read of the view, and the fewest to read if a filter may reject some.
-const CHUNK_MAX: usize = 256;
+/// The fewest keys that a scan reads at once if a filter may reject some.
 const FILTERED_CHUNK_MIN: usize = 32;
 
-/// The work, counted in keys, that is charged when a run of a few thousand tombstones ends a read of the view early.
-const TOMBSTONE_RUN_KEYS: usize = 1_024;
-
-/// The most keys that are looked up together.
-const LOOKUPS_MAX: usize = 32;
-
-/// How many index entries a shard collects before it scans instead: a minimum, and a number per key that it may
-/// examine. A failed attempt thus costs about as much as the scan that follows it.
-const COLLECTED_MIN: usize = 512;
-const COLLECTED_PER_KEY: usize = 2;
-
-/// The most bytes of collected entries.
-const COLLECTED_BYTES_MAX: usize = 512 << 10;
-
-/// An index that is ready in the view.
+/// What bounds one attempt to read a part.
 #[derive(Clone, Copy)]
-pub(super) struct IndexAccess<'a> {
-    /// What precedes the term in the entries to read.
-    pub(super) prefix: &'a [u8],
-    /// The ranges of terms to read, ascending and disjoint.
-    pub(super) terms: &'a [TermRange],
+pub(super) struct Bounds {
+    pub(super) limits: Limits,
+    /// The most memory for sorting.
+    pub(super) sort_bytes_max: usize,
+    /// The part ends at this time, if it can.
+    pub(super) stop_at: Instant,
+    /// A confined part that has found no place to end fails at this time.
+    pub(super) deadline: Instant,
 }
 
 /// One attempt to read a part.
 pub(super) struct ShardRead<'a, R: Runtime> {
     query: &'a Query,
-    source: &'a Rc<ReadSource<R>>,
-    view: &'a ShardView<R>,
-    /// The hash range to read; `None` if the view has no keys outside it.
-    filter: Option<PlacedRange>,
-    slice: &'a Slice<'a, R>,
-    limits: Limits,
-    stop_at: Instant,
-    part: v1::ShardPage,
-    aggregator: Option<Aggregator<'a>>,
-    bytes: usize,
-    /// The work done so far, which counts against `limits.examined_max`.
+    rules: Rules,
+    reader: &'a ViewReader<'a, R>,
+    keys: &'a KeyRange,
+    bounds: Bounds,
+    progress: Progress,
+    matches: Matches<'a>,
+    /// The last sort key at which the part may end. It is `None` until the part has advanced.
+    end: Option<Bytes>,
+    /// The keys and entries that have been examined.
     examined: usize,
+    /// Those of them that count against `limits.examined_max`: not the work of sorting, nor that before the part first
+    /// advanced. The next round would have to repeat such work.
+    charged: usize,
 }
 
-/// A key that the index nominates.
-struct Candidate {
-    /// In an ordered query, the entry's term and then the key; otherwise only the key.
-    sort_key: Bytes,
-    term_bytes: usize,
-}
-
-/// Whether to continue reading. `Break` carries the sort key at which the part ends.
-type Flow = Result<ControlFlow<Bytes>, Stopped>;
-
-const CONTINUE: Flow = Ok(ControlFlow::Continue(()));
-
-/// The sort keys that follow `after`, up to and including `until`.
-pub(super) fn sort_keys_between(direction: Direction, after: &Position, until: &Position) -> KeyRange {
-    let (after, until) = (after.to_wire(), until.to_wire());
-    let beyond = |sort_key: Bytes| if sort_key.is_empty() { sort_key } else { successor(&sort_key) };
-    match direction {
-        Direction::Forward => KeyRange { start: beyond(after), end: beyond(until) },
-        Direction::Backward => KeyRange { start: until, end: after },
-    }
-}
+/// Whether to continue reading. `Break` means that the part ends at [`ShardRead::end`].
+type Flow = Result<ControlFlow<()>, Stopped>;
 
 impl<'a, R: Runtime> ShardRead<'a, R> {
+    /// Prepares to read the matches among `keys` whose sort keys are ahead of `progress`.
     pub(super) fn new(
         query: &'a Query,
-        source: &'a Rc<ReadSource<R>>,
-        view: &'a ShardView<R>,
-        filter: Option<PlacedRange>,
-        slice: &'a Slice<'a, R>,
-        limits: Limits,
-        stop_at: Instant,
+        rules: Rules,
+        reader: &'a ViewReader<'a, R>,
+        keys: &'a KeyRange,
+        progress: Progress,
+        bounds: Bounds,
     ) -> Self {
-        Self {
-            query,
-            source,
-            view,
-            filter,
-            slice,
-            limits,
-            stop_at,
-            part: v1::ShardPage::default(),
-            aggregator: query.aggregation.as_ref().map(|it| Aggregator::new(it, query.filter.as_ref())),
-            bytes: 0,
-            examined: 0,
-        }
+        let matches = Matches::new(query, rules.terms, bounds.limits);
+        Self { query, rules, reader, keys, bounds, progress, matches, end: None, examined: 0, charged: 0 }
     }
 
-    /// Reads the matches among `keys` whose sort keys are in `sort_keys`. An ordered query must have an index. The part
-    /// always advances, even if nothing matches and the time is up.
+    /// Reads the part. It always advances, even if nothing matches and the time is up. With `order_by`, one of the
+    /// indexes must follow the order.
     pub(super) async fn run(
         mut self,
-        keys: &KeyRange,
-        sort_keys: &KeyRange,
-        index: Option<IndexAccess<'_>>,
+        indexes: &[ReadyIndex<'_>],
+        budget: v1::SortBudget,
     ) -> Result<v1::ShardPage, Stopped> {
-        self.part.used_index = index.is_some();
-        let flow = match index {
-            None => self.scan(keys.clone()).await?,
-            Some(index) if self.query.order_by.is_some() => self.follow_terms(index, keys, sort_keys).await?,
-            Some(IndexAccess { prefix, terms: [term] }) if term.is_single_term() => {
-                let sort_key_at = prefix.len() + term.start.len();
-                self.follow_entries(entries_of(prefix, &term_keys(term, keys)), sort_key_at, keys).await?
+        let mut race = Race::new(self.query, self.rules.terms, indexes, self.keys, budget);
+        let (flow, index, sorted) = loop {
+            if let Some((index, nominees)) = self.try_sort(&mut race).await? {
+                // The entries are paid for, so only the items, the bytes and the time limit the part.
+                self.bounds.limits.examined_max = usize::MAX;
+                break (self.examine_all(&nominees, None, &mut Tally::default()).await?, index, true);
             }
-            Some(index) => self.sort_or_scan(index, keys).await?,
+            let (number, count) = race.next_turn();
+            let flow = self.take_turn(&mut race, number, count).await?;
+            if flow.is_break() || race.runner(number).stream.is_finished() {
+                break (flow, race.winner(), false);
+            }
+            if self.rules.is_confined && self.reader.now() >= self.bounds.deadline {
+                return Err(Failure::deadline().into());
+            }
         };
-        self.part.examined += self.examined as u64;
-        self.part.examined_to = flow.break_value().unwrap_or_default();
-        self.part.aggregates = self.aggregator.map(|aggregator| aggregator.groups().to_partial());
-        Ok(self.part)
+        if self.query.check_types && index.is_some() && self.matches.wants_type_checks() {
+            Box::pin(self.check_types()).await?;
+        }
+        let (part, type_mismatch) = self.matches.finish();
+        let index_id = index.map_or(0, |index| index.id.0);
+        Ok(v1::ShardPage {
+            examined: self.examined as u64,
+            examined_to: self.end.filter(|_| flow.is_break()).unwrap_or_default(),
+            used_index: index.is_some(),
+            report: Some(v1::ShardReport { budget: Some(race.budget()), index_id, sorted, type_mismatch }),
+            ..part
+        })
     }
 
-    async fn scan(&mut self, mut keys: KeyRange) -> Flow {
-        loop {
-            let fewest = if self.query.inspects_values() { FILTERED_CHUNK_MIN } else { 1 };
-            let wanted = self.chunk_size(fewest);
-            self.slice.proceed().await;
-            // Charge before the read. Otherwise all shards of the request would start their reads in one slice, and
-            // finish together.
-            self.slice.charge_keys(wanted);
-            let chunk = self.view.keys.page(self.scan_range(&keys), wanted).await;
-            let chunk = chunk.map_err(|error| index_failure(&error))?;
-            let skipped = self.charge_chunk(&chunk, wanted);
-            for (key, slot) in &chunk.items {
-                self.examine(key, None, slot).await?;
-                if self.is_complete() {
-                    return Ok(ControlFlow::Break(key.clone()));
-                }
-            }
-            self.examined += skipped;
-            match chunk.examined_to {
-                None => return CONTINUE,
-                Some(last) if self.is_complete() => return Ok(ControlFlow::Break(last)),
-                Some(last) => self.continue_after(&mut keys, last),
-            }
-        }
-    }
-
-    /// Follows the index in the order of its terms.
-    async fn follow_terms(&mut self, index: IndexAccess<'_>, keys: &KeyRange, sort_keys: &KeyRange) -> Flow {
-        let ranges = index.terms.iter().filter_map(|terms| term_keys(terms, keys).intersection(sort_keys));
-        let mut ranges: Vec<KeyRange> = ranges.collect();
-        if self.query.direction == Direction::Backward {
-            ranges.reverse();
-        }
-        for range in ranges {
-            let flow =
-                self.follow_entries(entries_of(index.prefix, &range), index.prefix.len(), keys).await?;
-            if flow.is_break() {
-                return Ok(flow);
-            }
-        }
-        CONTINUE
-    }
-
-    /// Examines the keys of a range of entries, whose sort keys begin at byte `sort_key_at`.
-    async fn follow_entries(&mut self, mut entries: KeyRange, sort_key_at: usize, keys: &KeyRange) -> Flow {
-        loop {
-            let wanted = self.chunk_size(1);
-            let (chunk, skipped) = self.read_entries(&entries, wanted).await?;
-            let candidates =
-                chunk.items.iter().filter_map(|entry| self.candidate(entry.slice(sort_key_at..)));
-            let candidates: Vec<_> =
-                candidates.filter(|candidate| keys.contains(candidate.as_ref())).collect();
-            let flow = self.look_up(&candidates).await?;
-            if flow.is_break() {
-                return Ok(flow);
-            }
-            self.examined += skipped + chunk.items.len() - candidates.len();
-            match chunk.examined_to {
-                None => return CONTINUE,
-                Some(last) if self.is_complete() => return Ok(ControlFlow::Break(last.slice(sort_key_at..))),
-                Some(last) => self.continue_after(&mut entries, last),
-            }
-        }
-    }
-
-    async fn sort_or_scan(&mut self, index: IndexAccess<'_>, keys: &KeyRange) -> Flow {
-        let Some(mut found) = self.collect_keys(index, keys).await? else {
-            self.part.used_index = false;
-            return self.scan(keys.clone()).await;
-        };
-        found.sort_unstable();
-        // A key has a stale entry for each of its earlier terms.
-        found.dedup();
-        if self.query.direction == Direction::Backward {
-            found.reverse();
-        }
-        let candidates: Vec<_> =
-            found.into_iter().map(|sort_key| Candidate { sort_key, term_bytes: 0 }).collect();
-        let flow = self.look_up(&candidates).await;
-        // Do not count these keys twice: each was already counted as an index entry.
-        self.examined = 0;
-        flow
-    }
-
-    /// Collects the keys of all entries for the terms, unsorted. Returns `None` if there are too many.
-    async fn collect_keys(
+    /// Sorts a range if that has become the cheapest way. Returns its index, and all remaining nominees.
+    async fn try_sort<'r>(
         &mut self,
-        index: IndexAccess<'_>,
-        keys: &KeyRange,
-    ) -> Result<Option<Vec<Bytes>>, Stopped> {
-        let entries_max = (COLLECTED_PER_KEY * self.limits.examined_max).max(COLLECTED_MIN) as u64;
-        let (mut found, mut bytes) = (Vec::new(), 0);
-        for terms in index.terms {
-            let mut entries = entries_of(index.prefix, &term_keys(terms, keys));
-            loop {
-                if self.part.examined >= entries_max || bytes >= COLLECTED_BYTES_MAX || self.is_late() {
-                    return Ok(None);
-                }
-                let (chunk, skipped) = self.read_entries(&entries, CHUNK_MAX).await?;
-                self.part.examined += (chunk.items.len() + skipped) as u64;
-                for entry in &chunk.items {
-                    if let Some((_, key)) =
-                        Term::split(&entry[index.prefix.len()..]).filter(|(_, key)| keys.contains(key))
-                    {
-                        bytes += entry.len();
-                        found.push(entry.slice_ref(key));
-                    }
-                }
-                let Some(last) = chunk.examined_to else { break };
-                self.continue_after(&mut entries, last);
-            }
-        }
-        Ok(Some(found))
+        race: &mut Race<'r>,
+    ) -> Result<Option<(Option<&'r IndexRead>, Vec<Nominee>)>, Stopped> {
+        let attempt = race.sort_attempt(self.reader, &self.progress, self.matches.missing());
+        let Some(SortAttempt { candidates, budget }) = attempt else { return Ok(None) };
+        let estimate = candidates.iter().map(|(_, estimate)| *estimate).min().unwrap_or_default();
+        let now = self.reader.now();
+        let mut sorter = Sorter {
+            reader: self.reader,
+            query: self.query,
+            terms: self.rules.terms,
+            keys: self.keys,
+            progress: &self.progress,
+            budget,
+            bytes_max: self.bounds.sort_bytes_max,
+            // If sorting fails, half of the time remains for progress.
+            stop_at: now + self.bounds.stop_at.max(now).since(now) / 2,
+            examined: 0,
+        };
+        let sorted = Box::pin(sorter.run(&candidates)).await?;
+        let examined = sorter.examined;
+        drop(candidates);
+        self.examined += examined;
+        race.record_sort(&sorted, budget, estimate, examined);
+        Ok(match sorted {
+            Sorted::Done(index, nominees) => Some((index, nominees)),
+            Sorted::OverBudget | Sorted::TooLarge => None,
+        })
     }
 
-    /// Examines the candidates in order.
-    async fn look_up(&mut self, mut candidates: &[Candidate]) -> Flow {
-        while !candidates.is_empty() {
-            let (now, later) = candidates.split_at(self.chunk_size(1).min(LOOKUPS_MAX).min(candidates.len()));
-            self.slice.proceed().await;
-            let slots = self.view.keys.get_many(now).await.map_err(|error| index_failure(&error))?;
-            self.slice.charge_seeks(now.len());
-            for (candidate, slot) in now.iter().zip(slots) {
-                let (term, key) = candidate.sort_key.split_at(candidate.term_bytes);
-                match slot {
-                    Some(slot) => {
-                        self.examine(key, Some(term).filter(|term| !term.is_empty()), &slot).await?
+    /// Examines up to `count` nominees of one runner.
+    async fn take_turn(&mut self, race: &mut Race<'_>, number: usize, count: usize) -> Flow {
+        let runner = race.runner(number);
+        let is_filtered_scan = runner.index.is_none() && self.query.inspects_values();
+        let expected = self.expected().max(if is_filtered_scan { FILTERED_CHUNK_MIN } else { 1 });
+        let count = count.min(expected);
+        let batch = runner.stream.next(self.reader, &self.progress, self.keys, count, expected).await?;
+        let narrower = runner.index.filter(|_| runner.is_narrower);
+        let mut turn = Tally { examined: batch.overhead, matches: 0, stale: batch.overhead };
+        self.examined += batch.overhead;
+        self.charged += if self.end.is_some() { batch.overhead } else { 0 };
+        let flow = self.examine_all(&batch.nominees, narrower, &mut turn).await?;
+        race.record(number, turn);
+        Ok(if self.is_complete() { ControlFlow::Break(()) } else { flow })
+    }
+
+    /// Examines nominees in order, and adds the work to `turn`. Stale entries of `narrower` are told from other misses.
+    async fn examine_all(
+        &mut self,
+        mut nominees: &[Nominee],
+        narrower: Option<&IndexRead>,
+        turn: &mut Tally,
+    ) -> Flow {
+        let keys = self.keys;
+        while !nominees.is_empty() {
+            let (now, later) = nominees.split_at(self.expected().min(LOOKUPS_MAX).min(nominees.len()));
+            let needs_lookup = |nominee: &Nominee| nominee.slot.is_none() && keys.contains(nominee.key());
+            let looked_up: Vec<&[u8]> = now.iter().filter(|it| needs_lookup(it)).map(Nominee::key).collect();
+            let mut slots = self.reader.slots(&looked_up).await?.into_iter();
+            for nominee in now {
+                let found = if needs_lookup(nominee) { slots.next().flatten() } else { None };
+                let work = usize::from(!nominee.is_counted);
+                turn.examined += work;
+                self.examined += work;
+                // Several entries can nominate a key, if the index is on elements or they are stale.
+                if self.progress.is_ahead(&nominee.sort_key) {
+                    self.progress.advance(nominee.sort_key.clone());
+                    if !self.rules.is_confined || keys.contains(nominee.key()) {
+                        self.end = Some(nominee.sort_key.clone());
                     }
-                    None => self.examined += 1,
+                    match nominee.slot.as_ref().or(found.as_ref()) {
+                        Some(slot) => self.examine(nominee, slot, narrower, turn).await?,
+                        None => turn.stale += work,
+                    }
                 }
+                self.charged += usize::from(self.end.is_some());
                 if self.is_complete() {
-                    return Ok(ControlFlow::Break(candidate.sort_key.clone()));
+                    return Ok(ControlFlow::Break(()));
                 }
             }
-            candidates = later;
+            nominees = later;
         }
-        CONTINUE
+        Ok(ControlFlow::Continue(()))
     }
 
-    /// Adds the key to the part if it matches. In an ordered query, `term` is that of the entry that nominated it.
-    async fn examine(&mut self, key: &[u8], term: Option<&[u8]>, slot: &Slot) -> Result<(), Stopped> {
-        self.examined += 1;
-        let is_in_part = self.filter.is_none_or(|part| part.contains_key(key)) && !self.query.excepts(key);
-        if !is_in_part || !self.view.time.is_live(key, slot.deadline).map_err(Stopped::Postponed)? {
+    /// Adds the nominee to the part if it matches.
+    async fn examine(
+        &mut self,
+        nominee: &Nominee,
+        slot: &Slot,
+        narrower: Option<&IndexRead>,
+        turn: &mut Tally,
+    ) -> Result<(), Stopped> {
+        let (reader, key, terms) = (self.reader, nominee.key(), self.rules.terms);
+        if self.query.excepts(key) || !reader.is_visible(key, slot)? {
             return Ok(());
         }
-        let (query, stored_bytes) = (self.query, slot.value_length() as usize);
-        let returns_value = query.output == QueryOutput::Values;
-        if !query.inspects_values() && (!returns_value || self.omits(stored_bytes)) {
-            self.add(key, term, slot, if returns_value { None } else { Some(&[]) });
+        let deadline = || reader.source.deadline_to_wire(slot.deadline, &reader.view.time);
+        if self.matches.add_unread(nominee, slot, deadline) {
+            turn.matches += 1;
             return Ok(());
         }
-        self.slice.proceed().await;
-        self.slice.charge_bytes(stored_bytes + query.filter_bytes);
-        let loaded;
-        let value = match slot.inline_value(key) {
-            Some(value) => value,
-            None => {
-                loaded = Box::pin(self.source.pinned_value(key, slot)).await?;
-                &loaded[..]
+        let (query, matches) = (self.query, &mut self.matches);
+        let inspect = |value: &[u8]| -> Result<(), Failure> {
+            let is_stale = |index: &IndexRead| {
+                index.access.first_term(&index.fields.stored_terms(key, value)).is_none()
+                    || !nominee.is_current(query, terms, value)
+            };
+            match matches.add(nominee, slot, value, deadline)? {
+                true => turn.matches += 1,
+                false => turn.stale += usize::from(narrower.is_some_and(is_stale)),
             }
+            Ok(())
         };
-        if let Some(aggregator) = &mut self.aggregator {
-            // The aggregator applies the filter, so that the value is parsed once.
-            self.part.count += u64::from(aggregator.add(value).map_err(aggregation_failure)?);
-            self.bytes = aggregator.groups().bytes();
-            return Ok(());
+        reader.with_value(key, slot, query.filter_bytes, inspect).await?.map_err(Stopped::Failed)
+    }
+
+    /// Checks the first values of the range for a type mismatch. An index does not lead to values of another type.
+    async fn check_types(&mut self) -> Result<(), Stopped> {
+        let (reader, query) = (self.reader, self.query);
+        for (key, slot) in reader.read(Space::DATA, self.keys, query.direction, TYPE_CHECKS_MAX).await?.items
+        {
+            if let Some(slot) = slot
+                && reader.is_visible(&key, &slot)?
+            {
+                reader
+                    .with_value(&key, &slot, query.filter_bytes, |value| self.matches.check_types(value))
+                    .await?;
+            }
         }
-        // Ignore a stale entry. Otherwise the key would also appear at the position of an earlier value.
-        let is_current = |field| term_of(value, field).as_ref().map(Term::as_bytes) == term;
-        let is_match = query.filter.as_ref().is_none_or(|filter| filter.matches(value))
-            && query.order_by.as_ref().is_none_or(is_current);
-        if !is_match {
-            return Ok(());
-        }
-        let projected = match query.projection.as_ref().map(|projection| projection.apply(value)) {
-            Some(None) => return Ok(()),
-            projected => projected.flatten(),
-        };
-        let value = if returns_value { projected.as_deref().unwrap_or(value) } else { &[] };
-        self.add(key, term, slot, Some(value).filter(|value| !self.omits(value.len())));
         Ok(())
     }
 
-    /// Records a match. `value` is `None` if it is omitted. The bytes are copied, so that they pin no blocks.
-    fn add(&mut self, key: &[u8], term: Option<&[u8]>, slot: &Slot, value: Option<&[u8]>) {
-        self.part.count += 1;
-        if self.query.output == QueryOutput::Count {
-            return;
-        }
-        self.bytes += key.len() + value.map_or(self.limits.bytes_max, <[u8]>::len);
-        self.part.terms.extend(term.map(Bytes::copy_from_slice));
-        self.part.items.push(v1::ScanItem {
-            key: Bytes::copy_from_slice(key),
-            value: value.map(Bytes::copy_from_slice).unwrap_or_default(),
-            version: slot.version.0,
-            omitted: value.is_none(),
-            checksum: None,
-            deadline: self.source.deadline_to_wire(slot.deadline, &self.view.time),
-        });
-    }
-
-    fn omits(&self, value_bytes: usize) -> bool {
-        value_bytes > self.limits.bytes_max && self.limits.bytes_max < PAGE_BYTES_MAX
-    }
-
     fn is_complete(&self) -> bool {
-        let Limits { items_max, bytes_max, examined_max } = self.limits;
-        self.part.items.len() >= items_max
-            || self.bytes >= bytes_max
-            || self.examined >= examined_max
-            || self.is_late()
+        self.end.is_some()
+            && (self.matches.is_full()
+                || self.charged >= self.bounds.limits.examined_max
+                || self.reader.now() >= self.bounds.stop_at)
     }
 
-    fn is_late(&self) -> bool {
-        self.source.runtime.now() >= self.stop_at
-    }
-
-    /// How many keys to read next: as many as the part still needs, doubled after each read that found too few.
-    fn chunk_size(&self, fewest: usize) -> usize {
-        let missing = match self.query.output {
-            QueryOutput::Count => CHUNK_MAX,
-            QueryOutput::Values | QueryOutput::Keys => self.limits.items_max - self.part.items.len(),
-        };
-        let rejected = self.examined - self.part.count as usize;
-        missing.max(rejected).max(fewest).min(self.limits.examined_max - self.examined).min(CHUNK_MAX)
-    }
-
-    /// Returns the next entries, and the work spent on skipping tombstones.
-    async fn read_entries(
-        &self,
-        entries: &KeyRange,
-        wanted: usize,
-    ) -> Result<(ScanPage<Bytes>, usize), Stopped> {
-        self.slice.proceed().await;
-        let chunk = self.view.keys.index_entries(self.scan_range(entries), wanted).await;
-        let chunk = chunk.map_err(|error| index_failure(&error))?;
-        self.slice.charge_keys(chunk.items.len());
-        let skipped = self.charge_chunk(&chunk, wanted);
-        Ok((chunk, skipped))
-    }
-
-    /// Charges the seek and the tombstones of a read to the slice. Returns the work for the tombstones, in keys.
-    fn charge_chunk<T>(&self, chunk: &ScanPage<T>, wanted: usize) -> usize {
-        let skipped =
-            if chunk.examined_to.is_some() && chunk.items.len() < wanted { TOMBSTONE_RUN_KEYS } else { 0 };
-        self.slice.charge_seeks(1);
-        self.slice.charge_keys(skipped);
-        skipped
-    }
-
-    /// Parses a sort key. Returns `None` if it is malformed, which its checksum rules out.
-    fn candidate(&self, sort_key: Bytes) -> Option<Candidate> {
-        let term_bytes = if self.query.order_by.is_some() { Term::split(&sort_key)?.0.len() } else { 0 };
-        Some(Candidate { sort_key, term_bytes })
-    }
-
-    fn scan_range<'k>(&self, range: &'k KeyRange) -> ScanRange<'k> {
-        let end = (!range.end.is_empty()).then_some(&range.end[..]);
-        ScanRange { start: &range.start, end, direction: self.query.direction }
-    }
-
-    fn continue_after(&self, range: &mut KeyRange, last: Bytes) {
-        match self.query.direction {
-            Direction::Forward => range.start = successor(&last),
-            Direction::Backward => range.end = last,
-        }
-    }
-}
-
-impl AsRef<[u8]> for Candidate {
-    /// The key.
-    fn as_ref(&self) -> &[u8] {
-        &self.sort_key[self.term_bytes..]
-    }
-}
-
-/// The range of (term, key) pairs to read for these terms. Only the entries of a single term are ordered by key, so
-/// only they can be narrowed to `keys`.
-fn term_keys(terms: &TermRange, keys: &KeyRange) -> KeyRange {
-    let with_key = |key: &[u8]| Bytes::from([&terms.start[..], key].concat());
-    let is_single = terms.is_single_term();
-    KeyRange {
-        start: with_key(if is_single { &keys.start } else { &[] }),
-        end: if is_single && !keys.end.is_empty() { with_key(&keys.end) } else { terms.end.clone().into() },
-    }
-}
-
-/// The entries of an index for a range that [`term_keys`] returned.
-fn entries_of(prefix: &[u8], range: &KeyRange) -> KeyRange {
-    KeyRange {
-        start: [prefix, &range.start[..]].concat().into(),
-        end: [prefix, &range.end[..]].concat().into(),
+    /// How many keys the part will probably need next: as many as it lacks, or as it has rejected. At least 1.
+    fn expected(&self) -> usize {
+        let rejected = self.examined.saturating_sub(self.matches.count());
+        let allowed = self.bounds.limits.examined_max.saturating_sub(self.charged);
+        self.matches.missing().max(rejected).min(allowed).clamp(1, CHUNK_MAX)
     }
 }

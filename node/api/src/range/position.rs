@@ -7,6 +7,9 @@
 //! |---|---|
 //! | varies | The last sort key that the page covered |
 //! | 4 | CRC-32, big-endian, of the query's range, filter and order, and of the sort key |
+//!
+//! If the sort key may be an instant term of a time, the checksum also covers a marker. A cursor therefore never
+//! continues in an order that differs from that of its page.
 
 use std::cmp::Reverse;
 
@@ -67,6 +70,13 @@ impl CursorCodec {
         let mut query = crc32fast::Hasher::new();
         query.update(identity);
         Self { direction, query }
+    }
+
+    /// The codec for sort keys that mean something else among text terms.
+    pub fn for_instant_terms(&self) -> Self {
+        let mut query = self.query.clone();
+        query.update(b"instant terms");
+        Self { direction: self.direction, query }
     }
 
     /// Encodes a position as a cursor. The end of the range is the empty cursor.

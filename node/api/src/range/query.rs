@@ -1,19 +1,16 @@
-//! Validates a query on each core that receives it. The core with the client's connection also authorizes the query and
-//! chooses its index.
+//! Validates a query on each core that receives it. The core with the client's connection also authorizes the query, and
+//! decodes its cursor.
 
-use std::cmp::Reverse;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::Direction;
-use krita_json::{Aggregation, Filter, Path, Projection, TermRange};
+use krita_json::{Aggregation, Filter, Path, Projection, Term, TermKind};
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
-use krita_node_machine::indexes::Definition;
 use krita_node_meta::Rights;
-use krita_node_meta::indexes::NamedIndex;
 use krita_node_meta::permissions::Permissions;
 use krita_proto::feature::Feature;
 use krita_proto::keys::prefix_end;
@@ -31,7 +28,9 @@ use crate::request::{check_range, consistency, malformed};
 /// An authorized request for one page of a query.
 pub struct ClientQuery {
     pub query: Query,
-    pub cursor: CursorCodec,
+    cursor: CursorCodec,
+    /// The terms by which the previous page was sorted, if the next one must use the same.
+    pub(super) cursor_terms: Option<TermKind>,
     pub start: Position,
     /// The maximum number of items in the page, from 1 to [`SCAN_ITEMS_MAX`].
     pub items_max: usize,
@@ -42,7 +41,7 @@ pub struct ClientQuery {
     pub for_check: Option<v1::Query>,
     pub tenant: Tenant,
     timeout: Duration,
-    index_use: IndexUse,
+    pub index_use: IndexUse,
     /// The caller's permissions. `None`: the caller may read everything.
     permissions: Option<Rc<Permissions>>,
 }
@@ -59,6 +58,8 @@ pub struct Query {
     pub direction: Direction,
     pub output: QueryOutput,
     pub consistency: v1::Consistency,
+    /// Whether to look for a type mismatch even if an index finds nothing.
+    pub check_types: bool,
     /// If set, the output is a count, without a projection or an order.
     pub aggregation: Option<Aggregation>,
     /// The keys that never match, sorted.
@@ -67,9 +68,11 @@ pub struct Query {
     pub transaction: u64,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum IndexUse {
+/// Which indexes a query may use.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum IndexUse {
     Allowed,
+    Named(String),
     Forbidden,
 }
 
@@ -110,6 +113,16 @@ impl ClientQuery {
                 "cannot order by a field without its index: remove one of the two options",
             ));
         }
+        let index_use = match (wire.without_index, wire.index.is_empty()) {
+            (false, true) => IndexUse::Allowed,
+            (false, false) => IndexUse::Named(std::mem::take(&mut wire.index)),
+            (true, true) => IndexUse::Forbidden,
+            (true, false) => {
+                return Err(Failure::invalid(
+                    "cannot name an index and also forbid indexes: remove one of the two options",
+                ));
+            }
+        };
         let identity = v1::Query {
             start: start.clone(),
             end: end.clone(),
@@ -119,11 +132,19 @@ impl ClientQuery {
             ..Default::default()
         };
         let cursor = CursorCodec::new(query.direction, &identity.encode_to_vec());
+        let (start, cursor_terms) = match cursor.decode(&wire.cursor) {
+            Ok(start) => {
+                let terms = query.depends_on_terms(&start).then_some(TermKind::Text);
+                (start, terms)
+            }
+            Err(_) => (cursor.for_instant_terms().decode(&wire.cursor)?, Some(TermKind::Instant)),
+        };
         let snapshot_id =
             wire.snapshot.as_ref().map(|it| v1::MomentReply { scan_id: it.scan_id, ..Default::default() });
         Ok(Self {
-            start: cursor.decode(&wire.cursor)?,
+            start,
             cursor,
+            cursor_terms,
             items_max: match wire.items_max as usize {
                 0 => SCAN_ITEMS_DEFAULT,
                 items => items.min(SCAN_ITEMS_MAX),
@@ -133,6 +154,7 @@ impl ClientQuery {
                 select: wire.select,
                 output: wire.output,
                 snapshot: snapshot_id,
+                check_types: wire.check_types,
                 aggregation: wire.aggregation,
                 except_keys: wire.except_keys,
                 transaction: wire.transaction,
@@ -144,7 +166,7 @@ impl ClientQuery {
                 0 => timeout_default,
                 milliseconds => Duration::from_millis(milliseconds.min(TIMEOUT_MS_MAX).into()),
             },
-            index_use: if wire.without_index { IndexUse::Forbidden } else { IndexUse::Allowed },
+            index_use,
             permissions: authorizer.permissions(caller)?,
             query,
         })
@@ -167,32 +189,17 @@ impl ClientQuery {
         self.timeout
     }
 
-    /// Chooses the index that the shards may use. The index's prefix must cover the query's range. The caller must be
-    /// allowed to read that whole prefix, because cursors and the number of examined entries would otherwise reveal
-    /// other keys.
-    ///
-    /// # Errors
-    /// The query is ordered by a field that has no such index.
-    pub fn choose_index<'a>(&self, indexes: &'a [NamedIndex]) -> Result<Option<&'a NamedIndex>, Failure> {
-        let usable = indexes.iter().filter(|NamedIndex { definition, .. }| {
-            let may_read =
-                self.permissions.as_ref().is_none_or(|may| may.may(Rights::READ, &definition.prefix));
-            self.index_use == IndexUse::Allowed && may_read
-        });
-        let ranked = usable.filter_map(|index| {
-            let ranges = self.query.term_ranges(&index.definition)?;
-            let has_range = !ranges.iter().all(TermRange::is_single_term);
-            // Prefer an equality match to a range, then fewer seeks, then an index with fewer keys.
-            Some(((has_range, ranges.len(), Reverse(index.definition.prefix.len())), index))
-        });
-        match (ranked.min_by_key(|(rank, _)| *rank), &self.query.order_by) {
-            (Some((_, index)), _) => Ok(Some(index)),
-            (None, None) => Ok(None),
-            (None, Some(field)) => Err(Failure::invalid(format!(
-                "cannot order by {field}: it needs an index whose prefix covers the range and is readable with this \
-                 token; create one with `kritactl index create NAME --prefix PREFIX --field {field}`"
-            ))),
+    /// Encodes the end of a page that `order_by` has sorted by these terms, if the query has an order.
+    pub fn encode_cursor(&self, position: &Position, terms: TermKind) -> String {
+        match terms == TermKind::Instant && self.query.depends_on_terms(position) {
+            true => self.cursor.for_instant_terms().encode(position),
+            false => self.cursor.encode(position),
         }
+    }
+
+    /// Whether the caller may read all keys with this prefix.
+    pub(super) fn may_read(&self, prefix: &[u8]) -> bool {
+        self.permissions.as_ref().is_none_or(|permissions| permissions.may(Rights::READ, prefix))
     }
 }
 
@@ -214,36 +221,16 @@ impl Query {
             direction: if wire.reverse { Direction::Backward } else { Direction::Forward },
             output,
             consistency: consistency(wire.consistency)?,
+            check_types: wire.check_types,
             aggregation: aggregation_of(wire)?,
             except_keys: except_keys_of(wire)?,
             transaction: wire.transaction,
         })
     }
 
-    /// Returns the ranges of index terms that can match the query, in ascending order. `None`: the index cannot serve
-    /// the query.
-    pub fn term_ranges(&self, index: &Definition) -> Option<Vec<TermRange>> {
-        let is_covered =
-            self.range.is_empty() || self.range.intersection(&index.keys()).as_ref() == Some(&self.range);
-        let [indexed] = index.fields.paths() else { return None };
-        if !is_covered
-            || indexed.has_elements()
-            || self.order_by.as_ref().is_some_and(|field| field != indexed)
-        {
-            return None;
-        }
-        let of_filter = self.filter.as_ref().and_then(|filter| filter.term_ranges(indexed));
-        of_filter.or_else(|| self.order_by.is_some().then(|| vec![TermRange::all()]))
-    }
-
-    /// Fails if the filter needs a higher feature version than the cluster's.
-    pub fn check_filter_feature(&self, feature_version: u32) -> Result<(), Failure> {
-        match self.filter.as_ref().and_then(Filter::required_feature) {
-            Some(needed) if feature_version < needed.version() => {
-                Err(Failure::needs_upgrade("filters on array elements and times"))
-            }
-            Some(_) | None => Ok(()),
-        }
+    /// Whether different keys follow this position under text terms than under instant terms.
+    fn depends_on_terms(&self, position: &Position) -> bool {
+        self.order_by.is_some() && Term::may_be_time(&position.to_wire())
     }
 
     /// Whether matching a key requires its value.
@@ -286,7 +273,16 @@ fn except_keys_of(wire: &v1::Query) -> Result<Vec<Bytes>, Failure> {
 /// The query without what a check does not need, or states by itself.
 fn repeatable(wire: &v1::Query) -> v1::Query {
     let (start, end, prefix) = Default::default();
-    v1::Query { start, end, prefix, snapshot: None, timeout_ms: 0, for_check: false, ..wire.clone() }
+    v1::Query {
+        start,
+        end,
+        prefix,
+        snapshot: None,
+        timeout_ms: 0,
+        for_check: false,
+        check_types: false,
+        ..wire.clone()
+    }
 }
 
 /// Conversions for the fake backends of tests. In their scripted replies, a cursor is just the last key of the previous

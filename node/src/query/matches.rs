@@ -1,0 +1,162 @@
+//! Decides whether a nominated key matches, and collects the matches of a shard's part: as items, as a count, or in an
+//! aggregator. Every match passes through here exactly once, whichever way the shard has found it. No I/O.
+
+use bytes::Bytes;
+use krita_engine::Slot;
+use krita_json::{Aggregator, TermKind};
+use krita_node_api::range::query::Query;
+use krita_node_base::failure::Failure;
+use krita_proto::routing::PAGE_BYTES_MAX;
+use krita_proto::v1::{self, QueryOutput};
+
+use crate::query::aggregates::aggregation_failure;
+use crate::query::merge::Limits;
+use crate::query::progress::Nominee;
+
+/// The most values that one part checks for a type mismatch.
+pub(super) const TYPE_CHECKS_MAX: usize = 8;
+
+pub(super) struct Matches<'a> {
+    query: &'a Query,
+    terms: TermKind,
+    limits: Limits,
+    part: v1::ShardPage,
+    aggregator: Option<Aggregator<'a>>,
+    bytes: usize,
+    type_checks: usize,
+    type_mismatch: String,
+}
+
+impl<'a> Matches<'a> {
+    pub(super) fn new(query: &'a Query, terms: TermKind, limits: Limits) -> Self {
+        Self {
+            query,
+            terms,
+            limits,
+            part: v1::ShardPage::default(),
+            aggregator: query.aggregation.as_ref().map(|it| Aggregator::new(it, query.filter.as_ref())),
+            bytes: 0,
+            type_checks: 0,
+            type_mismatch: String::new(),
+        }
+    }
+
+    /// Adds a key if the query does not need its value. Returns whether it has done so.
+    pub(super) fn add_unread(
+        &mut self,
+        nominee: &Nominee,
+        slot: &Slot,
+        deadline: impl FnOnce() -> Option<v1::Deadline>,
+    ) -> bool {
+        let returns_value = self.query.output == QueryOutput::Values;
+        if self.query.inspects_values() || (returns_value && !self.omits(slot.value_length() as usize)) {
+            return false;
+        }
+        self.record(nominee, slot, if returns_value { None } else { Some(&[]) }, deadline);
+        true
+    }
+
+    /// Adds a key if its value matches. Returns whether it does.
+    pub(super) fn add(
+        &mut self,
+        nominee: &Nominee,
+        slot: &Slot,
+        value: &[u8],
+        deadline: impl FnOnce() -> Option<v1::Deadline>,
+    ) -> Result<bool, Failure> {
+        let query = self.query;
+        let is_match = match &mut self.aggregator {
+            // The aggregator applies the filter, so that the value is parsed once.
+            Some(aggregator) => aggregator.add(value).map_err(aggregation_failure)?,
+            // Ignore a stale entry. Otherwise the key would also appear at the position of an earlier value.
+            None => {
+                query.filter.as_ref().is_none_or(|filter| filter.matches(value))
+                    && nominee.is_current(query, self.terms, value)
+            }
+        };
+        if !is_match {
+            self.check_types(value);
+            return Ok(false);
+        }
+        if let Some(aggregator) = &self.aggregator {
+            self.part.count += 1;
+            self.bytes = aggregator.groups().bytes();
+            return Ok(true);
+        }
+        let projected = match query.projection.as_ref().map(|projection| projection.apply(value)) {
+            Some(None) => return Ok(false),
+            projected => projected.flatten(),
+        };
+        let value =
+            if query.output == QueryOutput::Values { projected.as_deref().unwrap_or(value) } else { &[] };
+        self.record(nominee, slot, Some(value).filter(|value| !self.omits(value.len())), deadline);
+        Ok(true)
+    }
+
+    /// Whether the part has no match yet, and no explanation for that.
+    pub(super) fn wants_type_checks(&self) -> bool {
+        self.query.filter.is_some()
+            && self.part.count == 0
+            && self.type_mismatch.is_empty()
+            && self.type_checks < TYPE_CHECKS_MAX
+    }
+
+    /// Records why the filter rejects a value, if the type of a field is the reason.
+    pub(super) fn check_types(&mut self, value: &[u8]) {
+        if let Some(filter) = self.query.filter.as_ref().filter(|_| self.wants_type_checks()) {
+            self.type_checks += 1;
+            self.type_mismatch =
+                filter.type_mismatches(value).first().map(ToString::to_string).unwrap_or_default();
+        }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.part.count as usize
+    }
+
+    /// How many more matches the part can take.
+    pub(super) fn missing(&self) -> usize {
+        match self.query.output {
+            QueryOutput::Count => usize::MAX,
+            QueryOutput::Values | QueryOutput::Keys => self.limits.items_max - self.part.items.len(),
+        }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.missing() == 0 || self.bytes >= self.limits.bytes_max
+    }
+
+    /// Returns the matches, and the description of a type mismatch, which may be empty.
+    pub(super) fn finish(self) -> (v1::ShardPage, String) {
+        let aggregates = self.aggregator.map(|aggregator| aggregator.groups().to_partial());
+        (v1::ShardPage { aggregates, ..self.part }, self.type_mismatch)
+    }
+
+    /// Records a match. `value` is `None` if it is omitted. The bytes are copied, so that they pin no blocks.
+    fn record(
+        &mut self,
+        nominee: &Nominee,
+        slot: &Slot,
+        value: Option<&[u8]>,
+        deadline: impl FnOnce() -> Option<v1::Deadline>,
+    ) {
+        self.part.count += 1;
+        if self.query.output == QueryOutput::Count {
+            return;
+        }
+        self.bytes += nominee.key().len() + value.map_or(self.limits.bytes_max, <[u8]>::len);
+        self.part.terms.extend(self.query.order_by.as_ref().map(|_| Bytes::copy_from_slice(nominee.term())));
+        self.part.items.push(v1::ScanItem {
+            key: Bytes::copy_from_slice(nominee.key()),
+            value: value.map(Bytes::copy_from_slice).unwrap_or_default(),
+            version: slot.version.0,
+            omitted: value.is_none(),
+            checksum: None,
+            deadline: deadline(),
+        });
+    }
+
+    fn omits(&self, value_bytes: usize) -> bool {
+        value_bytes > self.limits.bytes_max && self.limits.bytes_max < PAGE_BYTES_MAX
+    }
+}

@@ -1,0 +1,121 @@
+//! How far a shard has read its part of a query, and the keys that are nominated next. Plain data.
+//!
+//! Every way of reading a shard nominates keys in the order of their sort keys, and nominates every match. So they all
+//! share one position: once any of them has reached a sort key, all matches up to it are known.
+
+use std::cmp::Ordering;
+
+use bytes::Bytes;
+use krita_engine::{Direction, Slot};
+use krita_json::TermKind;
+use krita_node_api::range::position::Position;
+use krita_node_api::range::query::Query;
+use krita_node_machine::command::step::KeyRange;
+use krita_proto::keys::successor;
+
+/// The memory that a nominated key takes, besides its bytes.
+pub(super) const NOMINEE_BYTES: usize = size_of::<Nominee>();
+
+/// A key that may match at this sort key. Its value decides.
+pub(super) struct Nominee {
+    /// In an ordered query, a term and then the key; otherwise only the key.
+    pub(super) sort_key: Bytes,
+    pub(super) term_bytes: usize,
+    /// The key's slot, if the key comes from a scan.
+    pub(super) slot: Option<Slot>,
+    /// Whether the key was already counted as examined when its entry was read.
+    pub(super) is_counted: bool,
+}
+
+/// A position among the sort keys of one round.
+#[derive(Clone)]
+pub(super) struct Progress {
+    direction: Direction,
+    bounds: KeyRange,
+    reached: Option<Bytes>,
+}
+
+impl Nominee {
+    pub(super) fn new(term: &[u8], key: Bytes) -> Self {
+        let sort_key = if term.is_empty() { key } else { [term, &key[..]].concat().into() };
+        Self { sort_key, term_bytes: term.len(), slot: None, is_counted: false }
+    }
+
+    pub(super) fn counted(self) -> Self {
+        Self { is_counted: true, ..self }
+    }
+
+    pub(super) fn term(&self) -> &[u8] {
+        &self.sort_key[..self.term_bytes]
+    }
+
+    pub(super) fn key(&self) -> &[u8] {
+        &self.sort_key[self.term_bytes..]
+    }
+
+    /// Whether the key belongs at this sort key, given its value.
+    pub(super) fn is_current(&self, query: &Query, terms: TermKind, value: &[u8]) -> bool {
+        let is_current =
+            |field| terms.term_of(value, field).is_some_and(|term| term.as_bytes() == self.term());
+        query.order_by.as_ref().is_none_or(is_current)
+    }
+}
+
+impl Progress {
+    /// Starts at the sort keys that follow `after`, up to and including `until`.
+    pub(super) fn new(direction: Direction, after: &Position, until: &Position) -> Self {
+        let (after, until) = (after.to_wire(), until.to_wire());
+        let beyond = |sort_key: Bytes| if sort_key.is_empty() { sort_key } else { successor(&sort_key) };
+        let bounds = match direction {
+            Direction::Forward => KeyRange { start: beyond(after), end: beyond(until) },
+            Direction::Backward => KeyRange { start: until, end: after },
+        };
+        Self { direction, bounds, reached: None }
+    }
+
+    pub(super) fn direction(&self) -> Direction {
+        self.direction
+    }
+
+    /// The sort keys that are still to be read. The range may be empty.
+    pub(super) fn rest(&self) -> KeyRange {
+        let mut rest = self.bounds.clone();
+        if let Some(reached) = &self.reached {
+            continue_after(self.direction, &mut rest, reached.clone());
+        }
+        rest
+    }
+
+    /// Whether the sort key is in [`Self::rest`].
+    pub(super) fn is_ahead(&self, sort_key: &[u8]) -> bool {
+        self.bounds.contains(sort_key)
+            && self.reached.as_ref().is_none_or(|reached| self.compare(reached, sort_key).is_lt())
+    }
+
+    pub(super) fn advance(&mut self, sort_key: Bytes) {
+        debug_assert!(self.is_ahead(&sort_key));
+        self.reached = Some(sort_key);
+    }
+
+    /// Compares two sort keys in the query's order.
+    pub(super) fn compare(&self, one: &[u8], other: &[u8]) -> Ordering {
+        match self.direction {
+            Direction::Forward => one.cmp(other),
+            Direction::Backward => other.cmp(one),
+        }
+    }
+
+    /// Sorts nominees into the query's order. A key can have several entries, but remains once for each sort key.
+    pub(super) fn sort(&self, nominees: &mut Vec<Nominee>) {
+        nominees.sort_unstable_by(|one, other| self.compare(&one.sort_key, &other.sort_key));
+        nominees.dedup_by(|one, other| one.sort_key == other.sort_key);
+    }
+}
+
+/// Removes everything up to and including `last` from a range that is read in this direction.
+pub(super) fn continue_after(direction: Direction, range: &mut KeyRange, last: Bytes) {
+    match direction {
+        Direction::Forward => range.start = successor(&last),
+        Direction::Backward => range.end = last,
+    }
+}

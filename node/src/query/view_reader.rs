@@ -1,0 +1,134 @@
+//! Reads keys, index entries and values from a shard's view, and charges the work to the request's slice.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_engine::{Direction, ScanRange, Slot, Space};
+use krita_node_machine::command::step::KeyRange;
+use krita_proto::placement::PlacedRange;
+use krita_runtime::{Instant, Runtime};
+
+use crate::query::pacer::Slice;
+use crate::replica::reads::{Stopped, index_failure};
+use crate::replica::source::{ReadSource, ShardView};
+
+/// The most keys or entries in one read of the view.
+pub(super) const CHUNK_MAX: usize = 256;
+
+/// The most keys that are looked up together.
+pub(super) const LOOKUPS_MAX: usize = 32;
+
+/// The work, counted in keys, that is charged when a run of a few thousand tombstones ends a read of the view early.
+const TOMBSTONE_RUN_KEYS: usize = 1_024;
+
+pub(super) struct ViewReader<'a, R: Runtime> {
+    pub(super) source: &'a Rc<ReadSource<R>>,
+    pub(super) view: &'a ShardView<R>,
+    /// The hash range to read; `None` if the view has no keys outside it.
+    pub(super) part: Option<PlacedRange>,
+    pub(super) slice: &'a Slice<'a, R>,
+}
+
+/// The result of one read.
+pub(super) struct Chunk {
+    /// Data keys with their slots, or index entries. The last item may be a deleted one, which has no slot.
+    pub(super) items: Vec<(Bytes, Option<Slot>)>,
+    /// Whether the range has nothing after the items. Otherwise there is at least one item.
+    pub(super) is_last: bool,
+    /// The work that was spent on skipping tombstones, in keys.
+    pub(super) skipped: usize,
+}
+
+impl<R: Runtime> ViewReader<'_, R> {
+    pub(super) fn now(&self) -> Instant {
+        self.source.runtime.now()
+    }
+
+    /// Reads the first `wanted` items of a range of the data keys, or else of the index entries.
+    pub(super) async fn read(
+        &self,
+        space: Space,
+        range: &KeyRange,
+        direction: Direction,
+        wanted: usize,
+    ) -> Result<Chunk, Stopped> {
+        let (range, wanted) = (scan_range(range, direction), wanted.clamp(1, CHUNK_MAX));
+        self.slice.proceed().await;
+        // Charge before the read. Otherwise all shards of the request would start their reads in one slice, and finish
+        // together. A range of entries is often much shorter than `wanted`.
+        self.slice.charge_seeks(1);
+        let (mut items, examined_to): (Vec<_>, _) = if space == Space::DATA {
+            self.slice.charge_keys(wanted);
+            let page = self.view.keys.page(range, wanted).await.map_err(|error| index_failure(&error))?;
+            (page.items.into_iter().map(|(key, slot)| (key, Some(slot))).collect(), page.examined_to)
+        } else {
+            let page =
+                self.view.keys.index_entries(range, wanted).await.map_err(|error| index_failure(&error))?;
+            self.slice.charge_keys(page.items.len());
+            (page.items.into_iter().map(|entry| (entry, None)).collect(), page.examined_to)
+        };
+        let is_last = examined_to.is_none();
+        let skipped = if !is_last && items.len() < wanted { TOMBSTONE_RUN_KEYS } else { 0 };
+        self.slice.charge_keys(skipped);
+        // Like a stale entry, a deleted one harms no result. It carries the position past the tombstones.
+        if let Some(last) = examined_to.filter(|last| items.last().is_none_or(|(item, _)| item != last)) {
+            items.push((last, None));
+        }
+        Ok(Chunk { items, is_last, skipped })
+    }
+
+    /// A low estimate of the items in these ranges, up to `items_max`. It describes the current state, not the view.
+    pub(super) fn estimate(&self, space: Space, ranges: &[KeyRange], items_max: usize) -> usize {
+        let (ReadSource { store, shard, .. }, mut items) = (&**self.source, 0);
+        for range in ranges {
+            if items == items_max {
+                break;
+            }
+            items += store.keys_estimate_low(
+                *shard,
+                space,
+                scan_range(range, Direction::Forward),
+                items_max - items,
+            );
+        }
+        self.slice.charge_keys(ranges.len() + items / 64);
+        items
+    }
+
+    /// The slot of each key, in the order of `keys`.
+    pub(super) async fn slots(&self, keys: &[&[u8]]) -> Result<Vec<Option<Slot>>, Stopped> {
+        if keys.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.slice.proceed().await;
+        let slots = self.view.keys.get_many(keys).await.map_err(|error| index_failure(&error))?;
+        self.slice.charge_seeks(keys.len());
+        Ok(slots)
+    }
+
+    /// Whether the key is in the hash range to read, and has not expired.
+    pub(super) fn is_visible(&self, key: &[u8], slot: &Slot) -> Result<bool, Stopped> {
+        Ok(self.part.is_none_or(|part| part.contains_key(key))
+            && self.view.time.is_live(key, slot.deadline).map_err(Stopped::Postponed)?)
+    }
+
+    /// Passes the key's value to `inspect`, which evaluates a filter of `filter_bytes`.
+    pub(super) async fn with_value<T>(
+        &self,
+        key: &[u8],
+        slot: &Slot,
+        filter_bytes: usize,
+        inspect: impl FnOnce(&[u8]) -> T,
+    ) -> Result<T, Stopped> {
+        self.slice.proceed().await;
+        self.slice.charge_bytes(slot.value_length() as usize + filter_bytes);
+        Ok(match slot.inline_value(key) {
+            Some(value) => inspect(value),
+            None => inspect(&Box::pin(self.source.pinned_value(key, slot)).await?[..]),
+        })
+    }
+}
+
+fn scan_range(range: &KeyRange, direction: Direction) -> ScanRange<'_> {
+    ScanRange { start: &range.start, end: (!range.end.is_empty()).then_some(&range.end[..]), direction }
+}
