@@ -13,6 +13,7 @@ use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyByteArray, PyBytes, PyDict, PyList, PyMemoryView, PyString, PyTuple};
 
+use crate::aggregate::GroupFields;
 use crate::expiry::{ExpiryArguments, expiry, ttl};
 use crate::lock::Lock;
 use crate::patch::{self, PatchArguments};
@@ -37,6 +38,7 @@ pub(crate) enum Reply {
     /// The items of a query, and the cursor after them.
     Page(Vec<(Bytes, Record)>, Option<String>, Explanation),
     Count(u64),
+    Groups(Vec<GroupFields>),
     Indexes(Vec<Index>),
     Health(Vec<MemberHealth>),
     Sum(Option<i64>),
@@ -304,6 +306,7 @@ impl Reply {
                 Ok(page.into_pyobject(py)?.into_any().unbind())
             }
             Self::Count(count) => Ok(count.into_pyobject(py)?.into_any().unbind()),
+            Self::Groups(groups) => Ok(groups.into_pyobject(py)?.into_any().unbind()),
             Self::Indexes(indexes) => list(py, indexes, |index| index_fields(py, &index)),
             Self::Health(members) => list(py, members, |member| health(py, &member)),
             Self::Sum(sum) => Ok(sum.into_pyobject(py)?.unbind()),

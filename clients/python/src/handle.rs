@@ -13,6 +13,7 @@ use kritaclient::{
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 
+use crate::aggregate::{AggregationArguments, aggregation, groups};
 use crate::call::Call;
 use crate::convert::{
     Reply, addition, condition, confirmed, data, duration, failure, operation, parse_consistency,
@@ -463,6 +464,12 @@ impl Handle {
     fn count(&self, py: Python<'_>, query: &Query) -> PyResult<Call> {
         let query = query.at(None, None);
         self.call(py, |client| async move { client.count(query).await.map(Reply::Count) })
+    }
+
+    /// Aggregates the matches of a query. Returns a list of groups.
+    fn aggregate(&self, py: Python<'_>, query: &Query, fields: AggregationArguments<'_>) -> PyResult<Call> {
+        let (query, asked) = (query.at(None, None), aggregation(&fields)?);
+        self.call(py, |client| async move { Ok(groups(&asked, client.aggregate(query, &asked).await?)) })
     }
 
     /// Applies a merge patch. Returns the version.

@@ -19,6 +19,7 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::disallowed_methods, reason = "clients use real threads")]
 
+mod aggregate;
 mod call;
 mod command;
 mod convert;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use kritaclient::{Error, ErrorCode, ScanOptions};
 use pyo3::prelude::*;
 
+use crate::aggregate::{AggregationArguments, aggregation, groups};
 use crate::call::Call;
 use crate::convert::{Reply, confirmed, data, duration, failure};
 use crate::handle::{Connection, scan_options};
@@ -158,5 +159,11 @@ impl Snapshot {
     fn count(&self, query: &Query) -> PyResult<Call> {
         let query = query.at(None, None);
         self.call(None, |pinned| async move { pinned.count(query).await.map(Reply::Count) })
+    }
+
+    /// Aggregates the matches of a query. Returns a list of groups.
+    fn aggregate(&self, query: &Query, fields: AggregationArguments<'_>) -> PyResult<Call> {
+        let (query, asked) = (query.at(None, None), aggregation(&fields)?);
+        self.call(None, |pinned| async move { Ok(groups(&asked, pinned.aggregate(query, &asked).await?)) })
     }
 }

@@ -9,12 +9,14 @@ use kritaclient::{ScanOptions, TransactionAttempt};
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 
+use crate::aggregate::{AggregationArguments, aggregation, groups};
 use crate::call::Call;
 use crate::convert::{Reply, addition, condition, confirmed, data};
 use crate::expiry::{self, ExpiryArguments};
 use crate::handle::scan_options;
 use crate::patch::PatchArguments;
 use crate::process::{Owned, Process};
+use crate::query::Query;
 
 /// An attempt, from its start until `finish` or `abort`.
 #[pyclass(frozen, module = "kritaclient._native")]
@@ -78,6 +80,27 @@ impl Attempt {
             let items =
                 if reverse { attempt.scan_reverse(options).await } else { attempt.scan(options).await };
             items.map(Reply::Items)
+        }))
+    }
+
+    /// Runs a query. Returns a list of `(key, value)`.
+    fn query(&self, query: &Query, limit: Option<u64>) -> PyResult<Call> {
+        let ((process, attempt), query) = (self.running()?, query.at(None, limit));
+        Ok(Call::new(process, async move { attempt.query(query).await.map(Reply::Items) }))
+    }
+
+    /// Counts the matches of a query.
+    fn count(&self, query: &Query) -> PyResult<Call> {
+        let ((process, attempt), query) = (self.running()?, query.at(None, None));
+        Ok(Call::new(process, async move { attempt.count(query).await.map(Reply::Count) }))
+    }
+
+    /// Aggregates the matches of a query. Returns a list of groups.
+    fn aggregate(&self, query: &Query, fields: AggregationArguments<'_>) -> PyResult<Call> {
+        let (query, asked) = (query.at(None, None), aggregation(&fields)?);
+        let (process, attempt) = self.running()?;
+        Ok(Call::new(process, async move {
+            attempt.aggregate(query, &asked).await.map(|result| groups(&asked, result))
         }))
     }
 

@@ -65,6 +65,7 @@ def test_public_objects_can_be_copied_and_pickled() -> None:
     made += [kritaclient.Patch("k", {"a": 1}), kritaclient.F("a"), kritaclient.F("a") == 1]
     made += [kritaclient.Record(value, 1, 7), kritaclient.QueryPage([value], "cursor"), kritaclient.Explanation()]
     made.append(kritaclient.Index("by_a", value, "a", True, 1.0, 8, 8, []))
+    made.append(kritaclient.Group({"a": 1}, 2, {}, {"b": 3}, {}, {}, {}, []))
     codecs = {kritaclient.Codec, kritaclient.Json, kritaclient.Protobuf, kritaclient.MessagePack}
     public = {member for member in vars(kritaclient).values() if inspect.isclass(member)}
     classes = {member for member in vars(errors).values() if inspect.isclass(member)}

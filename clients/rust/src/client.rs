@@ -1,5 +1,6 @@
 //! The async client on tokio.
 
+mod aggregate;
 mod batches;
 mod expiry;
 pub(crate) mod indexes;

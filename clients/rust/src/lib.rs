@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::disallowed_methods, reason = "clients use the real clock and file system")]
 
+mod aggregate;
 mod codec;
 pub mod core;
 mod error;
@@ -65,6 +66,7 @@ mod watch;
 
 #[cfg(feature = "tokio")]
 pub use access::{TokenPermissions, TokenRights};
+pub use aggregate::{Aggregates, Group, MeasureValue};
 /// The type of keys and values. Strings and byte vectors convert into it.
 pub use bytes::Bytes;
 #[cfg(feature = "tokio")]
@@ -83,7 +85,7 @@ pub use error::{Detail, Error, Result};
 pub use expiry::{Deadline, ExpiringPut, Expiry, Record, RecordRead, Touch};
 /// Filters, paths and merge patches, as the nodes evaluate them.
 pub use krita_json as json;
-pub use krita_json::{Field, Filter, Increment, Path, Scalar};
+pub use krita_json::{Aggregation, Field, Filter, Increment, Path, Scalar};
 /// Names and descriptions for cluster metadata.
 pub use krita_proto::admin;
 /// The status strings that nodes report.

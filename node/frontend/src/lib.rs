@@ -13,6 +13,7 @@
 #![allow(missing_docs, reason = "only the node uses it, so items whose names suffice have no comment")]
 
 mod admission;
+mod aggregating;
 pub mod backend;
 mod batch_audit;
 mod batch_plan;

@@ -43,6 +43,7 @@ const OPERATIONS: &[(&str, [&str; 6])] = &[
     ("Scan",        ["Scan",                 "Scan",          "scan",          "scan",           "scan",          "kritaclient scan"]),
     ("Query",       ["Query",                "Query",         "query",         "query",          "query",         "kritaclient query"]),
     ("Count",       ["Query",                "Query",         "count",         "count",          "count",         "kritaclient query"]),
+    ("Aggregate",   ["Aggregation",          "Aggregate",     "aggregate",     "aggregate",      "aggregate",     "kritaclient query"]),
     ("DeleteRange", ["DeleteRange",          "DeleteRange",   "deleteRange",   "delete_range",   "delete_range",  "kritaclient delete"]),
     ("Acquire",     ["Acquire",              "Acquire",       "acquireLease",  "lock",           "lock",          "kritaclient lock"]),
     // The clients renew their locks by themselves.

@@ -1,5 +1,6 @@
 //! `kritaclient`: the commands that read and write keys. [`arguments`] defines the command line.
 
+mod aggregate;
 pub mod arguments;
 pub(crate) mod batch;
 pub(crate) mod column_types;

@@ -8,6 +8,7 @@ use kritaclient::blocking::Client;
 use kritaclient::{Direction, Explanation, Filter, Path, Query, Record};
 use serde_json::{Map, Value, json};
 
+use super::aggregate::{self, AggregateArguments};
 use super::arguments::{Freshness, key_bytes};
 use super::keys::{Listing, narrowed, note_if_empty};
 use crate::connection::Target;
@@ -30,7 +31,8 @@ Examples:
   kritaclient query acct/ --where 'email = \"ann@example.org\"' --explain
   kritaclient query order/ --where 'tags contains \"gift\" and created >= time \"2026-01-31T00:00:00+01:00\"'
   kritaclient query pay/ --order-by amount --reverse --limit 10
-  kritaclient query pay/ --where 'status in (\"open\", \"late\")' --count";
+  kritaclient query pay/ --where 'status in (\"open\", \"late\")' --count
+  kritaclient query pay/ --group-by status --sum amount --max created -o table";
 
 /// The arguments of `query`.
 #[derive(Args, Debug)]
@@ -62,6 +64,8 @@ pub struct QueryArguments {
     /// Print only the number of matches.
     #[arg(long, conflicts_with_all = ["select", "order_by", "reverse", "limit", "cursor", "keys_only"])]
     count: bool,
+    #[command(flatten)]
+    aggregates: AggregateArguments,
     /// Show which index was used and why, how many keys were examined, and which index would help.
     #[arg(long)]
     explain: bool,
@@ -110,10 +114,13 @@ pub(super) fn run(
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
-    let query = arguments.to_query()?;
+    let (query, aggregation) = (arguments.to_query()?, arguments.aggregates.to_aggregation()?);
     let client = target.client()?;
-    let explanation =
-        if arguments.count { count(client, query, print)? } else { list(client, query, print)? };
+    let explanation = match aggregation {
+        Some(aggregation) => aggregate::run(client, query, &aggregation, print).inspect(warn_if_stale)?,
+        None if arguments.count => count(client, query, print)?,
+        None => list(client, query, print)?,
+    };
     if let Some(mismatch) = &explanation.type_mismatch {
         print.flush()?;
         note::say(format_args!("note: nothing matched: {mismatch}"));

@@ -145,6 +145,20 @@ impl<'w> Printer<'w> {
         }
     }
 
+    /// Prints a document as one item of a JSON or YAML list, with its exact numbers.
+    ///
+    /// # Errors
+    /// The output cannot be written.
+    pub fn document_item(&mut self, document: Document<'_>) -> io::Result<()> {
+        self.items += 1;
+        match self.output {
+            Output::Yaml => writeln!(self.out, "- {}", document.flow()),
+            Output::Json | Output::Text | Output::Table | Output::Raw => {
+                writeln!(self.out, "{}", document.compact())
+            }
+        }
+    }
+
     /// Sets the order of the next table's columns.
     pub fn order_columns(&mut self, names: Vec<String>) {
         self.table = Table::with_order(names);

@@ -18,6 +18,7 @@ describes how calls can fail.
 from __future__ import annotations
 
 from . import errors
+from ._aggregates import Group
 from ._asyncio import AsyncKritaClient, AsyncScan, AsyncSnapshot
 from ._changes import Change, Pause, WatchPage
 from ._client import KritaClient, Scan, Snapshot
@@ -108,6 +109,7 @@ __all__ = [
     "FailedError",
     "Filter",
     "Get",
+    "Group",
     "HistoryGone",
     "Increment",
     "Index",

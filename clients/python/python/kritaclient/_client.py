@@ -128,6 +128,7 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
     put_many = blocking(ClientMethods.put_many)
     batch = blocking(ClientMethods.batch)
     count = blocking(ClientMethods.count)
+    aggregate = blocking(ClientMethods.aggregate)
     delete_prefix = blocking(ClientMethods.delete_prefix)
     delete_range = blocking(ClientMethods.delete_range)
     create_index = blocking(ClientMethods.create_index)
@@ -244,6 +245,7 @@ class Snapshot(BaseSnapshot["Scan", Query[Item]]):
     get = blocking(SnapshotMethods.get)
     get_many = blocking(SnapshotMethods.get_many)
     count = blocking(SnapshotMethods.count)
+    aggregate = blocking(SnapshotMethods.aggregate)
 
 
 class _Keys(Iterator[Data]):

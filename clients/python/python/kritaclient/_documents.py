@@ -8,14 +8,14 @@ from abc import abstractmethod
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, SupportsIndex, TypeVar
+from typing import Any, Generic, TypeVar
 
 from . import _calls, _native
+from ._aggregates import Fields, Group, aggregation_of, group_of
 from ._filters import Field, Where, filter_of, path_of
-from ._query import Pager
+from ._query import Pager, check_limit, selected
 from ._running import Runner
 from ._values import Bytes, Consistency, Data, Duration
-from .errors import RequestError
 
 QueryT = TypeVar("QueryT")
 
@@ -95,13 +95,8 @@ class BaseQueries(Runner, Generic[QueryT]):
         :param index: use the index with this name, instead of letting each shard choose. It never changes the results.
         :raises kritaclient.RequestError: the filter is malformed or exceeds a limit.
         """
-        if limit is not None and not isinstance(limit, SupportsIndex):
-            raise TypeError(f"limit must be an integer, not {type(limit).__name__}")
-        if limit is not None and limit < 0:
-            raise RequestError(f"limit must be 0 or more, not {limit}")
-        fields = [] if select is None else [path_of(field) for field in _calls.collection_of(select, "select")]
-        if select is not None and not fields:
-            raise RequestError("select must name at least one field; for no values, pass keys_only=True")
+        check_limit(limit)
+        fields = selected(select)
         query = _native.Query(prefix, start, end, filter_of(where), consistency, timeout).returning(
             select=fields,
             order_by=None if order_by is None else path_of(order_by),
@@ -136,6 +131,38 @@ class QueriesMethods(BaseQueries[QueryT]):
         """
         query = _native.Query(prefix, start, end, filter_of(where), consistency, timeout)
         return await self._run(self._source.count(query.using(index)))
+
+    async def aggregate(
+        self,
+        prefix: Bytes | None = None,
+        *,
+        start: Bytes | None = None,
+        end: Bytes | None = None,
+        where: Where | None = None,
+        group_by: Fields = (),
+        sum: Fields = (),
+        min: Fields = (),
+        max: Fields = (),
+        avg: Fields = (),
+        count_of: Fields = (),
+        index: str | None = None,
+        consistency: Consistency = "linearizable",
+        timeout: float | None = None,
+    ) -> list[Group]:
+        """Computes exact sums, minimums, maximums and averages of the matches of a :meth:`query` on the servers::
+
+            for group in client.aggregate('order/', group_by='status', sum='total', max=['total', 'created']):
+                print(group.key['status'], group.count, group.sum['total'])
+
+        ``group_by`` and each function take one field or a list of fields. ``sum`` and ``avg`` ignore everything but
+        numbers, and ``min`` and ``max`` compare times as instants. ``timeout`` applies to each request.
+
+        :returns: the groups, sorted by key. Without ``group_by``, there is exactly one.
+        :raises kritaclient.RequestError: there are more than 10,000 groups, or another limit is exceeded.
+        """
+        query = _native.Query(prefix, start, end, filter_of(where), consistency, timeout).using(index)
+        fields = aggregation_of(group_by, sum=sum, min=min, max=max, avg=avg, count_of=count_of)
+        return list(map(group_of, await self._run(self._source.aggregate(query, fields))))
 
 
 class RangeAndIndexMethods(Runner):

@@ -6,13 +6,15 @@ A cursor is all the state that a query has, so each page is a call of its own, a
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, SupportsIndex, TypeVar
 
 from . import _calls, _native
+from ._filters import Field, path_of
 from ._running import Runner, UntilNone, blocking
 from ._values import Item
+from .errors import RequestError
 
 T = TypeVar("T")
 
@@ -187,3 +189,19 @@ class AsyncQuery(QueryMethods[T], AsyncIterator[T]):
     def pages(self) -> AsyncIterator[QueryPage[T]]:
         """See :meth:`kritaclient.Query.pages`."""
         return UntilNone(self._next_page)
+
+
+def check_limit(limit: int | None) -> None:
+    """Validates the argument ``limit`` of a query."""
+    if limit is not None and not isinstance(limit, SupportsIndex):
+        raise TypeError(f"limit must be an integer, not {type(limit).__name__}")
+    if limit is not None and limit < 0:
+        raise RequestError(f"limit must be 0 or more, not {limit}")
+
+
+def selected(select: Iterable[Field] | None) -> list[str | list[str]]:
+    """Returns the argument ``select`` of a query in the native module's format."""
+    fields = [] if select is None else [path_of(field) for field in _calls.collection_of(select, "select")]
+    if select is not None and not fields:
+        raise RequestError("select must name at least one field; for no values, pass keys_only=True")
+    return fields

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, Literal, TypedDict, TypeVar
 
 from . import _calls
+from ._aggregates import Fields
 from ._changes import Change
 from ._codecs import Codec
 from ._filters import Field, Where
@@ -191,6 +192,29 @@ class QueryOptions(ScanOptions, total=False):
     cursor: str | None
     use_index: bool
     index: str | None
+
+
+class MatchOptions(Bounds, total=False):
+    where: Where | None
+    index: str | None
+
+
+class TransactionQueryOptions(MatchOptions, RangeOptions, total=False):
+    order_by: Field | None
+    use_index: bool
+
+
+class MeasureOptions(MatchOptions, total=False):
+    group_by: Fields
+    sum: Fields
+    min: Fields
+    max: Fields
+    avg: Fields
+    count_of: Fields
+
+
+class AggregateOptions(MeasureOptions, Timeout, total=False):
+    pass
 
 
 class WatchOptions(Bounds, Timeout, total=False):

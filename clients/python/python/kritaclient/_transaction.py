@@ -12,6 +12,9 @@ from typing import TypeVar
 
 from . import _calls, _json, _native
 from ._increments import split_patch
+from ._aggregates import Fields, Group, aggregation_of, group_of
+from ._filters import Field, Where, filter_of, path_of
+from ._query import check_limit, selected
 from ._running import Runner, blocking
 from ._values import Bytes, Duration, Item, Timestamp, Value
 from .errors import KritaError
@@ -174,6 +177,76 @@ class TransactionMethods(BaseTransaction):
         items = await self._run(self._use().scan(prefix, start, end, keys_only, reverse, limit))
         return [_calls.item_of(item) for item in items]
 
+    async def query(
+        self,
+        prefix: Bytes | None = None,
+        *,
+        start: Bytes | None = None,
+        end: Bytes | None = None,
+        where: Where | None = None,
+        select: Iterable[Field] | None = None,
+        order_by: Field | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        keys_only: bool = False,
+        use_index: bool = True,
+        index: str | None = None,
+    ) -> list[Item]:
+        """Returns the matches of a query as a list, including this transaction's own writes; at most 100,000.
+
+        The parameters are those of :meth:`kritaclient.KritaClient.query`. The commit runs the query again, and the
+        transaction runs again if a match was added, changed or removed. With a ``limit``, only the returned matches
+        count. Other writes to the range cause no retry.
+
+        :raises kritaclient.RequestError: the query examines more than 250,000 keys and index entries.
+        """
+        check_limit(limit)
+        query = _native.Query(prefix, start, end, filter_of(where), "linearizable", None).returning(
+            select=selected(select),
+            order_by=None if order_by is None else path_of(order_by),
+            reverse=reverse,
+            keys_only=keys_only,
+            page_items=0,
+            use_index=use_index,
+        )
+        return list(map(_calls.item_of, await self._run(self._use().query(query.using(index), limit))))
+
+    async def count(
+        self,
+        prefix: Bytes | None = None,
+        *,
+        start: Bytes | None = None,
+        end: Bytes | None = None,
+        where: Where | None = None,
+        index: str | None = None,
+    ) -> int:
+        """Like :meth:`query`, but only counts the matches. The transaction runs again only if their number changes."""
+        query = _native.Query(prefix, start, end, filter_of(where), "linearizable", None)
+        return await self._run(self._use().count(query.using(index)))
+
+    async def aggregate(
+        self,
+        prefix: Bytes | None = None,
+        *,
+        start: Bytes | None = None,
+        end: Bytes | None = None,
+        where: Where | None = None,
+        group_by: Fields = (),
+        sum: Fields = (),
+        min: Fields = (),
+        max: Fields = (),
+        avg: Fields = (),
+        count_of: Fields = (),
+        index: str | None = None,
+    ) -> list[Group]:
+        """Like :meth:`kritaclient.KritaClient.aggregate`, with the guarantees and limits of :meth:`query`.
+
+        The transaction runs again only if the result changes.
+        """
+        query = _native.Query(prefix, start, end, filter_of(where), "linearizable", None).using(index)
+        fields = aggregation_of(group_by, sum=sum, min=min, max=max, avg=avg, count_of=count_of)
+        return list(map(group_of, await self._run(self._use().aggregate(query, fields))))
+
 
 class Transaction(BaseTransaction):
     """One attempt of :meth:`kritaclient.KritaClient.transact`.
@@ -187,6 +260,9 @@ class Transaction(BaseTransaction):
     persist = blocking(TransactionMethods.persist)
     patch = blocking(TransactionMethods.patch)
     scan = blocking(TransactionMethods.scan)
+    query = blocking(TransactionMethods.query)
+    count = blocking(TransactionMethods.count)
+    aggregate = blocking(TransactionMethods.aggregate)
 
     def _call(self, body: Callable[[Transaction], T]) -> T:
         try:

@@ -11,13 +11,17 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from . import _patching
+from ._aggregates import Group
 from ._query import Query
 from ._records import (
+    AggregateOptions,
     BufferedPatchOptions,
     BufferedPutOptions,
     ChangeOptions,
     Condition,
     CountOptions,
+    MatchOptions,
+    MeasureOptions,
     Namespace,
     PatchOptions,
     PutManyOptions,
@@ -27,6 +31,7 @@ from ._records import (
     Record,
     ScanOptions,
     Timeout,
+    TransactionQueryOptions,
     TypedChange,
     WatchOptions,
 )
@@ -77,6 +82,10 @@ class TypedReader(Generic[T]):
     def count(self, prefix: Bytes = b"", **options: Unpack[CountOptions]) -> int:
         """See :meth:`kritaclient.KritaClient.count`."""
         return self._source.count(**self._namespace.range(prefix, options))
+
+    def aggregate(self, prefix: Bytes = b"", **options: Unpack[AggregateOptions]) -> list[Group]:
+        """See :meth:`kritaclient.KritaClient.aggregate`."""
+        return self._source.aggregate(**self._namespace.range(prefix, options))
 
 
 class Typed(TypedReader[T]):
@@ -156,6 +165,19 @@ class TypedTransaction(Generic[T]):
     def scan(self, prefix: Bytes = b"", **options: Unpack[RangeOptions]) -> list[Record[T]]:
         """See :meth:`kritaclient.Transaction.scan`."""
         return list(map(self._namespace.record, self._transaction.scan(**self._namespace.range(prefix, options))))
+
+    def query(self, prefix: Bytes = b"", **options: Unpack[TransactionQueryOptions]) -> list[Record[T]]:
+        """See :meth:`kritaclient.Transaction.query`."""
+        items = self._transaction.query(**self._namespace.range(prefix, options))
+        return list(map(self._namespace.record, items))
+
+    def count(self, prefix: Bytes = b"", **options: Unpack[MatchOptions]) -> int:
+        """See :meth:`kritaclient.Transaction.count`."""
+        return self._transaction.count(**self._namespace.range(prefix, options))
+
+    def aggregate(self, prefix: Bytes = b"", **options: Unpack[MeasureOptions]) -> list[Group]:
+        """See :meth:`kritaclient.Transaction.aggregate`."""
+        return self._transaction.aggregate(**self._namespace.range(prefix, options))
 
     def put(self, key: Bytes, value: T, **options: Unpack[BufferedPutOptions]) -> None:
         """See :meth:`kritaclient.Transaction.put`."""

@@ -7,13 +7,17 @@ from collections.abc import AsyncIterator, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from . import _patching
+from ._aggregates import Group
 from ._query import AsyncQuery
 from ._records import (
+    AggregateOptions,
     BufferedPatchOptions,
     BufferedPutOptions,
     ChangeOptions,
     Condition,
     CountOptions,
+    MatchOptions,
+    MeasureOptions,
     Namespace,
     PatchOptions,
     PutManyOptions,
@@ -23,6 +27,7 @@ from ._records import (
     Record,
     ScanOptions,
     Timeout,
+    TransactionQueryOptions,
     TypedChange,
     WatchOptions,
 )
@@ -73,6 +78,10 @@ class AsyncTypedReader(Generic[T]):
     async def count(self, prefix: Bytes = b"", **options: Unpack[CountOptions]) -> int:
         """See :meth:`kritaclient.KritaClient.count`."""
         return await self._source.count(**self._namespace.range(prefix, options))
+
+    async def aggregate(self, prefix: Bytes = b"", **options: Unpack[AggregateOptions]) -> list[Group]:
+        """See :meth:`kritaclient.KritaClient.aggregate`."""
+        return await self._source.aggregate(**self._namespace.range(prefix, options))
 
 
 class AsyncTyped(AsyncTypedReader[T]):
@@ -148,6 +157,19 @@ class AsyncTypedTransaction(Generic[T]):
         """See :meth:`kritaclient.Transaction.scan`."""
         items = await self._transaction.scan(**self._namespace.range(prefix, options))
         return list(map(self._namespace.record, items))
+
+    async def query(self, prefix: Bytes = b"", **options: Unpack[TransactionQueryOptions]) -> list[Record[T]]:
+        """See :meth:`kritaclient.Transaction.query`."""
+        items = await self._transaction.query(**self._namespace.range(prefix, options))
+        return list(map(self._namespace.record, items))
+
+    async def count(self, prefix: Bytes = b"", **options: Unpack[MatchOptions]) -> int:
+        """See :meth:`kritaclient.Transaction.count`."""
+        return await self._transaction.count(**self._namespace.range(prefix, options))
+
+    async def aggregate(self, prefix: Bytes = b"", **options: Unpack[MeasureOptions]) -> list[Group]:
+        """See :meth:`kritaclient.Transaction.aggregate`."""
+        return await self._transaction.aggregate(**self._namespace.range(prefix, options))
 
     def put(self, key: Bytes, value: T, **options: Unpack[BufferedPutOptions]) -> None:
         """See :meth:`kritaclient.Transaction.put`."""

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_json::Path;
+use krita_json::{Aggregation, Path};
 use serde::Serialize;
 
 use super::{Client, Snapshot, Threads, Transaction};
+use crate::aggregate::Aggregates;
 use crate::client::indexes::{Index, IndexCheck, IndexDefinition};
 use crate::core::query::RangeDelete;
 use crate::error::Result;
@@ -96,6 +97,11 @@ impl Client {
     /// See [`crate::Client::count`].
     pub fn count(&self, query: impl Into<Query>) -> Result<u64> {
         self.runtime.block_on(self.client.count(query))
+    }
+
+    /// See [`crate::Client::aggregate`].
+    pub fn aggregate(&self, query: impl Into<Query>, aggregation: &Aggregation) -> Result<Aggregates> {
+        self.runtime.block_on(self.client.aggregate(query, aggregation))
     }
 
     /// See [`crate::Client::count_explained`].
@@ -190,6 +196,11 @@ impl Snapshot {
         self.runtime.block_on(self.snapshot.count(query))
     }
 
+    /// See [`crate::Snapshot::aggregate`].
+    pub fn aggregate(&self, query: impl Into<Query>, aggregation: &Aggregation) -> Result<Aggregates> {
+        self.runtime.block_on(self.snapshot.aggregate(query, aggregation))
+    }
+
     /// See [`crate::Snapshot::count_explained`].
     pub fn count_explained(&self, query: impl Into<Query>) -> Result<(u64, Explanation)> {
         self.runtime.block_on(self.snapshot.count_explained(query))
@@ -210,6 +221,21 @@ impl Transaction {
     /// See [`crate::Transaction::patch_with`].
     pub fn patch_with(&mut self, patch: Patch) -> Result<()> {
         self.runtime.block_on(self.transaction.patch_with(patch))
+    }
+
+    /// See [`crate::Transaction::query`].
+    pub fn query(&mut self, query: Query) -> Result<Vec<(Bytes, Bytes)>> {
+        self.runtime.block_on(self.transaction.query(query))
+    }
+
+    /// See [`crate::Transaction::count`].
+    pub fn count(&mut self, query: impl Into<Query>) -> Result<u64> {
+        self.runtime.block_on(self.transaction.count(query))
+    }
+
+    /// See [`crate::Transaction::aggregate`].
+    pub fn aggregate(&mut self, query: impl Into<Query>, aggregation: &Aggregation) -> Result<Aggregates> {
+        self.runtime.block_on(self.transaction.aggregate(query, aggregation))
     }
 
     /// See [`crate::Transaction::scan_reverse`].

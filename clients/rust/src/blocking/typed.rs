@@ -1,8 +1,10 @@
 //! Typed access through the synchronous client, its snapshots and its transactions.
 
 use bytes::Bytes;
+use krita_json::Aggregation;
 
 use super::{Client, QueryResults, Scan, Snapshot, Transaction, Watch};
+use crate::aggregate::Aggregates;
 use crate::codec::Codec;
 use crate::error::Result;
 use crate::expiry::Expiry;
@@ -67,6 +69,11 @@ impl<C: Codec> Typed<Client, C> {
         self.store.count(self.keys.query(query.into()))
     }
 
+    /// See [`crate::Client::aggregate`].
+    pub fn aggregate(&self, query: impl Into<Query>, aggregation: &Aggregation) -> Result<Aggregates> {
+        self.store.aggregate(self.keys.query(query.into()), aggregation)
+    }
+
     /// See [`crate::Client::watch`].
     pub fn watch(&self, options: WatchOptions) -> Result<Decoded<Watch, C>> {
         Ok(self.keys.decoding(self.store.watch(self.keys.watch(options))?))
@@ -99,6 +106,11 @@ impl<C: Codec> Typed<Snapshot, C> {
     pub fn count(&self, query: impl Into<Query>) -> Result<u64> {
         self.store.count(self.keys.query(query.into()))
     }
+
+    /// See [`crate::Snapshot::aggregate`].
+    pub fn aggregate(&self, query: impl Into<Query>, aggregation: &Aggregation) -> Result<Aggregates> {
+        self.store.aggregate(self.keys.query(query.into()), aggregation)
+    }
 }
 
 impl<C: Codec> Typed<&mut Transaction, C> {
@@ -118,6 +130,22 @@ impl<C: Codec> Typed<&mut Transaction, C> {
     pub fn scan_reverse(&mut self, options: ScanOptions) -> Result<Vec<TypedItem<C::Value>>> {
         let Transaction { transaction, runtime } = &mut *self.store;
         runtime.block_on(Typed { store: transaction, keys: self.keys.clone() }.scan_reverse(options))
+    }
+
+    /// See [`crate::Transaction::query`].
+    pub fn query(&mut self, query: Query) -> Result<Vec<TypedItem<C::Value>>> {
+        let Transaction { transaction, runtime } = &mut *self.store;
+        runtime.block_on(Typed { store: transaction, keys: self.keys.clone() }.query(query))
+    }
+
+    /// See [`crate::Transaction::count`].
+    pub fn count(&mut self, query: impl Into<Query>) -> Result<u64> {
+        self.store.count(self.keys.query(query.into()))
+    }
+
+    /// See [`crate::Transaction::aggregate`].
+    pub fn aggregate(&mut self, query: impl Into<Query>, aggregation: &Aggregation) -> Result<Aggregates> {
+        self.store.aggregate(self.keys.query(query.into()), aggregation)
     }
 
     /// See [`crate::Transaction::put`]. It fails only if the value cannot be encoded.

@@ -258,7 +258,11 @@ impl std::fmt::Debug for QueryResults {
     }
 }
 
-async fn fetch(cluster: &Cluster, query: v1::Query, timeout: Option<Duration>) -> Result<v1::QueryReply> {
+pub(crate) async fn fetch(
+    cluster: &Cluster,
+    query: v1::Query,
+    timeout: Option<Duration>,
+) -> Result<v1::QueryReply> {
     match cluster.run_anywhere(Request::Query(Box::new(query)), timeout).await? {
         Response::Query(reply) => Ok(reply),
         other => Err(unexpected(&other)),

@@ -5,20 +5,22 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_json::Aggregation;
 use tokio::runtime::Handle;
 
+use crate::aggregate::Aggregates;
 use crate::client::Client;
-use crate::client::query::QueryResults;
+use crate::client::query::{self, QueryResults};
 use crate::core::call::CallKind;
 use crate::core::message::Response;
 use crate::core::transaction::{
-    Attempt, Context, Exchange, FunctionOutcome, Intent, KeyRange, LockPlan, RangeRead, Source, Step,
-    Transaction,
+    Attempt, Context, Exchange, FunctionOutcome, Intent, KeyRange, LockPlan, QueryKind, QueryRead, RangeRead,
+    Source, Step, Transaction,
 };
 use crate::error::{Error, Result};
 use crate::expiry::{Expiry, Record};
 use crate::lock::Fence;
-use crate::query::Direction;
+use crate::query::{Direction, Query};
 use crate::scan::Scan;
 use crate::snapshot::Snapshot;
 use crate::types::{Add, Condition, Patch, ReadOptions, ScanOptions};
@@ -103,6 +105,32 @@ impl TransactionAttempt {
     async fn read_range(&self, read: RangeRead) -> Result<Vec<(Bytes, Record)>> {
         let (read, source) = self.before_deadline(self.fetch_range(read)).await?;
         self.with_attempt(|attempt| attempt.end_scan(read, source))?
+    }
+
+    /// See [`crate::Transaction::query`]. The attempt's own writes have version 0.
+    pub async fn query(&self, query: Query) -> Result<Vec<(Bytes, Record)>> {
+        self.read_query(query, QueryKind::Items).await.map(QueryRead::into_items)
+    }
+
+    /// See [`crate::Transaction::count`].
+    pub async fn count(&self, query: Query) -> Result<u64> {
+        Ok(self.read_query(query, QueryKind::Count).await?.count())
+    }
+
+    /// See [`crate::Transaction::aggregate`].
+    pub async fn aggregate(&self, query: Query, aggregation: &Aggregation) -> Result<Aggregates> {
+        self.read_query(query, QueryKind::Aggregate(aggregation.clone()))
+            .await
+            .map(QueryRead::into_aggregates)
+    }
+
+    async fn read_query(&self, query: Query, kind: QueryKind) -> Result<QueryRead> {
+        let written = self.with_attempt(|attempt| attempt.written_in(&KeyRange::of_query(&query)))?;
+        self.before_deadline(self.fetch(&written, Intent::Read)).await?;
+        let read = self.with_attempt(|attempt| attempt.begin_query(query, &kind))??;
+        let (read, source) = self.before_deadline(Box::pin(self.fetch_query(read))).await?;
+        self.with_attempt(|attempt| attempt.end_query(&read, source))??;
+        Ok(read)
     }
 
     /// See [`crate::Transaction::put_if`].
@@ -242,6 +270,28 @@ impl TransactionAttempt {
             Direction::Reverse => Items::Reverse(Box::new(client.scan_reverse(options))),
         };
         Ok((items.fill(read).await?, Source::Separate))
+    }
+
+    async fn fetch_query(&self, read: QueryRead) -> Result<(QueryRead, Source)> {
+        let range = read.range().clone();
+        if read.request()?.is_some() {
+            self.lock(|transaction, context| transaction.plan_scan(self.number, range.clone(), context))
+                .await?;
+        }
+        if let Some(snapshot) = self.snapshot_of(std::iter::once(range))?
+            && let Ok(read) = self.complete(read.clone().on_snapshot(snapshot.to_wire())).await
+        {
+            return Ok((read, Source::Atomic));
+        }
+        Ok((self.complete(read).await?, Source::Separate))
+    }
+
+    async fn complete(&self, mut read: QueryRead) -> Result<QueryRead> {
+        while let Some(request) = read.request()? {
+            let timeout = Some(self.shared.remaining()?);
+            read.received(query::fetch(self.shared.client.cluster(), request, timeout).await?)?;
+        }
+        Ok(read)
     }
 
     /// Returns the attempt's snapshot if it covers `ranges`. It can expire at any time, so a read that fails on it is

@@ -5,9 +5,11 @@ mod driver;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_json::Aggregation;
 use serde::Serialize;
 
 pub use self::driver::TransactionAttempt;
+use crate::aggregate::Aggregates;
 use crate::client::Client;
 use crate::codec::encode_json;
 use crate::core::message::check_key;
@@ -15,7 +17,7 @@ use crate::core::transaction::{Commit, Exchange, FunctionOutcome, Intent, entrie
 use crate::error::Result;
 use crate::expiry::{Expiry, Record};
 use crate::lock::Fence;
-use crate::query::Direction;
+use crate::query::{Direction, Query};
 use crate::types::{Add, BatchOperation, Condition, Entry, Operation, Patch, ScanOptions, ScannedRange};
 
 /// One attempt of a transaction; see [`Client::transact`].
@@ -76,6 +78,35 @@ impl Transaction {
             Direction::Forward => self.attempt.scan(options).await,
             Direction::Reverse => self.attempt.scan_reverse(options).await,
         }
+    }
+
+    /// Returns the matches of a query, including this transaction's own writes; at most 100,000. The commit runs the
+    /// query again, and the transaction is retried if a match was added, changed or removed. With a limit, only the
+    /// returned matches count. Other writes to the range cause no retry.
+    ///
+    /// The query's consistency level and timeout are ignored. It may examine at most 250,000 keys and index entries.
+    pub async fn query(&mut self, query: Query) -> Result<Vec<(Bytes, Bytes)>> {
+        self.query_records(query).await.map(without_versions)
+    }
+
+    pub(crate) async fn query_records(&self, query: Query) -> Result<Vec<(Bytes, Record)>> {
+        self.attempt.query(query).await
+    }
+
+    /// Like [`Transaction::query`], but only counts the matches. The transaction is retried only if their number
+    /// changes.
+    pub async fn count(&mut self, query: impl Into<Query>) -> Result<u64> {
+        self.attempt.count(query.into()).await
+    }
+
+    /// Like [`Client::aggregate`], including this transaction's own writes. The transaction is retried only if the
+    /// result changes. The limits of [`Transaction::query`] apply.
+    pub async fn aggregate(
+        &mut self,
+        query: impl Into<Query>,
+        aggregation: &Aggregation,
+    ) -> Result<Aggregates> {
+        self.attempt.aggregate(query.into(), aggregation).await
     }
 
     /// Like [`Transaction::put`], with the JSON encoding of `value`. It fails only if `value` cannot be encoded as

@@ -5,8 +5,10 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_core::Stream;
+use krita_json::Aggregation;
 
 use super::{Decoded, Typed, TypedChange, TypedItem};
+use crate::aggregate::Aggregates;
 use crate::client::Client;
 use crate::client::query::QueryResults;
 use crate::codec::Codec;
@@ -76,6 +78,11 @@ impl<C: Codec> Typed<Client, C> {
         self.store.count(self.keys.query(query.into())).await
     }
 
+    /// See [`Client::aggregate`].
+    pub async fn aggregate(&self, query: impl Into<Query>, aggregation: &Aggregation) -> Result<Aggregates> {
+        self.store.aggregate(self.keys.query(query.into()), aggregation).await
+    }
+
     /// See [`Client::watch`].
     pub async fn watch(&self, options: WatchOptions) -> Result<Decoded<Watch, C>> {
         Ok(self.keys.decoding(self.store.watch(self.keys.watch(options)).await?))
@@ -109,6 +116,11 @@ impl<C: Codec> Typed<Snapshot, C> {
     pub async fn count(&self, query: impl Into<Query>) -> Result<u64> {
         self.store.count(self.keys.query(query.into())).await
     }
+
+    /// See [`Snapshot::aggregate`].
+    pub async fn aggregate(&self, query: impl Into<Query>, aggregation: &Aggregation) -> Result<Aggregates> {
+        self.store.aggregate(self.keys.query(query.into()), aggregation).await
+    }
 }
 
 impl<C: Codec> Typed<&mut Transaction, C> {
@@ -127,6 +139,25 @@ impl<C: Codec> Typed<&mut Transaction, C> {
     /// See [`Transaction::scan_reverse`].
     pub async fn scan_reverse(&mut self, options: ScanOptions) -> Result<Vec<TypedItem<C::Value>>> {
         self.keys.items(self.store.scan_records(self.keys.scan(options), Direction::Reverse).await?)
+    }
+
+    /// See [`Transaction::query`].
+    pub async fn query(&mut self, query: Query) -> Result<Vec<TypedItem<C::Value>>> {
+        self.keys.items(self.store.query_records(self.keys.query(query)).await?)
+    }
+
+    /// See [`Transaction::count`].
+    pub async fn count(&mut self, query: impl Into<Query>) -> Result<u64> {
+        self.store.count(self.keys.query(query.into())).await
+    }
+
+    /// See [`Transaction::aggregate`].
+    pub async fn aggregate(
+        &mut self,
+        query: impl Into<Query>,
+        aggregation: &Aggregation,
+    ) -> Result<Aggregates> {
+        self.store.aggregate(self.keys.query(query.into()), aggregation).await
     }
 
     /// See [`Transaction::put`]. It fails only if the value cannot be encoded.

@@ -14,7 +14,8 @@ use super::cursor::{RangeChecksum, range};
 use super::framing::{self, decode_request, frame, framed, read_request, unary};
 use super::status::Status;
 use crate::scanning::{Page, PageSize, Scanner};
-use crate::{batching, settling, slice_view};
+use crate::snapshots::Snapshot;
+use crate::{aggregating, batching, settling, slice_view};
 
 /// The default and the maximum number of items in a page.
 const PAGE_ITEMS_DEFAULT: usize = 500;
@@ -178,6 +179,23 @@ pub(super) async fn batch<R: Runtime>(
         response.extensions_mut().insert(Done);
     }
     Ok(response)
+}
+
+/// Aggregates a whole range.
+pub(super) async fn aggregate<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request = decode_request::<R, v1::AggregateQuery>(call, body, BODY_BYTES_MAX).await?;
+    let mut query = request.query.unwrap_or_default();
+    if query.snapshot.is_some() {
+        return Err(Failure::invalid("query.snapshot must not be set: the token names the snapshot").into());
+    }
+    if !request.snapshot.is_empty() {
+        query = Snapshot::from_token(&call.gateway, &request.snapshot)?.bind(query);
+    }
+    Ok(unary(frame(&aggregating::aggregate(&call.gateway, &caller, query, call.left()).await?)))
 }
 
 /// The state of a scan whose pages are being streamed.

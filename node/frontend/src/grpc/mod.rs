@@ -148,6 +148,7 @@ async fn dispatch<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Respo
         "/krita.v1.Krita/Batch" => Box::pin(data::batch(&call, body)).await,
         "/krita.v1.Krita/Scan" => Box::pin(data::scan(call, body)).await,
         "/krita.v1.Krita/Query" => data::native(&call, FrameKind::Query, body).await,
+        "/krita.v1.Krita/Aggregate" => Box::pin(data::aggregate(&call, body)).await,
         "/krita.v1.Krita/DeleteRange" => data::native(&call, FrameKind::DeleteRange, body).await,
         "/krita.v1.Krita/Patch" => data::patch(&call, body).await,
         "/krita.v1.Krita/PatchExtended" => data::patch_extended(&call, body).await,

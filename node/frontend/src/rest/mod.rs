@@ -291,6 +291,7 @@ async fn handle<R: Runtime>(
         Endpoint::PutDocument => documents::put(gateway, &call, body).await,
         Endpoint::Query => ranges::query(gateway, &call, body).await,
         Endpoint::Count => ranges::count(gateway, &call).await,
+        Endpoint::Aggregate => Box::pin(ranges::aggregate(gateway, &call, body)).await,
         Endpoint::DeleteRange => ranges::delete(gateway, &call).await,
         Endpoint::Scan => scan::scan(gateway, &call).await,
         Endpoint::OpenSnapshot => snapshots::open(gateway, &call).await,

@@ -67,6 +67,24 @@ fn count_returns_the_total_over_all_pages() {
 }
 
 #[test]
+fn aggregate_merges_all_pages_into_exact_results() {
+    run("", async |server| {
+        for (sum, count, cursor) in [("1.10", 1, "a5"), ("2.20", 2, "")] {
+            let value = v1::MeasureValue { json: sum.to_owned(), count, rounded: false };
+            let group =
+                v1::AggregateGroup { key: vec![r#""open""#.to_owned()], count, values: vec![value; 2] };
+            let aggregates = Some(v1::Aggregates { groups: vec![group] });
+            server.backend.respond(&v1::QueryReply { count, aggregates, ..page(&[], cursor) });
+        }
+        let request = r#"{"prefix": "a", "group_by": ["status"], "sum": ["n"], "avg": ["n"]}"#;
+        let (status, body) = send(&server, "POST /v1/aggregate", &[JSON], request).await;
+        let groups = r#"{"groups":[{"key":{"status":"open"},"count":3,"sum":{"n":3.30},"avg":{"n":1.10}}],"#;
+        assert!(status == 200 && body.starts_with(groups), "{body}");
+        assert_eq!(server.backend.queries()[1].cursor, "a5");
+    });
+}
+
+#[test]
 fn an_interrupted_count_returns_its_progress_and_a_cursor() {
     run("", async |server| {
         server.backend.respond(&v1::QueryReply { count: 2, ..page(&[], "a5") });

@@ -1,7 +1,9 @@
-//! The rows of the route table that read or delete a range of keys: scans, queries, counts and range deletes.
+//! The rows of the route table that read or delete a range of keys: scans, queries, counts, aggregations and
+//! range deletes.
 
 use krita_proto::routing::SCAN_ITEMS_MAX;
 
+use super::bodies::aggregate::{AggregateBody, Aggregates};
 use super::bodies::query::{Count, QueryBody, QueryPage, RangeDeleted};
 use super::bodies::scan::Page;
 use super::response::NDJSON;
@@ -17,6 +19,7 @@ pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/scan", allow: "GET, HEAD", operations: &[SCAN] },
     Route { path: "/v1/query", allow: "POST", operations: &[QUERY] },
     Route { path: "/v1/count", allow: "GET, HEAD", operations: &[COUNT] },
+    Route { path: "/v1/aggregate", allow: "POST", operations: &[AGGREGATE] },
     Route { path: "/v1/range", allow: "DELETE", operations: &[DELETE] },
 ];
 
@@ -106,6 +109,31 @@ const COUNT: Operation = Operation {
     }],
     errors: &[400, 401, 403, 410, 421, 429, 431, 500, 503, 504],
     ..SCAN
+};
+
+const AGGREGATE: Operation = Operation {
+    endpoint: Endpoint::Aggregate,
+    id: "aggregate",
+    summary: "Aggregate JSON values",
+    description: "Returns exact counts, sums, minimums, maximums and averages of the JSON values in a range that match \
+                  a filter, in at most 10,000 groups. The response covers the whole range. Requires read permission \
+                  on all of it.",
+    parameters: &[
+        CONSISTENCY,
+        Parameter {
+            description: "Timeout of the whole request, in milliseconds. Default: 10 minutes.",
+            ..TIMEOUT
+        },
+        SNAPSHOT,
+    ],
+    body: &[Content::json::<AggregateBody>()],
+    responses: &[ResponseSpec {
+        status: 200,
+        description: "The groups.",
+        content: &[Content::json::<Aggregates<'_>>()],
+        has_etag: false,
+    }],
+    ..QUERY
 };
 
 const DELETE: Operation = Operation {

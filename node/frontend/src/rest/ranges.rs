@@ -1,5 +1,6 @@
-//! The handlers for queries, counts and range deletes. Each sends the request that a native client would send. A count
-//! or a delete continues with further pages while time is left, so that most callers need only one HTTP request.
+//! The handlers for queries, counts, aggregations and range deletes. Each sends the request that a native client would
+//! send. A count or a delete continues with further pages while time is left, so that most callers need only one HTTP
+//! request.
 
 use bytes::Bytes;
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
@@ -8,10 +9,12 @@ use krita_proto::frame::RequestMessage;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
+use super::bodies::aggregate::AggregateBody;
 use super::bodies::query::{Count, QueryBody, QueryItem, QueryPage, RangeDeleted};
 use super::error::RestError;
 use super::kv::parse_json;
 use super::{Call, response, snapshots};
+use crate::aggregating;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 
@@ -37,6 +40,23 @@ pub(super) async fn query<R: Runtime>(
     };
     let items = reply.items.iter().map(|item| QueryItem::new(item, format));
     Ok(response::page(gateway.runtime(), &QueryPage::envelope(&reply), items).await)
+}
+
+/// `POST /v1/aggregate`.
+pub(super) async fn aggregate<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, RestError> {
+    let (query, layout) = parse_json::<AggregateBody>(call, body, QUERY_BYTES_MAX).await?.into_wire()?;
+    let query = v1::Query {
+        consistency: call.query.consistency()? as i32,
+        timeout_ms: call.query.timeout_ms()?,
+        ..query
+    };
+    let query = snapshots::bind(gateway, call, query)?;
+    let reply = aggregating::aggregate(gateway, &call.caller, query, None).await?;
+    Ok(response::json(StatusCode::OK, &layout.response(&reply)?))
 }
 
 /// `GET /v1/count`.
@@ -103,20 +123,7 @@ impl Stepwise for v1::Query {
     }
 
     fn add(total: v1::QueryReply, next: v1::QueryReply) -> v1::QueryReply {
-        v1::QueryReply {
-            count: total.count + next.count,
-            examined: total.examined + next.examined,
-            index: if next.index.is_empty() { total.index } else { next.index },
-            shards_scanned: total.shards_scanned.max(next.shards_scanned),
-            stale: total.stale || next.stale,
-            plan: total.plan,
-            suggested_index: total.suggested_index.max(next.suggested_index),
-            type_mismatch: match total.count + next.count {
-                0 => total.type_mismatch.max(next.type_mismatch),
-                _ => String::new(),
-            },
-            ..next
-        }
+        aggregating::add_counts(total, next)
     }
 }
 

@@ -30,6 +30,7 @@ pub(crate) enum Endpoint {
     Scan,
     Query,
     Count,
+    Aggregate,
     DeleteRange,
     OpenSnapshot,
     CloseSnapshot,

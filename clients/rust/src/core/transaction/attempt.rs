@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::query::{QueryKind, QueryRead};
 use super::scan::{KeyRange, RangeRead, ScannedItems};
 use super::write::{PendingAdd, Write, check_condition, condition_failed};
 use crate::error::{Error, Result};
 use crate::expiry::{Expiry, Record};
-use crate::query::Direction;
+use crate::query::{Direction, Query};
 use crate::types::{Add, BatchOperation, Condition, Patch, ScanOptions, ScannedRange};
+use crate::v1;
 
 /// Where the result of a read came from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,6 +36,8 @@ struct Stored {
 pub struct Attempt {
     stored: BTreeMap<Bytes, Stored>,
     scans: Vec<(ScannedItems, Source)>,
+    /// The check of each query.
+    queries: Vec<(v1::OperationCheckRange, Source)>,
     writes: BTreeMap<Bytes, Write>,
     /// The caller's conditions on written keys. They refer to the state before the transaction.
     conditions: BTreeMap<Bytes, Condition>,
@@ -97,6 +101,39 @@ impl Attempt {
         let (items, scanned) = scan.finish();
         self.scans.extend(scanned.map(|scanned| (scanned, source)));
         items
+    }
+
+    /// The keys of `range` that the attempt has written.
+    pub fn written_in(&self, range: &KeyRange) -> Vec<Bytes> {
+        let from_start = self.writes.range::<Bytes, _>(&range.start..).map(|(key, _)| key);
+        from_start.take_while(|key| range.contains(key)).cloned().collect()
+    }
+
+    /// Starts a query, which sees the writes buffered so far. No key [written in](Attempt::written_in) its range may be
+    /// [missing](Attempt::missing).
+    ///
+    /// # Errors
+    /// The query is invalid, or [`Attempt::get`] fails for a written key.
+    pub fn begin_query(&mut self, query: Query, kind: &QueryKind) -> Result<QueryRead> {
+        let mut writes = Vec::new();
+        for key in self.written_in(&KeyRange::of_query(&query)) {
+            if self.is_missing(&key) {
+                return Err(Error::invalid("cannot add to a key while a query of its range is running"));
+            }
+            let value = self.get(&key)?.map(|record| record.value);
+            writes.push((key, value));
+        }
+        QueryRead::new(query, kind, writes)
+    }
+
+    /// Records a complete query.
+    ///
+    /// # Errors
+    /// A node has returned a malformed check.
+    pub fn end_query(&mut self, query: &QueryRead, source: Source) -> Result<()> {
+        let check = query.to_check()?.map(|check| (check, source)).filter(|new| !self.queries.contains(new));
+        self.queries.extend(check);
+        Ok(())
     }
 
     /// Buffers a put.
@@ -173,7 +210,12 @@ impl Attempt {
     }
 
     pub(super) fn ranges_read(&self) -> impl Iterator<Item = KeyRange> {
-        self.scans.iter().map(|(scan, _)| scan.requested().clone())
+        let of_queries = self.query_checks().map(|check| KeyRange { start: check.start, end: check.end });
+        self.scans.iter().map(|(scan, _)| scan.requested().clone()).chain(of_queries)
+    }
+
+    pub(super) fn query_checks(&self) -> impl Iterator<Item = v1::OperationCheckRange> {
+        self.queries.iter().map(|(check, _)| check.clone())
     }
 
     pub(super) fn keys_written(&self) -> impl Iterator<Item = &Bytes> {
@@ -185,14 +227,16 @@ impl Attempt {
     }
 
     pub(super) fn has_reads(&self) -> bool {
-        self.keys_read().next().is_some() || !self.scans.is_empty()
+        self.keys_read().next().is_some() || !self.scans.is_empty() || !self.queries.is_empty()
     }
 
     /// Whether the reads show one state of the database, even without validation.
     pub(super) fn is_consistent(&self) -> bool {
         let keys = self.stored.values().filter(|stored| stored.is_read).map(|stored| stored.source);
-        let is_one_key = self.scans.is_empty() && keys.clone().count() == 1;
-        is_one_key || keys.chain(self.scans.iter().map(|(_, source)| *source)).all(|of| of == Source::Atomic)
+        let is_one_key = self.scans.is_empty() && self.queries.is_empty() && keys.clone().count() == 1;
+        let scans = self.scans.iter().map(|(_, source)| *source);
+        let queries = self.queries.iter().map(|(_, source)| *source);
+        is_one_key || keys.chain(scans).chain(queries).all(|of| of == Source::Atomic)
     }
 
     pub(super) fn discard_writes(&mut self) {

@@ -27,7 +27,7 @@ pub(super) enum Subject {
     /// A key that was written without being read. A failure means that the caller's own bound or condition did not
     /// hold.
     Write(Bytes),
-    /// A range that was scanned. A failure is a conflict.
+    /// A range that was scanned or queried. A failure is a conflict.
     Range(KeyRange),
 }
 
@@ -80,6 +80,16 @@ impl Commit {
         ranges: Vec<ScannedRange>,
         writes: Vec<BatchOperation>,
     ) -> Result<Self> {
+        Self::with_queries(checks, ranges, [], writes)
+    }
+
+    /// Like [`Commit::new`], and also checks the results of queries.
+    pub(super) fn with_queries(
+        checks: Vec<(Bytes, u64)>,
+        ranges: Vec<ScannedRange>,
+        queries: impl IntoIterator<Item = v1::OperationCheckRange>,
+        writes: Vec<BatchOperation>,
+    ) -> Result<Self> {
         let mut versions = BTreeMap::new();
         for (key, version) in checks {
             if versions.insert(key, version).is_some_and(|other| other != version) {
@@ -103,6 +113,10 @@ impl Commit {
                 Wire::CheckRange(v1::OperationCheckRange { start, end, keys, digest, query: Bytes::new() }),
                 subject,
             );
+        }
+        for check in queries {
+            let subject = Subject::Range(KeyRange { start: check.start.clone(), end: check.end.clone() });
+            commit.push(Wire::CheckRange(check), subject);
         }
         if commit.operations.is_empty() {
             return Err(Error::invalid("a transaction must have at least one operation"));

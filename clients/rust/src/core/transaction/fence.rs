@@ -41,7 +41,7 @@ impl Fence {
             }
             checks.push((key.clone(), *version));
         }
-        Commit::new(checks, ranges, writes)
+        Commit::with_queries(checks, ranges, attempt.query_checks(), writes)
     }
 
     /// Returns an error if the check of the lock failed. Returns any other failure unchanged.

@@ -29,8 +29,9 @@
 //! 2. Read the keys that are [`Attempt::missing`], and pass them to [`Attempt::fetched`].
 //! 3. Return [`Attempt::get`].
 //!
-//! A scan uses [`Transaction::plan_scan`], [`Attempt::begin_scan`] and [`Attempt::end_scan`] in the same way. Pass any
-//! error through [`Transaction::read_failed`].
+//! A scan uses [`Transaction::plan_scan`], [`Attempt::begin_scan`] and [`Attempt::end_scan`] in the same way, and a
+//! query uses [`Attempt::begin_query`] and [`Attempt::end_query`] instead. Pass any error through
+//! [`Transaction::read_failed`].
 
 mod attempt;
 mod commit;
@@ -39,6 +40,7 @@ mod fence;
 mod footprint;
 mod hot_keys;
 mod locks;
+mod query;
 mod scan;
 #[cfg(test)]
 mod tests;
@@ -60,6 +62,7 @@ use self::footprint::Footprint;
 pub use self::hot_keys::HotKeys;
 pub use self::locks::LockPlan;
 use self::locks::{LockMode, Locks};
+pub use self::query::{QueryKind, QueryRead};
 pub use self::scan::{KeyRange, RangeRead};
 use crate::core::Timestamp;
 use crate::core::call::ADD_ADVICE;

@@ -16,6 +16,7 @@ use super::error::RestError;
 
 pub(super) mod access;
 pub(super) mod admin;
+pub(super) mod aggregate;
 pub(super) mod batch;
 pub(super) mod cluster;
 mod condition;

@@ -11,6 +11,7 @@ use super::encoding::{self, Base64};
 use super::filter::{FieldBody, Where};
 use super::kv::Item;
 use super::rules;
+use super::scan::CheckedRange;
 use crate::rest::error::RestError;
 
 /// The maximum nesting depth and number length of a value that a page embeds as JSON. Parsers limit both (RFC 8259,
@@ -55,6 +56,8 @@ pub(crate) struct QueryBody {
     index: Option<String>,
     /// If an index finds nothing, check a few values for explain.type_mismatch.
     check_types: Option<bool>,
+    /// Also return check_range, for a transaction.
+    for_check: Option<bool>,
     value_format: Option<ValueFormat>,
 }
 
@@ -95,6 +98,7 @@ impl QueryBody {
             items_max: self.limit.unwrap_or_default(),
             cursor: self.cursor.unwrap_or_default(),
             without_index: self.without_index.unwrap_or_default(),
+            for_check: self.for_check.unwrap_or_default(),
             index: self.index.unwrap_or_default(),
             check_types: self.check_types.unwrap_or_default(),
             ..Default::default()
@@ -130,11 +134,15 @@ pub(crate) struct QueryPage<'a> {
     explain: Explanation<'a>,
     /// The read was not confirmed by a quorum and may be stale.
     stale: bool,
+    /// Present with for_check.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "CheckedRange")]
+    check_range: Option<CheckedRange>,
 }
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
-struct Explanation<'a> {
+pub(super) struct Explanation<'a> {
     /// The index that was used; null if none.
     index: Option<&'a str>,
     /// The number of keys and index entries that the shards examined for this page.
@@ -154,7 +162,7 @@ struct Explanation<'a> {
 }
 
 impl<'a> Explanation<'a> {
-    fn of_reply(reply: &'a v1::QueryReply) -> Self {
+    pub(super) fn of_reply(reply: &'a v1::QueryReply) -> Self {
         Self {
             index: non_empty(&reply.index),
             examined: reply.examined,
@@ -171,7 +179,15 @@ impl<'a> QueryPage<'a> {
     pub(crate) fn envelope(reply: &'a v1::QueryReply) -> Self {
         let v1::QueryReply { cursor, count, stale, .. } = reply;
         let explain = Explanation::of_reply(reply);
-        Self { items: Vec::new(), cursor: non_empty(cursor), count: *count, explain, stale: *stale }
+        let check_range = reply.check.as_ref().map(CheckedRange::from_wire);
+        Self {
+            items: Vec::new(),
+            cursor: non_empty(cursor),
+            count: *count,
+            explain,
+            stale: *stale,
+            check_range,
+        }
     }
 }
 
@@ -232,7 +248,7 @@ impl<'a> RangeDeleted<'a> {
 }
 
 /// Whether a JSON value's nesting depth and number lengths are within the limits of common parsers.
-fn is_embeddable(value: &[u8]) -> bool {
+pub(super) fn is_embeddable(value: &[u8]) -> bool {
     let (mut depth, mut digits, mut is_in_string) = (0_usize, 0, false);
     let mut bytes = value.iter();
     while let Some(byte) = bytes.next() {

@@ -4,6 +4,7 @@
 mod expiry;
 mod json;
 mod locks;
+mod queries;
 mod timeouts;
 
 use krita_proto::ring::slice_of;

@@ -1,0 +1,175 @@
+//! The bodies of `/v1/aggregate`.
+
+use std::collections::BTreeMap;
+
+use krita_json::{Aggregation, Function};
+use krita_proto::v1;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::encoding::{self, Base64};
+use super::filter::{FieldBody, Where};
+use super::query::{Explanation, is_embeddable};
+use super::rules;
+use super::scan::CheckedRange;
+use crate::rest::error::RestError;
+
+#[derive(Deserialize, JsonSchema, Debug)]
+#[serde(deny_unknown_fields)]
+#[schemars(transform = rules::prefix, transform = rules::bounds)]
+pub(crate) struct AggregateBody {
+    /// Include only keys with this prefix.
+    prefix: Option<String>,
+    prefix_base64: Option<Base64<String>>,
+    /// First key of the range, inclusive.
+    start: Option<String>,
+    start_base64: Option<Base64<String>>,
+    /// End of the range, exclusive.
+    end: Option<String>,
+    end_base64: Option<Base64<String>>,
+    r#where: Option<Where>,
+    /// Return one group for each combination of these fields. A missing field is in the group of null.
+    group_by: Option<Vec<FieldBody>>,
+    /// Count how often each of these fields is present and not null.
+    count_of: Option<Vec<FieldBody>>,
+    /// Add the numbers in each of these fields.
+    sum: Option<Vec<FieldBody>>,
+    /// Find the least value of each of these fields. Times compare as instants.
+    min: Option<Vec<FieldBody>>,
+    /// Find the greatest value of each of these fields.
+    max: Option<Vec<FieldBody>>,
+    /// Average the numbers in each of these fields.
+    avg: Option<Vec<FieldBody>>,
+    /// Examine every key of the range, even if an index could be used.
+    without_index: Option<bool>,
+    /// Use the index with this name, instead of letting each shard choose.
+    index: Option<String>,
+    /// Also return check_range, for a transaction.
+    for_check: Option<bool>,
+    /// Return each key field and result as a string with its JSON text, so that your parser cannot round numbers.
+    as_text: Option<bool>,
+}
+
+/// What is needed to present the reply to an [`AggregateBody`].
+pub(crate) struct Layout {
+    aggregation: Aggregation,
+    as_text: bool,
+}
+
+impl AggregateBody {
+    pub(crate) fn into_wire(self) -> Result<(v1::Query, Layout), RestError> {
+        let mut aggregation = Aggregation::default();
+        for field in self.group_by.into_iter().flatten() {
+            aggregation = aggregation.group_by(field.into_path()?);
+        }
+        for (function, fields) in [
+            (Function::Count, self.count_of),
+            (Function::Sum, self.sum),
+            (Function::Min, self.min),
+            (Function::Max, self.max),
+            (Function::Average, self.avg),
+        ] {
+            for field in fields.into_iter().flatten() {
+                aggregation = aggregation.measure(function, field.into_path()?);
+            }
+        }
+        let query = v1::Query {
+            prefix: encoding::decode_or_empty("prefix", self.prefix, self.prefix_base64)?,
+            start: encoding::decode_or_empty("start", self.start, self.start_base64)?,
+            end: encoding::decode_or_empty("end", self.end, self.end_base64)?,
+            filter: self.r#where.map(Where::into_filter).transpose()?.map(|filter| filter.to_wire()),
+            aggregation: Some(aggregation.to_wire()),
+            without_index: self.without_index.unwrap_or_default(),
+            index: self.index.unwrap_or_default(),
+            for_check: self.for_check.unwrap_or_default(),
+            ..Default::default()
+        };
+        Ok((query, Layout { aggregation, as_text: self.as_text.unwrap_or_default() }))
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct Aggregates<'a> {
+    /// The groups, sorted by key. Without group_by, there is exactly one.
+    groups: Vec<AggregateGroup>,
+    explain: Explanation<'a>,
+    /// The read was not confirmed by a quorum and may be stale.
+    stale: bool,
+    /// Present with for_check.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "CheckedRange")]
+    check_range: Option<CheckedRange>,
+}
+
+/// JSON values by the paths of their fields.
+type ByField = BTreeMap<String, Box<RawValue>>;
+
+/// The results of one group, by the paths of their fields. Functions that were not requested are omitted.
+#[derive(Serialize, JsonSchema, Default)]
+#[schemars(deny_unknown_fields)]
+struct AggregateGroup {
+    #[schemars(with = "BTreeMap<String, Value>")]
+    key: ByField,
+    /// The number of values in the group, or of elements if group_by names elements.
+    count: u64,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(with = "BTreeMap<String, Value>")]
+    count_of: ByField,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(with = "BTreeMap<String, Value>")]
+    sum: ByField,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(with = "BTreeMap<String, Value>")]
+    min: ByField,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(with = "BTreeMap<String, Value>")]
+    max: ByField,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(with = "BTreeMap<String, Value>")]
+    avg: ByField,
+    /// The fields whose average has no finite decimal form, and was rounded to 34 significant digits.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    rounded: Vec<String>,
+}
+
+impl Layout {
+    /// Presents a final result.
+    pub(crate) fn response<'a>(&self, reply: &'a v1::QueryReply) -> Result<Aggregates<'a>, RestError> {
+        let groups = reply.aggregates.iter().flat_map(|aggregates| &aggregates.groups);
+        Ok(Aggregates {
+            groups: groups.map(|group| self.group(group)).collect::<Result<_, _>>()?,
+            explain: Explanation::of_reply(reply),
+            stale: reply.stale,
+            check_range: reply.check.as_ref().map(CheckedRange::from_wire),
+        })
+    }
+
+    fn group(&self, wire: &v1::AggregateGroup) -> Result<AggregateGroup, RestError> {
+        let mut group = AggregateGroup { count: wire.count, ..Default::default() };
+        for (field, text) in self.aggregation.group_fields().iter().zip(&wire.key) {
+            group.key.insert(field.to_string(), self.embed(text)?);
+        }
+        for ((function, field), value) in self.aggregation.measures().iter().zip(&wire.values) {
+            let results = match function {
+                Function::Count => &mut group.count_of,
+                Function::Sum => &mut group.sum,
+                Function::Min => &mut group.min,
+                Function::Max => &mut group.max,
+                Function::Average => &mut group.avg,
+            };
+            results.insert(field.to_string(), self.embed(&value.json)?);
+            group.rounded.extend(value.rounded.then(|| field.to_string()));
+        }
+        Ok(group)
+    }
+
+    fn embed(&self, json: &str) -> Result<Box<RawValue>, RestError> {
+        let text = if self.as_text { Value::from(json).to_string() } else { json.to_owned() };
+        RawValue::from_string(text).ok().filter(|raw| is_embeddable(raw.get().as_bytes())).ok_or_else(|| {
+            RestError::invalid("a result exceeds the limits of common JSON parsers: set as_text")
+        })
+    }
+}
