@@ -85,6 +85,7 @@ pub mod queries;
 mod rot;
 pub mod scale;
 mod scenario;
+mod seats;
 pub mod sharding;
 pub mod shutdown;
 mod single_node;

@@ -6,6 +6,7 @@
 //!   two counters that are incremented in order, the second must never be ahead. No transaction may be divided, and no
 //!   key may be newer than the snapshot. Every other snapshot may lack unavailable shards.
 //! - Cashiers open and close [tills](super::tills) while they move money, and count it in one scan.
+//! - Ushers take and free [seats](super::seats), which only the checks of queries protect against write skew.
 //! - Appenders extend [lists](super::lists), whose history must be serializable.
 //! - Writers atomically set several keys to an increasing number, without conditions. After a client has read a number
 //!   from one key, no other key may return an older one. Writers settle unknown outcomes, and the result must be final.
@@ -27,13 +28,15 @@ use kritaclient::core::parts::SnapshotViews;
 use kritaclient::{Error, ErrorCode};
 
 use super::lists::{self, Lists};
+use super::seats::{self, Seats};
 use super::tills::{self, Tills};
 use super::workload::Worker;
 use crate::placement::shard_of;
 
 /// The number of clerks: two for each of the seven roles (teller, auditor, writer, observer, incrementer, appender and
-/// cashier).
-pub(crate) const CLERKS: usize = 14;
+/// cashier), and then two ushers.
+pub(crate) const CLERKS: usize = FIRST_USHER + 2;
+const FIRST_USHER: usize = 14;
 
 const ACCOUNTS: usize = 6;
 const OPENED_WITH: u64 = 100;
@@ -51,6 +54,7 @@ pub(crate) struct Bank {
     snapshots: Cell<u64>,
     lists: Lists,
     tills: Tills,
+    seats: Seats,
 }
 
 impl Bank {
@@ -72,6 +76,7 @@ impl Bank {
             snapshots: zero(),
             lists: Lists::default(),
             tills: Tills::default(),
+            seats: Seats::default(),
         }
     }
 }
@@ -84,9 +89,10 @@ impl fmt::Display for Bank {
         write!(
             f,
             "{transfers} transfers, {refused} refused, {unknown} unknown, {audits} audits, {written} written, \
-             {settled} settled, {snapshots} snapshots, {} changes of lists, {}",
+             {settled} settled, {snapshots} snapshots, {} changes of lists, {}, {}",
             self.lists.count(),
-            self.tills
+            self.tills,
+            self.seats
         )
     }
 }
@@ -103,9 +109,18 @@ fn account(number: usize) -> Bytes {
 
 /// Whether the key belongs to this workload. The ordinary load does not track such keys.
 pub(crate) fn is_of_bank(key: &[u8]) -> bool {
-    [&b"acct/"[..], b"together/", b"order/", b"seen/", lists::PREFIX, tills::PREFIX, tills::SUMS]
-        .iter()
-        .any(|prefix| key.starts_with(prefix))
+    [
+        &b"acct/"[..],
+        b"together/",
+        b"order/",
+        b"seen/",
+        lists::PREFIX,
+        tills::PREFIX,
+        tills::SUMS,
+        seats::PREFIX,
+    ]
+    .iter()
+    .any(|prefix| key.starts_with(prefix))
 }
 
 /// Reads a key's number and version. Returns (0, 0) if the key is absent.
@@ -178,6 +193,7 @@ pub(crate) async fn work(bank: Rc<Bank>, mut worker: Worker, clerk: usize) {
     while !worker.scene.is_over.get() {
         round += 1;
         match clerk % 7 {
+            _ if clerk >= FIRST_USHER => bank.seats.work(&mut worker, bank.shards).await,
             0 if bank.is_open.get() => transfer(&bank, &mut worker).await,
             1 if bank.is_open.get() => drop(audit(&bank, &mut worker).await),
             2 => write_together(&bank, &mut worker, clerk, &mut round).await,
@@ -393,10 +409,10 @@ async fn read_snapshot(
             if page.more {
                 start = page.items.last().map(|last| [&last.key[..], b"\0"].concat().into());
             }
-            let of_bank = page
-                .items
-                .into_iter()
-                .filter(|item| is_of_bank(&item.key) && !item.key.starts_with(lists::PREFIX));
+            let of_bank =
+                page.items.into_iter().filter(|item| is_of_bank(&item.key)).filter(|item| {
+                    !item.key.starts_with(lists::PREFIX) && !item.key.starts_with(seats::PREFIX)
+                });
             seen.extend(of_bank.map(|item| {
                 let number = String::from_utf8_lossy(&item.value).parse().expect("only numbers are written");
                 (item.key, number)

@@ -1,5 +1,5 @@
-//! Validates a query on each core that receives it. The core with the client's connection also authorizes the query, and
-//! decodes its cursor.
+//! Validates a query on each core that receives it. The core with the client's connection also authorizes the query,
+//! and decodes its cursor.
 
 use std::rc::Rc;
 use std::time::Duration;

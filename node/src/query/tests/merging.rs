@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use krita_engine::Direction;
 use krita_node_api::range::position::Position;
+use krita_node_api::range::query::Query;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_runtime::sim::Random;
 
@@ -69,7 +70,13 @@ impl Case {
     }
 
     fn merge(&self, items_max: usize, start: Position, level: Level, sources: &[Vec<u32>]) -> Merge {
-        Merge::new(self.direction, self.output, items_max, start, level, sources.iter().map(Vec::len))
+        let merge =
+            Merge::new(self.direction, self.output, items_max, start, level, sources.iter().map(Vec::len));
+        if self.output != QueryOutput::Count || self.random.chance(0.5) {
+            return merge;
+        }
+        let aggregated = v1::Query { aggregation: Some(v1::Aggregation::default()), ..counted(all()) };
+        merge.for_query(&Query::from_wire(&aggregated).unwrap())
     }
 
     /// The part of a node with these shards.

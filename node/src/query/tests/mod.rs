@@ -42,6 +42,7 @@ use crate::replica::Replica;
 use crate::replica::proposals::Stamp;
 use crate::replication::Replication;
 
+mod aggregates;
 mod consistency;
 mod indexes;
 mod merging;
