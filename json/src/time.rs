@@ -81,7 +81,7 @@ impl Date {
     pub(crate) const AFTER_LAST: Self = Self { year: 9999, month: 12, day: 32 };
 
     /// Reads the date at the start of `text`, without checking that the calendar has it.
-    fn parse(text: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let text = text.get(..10).filter(|text| text[4] == b'-' && text[7] == b'-')?;
         Some(Self { year: number(&text[..4])?, month: number(&text[5..7])?, day: number(&text[8..])? })
     }
@@ -112,7 +112,7 @@ impl Date {
         }
     }
 
-    fn next(self) -> Self {
+    pub(crate) fn next(self) -> Self {
         match self {
             Self { year, month, day } if day < days_in_month(year, month) => Self { day: day + 1, ..self },
             Self { year, month: month @ ..12, .. } => Self { year, month: month + 1, day: 1 },

@@ -1,12 +1,13 @@
 //! Filters: conditions on the fields of a JSON value, combined with `and`, `or` and `not`.
 //!
 //! This file defines filters, their limits and their evaluation. `field` builds filters in Rust, `wire` and `syntax`
-//! convert them to and from protobuf and text, `ranges` derives which index ranges to read, and `mismatch` explains
-//! why a value does not match.
+//! convert them to and from protobuf and text, `ranges` derives which index ranges to read, `relaxed` weakens a
+//! filter for older clusters, and `mismatch` explains why a value does not match.
 
 mod field;
 mod mismatch;
 mod ranges;
+mod relaxed;
 mod syntax;
 mod wire;
 

@@ -237,6 +237,14 @@ impl QueryResults {
         }
         let Some(pending) = &mut self.fetch else { return Poll::Ready(None) };
         let reply = ready!(pending.as_mut().poll(context));
+        // An older node finds conditions on times invalid, and a newer one waits for the upgrade to end.
+        if let Err(error) = &reply
+            && matches!(error.code(), ErrorCode::InvalidArgument | ErrorCode::NotReady)
+            && self.cluster.feature_version().is_some_and(|feature| self.pager.fall_back(feature))
+        {
+            self.fetch = None;
+            return self.poll_page(context);
+        }
         let page = reply.and_then(|reply| self.pager.received(reply));
         (self.fetch, self.has_failed) = (None, page.is_err());
         Poll::Ready(Some(page))

@@ -63,11 +63,12 @@ struct Sending {
 impl Cluster {
     /// Whether all nodes accept bundles, as far as the client knows.
     pub(crate) fn has_bundles(&self) -> bool {
-        let state = self.state();
-        state
-            .topology
-            .as_ref()
-            .is_some_and(|topology| topology.feature_version() >= Feature::NodeFanOut.version())
+        self.feature_version().is_some_and(|feature| feature >= Feature::NodeFanOut.version())
+    }
+
+    /// The cluster's feature version, or a lower one if the map is old. `None` until the client has a map.
+    pub(crate) fn feature_version(&self) -> Option<u32> {
+        Some(self.state().topology.as_ref()?.feature_version())
     }
 
     /// Runs the parts concurrently, and returns their results in order.
