@@ -97,6 +97,9 @@ impl Proposer<'_> {
         // Count no load for a commit, whose keys were counted when they were prepared, or for an import, which no
         // client has requested.
         let is_load = !matches!(step, Step::Finish { .. } | Step::Transfer(_));
+        if is_load && let Err(failure) = check_index_entries(self.machine, &operations) {
+            return waiter.fail(failure);
+        }
         let has_digest = stamp.feature >= Feature::TransactionDigests.version() && request.digest != 0;
         let command = WriteCommand::of_step(log_time_ms, request.id, operations, step);
         let command = command
@@ -184,13 +187,29 @@ fn build_command(
     let shape = ReplyShape::of(&write);
     let request = request_id(&write.request_id);
     let receipt = write.receipt.as_deref().map(|receipt| (*receipt, write.anchor(machine.placement())));
-    let operations = write.operations.into_iter().filter_map(command_operation).collect();
+    let operations: Vec<_> = write.operations.into_iter().filter_map(command_operation).collect();
+    check_index_entries(machine, &operations)?;
     let invalid = |error: command::CommandError| Failure::invalid(error.to_string());
     let mut command = WriteCommand::new(log_time_ms, request, operations).map_err(invalid)?;
     if let Some((receipt, anchor)) = receipt {
         command = command.with_receipt(receipt, anchor).for_one_entry().map_err(invalid)?;
     }
     Ok((command.at_feature(feature), shape))
+}
+
+/// Rejects a batch whose index entries would take too much memory. Those of a single put never do.
+#[inline]
+fn check_index_entries(machine: &ShardMachine, operations: &[command::Operation]) -> Result<(), Failure> {
+    if operations.len() > 1
+        && let Some(machine) = machine.data()
+        && !machine.indexes().live().is_empty()
+        && !machine.indexes().shared().can_afford(machine.placement(), operations)
+    {
+        return Err(Failure::invalid(
+            "the values need too many entries in indexes on array elements: write fewer of them at once",
+        ));
+    }
+    Ok(())
 }
 
 /// Returns `None` for a get, which is not replicated: the leader reads it from the store after applying the command.

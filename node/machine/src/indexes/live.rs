@@ -4,6 +4,16 @@ use bytes::Bytes;
 use krita_proto::placement::KeyPlacement;
 
 use super::{Definition, IndexId, PrefixTree, ShardIndex, id_of};
+use crate::command::Operation;
+
+/// The most memory for one command's entries in indexes on elements. A replica computes them all at once.
+const COMMAND_MEMORY_MAX: usize = 256 << 20;
+
+/// The approximate memory of an entry besides its bytes.
+const ENTRY_OVERHEAD_BYTES: usize = 192;
+
+/// A bound on the memory for one value in one index: up to 512 entries, with twice 64 KiB of terms and keys.
+const VALUE_MEMORY_MAX: usize = 256 << 10;
 
 /// A shard's indexes that have not been dropped.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -37,6 +47,25 @@ impl LiveIndexes {
             self.covering(key).flat_map(|index| index.entries_of(placement, key, value)).collect();
         entries.sort_unstable();
         entries
+    }
+
+    /// Whether a replica can afford the entries that these operations need in indexes on elements. A few megabytes of
+    /// arrays can need gigabytes, and a committed command that exhausts the memory would do so again after a restart.
+    pub fn can_afford(&self, placement: KeyPlacement, operations: &[Operation]) -> bool {
+        let mut puts = Vec::new();
+        for operation in operations {
+            let Some(put) = operation.action.value() else { continue };
+            let indexes = self.covering(&operation.key).filter(|index| index.fields.has_elements());
+            puts.extend(indexes.map(|index| (index, &operation.key[..], &put.value[..])));
+        }
+        let mut bytes = 0;
+        puts.len() <= COMMAND_MEMORY_MAX / VALUE_MEMORY_MAX
+            || puts.into_iter().flat_map(|(index, key, value)| index.entries_of(placement, key, value)).all(
+                |entry| {
+                    bytes += entry.len() + ENTRY_OVERHEAD_BYTES;
+                    bytes <= COMMAND_MEMORY_MAX
+                },
+            )
     }
 
     /// The data key of an entry; `None` if the entry is malformed, or belongs to none of these indexes.

@@ -330,6 +330,18 @@ fn put_gets_an_entry_and_a_tag_entry_for_each_distinct_element() {
 }
 
 #[test]
+fn batch_with_too_many_element_entries_is_not_affordable() {
+    let mut indexes = Indexes::default();
+    (1..=8).for_each(|id| indexes.add(&compound(id, "f[]")));
+    let can_afford = |elements: u32| {
+        let value = format!(r#"{{"f":{:?}}}"#, (0..elements).collect::<Vec<_>>());
+        let put = Operation::put(format!("a/{{t}}{}", "x".repeat(240)).into(), value.into(), Condition::None);
+        indexes.shared().can_afford(HashTag, &vec![put; 200])
+    };
+    assert_eq!([can_afford(3), can_afford(250)], [true, false]);
+}
+
+#[test]
 fn long_key_is_not_repeated_for_many_elements() {
     let (index, value) = (compound(1, "f[]"), format!(r#"{{"f":{:?}}}"#, (0..256).collect::<Vec<u32>>()));
     let count = |key: String| index.entries_of(WholeKey, key.as_bytes(), value.as_bytes()).count();
