@@ -155,6 +155,15 @@ def test_index_is_used_for_filtering_and_sorting(client: KritaClient, payments: 
     assert (indexed.index, scanned.index) == (by_amount, None) and indexed.examined < 21 <= scanned.examined
 
 
+def test_query_can_name_an_index_and_explains_its_plan(client: KritaClient, payments: str, by_amount: str) -> None:
+    named = client.query(payments, where=F("amount") > 0, index=by_amount).explain()
+    assert named.index == by_amount and "the query names it" in (named.plan or "") and named.type_mismatch is None
+    with pytest.raises(RequestError, match="cannot use the index"):
+        client.count(payments, where=F("amount") > 0, index="missing")
+    mismatch = client.query(payments, where=F("amount") == "15").explain().type_mismatch
+    assert mismatch == "the filter needs strings in amount, but found numbers"
+
+
 def test_index_can_have_several_fields_and_elements(client: KritaClient, payments: str) -> None:
     name = f"compound_{secrets.token_hex(4)}"
     with pytest.raises(TypeError):

@@ -185,7 +185,7 @@ fn node_with_old_metadata_orders_by_a_new_index() {
 }
 
 #[test]
-fn token_uses_no_index_whose_prefix_it_cannot_read() {
+fn below_version_18_a_token_uses_no_range_of_an_index_whose_prefix_it_cannot_read() {
     run(async |fixture| {
         fixture.create_index("d/", "a").await;
         fixture.write(1, [put("d/1", r#"{"a": 1}"#), put("d/2", r#"{"a": 2}"#)]).await;

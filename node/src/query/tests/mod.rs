@@ -44,10 +44,12 @@ use crate::replication::Replication;
 
 mod aggregates;
 mod consistency;
+mod differential;
 mod indexes;
 mod merging;
 mod nodes;
 mod paging;
+mod planning;
 mod transfers;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -182,7 +184,9 @@ impl Fixture {
 
     async fn step(&self, shard: u32, operations: Vec<Operation>, step: Step) -> Outcome {
         let now = self.context.runtime.now();
-        let stamp = Stamp { now, clock_ms: self.context.clock.now_ms(), feature: Feature::Queries.version() };
+        let feature =
+            if matches!(step, Step::Index(_)) { Feature::CompoundIndexes } else { Feature::Queries };
+        let stamp = Stamp { now, clock_ms: self.context.clock.now_ms(), feature: feature.version() };
         let propose = |replica: &mut Replica<_>| {
             replica.proposer().propose_step(stamp, ClientRequest::default(), operations, step, now + TIMEOUT)
         };

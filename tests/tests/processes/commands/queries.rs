@@ -32,6 +32,10 @@ pub(super) fn index_orders_a_query_until_it_is_dropped(world: &World) {
     let smallest = ["query", "pay/", "--order-by", "amount", "--keys-only", "--limit", "2", "--explain"];
     let found = world.client(&smallest).expect(OK);
     assert!(found.text() == "pay/5\npay/4" && found.stderr.contains("index: by_amount"), "{found:?}");
+    let named =
+        ["query", "pay/", "--where", "amount = \"9.10\"", "--index", "by_amount", "--count", "--explain"];
+    let notes = world.client(&named).expect(OK).stderr;
+    assert!(notes.contains("needs strings in amount") && notes.contains("the query names it"), "{notes}");
     let verified = json_of(&world.ctl(&["verify", "-o", "json"]).expect(OK));
     assert_eq!((&verified["indexes"][0]["keys"], &verified["indexes"][0]["missing"]), (&json!(6), &json!(0)));
     world.ctl(&["index", "drop", "by_amount"]).expect(USAGE);
