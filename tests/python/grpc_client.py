@@ -400,6 +400,10 @@ def test_documents_are_patched_queried_and_deleted() -> None:
     query = data_pb2.Query(prefix=b"grpc/json/", filter=data_pb2.Filter(compare=above), reverse=True)
     values = [item.value for reply in all_replies(STUB.Query, query) for item in reply.items]
     assert values == [b'{"n":2.50}', b'{"n":1.50}']
+    total = data_pb2.Aggregation(measures=[data_pb2.Measure(function=data_pb2.AGGREGATE_FUNCTION_SUM, field=path)])
+    summed = data_pb2.Query(prefix=b"grpc/json/", aggregation=total, for_check=True)
+    reply = STUB.Aggregate(service_pb2.AggregateQuery(query=summed), metadata=AUTHORIZED)
+    assert (reply.aggregates.groups[0].values[0].json, reply.check.keys) == ("4.50", 3)
     assert not STUBS[1].ListIndexes(data_pb2.ListIndexes(name="absent"), metadata=AUTHORIZED).indexes
     replies = all_replies(STUBS[2].DeleteRange, data_pb2.DeleteRange(prefix=b"grpc/json/"))
     assert sum(reply.deleted for reply in replies) == 3

@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TypeVar
 
 from . import _calls, _json, _native
-from ._increments import split_patch
 from ._aggregates import Fields, Group, aggregation_of, group_of
 from ._filters import Field, Where, filter_of, path_of
+from ._increments import split_patch
 from ._query import check_limit, selected
 from ._running import Runner, blocking
 from ._values import Bytes, Duration, Item, Timestamp, Value

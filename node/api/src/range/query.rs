@@ -270,19 +270,11 @@ fn except_keys_of(wire: &v1::Query) -> Result<Vec<Bytes>, Failure> {
     Ok(keys)
 }
 
-/// The query without what a check does not need, or states by itself.
+/// The query without what a check does not need, or states by itself. It keeps `for_check`, so its encoding is
+/// never empty, which would denote a scan.
 fn repeatable(wire: &v1::Query) -> v1::Query {
     let (start, end, prefix) = Default::default();
-    v1::Query {
-        start,
-        end,
-        prefix,
-        snapshot: None,
-        timeout_ms: 0,
-        for_check: false,
-        check_types: false,
-        ..wire.clone()
-    }
+    v1::Query { start, end, prefix, snapshot: None, timeout_ms: 0, check_types: false, ..wire.clone() }
 }
 
 /// Conversions for the fake backends of tests. In their scripted replies, a cursor is just the last key of the previous
