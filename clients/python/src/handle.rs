@@ -563,6 +563,7 @@ impl Handle {
         after: Option<String>,
         after_version: Option<u64>,
         since: Option<f64>,
+        selection: (Option<Bound<'_, PyAny>>, bool),
         timeout: Option<f64>,
     ) -> PyResult<Watch> {
         let mut options = match key {
@@ -577,6 +578,9 @@ impl Handle {
             after_version.map(WatchFrom::AfterVersion),
             duration(since)?.map(WatchFrom::Since),
         ];
+        let (condition, previous) = selection;
+        (options.filter, options.previous) =
+            (condition.as_ref().map(crate::query::filter).transpose()?, previous);
         options.from = starts.into_iter().flatten().next().unwrap_or_default();
         options.timeout = duration(timeout)?;
         let watch = self.on_connection(py, |connection| {

@@ -137,7 +137,7 @@ pub(crate) fn index_fields(py: Python<'_>, index: &Index) -> PyResult<Py<PyAny>>
     Ok(fields.into_any().unbind())
 }
 
-fn filter(condition: &Any<'_>) -> PyResult<Filter> {
+pub(crate) fn filter(condition: &Any<'_>) -> PyResult<Filter> {
     if let Ok(text) = condition.cast::<PyString>() {
         return parse(text, Filter::parse);
     }

@@ -143,9 +143,10 @@ impl Shared {
 
 fn change_tuple<'py>(py: Python<'py>, change: &Change) -> PyResult<Bound<'py, PyTuple>> {
     let value = change.value().ok().flatten().map(|value| PyBytes::new(py, value));
+    let previous = change.previous().ok().map(|previous| previous.map(|value| PyBytes::new(py, value)));
     let expires_at = change.deadline.and_then(|deadline| deadline.expires_at.duration_since(UNIX_EPOCH).ok());
     (
-        change.kind.name(),
+        change.kind_name(),
         PyBytes::new(py, &change.key),
         value,
         change.version,
@@ -154,6 +155,8 @@ fn change_tuple<'py>(py: Python<'py>, change: &Change) -> PyResult<Bound<'py, Py
         change.initial,
         expires_at.map(|since_epoch| since_epoch.as_secs_f64()),
         &change.cursor,
+        previous.clone().flatten(),
+        previous.is_none(),
     )
         .into_pyobject(py)
 }

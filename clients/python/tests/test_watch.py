@@ -204,3 +204,26 @@ def test_idle_watch_advances_its_cursor_and_reports_a_pause(
         next(watch)
     assert watch.cursor == "later" and watch.pause is not None and watch.pause.shards == (3,)
     assert caplog.record_tuples == [("kritaclient", logging.WARNING, "the watch is paused: shard 3 is unavailable")]
+
+
+def test_filter_reports_records_that_enter_and_leave(client: KritaClient, prefix: str) -> None:
+    a, b = prefix + "a", prefix + "b"
+    client.put(a, '{"open":true}')
+    client.put(b, '{"open":false}')
+    with client.watch(prefix, where="open = true", previous=True, initial=True) as watch:
+        client.patch(b, {"note": "x" * 2000})
+        client.patch(a, {"open": False})
+        client.delete(a)
+        client.patch(b, {"open": True, "note": None}, ttl=0.2)
+        changes = [next(watch) for _ in range(4)]
+    assert [(change.kind, change.key) for change in changes] == [("put", a), ("leave", a), ("put", b), ("expire", b)]
+    assert [changes[0].previous, changes[1].previous, changes[3].previous] == [None, '{"open":true}', '{"open":true}']
+    assert changes[2].previous == '{"open":false,"note":"' + "x" * 2000 + '"}'
+
+
+def test_filter_delivers_a_change_whose_previous_value_is_too_large(client: KritaClient, prefix: str) -> None:
+    client.put_json(prefix + "a", {"open": True, "note": "x" * 70_000})
+    with client.watch(prefix, where="open = true", previous=True) as watch:
+        client.put_json(prefix + "a", {"open": False})
+        change = next(watch)
+    assert (change.kind, change.previous_omitted) == ("leave", True)

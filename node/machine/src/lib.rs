@@ -104,6 +104,12 @@ pub trait KeyVersions {
         None
     }
 
+    /// The stored value of a key that the command changes and whose previous values the history records, even if it has
+    /// expired. No result depends on it. May be called in any order.
+    fn previous_value(&self, _key: &[u8]) -> history::Previous {
+        history::Previous::Unknown
+    }
+
     /// The idempotency record for one of [`WriteCommand::record_keys`]; `None` if it is absent. May be called in any
     /// order. The default is for indexes that store no records.
     fn record(&self, _key: RecordKey) -> Option<Record> {

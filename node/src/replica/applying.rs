@@ -190,11 +190,17 @@ impl<R: Runtime> Replica<R> {
                 {
                     return Ok(false);
                 }
+                if !history.previous_recordings().is_empty()
+                    && !read_ahead.add_previous(store, shard, &command, history, &mut versions)
+                {
+                    return Ok(false);
+                }
                 if may_unblock(&command, machine) {
                     self.blocked.request_retry();
                 }
                 let applied = machine.apply(entry.index.0, &command, &versions);
                 read_ahead.command_applied(&command);
+                read_ahead.observe(&applied.changes);
                 if machine.has_deadlines() {
                     let (now, leases) = (|| source.runtime.now(), &source.leases);
                     match command.step() {
@@ -289,6 +295,10 @@ fn plan_read<R: Runtime>(
     let commands = entries.iter().filter(|entry| entry.kind == EntryKind::Command);
     let payloads = commands.map(|entry| &entry.payload.0);
     let wanted = read_ahead.plan(state.store(), state.engine_shard(), payloads.clone());
+    let wanted = match state.history() {
+        Some(history) => wanted.with_previous(payloads.clone(), history),
+        None => wanted,
+    };
     match state.history() {
         Some(history) if !history.recordings().is_empty() => wanted.with_touched(payloads, history),
         Some(_) | None => wanted,

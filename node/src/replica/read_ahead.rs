@@ -20,6 +20,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use krita_engine::{Deadline, ReadError, ShardId, Slot, StateNow, Store};
 use krita_node_machine::command::WriteCommand;
+use krita_node_machine::history::Previous;
 use krita_node_machine::receipts::{Record, RecordKey};
 use krita_node_machine::{KeyVersions, needs_version};
 use krita_proto::counter::{self, COUNTER_BYTES_MAX};
@@ -27,8 +28,10 @@ use krita_runtime::Runtime;
 
 use crate::replica::receipts::{read_record, record_in_memory};
 
+mod previous;
 mod touched;
 
+use previous::PreviousValues;
 use touched::Touched;
 
 /// The size of a window: entries, and approximate bytes of keys.
@@ -63,6 +66,7 @@ pub(crate) struct ReadAhead {
     versions: Option<ByKey<Stored>>,
     counters: Option<ByKey<Counter>>,
     touched: ByKey<Touched>,
+    previous: PreviousValues,
     records: Records,
 }
 
@@ -82,6 +86,8 @@ pub(crate) struct Wanted {
     slots: Vec<Bytes>,
     /// The touched keys, each with the length of the longest value to read.
     touched: ByKey<u64>,
+    /// Likewise, the keys whose previous values the history records.
+    previous: ByKey<u64>,
     records: BTreeSet<RecordKey>,
 }
 
@@ -98,6 +104,7 @@ pub(crate) struct Fetched {
     versions: Option<ByKey<Stored>>,
     counters: ByKey<Counter>,
     touched: ByKey<Touched>,
+    previous: PreviousValues,
     records: Records,
 }
 
@@ -107,6 +114,7 @@ pub(crate) struct KeyState<'a> {
     /// The counter values, each with its key's position in `versions`. The machine skips the counters of expired keys.
     counters: Vec<(usize, Option<i64>)>,
     touched: ByKey<Bytes>,
+    previous: ByKey<Previous>,
     /// The idempotency records that exist, in ascending key order.
     records: Vec<Record>,
     next_version: Cell<usize>,
@@ -144,7 +152,14 @@ impl ReadAhead {
                 || if command.reads_receipts() { record_in_memory(store, shard, key) } else { None };
             records.extend(self.records.get(&key).cloned().or_else(in_memory)?);
         }
-        Some(KeyState { versions, counters, touched: Vec::new(), records, next_version: Cell::new(0) })
+        Some(KeyState {
+            versions,
+            counters,
+            touched: Vec::new(),
+            previous: Vec::new(),
+            records,
+            next_version: Cell::new(0),
+        })
     }
 
     /// Plans a read for the next commands. It covers a whole window in one round of I/O, or only the first command if a
@@ -201,7 +216,7 @@ impl ReadAhead {
             keys.sort_unstable();
             keys.dedup();
         }
-        Wanted { scope, versions, counters, slots, touched: Vec::new(), records }
+        Wanted { scope, versions, counters, slots, touched: Vec::new(), previous: Vec::new(), records }
     }
 
     /// Stores the result of the last planned read, unless a snapshot has reset the read-ahead since.
@@ -209,6 +224,7 @@ impl ReadAhead {
         if self.attempts > 0 {
             (self.versions, self.counters) = (fetched.versions, Some(fetched.counters));
             (self.touched, self.records) = (fetched.touched, fetched.records);
+            self.previous = fetched.previous;
         }
     }
 
@@ -231,6 +247,7 @@ impl ReadAhead {
     pub(crate) fn release_counters(&mut self) {
         if self.counters.take().is_some() {
             (self.touched, self.records) = (Vec::new(), Records::new());
+            self.previous = PreviousValues::default();
         }
     }
 
@@ -278,7 +295,9 @@ impl Wanted {
             .into_iter()
             .map(|key| async move { read_record(store, shard, key).await.map(|record| (key, record)) });
         let records = stream::iter(reads).buffered(READS_AT_ONCE).try_collect().await?;
-        Ok(Fetched { versions, counters, touched: touched::read(store, shard, self.touched).await?, records })
+        let touched = touched::read(store, shard, self.touched).await?;
+        let previous = PreviousValues::read(store, shard, self.previous).await?;
+        Ok(Fetched { versions, counters, touched, previous, records })
     }
 }
 
@@ -301,6 +320,11 @@ impl KeyVersions for KeyState<'_> {
     fn touched_value(&self, key: &[u8]) -> Option<Bytes> {
         let position = self.touched.binary_search_by(|(touched, _)| touched[..].cmp(key)).ok()?;
         Some(self.touched[position].1.clone())
+    }
+
+    fn previous_value(&self, key: &[u8]) -> Previous {
+        let position = self.previous.binary_search_by(|(changed, _)| changed[..].cmp(key));
+        position.map_or(Previous::Unknown, |position| self.previous[position].1.clone())
     }
 
     fn record(&self, key: RecordKey) -> Option<Record> {

@@ -25,6 +25,10 @@ pub(super) fn serve<R: Runtime>(core: &Rc<Core<R>>, request: v1::Watch, responde
     if core.meta.feature() < Feature::Watch.version() {
         return responder.fail(&Failure::needs_upgrade("watches"));
     }
+    if (request.filter.is_some() || request.previous) && core.meta.feature() < Feature::WatchFilters.version()
+    {
+        return responder.fail(&Failure::needs_upgrade("watches with a filter or previous values"));
+    }
     let cluster = ClusterInfo {
         id: cluster.record.cluster_id,
         log_time_ms: core.clock.now_ms(),

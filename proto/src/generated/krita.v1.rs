@@ -670,7 +670,7 @@ pub struct Wait {
 /// not wait for changes; every write that starts after that reply is delivered.
 ///
 /// Fails with HISTORY_GONE if changes after the starting point are no longer stored, or never were.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Watch {
     /// First key, inclusive; empty = from the first key.
     #[prost(bytes = "bytes", tag = "1")]
@@ -687,6 +687,13 @@ pub struct Watch {
     /// The timeout in addition to `wait_ms`, in milliseconds; 0 = the server's default.
     #[prost(uint32, tag = "9")]
     pub timeout_ms: u32,
+    /// Deliver only the changes of values that match this filter before or after the change. A change is also delivered if
+    /// one of those values is unknown. Requires feature version 18; see `WatchReply.selected`.
+    #[prost(message, optional, tag = "60")]
+    pub filter: ::core::option::Option<Filter>,
+    /// Set `Change.previous`. Requires feature version 18; see `WatchReply.selected`.
+    #[prost(bool, tag = "61")]
+    pub previous: bool,
     /// Where to start. If none is set, the watch starts now.
     #[prost(oneof = "watch::From", tags = "3, 4, 5, 6")]
     pub from: ::core::option::Option<watch::From>,
@@ -724,6 +731,9 @@ pub struct WatchReply {
     /// The watch is paused because these shards are unavailable. It continues without a gap once they return.
     #[prost(uint32, repeated, tag = "4")]
     pub unavailable_shards: ::prost::alloc::vec::Vec<u32>,
+    /// The request has `filter` or `previous`, and the node has applied them. A node of an older release ignores both.
+    #[prost(bool, tag = "60")]
+    pub selected: bool,
 }
 /// One change to one key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -732,7 +742,7 @@ pub struct Change {
     pub kind: i32,
     #[prost(bytes = "bytes", tag = "2")]
     pub key: ::prost::bytes::Bytes,
-    /// The new value. Set only for a put, and only if `value_omitted` is false.
+    /// The new value. Set only for PUT and LEAVE, and only if `value_omitted` is false.
     #[prost(bytes = "bytes", tag = "3")]
     pub value: ::prost::bytes::Bytes,
     /// The value is omitted because it is larger than 64 KiB and the key has changed again since.
@@ -756,6 +766,18 @@ pub struct Change {
     /// The position after this change.
     #[prost(string, tag = "10")]
     pub cursor: ::prost::alloc::string::String,
+    /// With `Watch.previous`: the key's state before this change. It is not set if that is unknown, because the value was
+    /// larger than 64 KiB, or previous values were not being recorded yet.
+    #[prost(message, optional, tag = "60")]
+    pub previous: ::core::option::Option<PreviousValue>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PreviousValue {
+    /// False if the change created the key, and for the keys that the initial state lists.
+    #[prost(bool, tag = "1")]
+    pub existed: bool,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
 }
 /// Changes nothing. The transaction commits only if the condition holds.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2657,6 +2679,8 @@ pub enum ChangeKind {
     Put = 1,
     Delete = 2,
     Expire = 3,
+    /// Only with a filter: a put whose value does not match. The previous value matched, or is unknown.
+    Leave = 4,
 }
 impl ChangeKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2669,6 +2693,7 @@ impl ChangeKind {
             Self::Put => "CHANGE_KIND_PUT",
             Self::Delete => "CHANGE_KIND_DELETE",
             Self::Expire => "CHANGE_KIND_EXPIRE",
+            Self::Leave => "CHANGE_KIND_LEAVE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2678,6 +2703,7 @@ impl ChangeKind {
             "CHANGE_KIND_PUT" => Some(Self::Put),
             "CHANGE_KIND_DELETE" => Some(Self::Delete),
             "CHANGE_KIND_EXPIRE" => Some(Self::Expire),
+            "CHANGE_KIND_LEAVE" => Some(Self::Leave),
             _ => None,
         }
     }
@@ -5078,6 +5104,9 @@ pub struct ReadHistory {
     /// A shard's page ends with the change that reaches this many bytes.
     #[prost(uint32, tag = "6")]
     pub page_bytes_max: u32,
+    /// With START: record the previous values of the ranges' changes, instead of the changes. Since feature version 18.
+    #[prost(bool, tag = "60")]
+    pub previous: bool,
 }
 /// A long poll that carries ReadHistory requests to any cores of one node, and returns the results that are ready. A
 /// read keeps running when its poll ends, and a later poll of the same session returns its result. Since feature

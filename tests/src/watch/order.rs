@@ -70,6 +70,7 @@ impl<'a> Reader<'a> {
         let follows_its_put = of_key.is_none_or(|earlier| match change.kind() {
             ChangeKind::Put => true,
             ChangeKind::Delete => earlier.kind() == ChangeKind::Put,
+            ChangeKind::Leave => false,
             ChangeKind::Expire => earlier.kind() == ChangeKind::Put && earlier.deadline.is_some(),
             ChangeKind::Unspecified => false,
         });

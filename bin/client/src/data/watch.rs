@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use kritaclient::blocking::Watch;
-use kritaclient::{Change, Error, ErrorCode, Pause, WatchFrom, WatchOptions, WatchPage};
+use kritaclient::{Change, Error, ErrorCode, Filter, Pause, WatchFrom, WatchOptions, WatchPage};
 use serde_json::{Map, Value, json};
 
 use super::arguments::key_bytes;
@@ -23,6 +23,9 @@ Each change is printed once, in version order, until Ctrl-C. Text output has the
 and the value. A value above 64 KiB that has since been overwritten has the kind \"omitted\". JSON output also has the \
 version, the transaction, and a cursor for --after.
 
+With --where, only the changes of values that match before or after the change are printed, and a value that stops \
+matching has the kind \"leave\". --previous adds the previous value as a fourth field.
+
 The watch continues after node failures without a gap, and reports pauses on stderr. It also waits for a cluster \
 that is unavailable at the start, unless --timeout is given. It ends when its output is closed.
 
@@ -30,6 +33,7 @@ Examples:
   kritaclient watch flag/
   kritaclient watch flag/ --initial -o json
   kritaclient watch pay/ --since 10m
+  kritaclient watch pay/ --where 'amount >= 100' --previous -o json
   kritaclient watch --key config --limit 1";
 
 pub(super) const WAIT_HELP: &str = "\
@@ -58,6 +62,12 @@ pub struct WatchArguments {
     /// Decode the prefix, the key and the range bounds from base64 (RFC 4648).
     #[arg(long)]
     base64: bool,
+    /// Print only the changes of JSON values that match this filter, or that stop matching it.
+    #[arg(long = "where", value_name = "FILTER")]
+    filter: Option<String>,
+    /// Also print each key's previous value.
+    #[arg(long)]
+    previous: bool,
     /// Print the current keys first, then every later change.
     #[arg(long, group = "from")]
     initial: bool,
@@ -112,6 +122,9 @@ impl WatchArguments {
             self.after_version.map(WatchFrom::AfterVersion),
         ];
         options.from = starts.into_iter().flatten().next().unwrap_or_default();
+        let parse =
+            |text: &str| Filter::parse(text).map_err(|error| Failure::syntax("--where", text, &error));
+        (options.filter, options.previous) = (self.filter.as_deref().map(parse).transpose()?, self.previous);
         Ok(options)
     }
 }
@@ -142,14 +155,14 @@ fn print_changes(
     loop {
         let page = watch.next_page().map_err(with_advice)?;
         for change in &page.changes {
-            print_change(print, change)?;
+            print_change(print, change, arguments)?;
             remaining -= 1;
             if remaining == 0 {
                 return Ok(print.end_list()?);
             }
         }
         if arguments.progress {
-            print_progress(print, &page)?;
+            print_progress(print, &page, arguments)?;
         }
         print.flush()?;
         if let Some(notice) = pause_notice(reported.as_ref(), page.pause.as_ref()) {
@@ -205,25 +218,29 @@ fn pause_notice(before: Option<&Pause>, now: Option<&Pause>) -> Option<String> {
     }
 }
 
-fn print_change(print: &mut Printer<'_>, change: &Change) -> io::Result<()> {
-    let (kind, value) = change.value().map_or(("omitted", None), |value| (change.kind.name(), value));
+fn print_change(print: &mut Printer<'_>, change: &Change, arguments: &WatchArguments) -> io::Result<()> {
+    let (kind, value) = change.value().map_or(("omitted", None), |value| (change.kind_name(), value));
     let value = value.map(|value| &value[..]);
+    let previous =
+        arguments.previous.then(|| change.previous().ok().flatten().map_or(&[][..], |value| &value[..]));
     if print.output() == Output::Raw {
-        return print_raw(print, [kind.as_bytes(), &change.key, value.unwrap_or_default()]);
+        return print_raw(print, [kind.as_bytes(), &change.key, value.unwrap_or_default()], previous);
     }
+    // The previous value is always the fourth field.
+    let value = value.or(previous.map(|_| &[][..]));
     let style = print.style();
     let text = |out: &mut dyn Write| {
         out.write_all(kind.as_bytes())?;
-        for field in [Some(&change.key[..]), value].into_iter().flatten() {
+        for field in [Some(&change.key[..]), value, previous].into_iter().flatten() {
             out.write_all(b"\t")?;
             print::bytes(out, field, style)?;
         }
         out.write_all(b"\n")
     };
-    print.item(text, || change_value(change))
+    print.item(text, || change_value(change, arguments))
 }
 
-fn change_value(change: &Change) -> Value {
+fn change_value(change: &Change, arguments: &WatchArguments) -> Value {
     let mut object = Map::new();
     insert_bytes(&mut object, "key", &change.key);
     match change.value() {
@@ -231,8 +248,13 @@ fn change_value(change: &Change) -> Value {
         Ok(None) => {}
         Err(_) => drop(object.insert("value_omitted".to_owned(), true.into())),
     }
+    match change.previous() {
+        Ok(Some(previous)) => insert_bytes(&mut object, "previous", previous),
+        Err(_) if arguments.previous => drop(object.insert("previous_omitted".to_owned(), true.into())),
+        Ok(None) | Err(_) => {}
+    }
     let mut value = Value::Object(object);
-    value["kind"] = change.kind.name().into();
+    value["kind"] = change.kind_name().into();
     value["version"] = change.version.into();
     // Print the ID as a string, because JavaScript would round it if it were a number.
     value["transaction"] = format!("{:016x}", change.transaction).into();
@@ -245,9 +267,13 @@ fn change_value(change: &Change) -> Value {
     value
 }
 
-fn print_progress(print: &mut Printer<'_>, page: &WatchPage) -> io::Result<()> {
+fn print_progress(print: &mut Printer<'_>, page: &WatchPage, arguments: &WatchArguments) -> io::Result<()> {
     if print.output() == Output::Raw {
-        return print_raw(print, [b"progress", b"", page.cursor.as_bytes()]);
+        return print_raw(
+            print,
+            [b"progress", b"", page.cursor.as_bytes()],
+            arguments.previous.then_some(&[][..]),
+        );
     }
     print.item(
         |out| writeln!(out, "progress\t{}", page.cursor),
@@ -255,8 +281,11 @@ fn print_progress(print: &mut Printer<'_>, page: &WatchPage) -> io::Result<()> {
     )
 }
 
-fn print_raw(print: &mut Printer<'_>, fields: [&[u8]; 3]) -> io::Result<()> {
-    fields.into_iter().try_for_each(|field| print.bytes(field).and_then(|()| print.bytes(b"\0")))
+fn print_raw(print: &mut Printer<'_>, fields: [&[u8]; 3], previous: Option<&[u8]>) -> io::Result<()> {
+    fields
+        .into_iter()
+        .chain(previous)
+        .try_for_each(|field| print.bytes(field).and_then(|()| print.bytes(b"\0")))
 }
 
 #[cfg(test)]
@@ -280,6 +309,11 @@ mod tests {
             ("--key a --initial", Some(WatchOptions::key("a").initial())),
             ("b --start b5 --end z --after -x", Some(WatchOptions::range("b5", "c").after("-x"))),
             ("YQ== --base64 --after-version 7", Some(WatchOptions::prefix("a").after_version(7))),
+            (
+                "a --where n=1 --previous",
+                Some(WatchOptions::prefix("a").filter(Filter::parse("n=1").unwrap()).with_previous()),
+            ),
+            ("a --where n=", None),
             ("a/ --key b", None),
             ("a/ --initial --since 1m", None),
             ("a/ --since soon", None),

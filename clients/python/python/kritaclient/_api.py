@@ -14,6 +14,7 @@ from typing import Any, Generic, TypeVar
 
 from . import _calls, _json, _native
 from ._documents import BaseQueries, QueriesMethods, RangeAndIndexMethods
+from ._filters import Where, filter_of
 from ._increments import split_patch
 from ._query import Pager
 from ._resources import Resources
@@ -191,6 +192,8 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         start: Bytes | None = None,
         end: Bytes | None = None,
         key: Bytes | None = None,
+        where: Where | None = None,
+        previous: bool = False,
         initial: bool = False,
         after: str | None = None,
         after_version: int | None = None,
@@ -211,6 +214,9 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         :param start: the start of the range, inclusive.
         :param end: the end of the range, exclusive.
         :param key: watch only this key, instead of a prefix or range.
+        :param where: a filter as in :meth:`query`. The servers deliver only the changes of values that match it before
+            or after the change. A value that stops matching has the kind ``leave``.
+        :param previous: deliver each key's previous value, as :attr:`Change.previous`.
         :param initial: start with the current state of the range.
         :param after: resume after this cursor, which a watch of the same range returned.
         :param after_version: start with the first change whose version is greater than this. A version that the cluster
@@ -234,6 +240,7 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
             after=after,
             after_version=after_version,
             since=_calls.seconds_of(since),
+            selection=(filter_of(where), previous),
             timeout=timeout,
         )
         return self._wrap_watch(watch, after)

@@ -14,7 +14,8 @@ class Change:
     """One committed change to one key."""
 
     #: ``put`` is also an add, a touch, or the grant of a lock. ``expire`` means that the key's deadline passed.
-    kind: Literal["put", "delete", "expire"]
+    #: ``leave`` is a put whose value does not match the watch's filter; the previous value matched, or is unknown.
+    kind: Literal["put", "delete", "expire", "leave"]
     #: The key.
     key: Data
     _value: Value | None
@@ -31,6 +32,24 @@ class Change:
     expires_at: float | None
     #: The position after this change, for ``watch(after=...)``.
     cursor: str = field(repr=False)
+    _previous: bytes | None = field(default=None, repr=False)
+    #: Whether the previous value is unknown: the watch lacks ``previous=True``, the value was larger than 64 KiB, or
+    #: previous values were not being recorded yet.
+    previous_omitted: bool = field(default=True, repr=False)
+
+    @property
+    def previous(self) -> Value | None:
+        """The value before this change, without its version. It is ``None`` if the change created the key, and for the
+        keys that the initial state lists.
+
+        :raises kritaclient.ValueOmitted: see :attr:`previous_omitted`.
+        """
+        if self.previous_omitted:
+            raise ValueOmitted(
+                f"cannot read the value of {self.key} before version {self.version}: the watch lacks previous=True, "
+                "or the value is larger than 64 KiB or was not recorded"
+            )
+        return None if self._previous is None else Value(self._previous, 0)
 
     @property
     def value(self) -> Value | None:

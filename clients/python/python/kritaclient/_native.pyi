@@ -264,6 +264,7 @@ class Handle:
         after: str | None,
         after_version: int | None,
         since: float | None,
+        selection: tuple[str | tuple[Any, ...] | None, bool],
         timeout: float | None,
     ) -> Watch: ...
     def wait(self, key: Bytes, after_version: int, timeout: float | None) -> Call[Value | None]: ...

@@ -109,7 +109,7 @@ class TypedChange(Generic[T]):
         self._namespace = namespace
         #: The change as it is stored, with all of its attributes.
         self.raw = change
-        self.kind: Literal["put", "delete", "expire"] = change.kind
+        self.kind: Literal["put", "delete", "expire", "leave"] = change.kind
         #: The key, without the prefix.
         self.key = namespace.relative(change.key)
         self.version = change.version
@@ -120,6 +120,11 @@ class TypedChange(Generic[T]):
     def value(self) -> T | None:
         """The new value, or ``None`` if the key was deleted or has expired."""
         return self._namespace.value(self.raw.key, self.raw.value)
+
+    @property
+    def previous(self) -> T | None:
+        """The value before this change; see :attr:`kritaclient.Change.previous`."""
+        return self._namespace.value(self.raw.key, self.raw.previous)
 
     def __repr__(self) -> str:
         return f"TypedChange({self.raw!r})"
@@ -218,6 +223,8 @@ class AggregateOptions(MeasureOptions, Timeout, total=False):
 
 
 class WatchOptions(Bounds, Timeout, total=False):
+    where: Where | None
+    previous: bool
     initial: bool
     after: str | None
     after_version: int | None

@@ -89,9 +89,9 @@ pub struct TypedItem<V> {
 pub struct TypedChange<V> {
     /// The key, without the prefix.
     pub key: Bytes,
-    /// The new value, or `None` if the key was deleted or has expired.
+    /// The new value, or `None` if the key was deleted or has expired. A key that left the filter has a value.
     pub value: Option<V>,
-    /// The change itself, with its version and cursor.
+    /// The change itself, with its version and cursor. [`Change::left`] tells whether the key left the filter.
     pub change: Change,
 }
 

@@ -59,6 +59,7 @@ impl Client {
         if !options.end.is_empty() && options.start >= options.end {
             return Err(Error::invalid("the start of the range must be before its end"));
         }
+        options.filter.as_ref().map_or(Ok(()), |filter| filter.validate().map_err(Error::invalid_json))?;
         let start_cursor = match &options.from {
             WatchFrom::Cursor(cursor) => Some(cursor.clone()),
             WatchFrom::Now | WatchFrom::Initial | WatchFrom::AfterVersion(_) | WatchFrom::Since(_) => None,
@@ -349,9 +350,16 @@ impl Poller {
             from: from.into_wire(),
             wait_ms,
             changes_max: options.page_changes,
+            filter: options.filter.as_ref().map(|filter| filter.to_wire()),
+            previous: options.previous,
             timeout_ms: 0,
         };
         match self.cluster.run(call, CallKind::Read, slice, Request::Watch(request)).await? {
+            Response::Watch(reply) if !reply.selected && (options.filter.is_some() || options.previous) => {
+                Err(Error::invalid(
+                    "the node's release has no watches with a filter or previous values: upgrade every node",
+                ))
+            }
             Response::Watch(reply) => WatchPage::from_wire(reply),
             other => Err(unexpected(&other)),
         }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_json::Filter;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::{prefix_end, successor};
 use krita_proto::routing::CHANGE_VALUE_BYTES_MAX;
@@ -64,6 +65,11 @@ pub struct WatchOptions {
     /// How long to try to establish the watch, and later to reach a node before reporting a [`Pause`]. With `None`,
     /// establishing it has no limit, and a pause is reported after the client's timeout.
     pub timeout: Option<Duration>,
+    /// Deliver only the changes of values that match this filter before or after the change; see [`Change::left`]. A
+    /// change is also delivered if one of those values is unknown.
+    pub filter: Option<Filter>,
+    /// Deliver each key's [previous value](Change::previous).
+    pub previous: bool,
 }
 
 impl WatchOptions {
@@ -76,6 +82,8 @@ impl WatchOptions {
             page_changes: 0,
             progress_interval: PROGRESS_INTERVAL_DEFAULT,
             timeout: None,
+            filter: None,
+            previous: false,
         }
     }
 
@@ -117,6 +125,18 @@ impl WatchOptions {
         Self { from: WatchFrom::Since(period), ..self }
     }
 
+    /// Sets the [filter](field@WatchOptions::filter).
+    #[must_use]
+    pub fn filter(self, filter: Filter) -> Self {
+        Self { filter: Some(filter), ..self }
+    }
+
+    /// Requests each key's [previous value](Change::previous).
+    #[must_use]
+    pub fn with_previous(self) -> Self {
+        Self { previous: true, ..self }
+    }
+
     /// Returns the key, if the range contains exactly one.
     pub(super) fn only_key(&self) -> Option<&Bytes> {
         (self.end.strip_suffix(&[0]) == Some(&self.start)).then_some(&self.start)
@@ -154,6 +174,10 @@ pub struct Change {
     pub key: Bytes,
     /// `None` unless this is a put whose value was delivered.
     value: Option<Bytes>,
+    previous: Previous,
+    /// Whether this is a put whose value does not match the watch's filter. The previous value matched, or is unknown.
+    /// Remove the key from a copy of the matching keys.
+    pub left: bool,
     /// The version of the change.
     pub version: u64,
     /// The deadline that a put gave the key. Its `expires_in` is zero.
@@ -169,7 +193,43 @@ pub struct Change {
     pub cursor: String,
 }
 
+/// A key's state before a change.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Previous {
+    Unknown,
+    Absent,
+    Value(Bytes),
+}
+
 impl Change {
+    /// Returns `leave` if the key [has left](Change::left) the watch's filter, and otherwise the name of the kind.
+    pub fn kind_name(&self) -> &'static str {
+        if self.left { "leave" } else { self.kind.name() }
+    }
+
+    /// Returns the key's value before this change. It is `None` if the change created the key, and for the keys that
+    /// the initial state lists.
+    ///
+    /// # Errors
+    /// [`Error::HistoryGone`] if that value is unknown: the watch lacks [`WatchOptions::with_previous`], the value was
+    /// larger than 64 KiB, or previous values were not being recorded yet. The watch itself continues.
+    pub fn previous(&self) -> Result<Option<&Bytes>> {
+        match &self.previous {
+            Previous::Value(value) => Ok(Some(value)),
+            Previous::Absent => Ok(None),
+            Previous::Unknown => {
+                let message = format!(
+                    "cannot read the value of \"{}\" before version {}: it was not requested, is larger than {} KiB, \
+                     or was not recorded",
+                    self.key.escape_ascii(),
+                    self.version,
+                    CHANGE_VALUE_BYTES_MAX / 1024
+                );
+                Err(Error::new(ErrorCode::HistoryGone, message))
+            }
+        }
+    }
+
     /// Returns the new value, or `None` if the key was deleted or has expired.
     ///
     /// # Errors
@@ -202,8 +262,11 @@ impl Change {
     }
 
     fn from_wire(change: v1::Change) -> Result<Self> {
+        let left = change.kind() == v1::ChangeKind::Leave;
         let (kind, value) = match change.kind() {
-            v1::ChangeKind::Put => (ChangeKind::Put, (!change.value_omitted).then(|| detached(change.value))),
+            v1::ChangeKind::Put | v1::ChangeKind::Leave => {
+                (ChangeKind::Put, (!change.value_omitted).then(|| detached(change.value)))
+            }
             v1::ChangeKind::Delete => (ChangeKind::Delete, None),
             v1::ChangeKind::Expire => (ChangeKind::Expire, None),
             v1::ChangeKind::Unspecified => {
@@ -215,6 +278,12 @@ impl Change {
             kind,
             key: detached(change.key),
             value,
+            previous: match change.previous {
+                Some(previous) if previous.existed => Previous::Value(detached(previous.value)),
+                Some(_) => Previous::Absent,
+                None => Previous::Unknown,
+            },
+            left,
             version: change.version,
             deadline: change.deadline.map(Deadline::from),
             transaction: change.transaction,

@@ -71,6 +71,8 @@ metrics! {
         "Times that a shard on this node delayed its writes for a snapshot until the time limit, because the coordinator did not respond.";
     RangeDeletedKeys, Counter, "krita_range_deleted_keys_total", [], "Keys deleted by the range deletes that this node served.";
     WatchChanges, Counter, "krita_watch_changes_total", [], "Changes delivered to watchers, counted once per watcher.";
+    WatchChangesFiltered, Counter, "krita_watch_changes_filtered_total", [],
+        "Changes that a watcher's filter left out, counted once per watcher.";
     WatchCatchUpReads, Counter, "krita_watch_catch_up_reads_total", [],
         "Pages of history read for watchers that were behind the buffer of recent changes.";
     WatchTails, Gauge, "krita_watch_tails", [], "Key ranges that this node follows for its watchers.";

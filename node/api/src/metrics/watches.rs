@@ -8,6 +8,7 @@ use crate::metrics::table::Id;
 #[derive(Default)]
 pub struct WatchMetrics {
     pub changes: Cell<u64>,
+    pub changes_filtered: Cell<u64>,
     pub catch_up_reads: Cell<u64>,
     pub tails: Cell<u64>,
     /// The number of paused tails; at most `tails`.
@@ -18,6 +19,7 @@ pub struct WatchMetrics {
 impl WatchMetrics {
     pub(super) fn sample(&self, sample: &mut CoreSample) {
         sample.add(Id::WatchChanges, &[], self.changes.get());
+        sample.add(Id::WatchChangesFiltered, &[], self.changes_filtered.get());
         sample.add(Id::WatchCatchUpReads, &[], self.catch_up_reads.get());
         sample.add(Id::WatchTails, &[], self.tails.get());
         sample.add(Id::WatchTailsPaused, &[], self.paused_tails.get());

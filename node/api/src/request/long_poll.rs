@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_json::FILTER_BYTES_MAX;
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::{QuotaExceeded, QuotaLimits};
 use krita_node_machine::command::Expiry;
@@ -28,7 +29,8 @@ use crate::request::{
 /// How many long polls one core accepts from its clients.
 pub const LONG_POLL_LIMITS: QuotaLimits = QuotaLimits { per_token: 16 * 1024, total: 32 * 1024 };
 
-/// The maximum size of an encoded long poll. It is enough for the longest keys and a cursor.
+/// The maximum size of an encoded long poll. It is enough for the longest keys and a cursor. A watch
+/// also gets room for its filter.
 const BODY_BYTES_MAX: usize = 32 << 10;
 
 /// The length of the longest cursor of a watch, which holds a key and a zero byte.
@@ -51,9 +53,10 @@ impl LongPoll {
 
     /// Decodes a frame. The result shares no memory with `body`, which may be part of a large receive buffer.
     pub fn decode(kind: FrameKind, body: &[u8], timeout_default: Duration) -> Result<Self, Failure> {
-        if body.len() > BODY_BYTES_MAX {
+        let bytes_max = BODY_BYTES_MAX + if kind == FrameKind::Watch { FILTER_BYTES_MAX } else { 0 };
+        if body.len() > bytes_max {
             return Err(Failure::invalid(format!(
-                "a {kind} request must be at most {BODY_BYTES_MAX} bytes, not {}",
+                "a {kind} request must be at most {bytes_max} bytes, not {}",
                 body.len()
             )));
         }

@@ -10,8 +10,8 @@ use super::framing::{self, decode_request, framed};
 use super::status::Status;
 use crate::watching::{End, WatchStream};
 
-/// The maximum size of a request. It is enough for the longest bounds and the longest cursor.
-const REQUEST_BYTES_MAX: usize = 32 << 10;
+/// The maximum size of a request. It is enough for the longest bounds, cursor and filter.
+const REQUEST_BYTES_MAX: usize = 160 << 10;
 
 pub(super) async fn watch<R: Runtime>(
     call: Call<R>,

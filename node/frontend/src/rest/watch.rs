@@ -94,7 +94,11 @@ fn request(query: &Query, headers: &HeaderMap) -> Result<v1::Watch, RestError> {
     }
     // `Last-Event-ID` overrides the starting point in the URL, because a client reconnects with its original URL.
     let last_id = last_event_id(headers);
+    let filter = query.text("where")?.map(krita_json::Filter::parse).transpose();
+    let filter = filter.map_err(|error| RestError::invalid(format!("invalid where: {error}")))?;
     Ok(v1::Watch {
+        filter: filter.map(|filter| filter.to_wire()),
+        previous: query.switch("previous")?,
         start,
         end,
         from: last_id.map(|id| From::Cursor(String::from_utf8_lossy(id.as_bytes()).into_owned())).or(from),
@@ -184,6 +188,21 @@ mod tests {
     }
 
     #[test]
+    fn filter_and_previous_values_reach_the_request_and_the_events() {
+        let watch = parse("prefix=a&where=n%3D1&previous=true", &HeaderMap::new()).unwrap();
+        assert!(watch.filter.is_some() && watch.previous);
+        assert!(parse("where=n%3D", &HeaderMap::new()).is_err());
+        let change = v1::Change {
+            kind: v1::ChangeKind::Leave as i32,
+            value: "2".into(),
+            previous: Some(v1::PreviousValue { existed: true, value: "1".into() }),
+            ..Default::default()
+        };
+        let event = serde_json::to_value(Change::from_wire(&change)).unwrap();
+        assert_eq!([&event["kind"], &event["value"], &event["previous"]["value"]], ["leave", "2", "1"]);
+    }
+
+    #[test]
     fn conflicting_parameters_are_rejected() {
         for query in ["key=a&prefix=a", "initial=true&since_ms=5", "after_version=-1", "progress_ms=1"] {
             assert!(parse(query, &HeaderMap::new()).is_err(), "{query}");
@@ -222,7 +241,7 @@ mod tests {
                     cursor,
                     resolved_version,
                     unavailable_shards,
-                    changes: vec![],
+                    ..Default::default()
                 });
             }
             server.backend.respond(&Failure::new(ErrorCode::HistoryGone, "gone").to_wire());

@@ -36,6 +36,13 @@ const WATCH: Operation = Operation {
         query("start", BOUND, "First key of the range, inclusive."),
         query("end", BOUND, "End of the range, exclusive."),
         query("key", Kind::Text { min: 1, max: KEY_TEXT_MAX }, "Watch only this key."),
+        query(
+            "where",
+            Kind::Text { min: 1, max: krita_json::FILTER_BYTES_MAX },
+            "Deliver only the changes of values that match this filter before or after the change. A value that stops \
+             matching has the kind leave.",
+        ),
+        query("previous", Kind::Switch, "Include each key's previous value."),
         query("initial", Kind::Switch, "Start with the current state. The ready event marks its end."),
         query("cursor", CURSOR, "Start after the event with this id. The keys to watch must be the same."),
         query(

@@ -5,8 +5,9 @@
 //! offset  size  field, little-endian
 //!      0     1  step: 30 = record, 31 = stop idle recordings, 32 = reserve, 33 = advance, 34 = trim;
 //!               since feature version 16: 35 = stop the recordings that ended before a time;
-//!               since feature version 17: 36 = start archiving, 37 = stop archiving
-//!  record:
+//!               since feature version 17: 36 = start archiving, 37 = stop archiving;
+//!               since feature version 18: 38 = record previous values
+//!  steps 30 and 38:
 //!      1     -  the ranges, as in a prepare with ranges
 //!  reserve, advance and trim:
 //!      1     8  the version
@@ -26,7 +27,7 @@ use crate::versions::VERSION_MAX;
 pub const RECORD_RANGES_MAX: usize = 64;
 
 /// The step numbers of [`HistoryStep`].
-pub(super) const STEPS: RangeInclusive<u8> = RECORD..=STOP_ARCHIVING;
+pub(super) const STEPS: RangeInclusive<u8> = RECORD..=RECORD_PREVIOUS;
 
 const RECORD: u8 = 30;
 const STOP_IDLE: u8 = 31;
@@ -36,12 +37,15 @@ const TRIM: u8 = 34;
 const STOP_ENDED_BEFORE: u8 = 35;
 const START_ARCHIVING: u8 = 36;
 const STOP_ARCHIVING: u8 = 37;
+const RECORD_PREVIOUS: u8 = 38;
 
 /// A command that concerns the history, and changes no key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum HistoryStep {
     /// Starts recording these ranges, or extends their recordings.
     Record(Vec<KeyRange>),
+    /// Like [`Self::Record`], for the previous values of the changes that are recorded in these ranges.
+    RecordPrevious(Vec<KeyRange>),
     /// Stops the recordings that were not extended in time.
     StopIdle,
     /// Stops the recordings whose end time is before this log time.
@@ -60,7 +64,7 @@ pub enum HistoryStep {
 impl HistoryStep {
     pub(super) fn check(&self) -> Result<(), CommandError> {
         match self {
-            Self::Record(ranges) if ranges.len() > RECORD_RANGES_MAX => {
+            Self::Record(ranges) | Self::RecordPrevious(ranges) if ranges.len() > RECORD_RANGES_MAX => {
                 Err(CommandError::StepCount(ranges.len()))
             }
             Self::Reserve(version) | Self::Advance(version) | Self::Trim(version)
@@ -69,6 +73,7 @@ impl HistoryStep {
                 Err(CommandError::StepVersion(*version))
             }
             Self::Record(_)
+            | Self::RecordPrevious(_)
             | Self::StopIdle
             | Self::SetArchived(_)
             | Self::StopEndedBefore(_)
@@ -81,7 +86,9 @@ impl HistoryStep {
     /// The length of the encoding after the step number.
     pub(super) fn fields_bytes(&self) -> usize {
         match self {
-            Self::Record(ranges) => 2 + ranges.iter().map(KeyRange::encoded_bytes).sum::<usize>(),
+            Self::Record(ranges) | Self::RecordPrevious(ranges) => {
+                2 + ranges.iter().map(KeyRange::encoded_bytes).sum::<usize>()
+            }
             Self::StopIdle | Self::SetArchived(_) => 0,
             Self::StopEndedBefore(_) | Self::Reserve(_) | Self::Advance(_) | Self::Trim(_) => {
                 size_of::<u64>()
@@ -91,8 +98,8 @@ impl HistoryStep {
 
     pub(super) fn encode(&self, out: &mut BytesMut) {
         let (step, field) = match self {
-            Self::Record(ranges) => {
-                out.put_u8(RECORD);
+            Self::Record(ranges) | Self::RecordPrevious(ranges) => {
+                out.put_u8(if matches!(self, Self::Record(_)) { RECORD } else { RECORD_PREVIOUS });
                 out.put_u16_le(ranges.len() as u16);
                 return ranges.iter().for_each(|range| range.encode(out));
             }
@@ -111,9 +118,10 @@ impl HistoryStep {
     /// Reads the fields that follow the step number.
     pub(super) fn decode(step: u8, reader: &mut Reader<'_>) -> Result<Self, CommandError> {
         Ok(match step {
-            RECORD => {
+            RECORD | RECORD_PREVIOUS => {
                 let count = reader.u16("number of ranges")?;
-                Self::Record((0..count).map(|_| KeyRange::decode(reader)).collect::<Result<_, _>>()?)
+                let ranges = (0..count).map(|_| KeyRange::decode(reader)).collect::<Result<_, _>>()?;
+                if step == RECORD { Self::Record(ranges) } else { Self::RecordPrevious(ranges) }
             }
             STOP_IDLE => Self::StopIdle,
             START_ARCHIVING | STOP_ARCHIVING => Self::SetArchived(step == START_ARCHIVING),

@@ -5,6 +5,9 @@
 //! the **floor**, up to which records have been dropped. The **ceiling** bounds the versions that a leader may promise
 //! to readers; see `replica::history`. When a hash range moves, its history moves with it; see `transfer`,
 //! `periods` and `flatten`.
+//!
+//! A second set of recordings names the keys whose records also get the **previous value**. Each record says whether it
+//! has one, so no reader relies on when those recordings started.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Change;
@@ -34,14 +37,14 @@ use periods::Periods;
 pub use pieces::{LargeValue, is_piece};
 use record::Event;
 pub use record::{
-    Assembler, COPIED_VALUE_BYTES_MAX, HistoryRecord, Position, STORED_RECORD_BYTES_MAX, records_in,
+    Assembler, COPIED_VALUE_BYTES_MAX, HistoryRecord, Position, Previous, STORED_RECORD_BYTES_MAX, records_in,
 };
 pub use recordings::{Coverage, RECORDING_TTL_MS, Recordings};
 pub use transfer::{HANDOVER_BYTES_MAX, Handover};
 
 /// The maximum size of the encoded state, in bytes.
 pub(super) const HISTORY_BYTES_MAX: usize =
-    4 * 8 + recordings::ENCODED_BYTES_MAX + buckets::ENCODED_BYTES_MAX + periods::ENCODED_BYTES_MAX;
+    4 * 8 + 2 * recordings::ENCODED_BYTES_MAX + buckets::ENCODED_BYTES_MAX + periods::ENCODED_BYTES_MAX;
 
 /// A forced recovery advances the clock by this much. A cursor from before the recovery may hold a version that only
 /// the lost replicas knew. The next recording must start above that version, even if versions run ahead of the real
@@ -51,10 +54,14 @@ const RECOVERY_SKIP_MS: u64 = 60_000;
 /// The bit of the encoded ceiling that stores [`History::is_archived`]. No version has it.
 const ARCHIVED: u64 = 1 << 63;
 
+/// The bit of the encoded ceiling that announces the recordings of previous values. No version has it.
+const HAS_PREVIOUS: u64 = 1 << 62;
+
 /// What a shard knows about its history, apart from the records.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct History {
     recordings: Recordings,
+    previous_recordings: Recordings,
     buckets: Buckets,
     periods: Periods,
     floor: u64,
@@ -68,6 +75,11 @@ impl History {
     /// The ranges that are being recorded.
     pub fn recordings(&self) -> &Recordings {
         &self.recordings
+    }
+
+    /// The ranges in which a recorded change also gets the key's previous value.
+    pub fn previous_recordings(&self) -> &Recordings {
+        &self.previous_recordings
     }
 
     /// The age and the size of the records.
@@ -115,19 +127,24 @@ impl History {
     }
 
     /// Encodes the history's section of the machine state: floor, ceiling, latest version and number of changes (u64
-    /// each, little-endian), then the recordings, the buckets, and the periods if there are any. `None` if the shard
-    /// has never been watched. The ceiling includes [`ARCHIVED`].
+    /// each, little-endian), then the recordings, the buckets, and if there are any, the recordings of previous
+    /// values and the periods. `None` if the shard has never been watched. The ceiling includes [`ARCHIVED`] and
+    /// [`HAS_PREVIOUS`].
     pub(super) fn encode(&self) -> Option<Bytes> {
         if *self == Self::default() {
             return None;
         }
         let mut out = BytesMut::new();
         let ceiling = if self.is_archived { self.ceiling | ARCHIVED } else { self.ceiling };
+        let ceiling = if self.previous_recordings.is_empty() { ceiling } else { ceiling | HAS_PREVIOUS };
         for field in [self.floor, ceiling, self.latest, self.changes_total] {
             out.put_u64_le(field);
         }
         self.recordings.encode(&mut out);
         self.buckets.encode(&mut out);
+        if !self.previous_recordings.is_empty() {
+            self.previous_recordings.encode(&mut out);
+        }
         if !self.periods.is_empty() {
             self.periods.encode(&mut out);
         }
@@ -139,7 +156,10 @@ impl History {
         let Some(section) = section else { return Ok(Self::default()) };
         let mut reader = Reader::new(section);
         let is_valid = |history: &Self| {
-            history.recordings.is_valid() && history.buckets.is_valid() && *history != Self::default()
+            history.recordings.is_valid()
+                && history.previous_recordings.is_valid()
+                && history.buckets.is_valid()
+                && *history != Self::default()
         };
         let history = Self::read(&mut reader).ok().and_then(|history| match reader.is_at_end() {
             true => Some(history),
@@ -152,6 +172,7 @@ impl History {
     }
 
     fn stop_ended_before(&mut self, time_ms: u64) {
+        self.previous_recordings.stop_idle(time_ms);
         self.recordings.stop_idle(time_ms);
         if self.recordings.is_empty() {
             self.periods = Periods::default();
@@ -162,12 +183,16 @@ impl History {
         let (floor, ceiling) = (reader.u64("floor")?, reader.u64("ceiling")?);
         Ok(Self {
             floor,
-            ceiling: ceiling & !ARCHIVED,
+            ceiling: ceiling & !(ARCHIVED | HAS_PREVIOUS),
             is_archived: ceiling & ARCHIVED != 0,
             latest: reader.u64("latest version")?,
             changes_total: reader.u64("number of changes")?,
             recordings: Recordings::decode(reader)?,
             buckets: Buckets::decode(reader)?,
+            previous_recordings: match ceiling & HAS_PREVIOUS {
+                0 => Recordings::default(),
+                _ => Recordings::decode(reader)?,
+            },
             periods: Periods::default(),
         })
     }
@@ -205,6 +230,9 @@ impl Machine {
         match *step {
             HistoryStep::Record(ref ranges) => {
                 ranges.iter().for_each(|range| history.recordings.record(range, version, now_ms));
+            }
+            HistoryStep::RecordPrevious(ref ranges) => {
+                ranges.iter().for_each(|range| history.previous_recordings.record(range, version, now_ms));
             }
             HistoryStep::StopIdle => history.stop_ended_before(now_ms),
             HistoryStep::StopEndedBefore(time_ms) => history.stop_ended_before(time_ms.min(now_ms)),
@@ -255,7 +283,12 @@ impl Machine {
                 imported: None,
                 ordinal,
             };
-            let (inserts, size) = record::inserts(position, key, event);
+            let previous =
+                match !matches!(event, Event::Piece(_)) && self.history.previous_recordings.contains(key) {
+                    true => keys.previous_value(key),
+                    false => Previous::Unknown,
+                };
+            let (inserts, size) = record::inserts(position, key, event, &previous);
             applied.changes.extend(inserts);
             bytes += size;
         }

@@ -17,11 +17,13 @@
 //!
 //! record, little-endian:
 //!      0     1  kind: 1 = put, 2 = put without its value, 3 = delete, 4 = expire; plus 128 if a deadline follows;
-//!               since feature version 17: 5 = a piece of a large value
+//!               since feature version 17: 5 = a piece of a large value;
+//!               since feature version 18: plus 64 if the previous value is known
 //!      1     2  key length
 //!      3     4  value length
-//!      7    12  if announced: the deadline in log time (8), and the TTL of a lease or 0 (4)
-//!      -     -  key, then value
+//!      7     4  if announced: the length of the previous value; 0xffffffff = the key was absent
+//!      -    12  if announced: the deadline in log time (8), and the TTL of a lease or 0 (4)
+//!      -     -  key, value, and previous value
 //! ```
 //!
 //! Keys with the same ring position are always on the same shard, so no two imported changes have the same key.
@@ -51,7 +53,9 @@ const IMPORTED_KEY_BYTES: usize = KEY_BYTES + 2 + 8;
 const IMPORTED: [u8; 2] = [0xff; 2];
 const HEADER_BYTES: usize = 1 + 2 + 4;
 const DEADLINE_BYTES: usize = 8 + 4;
-const RECORD_BYTES_MAX: usize = HEADER_BYTES + DEADLINE_BYTES + KEY_BYTES_MAX + COPIED_VALUE_BYTES_MAX;
+const PREVIOUS_LENGTH_BYTES: usize = 4;
+const RECORD_BYTES_MAX: usize =
+    HEADER_BYTES + PREVIOUS_LENGTH_BYTES + DEADLINE_BYTES + KEY_BYTES_MAX + 2 * COPIED_VALUE_BYTES_MAX;
 const CHUNK_BYTES: usize = INLINE_VALUE_BYTES_MAX;
 
 const PUT: u8 = 1;
@@ -59,7 +63,11 @@ const PUT_OMITTED: u8 = 2;
 const DELETE: u8 = 3;
 const EXPIRE: u8 = 4;
 const PIECE: u8 = 5;
+const HAS_PREVIOUS: u8 = 64;
 const HAS_DEADLINE: u8 = 128;
+
+/// The length of the previous value of a key that was absent.
+const ABSENT: u32 = u32::MAX;
 
 const CORRUPT: MachineError = MachineError("a history record is corrupt");
 
@@ -196,6 +204,17 @@ pub fn records_in(PlacedRange { range, placement }: PlacedRange, changes: &[Chan
     first_keys.collect()
 }
 
+/// A key's state before a change.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Previous {
+    /// It is not recorded, or the value is too large or corrupt.
+    Unknown,
+    /// The key did not exist.
+    Absent,
+    /// The key had this value, of at most [`COPIED_VALUE_BYTES_MAX`] bytes.
+    Value(Bytes),
+}
+
 /// What happened to a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Event {
@@ -215,6 +234,7 @@ pub(super) fn inserts(
     position: Position,
     key: &[u8],
     event: &Event,
+    previous: &Previous,
 ) -> (impl Iterator<Item = Change> + use<>, u64) {
     let (kind, value, deadline) = match event {
         Event::Put { value: Some(value), deadline } => (PUT, &value[..], *deadline),
@@ -223,18 +243,29 @@ pub(super) fn inserts(
         Event::Expire => (EXPIRE, &[][..], Deadline::NONE),
         Event::Piece(piece) => (PIECE, &piece[..], Deadline::NONE),
     };
-    assert!(value.len() <= COPIED_VALUE_BYTES_MAX, "a larger value is omitted");
+    let (previous_length, previous) = match previous {
+        Previous::Unknown => (None, &[][..]),
+        Previous::Absent => (Some(ABSENT), &[][..]),
+        Previous::Value(value) => (Some(value.len() as u32), &value[..]),
+    };
+    assert!(value.len().max(previous.len()) <= COPIED_VALUE_BYTES_MAX, "a larger value is omitted");
+    let kind = if previous_length.is_some() { kind | HAS_PREVIOUS } else { kind };
     let length = HEADER_BYTES + if deadline.is_none() { 0 } else { DEADLINE_BYTES } + key.len() + value.len();
+    let length = length + previous_length.map_or(0, |_| PREVIOUS_LENGTH_BYTES + previous.len());
     chunked(position, length, |out| {
         out.put_u8(if deadline.is_none() { kind } else { kind | HAS_DEADLINE });
         out.put_u16_le(key.len() as u16);
         out.put_u32_le(value.len() as u32);
+        if let Some(length) = previous_length {
+            out.put_u32_le(length);
+        }
         if !deadline.is_none() {
             out.put_u64_le(deadline.at_ms);
             out.put_u32_le(deadline.lease_ms);
         }
         out.put_slice(key);
         out.put_slice(value);
+        out.put_slice(previous);
     })
 }
 
@@ -343,13 +374,21 @@ fn record_bytes(first: &[u8]) -> Option<usize> {
     let deadline_bytes = if kind & HAS_DEADLINE == 0 { 0 } else { DEADLINE_BYTES };
     let (key_bytes, value_bytes) =
         (u16::from_le_bytes([key_low, key_high]), u32::from_le_bytes([a, b, c, d]));
-    Some(HEADER_BYTES + deadline_bytes + usize::from(key_bytes) + value_bytes as usize)
+    let previous_bytes = match kind & HAS_PREVIOUS {
+        0 => 0,
+        _ => match u32::from_le_bytes(*first[HEADER_BYTES..].first_chunk()?) {
+            ABSENT => PREVIOUS_LENGTH_BYTES,
+            length => PREVIOUS_LENGTH_BYTES + length as usize,
+        },
+    };
+    Some(HEADER_BYTES + previous_bytes + deadline_bytes + usize::from(key_bytes) + value_bytes as usize)
 }
 
 /// Decodes a record into a change; `None` if its kind is unknown, or if bytes follow the value.
 fn decode(position: Position, record: &Bytes) -> Result<Option<v1::Change>, CommandError> {
     let mut reader = Reader::new(record);
     let (flags, key_bytes, value_bytes) = (reader.u8("kind")?, reader.u16("key")?, reader.u32("value")?);
+    let previous_bytes = (flags & HAS_PREVIOUS != 0).then(|| reader.u32("previous value")).transpose()?;
     let deadline = match flags & HAS_DEADLINE {
         0 => None,
         _ => Some(v1::Deadline {
@@ -358,7 +397,7 @@ fn decode(position: Position, record: &Bytes) -> Result<Option<v1::Change>, Comm
             lease: reader.u32("lease")? != 0,
         }),
     };
-    let (kind, value_omitted) = match flags & !HAS_DEADLINE {
+    let (kind, value_omitted) = match flags & !(HAS_DEADLINE | HAS_PREVIOUS) {
         PUT => (ChangeKind::Put, false),
         PUT_OMITTED => (ChangeKind::Put, true),
         DELETE => (ChangeKind::Delete, false),
@@ -370,6 +409,14 @@ fn decode(position: Position, record: &Bytes) -> Result<Option<v1::Change>, Comm
         kind: kind.into(),
         key: reader.slice(key_bytes.into(), "key")?,
         value: reader.slice(value_bytes as usize, "value")?,
+        previous: match previous_bytes {
+            None => None,
+            Some(ABSENT) => Some(v1::PreviousValue::default()),
+            Some(length) => Some(v1::PreviousValue {
+                existed: true,
+                value: reader.slice(length as usize, "previous value")?,
+            }),
+        },
         value_omitted,
         version: position.version,
         transaction: position.transaction,
@@ -390,7 +437,7 @@ mod tests {
             Change::Insert { key, value, .. } => (key, value),
             other => panic!("not an insert: {other:?}"),
         };
-        inserts(POSITION, key, event).0.map(item).collect()
+        inserts(POSITION, key, event, &Previous::Unknown).0.map(item).collect()
     }
 
     #[test]
@@ -412,6 +459,29 @@ mod tests {
             assert_eq!(next.ordinal, 4);
         }
         assert_eq!(assembler.finish(), Ok(()));
+    }
+
+    #[test]
+    fn previous_values_survive_chunking() {
+        let largest = Bytes::from(vec![7; COPIED_VALUE_BYTES_MAX]);
+        let event = Event::Put { value: Some(largest.clone()), deadline: Deadline { at_ms: 5, lease_ms: 0 } };
+        let existed = |value| Some(v1::PreviousValue { existed: true, value });
+        for (previous, expected) in [
+            (Previous::Unknown, None),
+            (Previous::Absent, Some(v1::PreviousValue::default())),
+            (Previous::Value(Bytes::new()), existed(Bytes::new())),
+            (Previous::Value(largest.clone()), existed(largest.clone())),
+        ] {
+            let mut assembler = Assembler::default();
+            let (change, _) = inserts(POSITION, b"k", &event, &previous)
+                .0
+                .find_map(|insert| {
+                    let Change::Insert { key, value, .. } = insert else { panic!("not an insert") };
+                    assembler.push(&key, value).unwrap()
+                })
+                .unwrap();
+            assert_eq!((change.value, change.previous), (largest.clone(), expected));
+        }
     }
 
     #[test]

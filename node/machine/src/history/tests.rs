@@ -21,6 +21,10 @@ impl KeyVersions for NoKeys {
     fn counter(&self, _: &[u8]) -> Option<i64> {
         None
     }
+
+    fn previous_value(&self, _: &[u8]) -> Previous {
+        Previous::Absent
+    }
 }
 
 /// Applies the encoding of a command, restarts the machine, and returns what was recorded.
@@ -166,4 +170,26 @@ fn take_over_continues_archiving() {
     handover.set_feature(Feature::ContinuousBackup.version());
     target.take_over_history(&Handover::decode(&handover.encode()).unwrap(), None);
     assert!(target.history().is_archived());
+}
+
+#[test]
+fn previous_values_are_recorded_only_in_their_ranges_and_after_a_take_over() {
+    let have_previous = |machine: &mut Machine| {
+        let puts = vec![put("a", Condition::None), put("b", Condition::None)];
+        let changes = apply(machine, WriteCommand::new(NOW_MS, RequestId::default(), puts));
+        changes.iter().map(|change| change.previous.is_some()).collect::<Vec<_>>()
+    };
+    let (mut source, mut target) = (recording(), recording());
+    assert_eq!(have_previous(&mut source), [false, false]);
+    step(&mut source, HistoryStep::RecordPrevious(vec![KeyRange { start: "b".into(), end: "c".into() }]));
+    assert_eq!(have_previous(&mut source), [false, true]);
+
+    let mut handover = source.history_handover(HashRange::ALL);
+    handover.set_feature(Feature::WatchFilters.version());
+    target.take_over_history(&Handover::decode(&handover.encode()).unwrap(), None);
+    assert_eq!(have_previous(&mut target), [false, true]);
+
+    let stop = Step::History(HistoryStep::StopEndedBefore(2 * NOW_MS));
+    apply(&mut source, WriteCommand::of_step(2 * NOW_MS, RequestId::default(), Vec::new(), stop));
+    assert!(source.history().previous_recordings().is_empty());
 }

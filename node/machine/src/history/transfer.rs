@@ -10,19 +10,23 @@ use krita_proto::ring::HashRange;
 
 use super::flatten::flatten;
 use super::periods::{self, OPEN, Period, Periods};
-use super::{History, HistoryRecord};
+use super::{History, HistoryRecord, Recordings, recordings};
 use crate::command::Reader;
 use crate::versions::VERSION_MAX;
 use crate::{Changes, Machine};
 
 /// The most bytes of an encoded [`Handover`].
-pub const HANDOVER_BYTES_MAX: usize = size_of::<u64>() + periods::ENCODED_BYTES_MAX + 1;
+pub const HANDOVER_BYTES_MAX: usize =
+    size_of::<u64>() + periods::ENCODED_BYTES_MAX + 1 + recordings::ENCODED_BYTES_MAX;
 
-/// The last byte of an encoded [`Handover`] if the target must flatten the periods.
+/// The byte after the periods of an encoded [`Handover`] if the target must flatten the periods.
 const FLATTENS: u8 = 1;
 
 /// That byte if the source's history is also archived.
 const FLATTENS_ARCHIVED: u8 = 3;
+
+/// The bit of that byte that announces the recordings of previous values. Since feature version 18.
+const HAS_PREVIOUS: u8 = 4;
 
 /// What the source of a transfer knows about the history of the range.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -33,6 +37,7 @@ pub struct Handover {
     flattens: bool,
     /// The target must keep large values from the take-over on, even if its leader has not learned that yet.
     is_archived: bool,
+    previous_recordings: Recordings,
 }
 
 impl Handover {
@@ -40,16 +45,23 @@ impl Handover {
     pub fn set_feature(&mut self, feature: u32) {
         self.flattens = feature >= Feature::FlatPeriods.version();
         // The source has applied an entry of a later feature version, even if this node has not learned of it yet.
-        self.flattens |= self.is_archived;
+        self.flattens |= self.is_archived || !self.previous_recordings.is_empty();
     }
 
     /// The ceiling (u64, little-endian), then the periods, and then the byte 1 or 3 if the target must flatten them.
+    /// If that byte includes the bit 4, the recordings of previous values follow.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_u64_le(self.ceiling);
         self.periods.encode(&mut out);
         if self.flattens {
-            out.put_u8(if self.is_archived { FLATTENS_ARCHIVED } else { FLATTENS });
+            let form = if self.is_archived { FLATTENS_ARCHIVED } else { FLATTENS };
+            if self.previous_recordings.is_empty() {
+                out.put_u8(form);
+            } else {
+                out.put_u8(form | HAS_PREVIOUS);
+                self.previous_recordings.encode(&mut out);
+            }
         }
         out.freeze()
     }
@@ -63,9 +75,20 @@ impl Handover {
         let periods = Periods::decode(&mut reader)?;
         let flattens = !reader.is_at_end();
         let form = if flattens { reader.u8("form").ok()? } else { FLATTENS };
+        let previous_recordings = match form & HAS_PREVIOUS {
+            0 => Recordings::default(),
+            _ => Recordings::decode(&mut reader).ok().filter(|it| it.is_valid() && !it.is_empty())?,
+        };
+        let form = form & !HAS_PREVIOUS;
         let is_archived = form == FLATTENS_ARCHIVED;
         let is_known = form == FLATTENS || is_archived;
-        (is_known && reader.is_at_end()).then_some(Self { ceiling, periods, flattens, is_archived })
+        (is_known && reader.is_at_end()).then_some(Self {
+            ceiling,
+            periods,
+            flattens,
+            is_archived,
+            previous_recordings,
+        })
     }
 }
 
@@ -124,7 +147,14 @@ impl Machine {
     /// of every view from which records were exported.
     pub fn history_handover(&self, range: HashRange) -> Handover {
         let History { ceiling, is_archived, .. } = self.history;
-        Handover { ceiling, periods: self.history.periods_of(range), flattens: false, is_archived }
+        let previous_recordings = self.history.previous_recordings.clone();
+        Handover {
+            ceiling,
+            periods: self.history.periods_of(range),
+            flattens: false,
+            is_archived,
+            previous_recordings,
+        }
     }
 
     /// Continues the source's recordings, and keeps the source's promises to readers. The shard's clock must already
@@ -140,6 +170,9 @@ impl Machine {
                 .recordings
                 .ranges()
                 .for_each(|range| history.recordings.record(range, version, self.log_time_ms));
+        }
+        for range in handover.previous_recordings.ranges() {
+            history.previous_recordings.record(range, version, self.log_time_ms);
         }
         if !history.recordings.is_empty() {
             history.latest = version;

@@ -27,6 +27,15 @@ pub(crate) trait History {
         deadline: Instant,
     ) -> Result<u64, HistoryError>;
 
+    /// Makes the recorded changes of a range include their previous values, or extends that. It holds for every change
+    /// above a version that [`Self::start`] returns later.
+    async fn record_previous(
+        &self,
+        part: HashRange,
+        range: KeyRange,
+        deadline: Instant,
+    ) -> Result<(), HistoryError>;
+
     /// Returns the highest version clock of all shards, or the first clock found that is at least `enough`. Advances no
     /// clock.
     async fn latest_version(&self, enough: u64, deadline: Instant) -> Result<u64, HistoryError>;
@@ -96,4 +105,9 @@ pub(crate) enum HistoryError {
     Gone(Failure),
     /// These shards did not respond before the deadline. The failure is the last one received; the call may be retried.
     Unavailable { shards: Vec<ShardNumber>, failure: Failure },
+}
+
+/// The length of the previous value that a change carries.
+pub(crate) fn previous_bytes(change: &v1::Change) -> usize {
+    change.previous.as_ref().map_or(0, |previous| previous.value.len())
 }

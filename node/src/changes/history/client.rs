@@ -105,6 +105,17 @@ impl<H: Host> History for HistoryClient<H> {
         Ok(version)
     }
 
+    async fn record_previous(
+        &self,
+        part: HashRange,
+        range: KeyRange,
+        deadline: Instant,
+    ) -> Result<(), HistoryError> {
+        let ranges = vec![v1::HistoryRange { start: range.start, end: range.end, after: 0 }];
+        let start = v1::ReadHistory { ranges, previous: true, ..request(HistoryMode::Start) };
+        self.send_to_all(vec![part], start, u64::MAX, deadline).await.map(drop)
+    }
+
     async fn latest_version(&self, enough: u64, deadline: Instant) -> Result<u64, HistoryError> {
         // A start request without ranges starts no recording.
         let start = request(HistoryMode::Start);

@@ -11,7 +11,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
-use crate::changes::history::api::RangeAfter;
+use crate::changes::history::api::{RangeAfter, previous_bytes};
 use crate::replica::reads::index_failure;
 
 /// The most items that are read from the store before the task yields.
@@ -166,7 +166,7 @@ impl ShardPage {
 
 /// The bytes that a change adds to the size of a page or a buffer.
 pub(super) fn size_of_change(change: &v1::Change) -> usize {
-    CHANGE_BYTES + change.key.len() + change.value.len()
+    CHANGE_BYTES + change.key.len() + change.value.len() + previous_bytes(change)
 }
 
 pub(super) fn position_to_wire(

@@ -23,7 +23,9 @@ use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Clock as _, Instant, timeout};
 
-use crate::changes::history::api::{ChangeReader, HistoryError, Page, PageLimits, RangeAfter};
+use crate::changes::history::api::{
+    ChangeReader, HistoryError, Page, PageLimits, RangeAfter, previous_bytes,
+};
 use crate::changes::history::merge::Merge;
 use crate::changes::history::page::{part_from_wire, position_from_wire, position_to_wire};
 use crate::changes::history::router::{Host, Router, ShardResult};
@@ -184,7 +186,7 @@ impl<H: Host> Reader<H> {
             let is_ready =
                 |following: &mut Following| following.value == Value::Final && fits(&following.change);
             let Some(Following { change, .. }) = self.following.take_if(is_ready) else { break };
-            bytes += change.key.len() + change.value.len();
+            bytes += change.key.len() + change.value.len() + previous_bytes(&change);
             changes.push(change);
         }
         changes
@@ -275,6 +277,7 @@ impl<H: Host> Reader<H> {
                 resolve: target,
                 wait_ms: wait.as_millis() as u32,
                 page_bytes_max: page_bytes as u32,
+                previous: false,
             };
             let (router, plan) = (self.router.clone(), self.plan);
             let response = async move {

@@ -15,6 +15,7 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::history::{History, Recordings};
 use krita_node_machine::versions::{CLOCK_MAX, VERSION_MAX};
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
@@ -69,7 +70,21 @@ struct Request {
     mode: Mode,
     ranges: Vec<RangeAfter>,
     target: u64,
+    /// Whether the request starts the recording of previous values instead of that of changes.
+    is_for_previous: bool,
     notify: Notify,
+}
+
+impl Request {
+    /// The recordings that the request starts or extends.
+    fn recordings<'a>(&self, history: &'a History) -> &'a Recordings {
+        if self.is_for_previous { history.previous_recordings() } else { history.recordings() }
+    }
+
+    /// The step that starts or extends them.
+    fn record(&self, ranges: Vec<KeyRange>) -> HistoryStep {
+        if self.is_for_previous { HistoryStep::RecordPrevious(ranges) } else { HistoryStep::Record(ranges) }
+    }
 }
 
 /// See [`HistoryMode`].
@@ -320,7 +335,7 @@ impl ShardRead {
         history: &mut LedHistory<'_>,
         stamp: Stamp,
     ) -> Result<(), Failure> {
-        let (recordings, now_ms) = (history.replicated().recordings(), history.log_time_ms(stamp));
+        let (recordings, now_ms) = (request.recordings(history.replicated()), history.log_time_ms(stamp));
         let ranges = request.ranges.iter().map(|range| &range.range);
         // Treat an expired recording as absent: the entry that stops it may already be in the log.
         if ranges
@@ -331,7 +346,7 @@ impl ShardRead {
             return extend_recordings(request, history, stamp);
         }
         if self.recording == Recording::Unknown {
-            let step = HistoryStep::Record(recordings.due(ranges, now_ms));
+            let step = request.record(recordings.due(ranges, now_ms));
             history.propose(stamp, step)?;
             self.recording = Recording::Proposed;
         }
@@ -360,11 +375,11 @@ impl ShardRead {
 
 /// Extends the recordings of the request's ranges if that is due, without waiting for the entry.
 fn extend_recordings(request: &Request, history: &mut LedHistory<'_>, stamp: Stamp) -> Result<(), Failure> {
-    let (recordings, now_ms) = (history.replicated().recordings(), history.log_time_ms(stamp));
+    let (recordings, now_ms) = (request.recordings(history.replicated()), history.log_time_ms(stamp));
     let due = recordings.due(request.ranges.iter().map(|range| &range.range), now_ms);
     match due.is_empty() || history.has_pending_step() {
         true => Ok(()),
-        false => history.propose(stamp, HistoryStep::Record(due)),
+        false => history.propose(stamp, request.record(due)),
     }
 }
 
@@ -401,7 +416,14 @@ fn decode(id: u64, slice_count: u32, wire: v1::ReadHistory) -> Option<(Request, 
     let range = |v1::HistoryRange { start, end, after }| RangeAfter { range: KeyRange { start, end }, after };
     let ranges = wire.ranges.into_iter().map(range).collect();
     Some((
-        Request { id, mode, ranges, target: wire.resolve, notify: Notify::new() },
+        Request {
+            id,
+            mode,
+            ranges,
+            target: wire.resolve,
+            is_for_previous: wire.previous && mode == Mode::Start,
+            notify: Notify::new(),
+        },
         shards.collect::<Option<_>>()?,
     ))
 }

@@ -175,6 +175,12 @@ impl Policy {
         {
             return Some(stop);
         }
+        if let Some(stop) = self.stop(history.previous_recordings(), now_ms)
+            && has_led(STOP_GRACE)
+            && !is_transferring
+        {
+            return Some(stop);
+        }
         // The retention also applies to a shard without recordings: a higher floor would discard the records that a
         // later merge imports.
         let retain_ms = if has_led(TRIM_GRACE) { self.retain_ms } else { u64::MAX };

@@ -13,6 +13,7 @@ use krita_proto::v1;
 use super::cursor::Position;
 use super::range::WatchRange;
 use super::reply::EncodedChange;
+use crate::changes::history::api::previous_bytes;
 
 /// The memory that a buffered change uses, without its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 384;
@@ -89,7 +90,10 @@ impl Buffer {
             // Copy the key and the value. The originals would each pin a whole receive buffer, which `bytes` does not
             // count.
             let (key, value) = (Bytes::copy_from_slice(&change.key), Bytes::copy_from_slice(&change.value));
-            let change = v1::Change { key, value, ..change };
+            let mut change = v1::Change { key, value, ..change };
+            if let Some(previous) = &mut change.previous {
+                previous.value = Bytes::copy_from_slice(&previous.value);
+            }
             self.bytes += memory_bytes(&change);
             self.events.push_back(Rc::new(Event { change, shared: RefCell::new(None) }));
         }
@@ -126,7 +130,7 @@ impl Buffer {
             if within <= from {
                 continue;
             }
-            bytes += PAGE_OVERHEAD_BYTES + change.key.len() + change.value.len();
+            bytes += PAGE_OVERHEAD_BYTES + change.key.len() + change.value.len() + previous_bytes(change);
             // The poll may add a large value, so the change gets a page of its own.
             if change.value_omitted {
                 bytes = bytes.saturating_add(limit.bytes_max);
@@ -170,7 +174,7 @@ impl Item {
 }
 
 fn memory_bytes(change: &v1::Change) -> usize {
-    CHANGE_OVERHEAD_BYTES + COPIES * (change.key.len() + change.value.len())
+    CHANGE_OVERHEAD_BYTES + COPIES * (change.key.len() + change.value.len()) + previous_bytes(change)
 }
 
 #[cfg(test)]

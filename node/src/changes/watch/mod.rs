@@ -13,6 +13,7 @@ mod batches;
 mod buffer;
 mod catch_up;
 mod cursor;
+mod extensions;
 mod index;
 mod pacing;
 mod placement;
@@ -20,6 +21,7 @@ mod poll;
 mod range;
 mod reply;
 mod scan;
+mod selection;
 mod tail;
 mod tails;
 #[cfg(test)]
@@ -35,6 +37,7 @@ use krita_runtime::{Runtime, TaskClass};
 
 use self::buffer::Page;
 use self::catch_up::{CatchUp, Wanted};
+use self::extensions::Extensions;
 use self::range::{Scope, WatchRange};
 pub(crate) use self::scan::ShardScanner;
 use krita_node_api::metrics;
@@ -43,7 +46,7 @@ use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
 use krita_node_meta::identity::ClusterId;
 
-use self::tail::Tail;
+use self::tail::{Tail, VERSION_TIMEOUT};
 use self::tails::Tails;
 use crate::changes::history::api::{History, HistoryError};
 
@@ -60,6 +63,7 @@ pub(crate) struct Hub<R: Runtime, H: History> {
     metrics: Rc<CoreMetrics>,
     tails: RefCell<Tails>,
     catch_up: CatchUp<H>,
+    extensions: RefCell<Extensions>,
     /// Limits concurrent scans and catch-up reads to [`READS_MAX`].
     reads: Rc<Budget>,
 }
@@ -85,7 +89,7 @@ enum Interrupt {
 impl<R: Runtime, H: History + 'static> Hub<R, H> {
     pub(crate) fn new(runtime: R, history: H, metrics: Rc<CoreMetrics>) -> Rc<Self> {
         let (tails, catch_up, reads) = (RefCell::default(), CatchUp::new(), Budget::new(READS_MAX));
-        Rc::new(Self { runtime, history, metrics, tails, catch_up, reads })
+        Rc::new(Self { runtime, history, metrics, tails, catch_up, extensions: RefCell::default(), reads })
     }
 
     /// Serves an authorized request, and returns the encoded `WatchReply`. The caller enforces the request's timeout by
@@ -103,6 +107,25 @@ impl<R: Runtime, H: History + 'static> Hub<R, H> {
         let reply = poll::poll(self, scanner, cluster, request).await?;
         self.metrics.watches.changes.update(|changes| changes + reply.changes.len() as u64);
         Ok(reply.encode())
+    }
+
+    /// Makes the shards record the previous values of a range, for a watch that starts.
+    async fn record_previous(&self, scope: Scope, range: &WatchRange) -> Result<(), HistoryError> {
+        let deadline = self.runtime.now() + VERSION_TIMEOUT;
+        self.history.record_previous(range.part(scope), range.to_key_range(), deadline).await
+    }
+
+    /// Like [`Self::record_previous`], for a watch that continues: only if it is due, and in the background.
+    fn extend_previous(self: &Rc<Self>, scope: Scope, range: &Rc<WatchRange>) {
+        if !self.extensions.borrow_mut().begin(range, self.runtime.now()) {
+            return;
+        }
+        let (hub, range) = (self.clone(), range.clone());
+        self.runtime.spawn(TaskClass::Foreground, "watch-previous", async move {
+            if hub.record_previous(scope, &range).await.is_err() {
+                hub.extensions.borrow_mut().failed(&range);
+            }
+        });
     }
 
     /// The tail for a watch of this range. It is started if necessary.

@@ -25,6 +25,7 @@ use super::placement::WatchPlacement;
 use super::range::{Scope, WatchRange};
 use super::reply::{EncodedChange, Reply};
 use super::scan::{self, ScanPage, ScanRequest, ShardScanner};
+use super::selection::{Retained, Selection};
 use super::tail::{Tail, VERSION_TIMEOUT};
 use super::{ClusterInfo, Hub, Interrupt};
 use crate::changes::history::api::{History, HistoryError};
@@ -55,6 +56,7 @@ pub(super) struct Poll<'a, R: Runtime, H: History, S> {
     owner: Option<ShardNumber>,
     codec: CursorCodec,
     limit: PageLimit,
+    selection: Selection,
     began: Instant,
     /// The log time at `began`, as a version. A lower version is not in the future, even if no shard has issued it.
     present: u64,
@@ -111,6 +113,7 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
         codec,
         range,
         limit: PageLimit { changes_max, bytes_max: REPLY_BYTES_MAX },
+        selection: Selection::of(&request)?,
         began: now,
         present: version_at(cluster.log_time_ms),
         wait_until: now + Duration::from_millis(wait_ms.min(WAIT_MS_MAX).into()),
@@ -119,6 +122,9 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
         grace: Duration::from_millis(request.timeout_ms.into()) / 2,
         private_tail: RefCell::new(None),
     };
+    if poll.selection.needs_previous() && matches!(request.from, Some(From::Cursor(_))) {
+        hub.extend_previous(poll.scope, &poll.range);
+    }
     let start = match request.from {
         Some(From::Cursor(cursor)) if precedes_tags => {
             let phase = poll.codec.decode(&cursor)?;
@@ -142,6 +148,9 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
 
 impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
     async fn start(&self, start: Start) -> Result<Reply, Failure> {
+        if self.selection.needs_previous() {
+            self.hub.record_previous(self.scope, &self.range).await.map_err(start_failure)?;
+        }
         let version = self.tail().current_version(&self.hub.runtime, &self.hub.history).await;
         let version = version.map_err(start_failure)?;
         match start {
@@ -294,15 +303,20 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
             let quiet_until = tail.park(runtime, self.range.clone(), wait_until).await;
             *position = Position::after(quiet_until).max(*position);
         };
-        let shared =
-            |item: &Item| item.shared(&self.range, || self.change(item, &Phase::Following(item.position)));
+        let shared = |item: &Item| {
+            let build = || self.change(item, &Phase::Following(item.position));
+            match self.selection.needs_previous() {
+                true => EncodedChange::new(&build()),
+                false => item.shared(&self.range, build),
+            }
+        };
         let reply = self.reply(items.iter().map(shared).collect(), &Phase::Following(*position));
         Ok(Reply { unavailable_shards: tail.unavailable(), ..reply })
     }
 
     /// Returns the next keys of the initial state whose version is at most `version`.
     async fn scan(&self, tail: &Tail, version: u64, next_key: &Bytes) -> Result<Reply, Interrupt> {
-        let ScanPage { items, next_key } = {
+        let ScanPage { mut items, next_key } = {
             let _turn = self.hub.turn_to_read(tail).await?;
             let request = ScanRequest {
                 range: &self.range,
@@ -312,6 +326,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
             };
             scan::page(self.scanner, request).await?
         };
+        items.retain(|item| self.selection.matches(&item.value));
         let next = match next_key {
             Some(next_key) => Phase::Scanning { version, next_key },
             None => {
@@ -329,6 +344,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
             key: item.key,
             value: item.value,
             version: item.version,
+            previous: self.selection.initial_previous(),
             ..Default::default()
         });
         Ok(self.initial_reply(changes.collect(), &next))
@@ -356,7 +372,8 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
         until: u64,
     ) -> Result<Phase, Interrupt> {
         while position.after < until {
-            let page = self.read(tail, position, until, PageLimit { changes_max: 1, ..self.limit }).await?;
+            let page =
+                self.read_selected(tail, position, until, PageLimit { changes_max: 1, ..self.limit }).await?;
             if !page.items.is_empty() {
                 return Ok(Phase::Completing { position, until });
             }
@@ -367,7 +384,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
 
     /// Reads a page to deliver, including a value that its batch has omitted.
     async fn read_with_values(&self, tail: &Tail, from: Position, until: u64) -> Result<Page, Interrupt> {
-        let mut page = self.read(tail, from, until, self.limit).await?;
+        let mut page = self.read_selected(tail, from, until, self.limit).await?;
         for item in page.items.iter_mut().filter(|item| item.change().value_omitted) {
             Box::pin(self.read_value(tail, item)).await?;
         }
@@ -400,6 +417,51 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
         u32::try_from(self.grace.as_millis()).unwrap_or(u32::MAX)
     }
 
+    /// Like [`Self::read`], without the changes that the watcher's filter leaves out.
+    async fn read_selected(
+        &self,
+        tail: &Tail,
+        from: Position,
+        until: u64,
+        limit: PageLimit,
+    ) -> Result<Page, Interrupt> {
+        match self.selection.has_filter() {
+            true => Box::pin(self.read_filtered(tail, from, until, limit)).await,
+            false => self.read(tail, from, until, limit).await,
+        }
+    }
+
+    /// Filters one page of the range's changes. The result may be empty although more changes follow.
+    async fn read_filtered(
+        &self,
+        tail: &Tail,
+        from: Position,
+        until: u64,
+        limit: PageLimit,
+    ) -> Result<Page, Interrupt> {
+        let examined = PageLimit { changes_max: limit.changes_max.max(CHANGES_DEFAULT), ..limit };
+        let mut page = self.read(tail, from, until, examined).await?;
+        let Retained { left_out, mut is_undecided } = self.selection.retain(&mut page, limit.changes_max);
+        self.hub.metrics.watches.changes_filtered.update(|count| count + left_out);
+        // Look ahead through the rest of the transaction, because its last selected change must be marked.
+        let mut ahead = page.next;
+        while is_undecided {
+            self.hub.runtime.pause().await;
+            let Page { items, next } = self.read(tail, ahead, until, examined).await?;
+            let is_selected = |item: &Item| self.selection.selects(item.change());
+            let decisive = items.iter().find(|item| item.ends_transaction || is_selected(item));
+            if let (Some(decisive), Some(last)) = (decisive, page.items.last_mut()) {
+                last.ends_transaction = !is_selected(decisive);
+            }
+            (ahead, is_undecided) = (next, decisive.is_none() && !items.is_empty());
+        }
+        // The caller reads on at once, so let other tasks run if there is a backlog.
+        if page.items.is_empty() && left_out > 0 && tail.resolved() > Some(page.next.after) {
+            self.hub.runtime.pause().await;
+        }
+        Ok(page)
+    }
+
     /// Reads a page from the tail's buffer if possible, and otherwise from the shards.
     async fn read(
         &self,
@@ -430,11 +492,11 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
     }
 
     fn change(&self, item: &Item, next: &Phase) -> v1::Change {
-        v1::Change {
+        self.selection.present(v1::Change {
             ends_transaction: item.ends_transaction,
             cursor: self.codec.encode(next),
             ..item.change().clone()
-        }
+        })
     }
 
     /// Builds a reply that marks the changes as one transaction. The transaction ends if `next` is past the initial
@@ -455,7 +517,13 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
             Phase::Following(position) => position.after.max(1),
             Phase::Scanning { .. } | Phase::Completing { .. } => 0,
         };
-        Reply { changes, cursor: self.codec.encode(next), resolved_version, unavailable_shards: Vec::new() }
+        Reply {
+            changes,
+            cursor: self.codec.encode(next),
+            resolved_version,
+            unavailable_shards: Vec::new(),
+            selected: self.selection.needs_previous(),
+        }
     }
 }
 

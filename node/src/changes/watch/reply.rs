@@ -18,6 +18,7 @@ pub(super) struct Reply {
     pub(super) cursor: String,
     pub(super) resolved_version: u64,
     pub(super) unavailable_shards: Vec<ShardNumber>,
+    pub(super) selected: bool,
 }
 
 /// One element of `WatchReply.changes`, with its tag and length.
@@ -27,9 +28,10 @@ pub(super) struct EncodedChange(Rc<Vec<u8>>);
 impl Reply {
     /// Encodes the `v1::WatchReply`. The fields of a protobuf message can be concatenated in any order.
     pub(super) fn encode(self) -> Bytes {
-        let Self { changes, cursor, resolved_version, unavailable_shards } = self;
+        let Self { changes, cursor, resolved_version, unavailable_shards, selected } = self;
         let unavailable_shards = unavailable_shards.into_iter().map(|shard| shard.0).collect();
-        let rest = v1::WatchReply { changes: Vec::new(), cursor, resolved_version, unavailable_shards };
+        let rest =
+            v1::WatchReply { changes: Vec::new(), cursor, resolved_version, unavailable_shards, selected };
         let changes_bytes: usize = changes.iter().map(|change| change.0.len()).sum();
         let mut encoded = BytesMut::with_capacity(changes_bytes + rest.encoded_len());
         changes.iter().for_each(|change| encoded.extend_from_slice(&change.0));
@@ -58,12 +60,14 @@ mod tests {
             cursor: "c".to_owned(),
             resolved_version: 9,
             unavailable_shards: vec![ShardNumber(3)],
+            selected: true,
         };
         let expected = v1::WatchReply {
             changes: changes.to_vec(),
             cursor: "c".to_owned(),
             resolved_version: 9,
             unavailable_shards: vec![3],
+            selected: true,
         };
         assert_eq!(v1::WatchReply::decode(reply.encode()).unwrap(), expected);
     }

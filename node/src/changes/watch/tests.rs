@@ -31,6 +31,7 @@ use super::{ClusterInfo, Hub, ShardScanner};
 use crate::changes::history::api::{ChangeReader, History, HistoryError, Page, PageLimits, RangeAfter};
 use crate::context::testing::run_with_config;
 
+mod filters;
 mod tags;
 
 const SHARD_COUNT: u32 = 4;
@@ -61,6 +62,7 @@ struct FakeShards {
     prepared: RefCell<Option<(Bytes, u32)>>,
     starts: Cell<u32>,
     readers: Cell<u32>,
+    records_previous: Cell<bool>,
 }
 
 struct FakeReader {
@@ -79,12 +81,17 @@ impl Fake {
     fn commit(&self, writes: &BTreeMap<Bytes, Option<Bytes>>) -> u64 {
         self.0.clock.update(|clock| clock + 1);
         let version = self.0.clock.get();
+        let before = self.0.records_previous.get().then(|| replay(&self.0.log.borrow()));
         self.0.log.borrow_mut().extend(writes.iter().map(|(key, value)| v1::Change {
             kind: if value.is_some() { v1::ChangeKind::Put } else { v1::ChangeKind::Delete } as i32,
             key: key.clone(),
             value: value.clone().unwrap_or_default(),
             version,
             transaction: version,
+            previous: before.as_ref().map(|before| match before.get(key) {
+                Some((_, value)) => v1::PreviousValue { existed: true, value: value.clone() },
+                None => v1::PreviousValue::default(),
+            }),
             ..Default::default()
         }));
         version
@@ -131,6 +138,11 @@ impl History for Fake {
         }
         self.0.runtime.sleep(LATENCY).await;
         Ok(version)
+    }
+
+    async fn record_previous(&self, _: HashRange, _: KeyRange, _: Instant) -> Result<(), HistoryError> {
+        self.0.records_previous.set(true);
+        Ok(())
     }
 
     async fn latest_version(&self, _: u64, _: Instant) -> Result<u64, HistoryError> {
@@ -288,6 +300,7 @@ fn run(test: impl AsyncFnOnce(World) + 'static) {
             prepared: RefCell::default(),
             starts: Cell::new(0),
             readers: Cell::new(0),
+            records_previous: Cell::new(false),
         }));
         let hubs = [(); 2].map(|()| Hub::new(runtime.clone(), fake.clone(), metrics.clone()));
         test(World { fake, hubs, metrics, runtime }).await;

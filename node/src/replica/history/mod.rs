@@ -120,6 +120,9 @@ impl<'a> LedHistory<'a> {
         if stamp.feature < Feature::Watch.version() {
             return Err(Failure::needs_upgrade("watches"));
         }
+        if stamp.feature < Feature::WatchFilters.version() && matches!(step, HistoryStep::RecordPrevious(_)) {
+            return Err(Failure::needs_upgrade("watch filters"));
+        }
         let log_time_ms = self.log_time.next(stamp.now, self.machine.log_time_ms(), stamp.clock_ms);
         let proposed = self.leader.propose(self.group.raft_mut(), stamp.now, step_payload(log_time_ms, step));
         let (_, index) = proposed.map_err(|error| self.group.propose_failure(error))?;

@@ -2,11 +2,13 @@
 //!
 //! - `keys`: reads and writes on keys that expire. `locks`: holders that renew, stall and die.
 //! - `writers`: transfers, puts, deletes and adds. `watchers`: watches that move between nodes.
+//! - [`filtered`]: a run of its own, with watchers that have a filter.
 //!
 //! The clients record their histories, and [`krita_tests::expiry`] and [`krita_tests::watch`] check them at the end.
 //! After the faults have stopped, the run also requires progress: every contender gets its lock, waiters wake promptly,
 //! every deadline passes, and every watcher catches up and has seen each expiry.
 
+pub mod filtered;
 mod keys;
 mod locks;
 mod watchers;

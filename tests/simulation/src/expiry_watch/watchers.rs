@@ -83,6 +83,10 @@ impl Watchers {
 
     /// Waits until no key has a deadline, and records the state that the watchers must reach.
     pub(super) async fn read_final_state(self: Rc<Self>, mut client: Client) {
+        self.await_final_state(&mut client).await;
+    }
+
+    pub(super) async fn await_final_state(&self, client: &mut Client) {
         let (shard_count, mut version) = (client.world.shard_count, 0);
         for key in (1..=shard_count).map(|shard| key_on("end/", shard, shard_count, 0)) {
             version = loop {
@@ -103,6 +107,11 @@ impl Watchers {
 
     pub(super) fn streams(&self) -> Vec<Stream> {
         self.streams.borrow().clone()
+    }
+
+    /// An upper bound on the versions of all writes, once the final state is known.
+    pub(super) fn final_version(&self) -> Option<u64> {
+        self.end.borrow().as_ref().map(|end| end.version)
     }
 
     pub(super) fn final_state(&self) -> Option<Vec<v1::ScanItem>> {
@@ -163,6 +172,7 @@ impl Watch {
             wait_ms,
             changes_max: if is_faulty { client.pick(&[0, 0, 0, 1, 2, 7]) } else { 0 },
             timeout_ms: TIMEOUT_MS,
+            ..Default::default()
         });
         let limit = Duration::from_millis((wait_ms + TIMEOUT_MS + 300).into());
         match client.worker.lane.send_to_any_node(&request, limit).await {
@@ -206,7 +216,7 @@ impl Watch {
     }
 
     fn consume(&mut self, client: &Client, reply: v1::WatchReply) {
-        let v1::WatchReply { mut changes, mut cursor, mut resolved_version, unavailable_shards } = reply;
+        let v1::WatchReply { mut changes, mut cursor, mut resolved_version, unavailable_shards, .. } = reply;
         let versions: Vec<_> = changes.iter().map(|change| (&change.key, change.version)).collect();
         tracing::debug!(
             watch = self.stream.name(),
@@ -248,7 +258,7 @@ impl Watch {
 }
 
 /// Whether a client retries the request after this error.
-fn is_transient(client: &Client, code: ErrorCode) -> bool {
+pub(super) fn is_transient(client: &Client, code: ErrorCode) -> bool {
     matches!(kritaclient::Error::new(code, ""), kritaclient::Error::Unavailable(_))
         || code == ErrorCode::Corruption && client.world.has_bad_disk
 }

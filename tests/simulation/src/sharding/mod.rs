@@ -37,6 +37,18 @@ pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
     Ok([counts, resharder.counts()].into_iter().sum())
 }
 
+/// Runs one seed of [`expiry_watch::filtered`] while shards split and merge.
+///
+/// # Errors
+/// The violations, as text.
+pub fn run_filtered_watches(seed: u64, shown: bool) -> Result<Counts, String> {
+    let (event_log, resharder) = (EventLog::default(), Rc::new(Resharder::draw(seed)));
+    let harness = || Harness::new(seed, event_log.clone()).resharded_by(resharder.clone());
+    let outcome = trace::listen(&event_log, shown, || expiry_watch::filtered::run_on(harness()));
+    let counts = outcome.map_err(|violations| format!("{violations}\nwith {resharder}"))?;
+    Ok([counts, resharder.counts()].into_iter().sum())
+}
+
 fn with_bank(mut run: Run) -> Result<Counts, String> {
     let bank = Rc::new(Bank::new(run.cluster.plan.shards));
     run.bank = Some(bank.clone());

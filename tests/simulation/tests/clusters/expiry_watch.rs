@@ -2,8 +2,8 @@
 //!
 //! `KRITA_WORKLOAD=expiry` or `watch` runs one of the two workloads alone.
 
-use krita_simulation::Counts;
 use krita_simulation::expiry_watch::{self, Workloads};
+use krita_simulation::{Counts, sharding};
 use krita_tests::seeds;
 
 #[test]
@@ -32,4 +32,24 @@ fn ttls_locks_and_watches_stay_correct_under_faults() {
             assert!(total.get(event) > 0, "the seeds had no {event}");
         }
     }
+}
+
+#[test]
+fn filtered_views_equal_the_result_of_a_query_under_faults() {
+    let seeds = seeds::chosen(0..2);
+    let runs = seeds::all(&seeds, ("expiry_watch::filtered", "KRITA_SEED"), |seed| {
+        expiry_watch::filtered::run(*seed, seeds::one().is_some())
+    });
+    let total: Counts = runs.into_iter().sum();
+    println!("{} seeds: {total}", seeds.len());
+    assert!(seeds.len() < 2 || total.get("keys that left a filter") > 0, "no key left a filter");
+}
+
+#[test]
+fn filtered_views_equal_the_result_of_a_query_while_shards_split_and_merge() {
+    let seeds = seeds::chosen(0..2);
+    let runs = seeds::all(&seeds, ("expiry_watch::filtered", "KRITA_SEED"), |seed| {
+        sharding::run_filtered_watches(*seed, seeds::one().is_some())
+    });
+    println!("{} seeds: {}", seeds.len(), runs.into_iter().sum::<Counts>());
 }

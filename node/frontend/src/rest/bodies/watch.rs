@@ -25,12 +25,17 @@ pub(crate) struct Change<'a> {
     /// The bytes as text; null if they are not UTF-8.
     key: Option<&'a str>,
     key_base64: Base64<&'a [u8]>,
-    // Only for a put whose value is not omitted.
+    // Only for a put or a leave whose value is not omitted.
     #[serde(flatten)]
     value: Option<EncodedValue<'a>>,
     /// The value is larger than 64 KiB, and the key has changed again since.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     value_omitted: bool,
+    /// With previous=true: the key's state before this change. It is missing if that is unknown, because the value was
+    /// larger than 64 KiB, or previous values were not being recorded yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "PreviousValue<'a>")]
+    previous: Option<PreviousValue<'a>>,
     version: Version,
     /// The same for all changes of one transaction; zeros in the initial state.
     // Text, because many JSON parsers round 64-bit numbers.
@@ -57,6 +62,17 @@ enum ChangeKind {
     Put,
     Delete,
     Expire,
+    // Only with a filter: a put whose value does not match.
+    Leave,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+struct PreviousValue<'a> {
+    /// False if the change created the key, and for the keys that the initial state lists.
+    existed: bool,
+    #[serde(flatten)]
+    value: Option<EncodedValue<'a>>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -76,14 +92,19 @@ impl<'a> Change<'a> {
             v1::ChangeKind::Put | v1::ChangeKind::Unspecified => ChangeKind::Put,
             v1::ChangeKind::Delete => ChangeKind::Delete,
             v1::ChangeKind::Expire => ChangeKind::Expire,
+            v1::ChangeKind::Leave => ChangeKind::Leave,
         };
         Self {
             kind,
             key: encoding::text(&change.key),
             key_base64: Base64(&change.key),
-            value: (kind == ChangeKind::Put && !change.value_omitted)
+            value: (matches!(kind, ChangeKind::Put | ChangeKind::Leave) && !change.value_omitted)
                 .then(|| EncodedValue::new(&change.value)),
             value_omitted: change.value_omitted,
+            previous: change.previous.as_ref().map(|previous| PreviousValue {
+                existed: previous.existed,
+                value: previous.existed.then(|| EncodedValue::new(&previous.value)),
+            }),
             version: Version(change.version),
             transaction: hex::encode(change.transaction.to_be_bytes()),
             ends_transaction: change.ends_transaction,
