@@ -99,8 +99,7 @@ impl Columns {
         let value = if self.whole_row { None } else { taken(value_name)? };
         match value {
             Some(_) if self.types.are_given() => {
-                Err("column types apply only to rows that are stored as JSON \
-                                                      objects: use --whole-row"
+                Err("column types apply only to rows that are stored as JSON objects: use --whole-row"
                     .to_owned())
             }
             Some(value) => {

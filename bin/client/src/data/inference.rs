@@ -16,13 +16,16 @@ use super::warnings::listed;
 const INTEGER_DIGITS_MAX: usize = 15;
 
 /// Words in the names of columns that hold codes, even if no cell of this file has a leading zero.
-const CODE_WORDS: [&str; 15] = [
+const CODE_WORDS: [&str; 18] = [
     "zip",
     "zipcode",
     "postal",
     "postalcode",
     "postcode",
+    "postleitzahl",
     "plz",
+    "pincode",
+    "cep",
     "phone",
     "telephone",
     "tel",
@@ -164,15 +167,18 @@ fn is_plain_number(cell: &str) -> bool {
         && kritaclient::json::is_json(cell.as_bytes())
 }
 
-/// Whether a word of a name such as `billing_zip` or `homePhone2` is one of [`CODE_WORDS`].
+/// Whether a word of a name such as `billing_zip` or `homePhone2` is one of [`CODE_WORDS`]. Two words count as one, as
+/// in `PostCode`.
 fn names_codes(name: &str) -> bool {
     let name = name.as_bytes();
-    let mut words = name.chunk_by(|a, b| {
+    let words = name.chunk_by(|a, b| {
         a.is_ascii_alphabetic()
             && b.is_ascii_alphabetic()
             && !(a.is_ascii_lowercase() && b.is_ascii_uppercase())
     });
-    words.any(|word| CODE_WORDS.iter().any(|code| word.eq_ignore_ascii_case(code.as_bytes())))
+    let words: Vec<&[u8]> = words.filter(|word| word[0].is_ascii_alphabetic()).collect();
+    let mut candidates = words.windows(1).chain(words.windows(2)).map(|words| words.concat());
+    candidates.any(|word| CODE_WORDS.iter().any(|code| word.eq_ignore_ascii_case(code.as_bytes())))
 }
 
 #[cfg(test)]
@@ -238,6 +244,8 @@ mod tests {
             ("n", "0.234", true),
             ("billingZip", "10001", false),
             ("POSTAL_CODE", "10001", false),
+            ("PostCode", "2000", false),
+            ("post code", "2000", false),
             ("mean", "10001", true),
         ] {
             let (values, _) = import(format!("k;{name}\na;{cell}\n").as_bytes(), inferring()).unwrap();
