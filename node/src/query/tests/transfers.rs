@@ -68,6 +68,24 @@ fn query_of_a_moved_range_waits_for_the_new_map_and_counts_each_key_once() {
 }
 
 #[test]
+fn aggregation_that_meets_a_moved_range_adds_each_key_once() {
+    run(async |fixture| {
+        fixture.set_feature(Feature::Aggregates);
+        fixture.fill_by_hash().await;
+        let ring = ManualTransfer::begin(&fixture.context, 1, second_quarter()).await.switch().await;
+        let follow = async {
+            fixture.sleep(SECOND / 10).await;
+            fixture.network.ring.replace(Arc::new(ring));
+        };
+        let sum = krita_json::Aggregation::default().sum(Path::parse("a").unwrap());
+        let query = v1::Query { aggregation: Some(sum.to_wire()), ..counted(all()) };
+        let page = join(fixture.page(&query), follow).await.0.unwrap();
+        let group = page.aggregates.unwrap().groups.remove(0);
+        assert_eq!((group.count, group.values[0].json.parse::<u64>()), (KEYS, Ok(KEYS / 2)));
+    });
+}
+
+#[test]
 fn snapshot_query_reads_a_moved_range_from_its_former_owner() {
     run(async |fixture| {
         fixture.fill_by_hash().await;
