@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 
 use crate::document::{find_fields, visit_matches};
 use crate::error::check_limit;
+use crate::identity::{Identities, identities};
 use crate::scalar::Value;
 use crate::{
     Error, Filter, INDEX_ELEMENTS_MAX, INDEX_FIELDS_MAX, Path, TERM_BYTES_MAX, Term, TermKind, TermRange,
@@ -141,6 +142,19 @@ impl IndexFields {
             compounds = if position == 0 { terms } else { concatenations(&compounds, &terms) };
         }
         compounds
+    }
+
+    /// Returns the identities of each field, by which a unique index compares values. The list is empty if `value` is
+    /// not JSON or any field has none.
+    pub fn identities(&self, value: &[u8]) -> Vec<Identities> {
+        let mut found = [None; INDEX_FIELDS_MAX];
+        if find_fields(value, &self.stems, &mut found[..self.stems.len()]).is_none() {
+            return Vec::new();
+        }
+        let of_field = |path: &Path| {
+            Some(identities(path, found[path.stem_position(&self.stems)]?)).filter(|all| !all.is_empty())
+        };
+        self.paths.iter().map(of_field).collect::<Option<_>>().unwrap_or_default()
     }
 
     /// Splits `bytes` into the compound term at its start and the rest. Returns `None` if it does not start with one.

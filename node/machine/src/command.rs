@@ -24,6 +24,7 @@
 //!     34     8  request id: register until, log time in milliseconds
 //!     42     2  number of operations, 1 to 10,000; a step may have none
 //!     44     -  the operations
+//!      -    18  for a step, optionally: a clearance (see `unique`)
 //!      -     -  for a step: the step (see `step`); from format 4 on, then the digest of the whole request (4 bytes)
 //!      -    16  from format 6 on: the scope, as its first and last position
 //!      -    32  in format 7: the receipt (see `receipt`)
@@ -76,6 +77,7 @@ pub mod step;
 mod sweep;
 pub mod tags;
 pub mod transfer;
+pub mod unique;
 
 #[doc(hidden)]
 pub use released::*;
@@ -88,6 +90,7 @@ pub use regions::{is_sound_put, log_time_of, regions_of, stores_values};
 use step::Step;
 pub use sweep::{DueKey, SWEEP_KEYS_MAX, Sweep};
 use transfer::{RANGE_BYTES, put_range, take_range};
+use unique::{CLEARANCE, CLEARANCE_BYTES, Clearance};
 
 /// The format of every command until the cluster is at [`Feature::SessionEviction`].
 pub const FORMAT_VERSION: u8 = 1;
@@ -230,6 +233,9 @@ pub enum CommandError {
     /// A step that turns on hash tags names shard 0, or no slices.
     #[error("the step that turns on hash tags is invalid")]
     InvalidTagStep,
+    /// A step for unique indexes exceeds a limit, has a malformed claim, or has an operation that is not a check.
+    #[error("the step for a unique index is invalid")]
+    InvalidUniqueStep,
     /// A hash range ends before it starts.
     #[error("a hash range is invalid")]
     InvalidHashRange,
@@ -301,6 +307,7 @@ impl CommandError {
             | Self::InvalidTransferStep
             | Self::InvalidReceipt
             | Self::InvalidTagStep
+            | Self::InvalidUniqueStep
             | Self::InvalidHashRange
             | Self::Truncated(_)
             | Self::TrailingBytes(_)
@@ -330,6 +337,8 @@ pub struct WriteCommand {
     request_digest: u32,
     scope: Option<HashRange>,
     receipt: Option<Box<Receipt>>,
+    /// Only a step has one.
+    clearance: Option<Box<Clearance>>,
 }
 
 impl WriteCommand {
@@ -419,6 +428,7 @@ impl WriteCommand {
             request_digest: 0,
             scope: None,
             receipt: None,
+            clearance: None,
         })
     }
 
@@ -484,6 +494,7 @@ impl WriteCommand {
     pub fn encoded_bytes(&self) -> usize {
         HEADER_BYTES
             + self.operations.iter().map(Operation::encoded_bytes).sum::<usize>()
+            + self.clearance.as_ref().map_or(0, |_| CLEARANCE_BYTES)
             + self.step.as_ref().map_or(0, |step| step.encoded_bytes())
             + if self.has_request_digest() { DIGEST_BYTES } else { 0 }
             + self.scope.map_or(0, |_| RANGE_BYTES)
@@ -506,6 +517,7 @@ impl WriteCommand {
             operation.encode(&mut out);
         }
         if let Some(step) = &self.step {
+            self.clearance.iter().for_each(|clearance| clearance.encode(&mut out));
             step.encode(&mut out);
         }
         if self.has_request_digest() {
@@ -550,6 +562,8 @@ impl WriteCommand {
         for operation in 0..count {
             operations.push(Operation::decode(&mut reader, operation)?);
         }
+        let has_clearance = kind == KIND_STEP && payload.get(reader.position()) == Some(&CLEARANCE);
+        let clearance = if has_clearance { Some(Box::new(Clearance::decode(&mut reader)?)) } else { None };
         let step = if kind == KIND_STEP { Some(Box::new(Step::decode(&mut reader)?)) } else { None };
         let has_digest = step.is_some() && format >= FORMAT_STEP_HAS_DIGEST;
         let request_digest = if has_digest { reader.u32("digest of the request")? } else { 0 };
@@ -564,7 +578,7 @@ impl WriteCommand {
             return Err(CommandError::TrailingBytes(rest));
         }
         check_limits(&operations, step.as_deref())?;
-        Ok(Self { format, log_time_ms, request, operations, step, request_digest, scope, receipt })
+        Ok(Self { format, log_time_ms, request, operations, step, request_digest, scope, receipt, clearance })
     }
 
     /// Checks every value against the checksum that was computed when it entered the cluster. A replica calls this on a

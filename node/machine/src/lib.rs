@@ -8,7 +8,7 @@
 //!
 //! A transaction over several shards takes several commands; see [`crate::transactions`]. For keys that
 //! expire, see [`expiry`]. For splits and merges, see [`ownership`]. For idempotency keys, see [`receipts`].
-//! For the placement of keys on the ring, see [`tags`].
+//! For the placement of keys on the ring, see [`tags`]. For unique indexes, see [`unique`].
 //!
 //! One command is atomic: all conditions are checked against the state before it, then all of its operations apply
 //! or none. No key occurs twice in a command, so operations cannot see one another. The exception is a command with the
@@ -25,7 +25,7 @@ use crate::command::step::{Decision, Step, TransactionId};
 use crate::command::{Operation, WriteCommand};
 use crate::evaluate::Evaluation;
 use crate::history::{HISTORY_BYTES_MAX, History};
-use crate::indexes::{INDEXES_BYTES_MAX, Indexes};
+use crate::indexes::{INDEXES_BYTES_MAX, IndexId, Indexes};
 use crate::lease_clock::{LEASE_CLOCK_BYTES_MAX, LeaseClock};
 use crate::ownership::{OWNERSHIP_BYTES_MAX, Ownership, Stage, journal};
 use crate::receipts::{Ledger, Record, RecordKey};
@@ -33,6 +33,7 @@ use crate::sections::{SECTIONS_OVERHEAD_BYTES_MAX, Sections};
 use crate::sessions::{Admission, SESSIONS_BYTES_MAX, Sessions};
 use crate::tags::TagCheck;
 use crate::transactions::{CommitVersions, TRANSACTIONS_BYTES_MAX, Transactions};
+use crate::unique::UniqueIndexes;
 use crate::versions::VersionClock;
 
 pub mod command;
@@ -53,6 +54,7 @@ pub mod spaces;
 mod steps;
 pub mod tags;
 pub mod transactions;
+pub mod unique;
 pub mod versions;
 
 pub use evaluate::needs_version;
@@ -82,6 +84,7 @@ pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
     + OWNERSHIP_BYTES_MAX
     + receipts::SECTION_BYTES_MAX
     + tags::SECTION_BYTES_MAX
+    + unique::SECTION_BYTES_MAX
     + SESSIONS_BYTES_MAX
     + TRANSACTIONS_BYTES_MAX;
 
@@ -137,6 +140,7 @@ pub struct Machine {
     transactions: Transactions,
     history: History,
     indexes: Indexes,
+    unique: UniqueIndexes,
     ownership: Ownership,
     /// Whether any key of the shard has ever had a deadline.
     has_deadlines: bool,
@@ -196,8 +200,15 @@ pub enum Outcome {
         /// Why it failed.
         error: PatchError,
     },
-    /// A patched key changed after the leader had read it. Nothing was applied, and the session does not record this
-    /// outcome.
+    /// Another key has a value that a put would give to its key in a unique index; nothing was applied.
+    UniqueViolation {
+        /// The put.
+        operation: FailedOperation,
+        /// The index.
+        index: IndexId,
+    },
+    /// A patched key changed after the leader had read it, or a put lacks a valid clearance for a unique index. Nothing
+    /// was applied, and the session does not record this outcome.
     LostRace,
     /// The session is unknown, or has forgotten the write's result. This copy of the write was not applied, but an
     /// earlier one may have been.
@@ -282,6 +293,11 @@ impl Machine {
             return outcome.alone();
         }
         if let Some(outcome) = self.recorded_outcome(command, versions) {
+            return outcome.alone();
+        }
+        if self.unique.is_active()
+            && let Some(outcome) = self.check_clearance(command)
+        {
             return outcome.alone();
         }
 
@@ -399,6 +415,7 @@ impl Machine {
             expiry: self.has_deadlines.then(|| self.lease_clock.encode()),
             history: self.history.encode(),
             indexes: self.indexes.encode(),
+            unique: self.unique.encode(),
             ownership: self.ownership.encode(),
             receipts: self.ledger.encode(),
             hash_tags: tags::encode(self.placement(), self.tag_check()),
@@ -479,6 +496,7 @@ impl Machine {
             transactions,
             history,
             indexes: Indexes::decode(sections.indexes.as_ref())?,
+            unique: UniqueIndexes::decode(sections.unique.as_ref())?,
             ownership: Ownership::decode(sections.ownership.as_ref())?.with_placement(placement),
             has_deadlines,
             ledger: Ledger::decode(sections.receipts.as_ref())?,

@@ -39,6 +39,11 @@ impl Machine {
         if let Some(outcome) = self.recorded_outcome(part, versions) {
             return outcome.alone();
         }
+        if self.unique.is_active()
+            && let Some(outcome) = self.check_clearance(part)
+        {
+            return outcome.alone();
+        }
         let mut applied = match part.step() {
             None => self.write(part, versions),
             Some(step) => self.apply_step(index, step, part, versions),

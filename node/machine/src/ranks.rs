@@ -30,7 +30,10 @@ pub fn with_index<'a>(
     outcome: &Outcome,
 ) -> Outcome {
     let mut outcome = outcome.clone();
-    if let Outcome::ConditionFailed { operation, .. } | Outcome::AddFailed { operation, .. } = &mut outcome {
+    if let Outcome::ConditionFailed { operation, .. }
+    | Outcome::AddFailed { operation, .. }
+    | Outcome::UniqueViolation { operation, .. } = &mut outcome
+    {
         *operation = match *operation {
             FailedOperation::Rank(rank) => FailedOperation::Index(
                 index_of(placement, anchor, keys, usize::from(rank)).map_or(0, |index| index as u16),

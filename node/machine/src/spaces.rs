@@ -14,3 +14,5 @@ pub const INDEXES: Space = Space(4);
 pub const JOURNAL: Space = Space(5);
 /// The idempotency records, in the order of the ring.
 pub const RECEIPTS: Space = Space(6);
+/// The claims on the values of unique indexes, in the order of the ring.
+pub const CLAIMS: Space = Space(7);

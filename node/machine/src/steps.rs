@@ -54,7 +54,12 @@ impl Machine {
                 Outcome::Finished.alone()
             }
             Step::History(step) => self.apply_history_step(step),
-            Step::Index(step) => self.apply_index_step(step),
+            Step::Index(step) => {
+                let applied = self.apply_index_step(step);
+                self.forget_dropped_unique();
+                applied
+            }
+            Step::Unique(step) => self.apply_unique_step(step, command, versions),
             Step::Transfer(step) => {
                 let mut applied = self.apply_transfer_step(step, operations);
                 self.import_records(step, versions, &mut applied);
@@ -126,8 +131,10 @@ impl Machine {
             // No leader proposes a decision twice, but a duplicate must not be applied either.
             return Outcome::Settled(commit).alone();
         }
-        // A transaction with ranges has also prepared on the coordinator, so it holds the locks on its keys itself.
-        let holds_locks = self.transactions.locks().holds_ranges(&transaction);
+        // A transaction with ranges, or with claims on unique values, has also prepared on the coordinator. It then
+        // holds the locks on its keys itself.
+        let holds_locks = self.transactions.locks().holds_ranges(&transaction)
+            || (command.clearance().is_some() && self.transactions.is_prepared(&transaction));
         let applied = match holds_locks {
             true => self.write_unlocked(command, self.expiry_time_of(&transaction), versions),
             false => self.write(command, versions),

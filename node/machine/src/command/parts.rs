@@ -186,6 +186,7 @@ impl WriteCommand {
                 request_digest: part.patches.as_ref().map_or(0, |(digest, _)| *digest),
                 scope: Some(HashRange::at(part.anchor)),
                 receipt: part.receipt.map(Box::new),
+                clearance: None,
             }
         })
     }

@@ -23,6 +23,7 @@ use twox_hash::XxHash3_64;
 
 use super::step::Step;
 use super::transfer::TransferAction;
+use super::unique::UniqueStep;
 use super::{CommandError, FORMAT_RECEIPT, Reader, WriteCommand};
 use crate::receipts::{RECORD_KEY_BYTES, Record, RecordKey};
 
@@ -201,6 +202,7 @@ pub(super) fn allows_receipt(step: Option<&Step>) -> bool {
                 | Step::Decide { .. }
                 | Step::Refuse { .. }
                 | Step::RefuseAdd { .. }
+                | Step::Unique(UniqueStep::Refuse { .. })
                 | Step::Receipt(ReceiptStep::Claim { .. })
         )
     )

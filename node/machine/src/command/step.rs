@@ -9,7 +9,8 @@
 //!               13 = refuse an add; since feature version 12: 20 = expire (see `sweep`); 30 to 35: see `history`;
 //!               40 to 45: see `index`; 60 and 61: see `patch`; since feature version 15: 70 to 80: see `transfer`;
 //!               90 and 91: see `receipt`; since feature version 16: 21 = checkpoint leases; 82: see `transfer`;
-//!               since feature version 17: 50 to 53: see `tags`; 62: see `parts`
+//!               since feature version 17: 50 to 53: see `tags`; 62: see `parts`;
+//!               since feature version 18: 140 to 148: see `unique`
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
 //!  prepare, commit, abort, decide, settle, freeze, prepare with ranges:
@@ -51,6 +52,7 @@ use super::patch::{self, PatchStep};
 use super::receipt::{self, ReceiptStep};
 use super::tags::{self, TagStep};
 use super::transfer::{self, TransferStep};
+use super::unique::{self, UniqueStep};
 use super::{CommandError, Operation, Reader, Sweep, decode_add_error, encode_add_error};
 use crate::FailedOperation;
 use crate::versions::VERSION_MAX;
@@ -265,6 +267,8 @@ pub enum Step {
     },
     /// Maintains the secondary indexes. Belongs to no transaction.
     Index(IndexStep),
+    /// Enforces the unique indexes. Belongs to no transaction.
+    Unique(UniqueStep),
     /// Completes a batch with merge patches. Belongs to no transaction.
     Patch(PatchStep),
     /// Applies several parts of a batch, each of which succeeds or fails alone. Belongs to no transaction.
@@ -290,6 +294,7 @@ impl Step {
             | Self::Forget(_)
             | Self::History(_)
             | Self::Index(_)
+            | Self::Unique(_)
             | Self::Freeze(_)
             | Self::Expire(_)
             | Self::CheckpointLeases { .. }
@@ -315,6 +320,7 @@ impl Step {
             _ if self.version() > VERSION_MAX => Err(CommandError::StepVersion(self.version())),
             Self::History(step) => step.check(),
             Self::Index(step) => step.check(),
+            Self::Unique(step) => step.check(operations),
             Self::Decide { others, .. } if others.len() > SHARDS_MAX => {
                 Err(CommandError::StepCount(others.len()))
             }
@@ -345,6 +351,7 @@ impl Step {
             Self::RefuseAdd { .. } => 2 + 1,
             Self::History(step) => step.fields_bytes(),
             Self::Index(step) => step.fields_bytes(),
+            Self::Unique(step) => step.fields_bytes(),
             Self::Forget(transactions) => 2 + TRANSACTION_BYTES * transactions.len(),
             Self::PrepareRanges { ranges, .. } => {
                 TRANSACTION_BYTES + 2 + ranges.iter().map(KeyRange::encoded_bytes).sum::<usize>()
@@ -403,6 +410,7 @@ impl Step {
             }
             Self::History(step) => step.encode(out),
             Self::Index(step) => step.encode(out),
+            Self::Unique(step) => step.encode(out),
             Self::Settle(transaction) => {
                 out.put_u8(SETTLE);
                 transaction.encode(out);
@@ -470,6 +478,7 @@ impl Step {
             }
             _ if history::STEPS.contains(&step) => Self::History(HistoryStep::decode(step, reader)?),
             _ if index::STEPS.contains(&step) => Self::Index(IndexStep::decode(step, reader)?),
+            _ if unique::STEPS.contains(&step) => Self::Unique(UniqueStep::decode(step, reader)?),
             SETTLE => Self::Settle(TransactionId::decode(reader)?),
             FORGET => {
                 let count = count(reader, "number of transactions")?;

@@ -4,6 +4,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::sharding::SliceNumber;
 
 use crate::command::step::Step;
+use crate::command::unique::UniqueStep;
 use crate::command::{RequestId, WriteCommand};
 use crate::ownership::Ownership;
 use crate::sessions::{SessionRequest, UNSLICED};
@@ -59,7 +60,8 @@ impl Machine {
         };
         let is_allowed = match command.step() {
             None
-            | Some(Step::Patch(_) | Step::Decide { .. } | Step::Refuse { .. } | Step::RefuseAdd { .. }) => {
+            | Some(Step::Patch(_) | Step::Decide { .. } | Step::Refuse { .. } | Step::RefuseAdd { .. })
+            | Some(Step::Unique(UniqueStep::Refuse { .. })) => {
                 let has_anchor = command.scope().is_some() || !command.operations().is_empty();
                 if has_anchor && owns_all() {
                     return None;
@@ -84,6 +86,8 @@ impl Machine {
                 | Step::Receipt(_)
                 | Step::Tags(_),
             ) => owns_scope,
+            // The positions of claims are checked when the step is applied.
+            Some(Step::Unique(_)) => owns_all(),
             // Each part is checked when it is applied.
             Some(Step::Parts(_)) => true,
             // These steps need no check: a locked range cannot move, and decisions stay with their coordinator.

@@ -131,6 +131,7 @@ fn is_final(command: &WriteCommand, outcome: &Outcome) -> bool {
     };
     match outcome {
         Outcome::Applied(_) | Outcome::AddFailed { .. } | Outcome::PatchFailed { .. } => true,
+        Outcome::UniqueViolation { .. } => true,
         Outcome::ConditionFailed { .. } => !is_grant(),
         Outcome::LostRace
         | Outcome::SessionUnknown

@@ -6,6 +6,7 @@ use krita_proto::counter::AddError;
 
 use crate::command::patch::PatchError;
 use crate::command::{OPERATIONS_MAX, Operation, decode_add_error, encode_add_error};
+use crate::indexes::IndexId;
 use crate::sessions::RESULT_BYTES_MAX;
 use crate::{FailedOperation, MachineError, OperationOutcome, Outcome, TRUNCATED};
 
@@ -17,6 +18,7 @@ const RESULT_APPLIED: u8 = 1;
 const RESULT_CONDITION_FAILED: u8 = 2;
 const RESULT_ADD_FAILED: u8 = 5;
 const RESULT_PATCH_FAILED: u8 = 6;
+const RESULT_UNIQUE_VIOLATION: u8 = 40;
 /// The number that is added to an outcome's encoded kind if the outcome has a digest.
 const HAS_DIGEST: u8 = 2;
 const FLAG_EXISTED: u8 = 1;
@@ -44,6 +46,7 @@ enum FinalOutcome {
     ConditionFailed { operation: FailedOperation, current_version: u64 },
     AddFailed { operation: FailedOperation, error: AddError },
     PatchFailed { operation: u16, error: PatchError },
+    UniqueViolation { operation: FailedOperation, index: IndexId },
 }
 
 /// The encoded results of a write's operations: a flag byte for each operation, followed by the sum for an add. Nearly
@@ -133,6 +136,7 @@ impl Remembered {
                 FinalOutcome::AddFailed { operation: *operation, error: *error }
             }
             &Outcome::PatchFailed { operation, error } => FinalOutcome::PatchFailed { operation, error },
+            &Outcome::UniqueViolation { operation, index } => FinalOutcome::UniqueViolation { operation, index },
             Outcome::ConditionFailed { operation, current_version } => {
                 FinalOutcome::ConditionFailed { operation: *operation, current_version: *current_version }
             }
@@ -166,7 +170,7 @@ impl Remembered {
         digest_bytes(self.digest)
             + match &self.result {
                 FinalOutcome::Applied { results, .. } => RESULT_BYTES + results.as_slice().len(),
-                FinalOutcome::ConditionFailed { .. } => RESULT_BYTES,
+                FinalOutcome::ConditionFailed { .. } | FinalOutcome::UniqueViolation { .. } => RESULT_BYTES,
                 FinalOutcome::AddFailed { .. } | FinalOutcome::PatchFailed { .. } => FAILED_BYTES,
             }
     }
@@ -190,7 +194,7 @@ impl Remembered {
 
     pub(super) fn decode(reader: &mut ByteReader<'_>) -> Result<Self, MachineError> {
         let kind = reader.u8().ok_or(TRUNCATED)?;
-        if kind <= HAS_DIGEST || kind == RESULT_ADD_FAILED || kind == RESULT_PATCH_FAILED {
+        if kind <= HAS_DIGEST || matches!(kind, RESULT_ADD_FAILED | RESULT_PATCH_FAILED | RESULT_UNIQUE_VIOLATION) {
             return Ok(Self { digest: 0, result: FinalOutcome::decode(kind, reader)? });
         }
         let digest = reader.u32().ok_or(TRUNCATED)?;
@@ -208,6 +212,7 @@ impl FinalOutcome {
             Self::ConditionFailed { .. } => RESULT_CONDITION_FAILED,
             Self::AddFailed { .. } => RESULT_ADD_FAILED,
             Self::PatchFailed { .. } => RESULT_PATCH_FAILED,
+            Self::UniqueViolation { .. } => RESULT_UNIQUE_VIOLATION,
         }
     }
 
@@ -218,6 +223,7 @@ impl FinalOutcome {
                 Outcome::AddFailed { operation: *operation, error: *error }
             }
             &Self::PatchFailed { operation, error } => Outcome::PatchFailed { operation, error },
+            &Self::UniqueViolation { operation, index } => Outcome::UniqueViolation { operation, index },
             Self::ConditionFailed { operation, current_version } => {
                 Outcome::ConditionFailed { operation: *operation, current_version: *current_version }
             }
@@ -234,6 +240,10 @@ impl FinalOutcome {
             Self::AddFailed { operation, error } => {
                 out.put_u16_le(operation.encode());
                 out.put_u8(encode_add_error(*error));
+            }
+            Self::UniqueViolation { operation, index } => {
+                out.put_u16_le(operation.encode());
+                out.put_u64_le(index.0);
             }
             Self::PatchFailed { operation, error } => {
                 out.put_u16_le(*operation);
@@ -274,6 +284,10 @@ impl FinalOutcome {
                 };
                 failed.ok_or(MachineError("a stored session result has an unknown error"))
             }
+            RESULT_UNIQUE_VIOLATION => Ok(Self::UniqueViolation {
+                operation: FailedOperation::decode(reader.u16().ok_or(TRUNCATED)?),
+                index: IndexId(reader.u64().ok_or(TRUNCATED)?),
+            }),
             RESULT_CONDITION_FAILED => Ok(Self::ConditionFailed {
                 operation: FailedOperation::decode(reader.u16().ok_or(TRUNCATED)?),
                 current_version: reader.u64().ok_or(TRUNCATED)?,

@@ -1,0 +1,133 @@
+//! Unique values, and the claims on them. A claim is a key of the [`CLAIMS`] space with an empty value:
+//!
+//! ```text
+//! size  field, big-endian
+//!    8  the value's position on the ring: the first bytes of its SHA-256 digest
+//!    8  the index's id
+//!   16  the next bytes of the digest
+//!    8  the version of the log entry that registered the claim
+//!    -  the data key
+//! ```
+//!
+//! Claims are thus in the order of the ring, and those on one value are adjacent and in the order of registration.
+//!
+//! [`CLAIMS`]: crate::spaces::CLAIMS
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use krita_engine::SPACE_KEY_BYTES_MAX;
+use krita_json::UNIQUE_VALUES_MAX;
+use krita_proto::routing::KEY_BYTES_MAX;
+use ring::digest::{Context, SHA256, digest};
+
+use crate::command::transfer::CURSOR_BYTES_MAX;
+use crate::indexes::{Definition, IndexId};
+
+const DIGEST_BYTES: usize = 16;
+const HEADER_BYTES: usize = 8 + 8 + DIGEST_BYTES + 8;
+
+/// A claim must also fit in an item of a transfer's journal, and in its cursor.
+const _: () = {
+    assert!(HEADER_BYTES + KEY_BYTES_MAX + 64 <= SPACE_KEY_BYTES_MAX);
+    assert!(HEADER_BYTES + KEY_BYTES_MAX + 64 <= CURSOR_BYTES_MAX);
+};
+
+/// One value of one unique index, identified by 192 bits of a cryptographic hash.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct UniqueValue {
+    /// The shard that owns this position stores the claims on the value.
+    pub position: u64,
+    /// The index.
+    pub index: IndexId,
+    digest: [u8; DIGEST_BYTES],
+}
+
+/// A JSON value has more than [`UNIQUE_VALUES_MAX`] values in this index.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TooManyValues(pub IndexId);
+
+/// States that a key has a unique value, or may be about to get it.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Claim {
+    /// The claimed value.
+    pub value: UniqueValue,
+    /// The version of the log entry that registered the claim; 0 until then.
+    pub version: u64,
+    /// The key: 1 to [`KEY_BYTES_MAX`] bytes.
+    pub key: Bytes,
+}
+
+impl UniqueValue {
+    /// The unique values that a JSON value has in these indexes.
+    pub fn all<'a>(
+        indexes: impl IntoIterator<Item = &'a Definition>,
+        json: &[u8],
+    ) -> Result<BTreeSet<Self>, TooManyValues> {
+        let mut values = BTreeSet::new();
+        for index in indexes {
+            let fields = index.fields.identities(json);
+            if fields.is_empty() {
+                continue;
+            }
+            let mut start = Context::new(&SHA256);
+            start.update(&index.id.0.to_be_bytes());
+            // At most one field has several identities, so this list grows only once.
+            let mut hashes = vec![start];
+            for identities in fields {
+                if identities.len() > UNIQUE_VALUES_MAX {
+                    return Err(TooManyValues(index.id));
+                }
+                let mut longer = Vec::with_capacity(hashes.len() * identities.len());
+                for identity in &identities {
+                    let field = digest(&SHA256, identity);
+                    longer.extend(hashes.iter().cloned().map(|mut hash| {
+                        hash.update(field.as_ref());
+                        hash
+                    }));
+                }
+                hashes = longer;
+            }
+            values.extend(hashes.into_iter().map(|hash| Self::of_digest(index.id, hash.finish().as_ref())));
+        }
+        Ok(values)
+    }
+
+    /// What precedes the key in a claim on this value that was registered at `version`.
+    pub fn claims_from(&self, version: u64) -> Vec<u8> {
+        [&self.position.to_be_bytes()[..], &self.index.0.to_be_bytes(), &self.digest, &version.to_be_bytes()]
+            .concat()
+    }
+
+    fn of_digest(index: IndexId, hash: &[u8]) -> Self {
+        let (position, rest) = hash.split_first_chunk::<8>().expect("a digest has 32 bytes");
+        let digest = *rest.first_chunk::<DIGEST_BYTES>().expect("a digest has 32 bytes");
+        Self { position: u64::from_be_bytes(*position), index, digest }
+    }
+}
+
+impl Claim {
+    /// The claim's key in its key space. Steps and messages carry the same bytes.
+    pub fn encode(&self) -> Bytes {
+        [&self.value.claims_from(self.version)[..], &self.key[..]].concat().into()
+    }
+
+    /// The length of [`Self::encode`].
+    pub fn encoded_bytes(&self) -> usize {
+        HEADER_BYTES + self.key.len()
+    }
+
+    /// Reads what [`Self::encode`] wrote; `None` if it is malformed.
+    pub fn decode(item: &Bytes) -> Option<Self> {
+        let (position, rest) = item.split_first_chunk::<8>()?;
+        let (index, rest) = rest.split_first_chunk::<8>()?;
+        let (digest, rest) = rest.split_first_chunk::<DIGEST_BYTES>()?;
+        let (version, key) = rest.split_first_chunk::<8>()?;
+        let (position, index) = (u64::from_be_bytes(*position), IndexId(u64::from_be_bytes(*index)));
+        (1..=KEY_BYTES_MAX).contains(&key.len()).then(|| Self {
+            value: UniqueValue { position, index, digest: *digest },
+            version: u64::from_be_bytes(*version),
+            key: item.slice(HEADER_BYTES..),
+        })
+    }
+}

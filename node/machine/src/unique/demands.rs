@@ -1,0 +1,114 @@
+//! Works out which unique values an atomic write needs, as a pure function of its operations.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{TooManyValues, UniqueValue};
+use crate::indexes::{Definition, IndexId, LiveIndexes};
+
+/// The unique indexes that a shard enforced at one log index.
+#[derive(Clone, Default, Debug)]
+pub struct Enforced {
+    pub(super) live: Arc<LiveIndexes>,
+    pub(super) last_id: IndexId,
+}
+
+/// A unique value that a write gives to a key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Demand {
+    /// The position of the operation in the write.
+    pub operation: usize,
+    /// The operation's key.
+    pub key: Bytes,
+    /// The value.
+    pub value: UniqueValue,
+}
+
+/// A unique value that a write cannot have.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Conflict {
+    /// What the write needs.
+    pub demand: Demand,
+    /// The other key that has the value. The writer may have no permission to learn it.
+    pub holder: Bytes,
+}
+
+/// The unique values of one atomic write.
+#[derive(Clone, Default, Debug)]
+pub struct Demands {
+    /// The values that need a claim, in the order of the operations.
+    wanted: Vec<Demand>,
+    /// The values that their keys have already, each with that key.
+    kept: BTreeMap<UniqueValue, Bytes>,
+    /// The covered keys that the write puts or deletes.
+    replaced: BTreeSet<Bytes>,
+}
+
+impl Enforced {
+    /// The highest id among the indexes. Every unique index with a lower id is among them, or has been dropped.
+    pub fn last_id(&self) -> IndexId {
+        self.last_id
+    }
+
+    /// The indexes that cover a key.
+    pub fn covering(&self, key: &[u8]) -> impl Iterator<Item = &Definition> {
+        self.live.covering(key).filter(|index| index.unique && index.id <= self.last_id)
+    }
+
+    /// Whether any of the indexes covers the key.
+    pub fn cover(&self, key: &[u8]) -> bool {
+        self.covering(key).next().is_some()
+    }
+}
+
+impl Demands {
+    /// Adds a put, or a delete if there is no value.
+    pub fn add(
+        &mut self,
+        indexes: &Enforced,
+        operation: usize,
+        key: &Bytes,
+        json: Option<&[u8]>,
+    ) -> Result<(), TooManyValues> {
+        if indexes.cover(key) {
+            self.replaced.insert(key.clone());
+            self.want(operation, key, UniqueValue::all(indexes.covering(key), json.unwrap_or_default())?);
+        }
+        Ok(())
+    }
+
+    /// Adds values that need a claim for a key.
+    pub fn want(&mut self, operation: usize, key: &Bytes, values: BTreeSet<UniqueValue>) {
+        self.wanted.extend(values.into_iter().map(|value| Demand { operation, key: key.clone(), value }));
+    }
+
+    /// Marks the values that need no claim, because their keys have them already.
+    pub fn keep(&mut self, is_held: impl Fn(&Demand) -> bool) {
+        let held = self.wanted.extract_if(.., |demand| is_held(demand));
+        self.kept.extend(held.map(|demand| (demand.value, demand.key)));
+    }
+
+    /// The values that need a claim, in the order of the operations.
+    pub fn wanted(&self) -> &[Demand] {
+        &self.wanted
+    }
+
+    /// Whether the write removes whatever value the key has now.
+    pub fn replaces(&self, key: &[u8]) -> bool {
+        self.replaced.contains(key)
+    }
+
+    /// The values that the write itself gives to a second key, in the order of the operations.
+    pub fn duplicates(&self) -> Vec<Conflict> {
+        let (mut holders, mut conflicts) = (self.kept.clone(), Vec::new());
+        for demand in &self.wanted {
+            let holder = holders.entry(demand.value).or_insert_with(|| demand.key.clone());
+            if *holder != demand.key {
+                conflicts.push(Conflict { demand: demand.clone(), holder: holder.clone() });
+            }
+        }
+        conflicts
+    }
+}
