@@ -21,8 +21,8 @@ mod declaration;
 mod document;
 mod error;
 mod filter;
-mod increment;
 mod identity;
+mod increment;
 mod index;
 mod limits;
 mod patch;
@@ -41,8 +41,8 @@ pub use declaration::{declare_index, declared_fields};
 pub use document::{is_json, validate_json};
 pub use error::Error;
 pub use filter::{Field, FieldType, Filter, TypeMismatch};
-pub use increment::{INCREMENTS_MAX, Increment, IncrementError, Increments};
 pub use identity::{Identities, UNIQUE_VALUES_MAX};
+pub use increment::{INCREMENTS_MAX, Increment, IncrementError, Increments};
 pub use index::{Access, COMPOUND_TERM_BYTES_MAX, IndexFields, RangeOrder};
 pub use limits::{
     CONSTANT_BYTES_MAX, CONSTANT_EXPONENT_MAX, FILTER_BYTES_MAX, FILTER_CONDITIONS_MAX, FILTER_CONSTANTS_MAX,

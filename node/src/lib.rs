@@ -35,6 +35,7 @@
 //! | `query` | Serves queries: merges the shards' parts, and reads them by a scan or from an index |
 //! | `expiry` | The sweeper, which deletes expired keys and ends leases |
 //! | `writes` | Writes of several steps: patches, idempotency keys, divided batches and range deletes |
+//! | `unique` | Enforces unique indexes: checks writes, stores and sweeps claims, and verifies existing keys |
 //! | `indexing` | Builds, cleans, drops and verifies secondary indexes |
 //! | `cluster` | Bootstrap, gossip, the metadata service and status reports |
 //! | `transfer` | Executes splits and merges: copies a hash range, hands it over, and purges it |
@@ -67,6 +68,7 @@ mod snapshots;
 mod storage;
 mod transaction;
 mod transfer;
+mod unique;
 mod writes;
 
 pub use krita_engine::bytes_for_new_logs;

@@ -149,6 +149,18 @@ impl ErrorCode {
     }
 }
 
+impl crate::v1::Error {
+    /// The error's code. Use this instead of the field `code`, which the native protocol sets to `INVALID_ARGUMENT` for
+    /// a violation of a unique index.
+    pub fn error_code(&self) -> ErrorCode {
+        if self.unique_index.is_some() {
+            ErrorCode::UniqueViolation
+        } else {
+            ErrorCode::from_number(self.code)
+        }
+    }
+}
+
 impl std::fmt::Display for ErrorCode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.name())

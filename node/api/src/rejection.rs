@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 use krita_json::IncrementError;
+use krita_json::UNIQUE_VALUES_MAX;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::patch::PatchError;
 use krita_node_machine::sessions::{REGISTER_WINDOW_MAX_MS, SEQUENCE_WINDOW};
-use krita_node_machine::{FailedOperation, Outcome};
+use krita_node_machine::{FailedOperation, Machine, Outcome};
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX, TRANSACTION_BYTES_MAX};
@@ -68,6 +69,36 @@ pub fn patch_failed(position: u16, error: PatchError) -> Failure {
     Failure { operation: position.into(), ..failure }
 }
 
+/// Returns the error for the put at `position`, whose value another key has in the index with this name. It does not
+/// name that key, which the caller may not be allowed to read.
+pub fn unique_violation(position: usize, index: &str) -> Failure {
+    let message =
+        format!("another key has the same value in the unique index {index:?}; nothing was applied");
+    Failure {
+        operation: u32::try_from(position).unwrap_or(u32::MAX),
+        unique_index: Some(index.into()),
+        ..Failure::new(ErrorCode::UniqueViolation, message)
+    }
+}
+
+/// Returns the error for the put at `position`, whose value has too many elements in a unique index.
+pub fn too_many_values(position: usize) -> Failure {
+    let message = format!(
+        "a value must have at most {UNIQUE_VALUES_MAX} distinct elements in a unique index; nothing was applied"
+    );
+    Failure { operation: u32::try_from(position).unwrap_or(u32::MAX), ..Failure::invalid(message) }
+}
+
+/// Like [`refusal_of`], but also names a violated index. A session stores only its id.
+pub fn refusal_on(machine: &Machine, outcome: &Outcome) -> Failure {
+    if let Outcome::UniqueViolation { operation, index } = outcome
+        && let Some(index) = machine.unique().get(*index)
+    {
+        return unique_violation(operation.number(), &index.name);
+    }
+    refusal_of(outcome, machine.log_time_ms())
+}
+
 /// Returns the error for a request that timed out waiting for a lock on the key of the operation at `position`. If a
 /// prepared transaction holds the lock, `coordinator` is that transaction's coordinator shard.
 pub fn lock_timeout(position: usize, key: &[u8], coordinator: Option<ShardNumber>) -> Failure {
@@ -99,6 +130,7 @@ pub fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
         },
         Outcome::AddFailed { operation, error } => add_failed(usize::from(operation.encode()), *error),
         Outcome::PatchFailed { operation, error } => patch_failed(*operation, *error),
+        Outcome::UniqueViolation { operation, .. } => unique_violation(operation.number(), ""),
         Outcome::SessionUnknown => Failure::unknown_outcome(format!(
             "the shard does not know this session or no longer has this request's result; this attempt was not \
              applied. In a new session, register_until_ms must be from the log time, now {log_time_ms}, to \

@@ -8,6 +8,7 @@ use krita_net::memory::{UNMETERED_BYTES, WAIT_MAX};
 use krita_net::{Lane, MemoryBudget, Reservation};
 use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage};
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
@@ -264,6 +265,10 @@ impl Responder {
     /// Responds with a failure.
     pub fn fail(self, failure: &Failure) {
         let mut error = failure.to_wire();
+        if error.unique_index.is_some() {
+            // A released client would take the real code for INTERNAL, and the outcome for unknown.
+            error.code = ErrorCode::InvalidArgument as u32;
+        }
         if let Some(hint) = error.hint.as_mut().filter(|_| self.slice != SliceNumber::NONE) {
             hint.shard = self.slice.0;
         }

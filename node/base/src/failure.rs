@@ -26,6 +26,8 @@ pub struct Failure {
     pub contended: bool,
     /// For `InvalidArgument`, true if the idempotency key was already used for a different request.
     pub idempotency_key_reused: bool,
+    /// For `UniqueViolation`, the name of the index.
+    pub unique_index: Option<Box<str>>,
 }
 
 impl Failure {
@@ -41,6 +43,7 @@ impl Failure {
             log_time_ms: 0,
             contended: false,
             idempotency_key_reused: false,
+            unique_index: None,
         }
     }
 
@@ -136,6 +139,9 @@ impl Failure {
             | ErrorCode::NotAnInteger
             | ErrorCode::HistoryGone
             | ErrorCode::NotJson
+            | ErrorCode::UniqueViolation
+            | ErrorCode::JobLost
+            | ErrorCode::QueueFull
             | ErrorCode::RangeMoved
             | ErrorCode::Internal => false,
         }
@@ -155,7 +161,7 @@ impl Failure {
     /// Converts the body of an `Error` frame, from this node or another.
     pub fn from_wire(error: v1::Error) -> Self {
         Self {
-            code: ErrorCode::from_number(error.code),
+            code: error.error_code(),
             message: error.message,
             retry_after_ms: error.retry_after_ms,
             current_version: error.current_version,
@@ -164,6 +170,7 @@ impl Failure {
             log_time_ms: error.log_time_ms,
             contended: error.contended,
             idempotency_key_reused: error.idempotency_key_reused,
+            unique_index: error.unique_index.map(String::into_boxed_str),
         }
     }
 
@@ -179,6 +186,7 @@ impl Failure {
             log_time_ms: self.log_time_ms,
             contended: self.contended,
             idempotency_key_reused: self.idempotency_key_reused,
+            unique_index: self.unique_index.as_deref().map(str::to_owned),
             trace: Vec::new(),
         }
     }

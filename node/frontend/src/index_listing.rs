@@ -8,6 +8,7 @@ use futures_util::StreamExt as _;
 use krita_json::{Path, declared_fields};
 use krita_node_api::access::{Authorizer, Caller};
 use krita_node_base::failure::Failure;
+use krita_node_meta::Rights;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::Runtime;
@@ -19,6 +20,9 @@ use crate::survey::Surveyor;
 
 /// The maximum number of listings in progress on one core.
 const LISTINGS_MAX: usize = 16;
+
+/// The most examples of duplicates in the listing of one index.
+const DUPLICATES_MAX: usize = 10;
 
 /// Lists the secondary indexes of the cluster.
 pub(super) struct IndexLister<R: Runtime> {
@@ -45,6 +49,8 @@ impl<R: Runtime> IndexLister<R> {
         let request = v1::ListIndexes::decode(body)
             .map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")))?;
         let is_visible = self.authorizer.index_visibility(caller)?;
+        let permissions = self.authorizer.permissions(caller)?;
+        let is_readable = |key: &[u8]| permissions.as_ref().is_none_or(|it| it.may(Rights::READ, key));
         let survey = self.surveyor.begin(request.timeout_ms, limit)?;
         let read = |timeout_ms| v1::ClusterRead { without_shards: true, timeout_ms, ..Default::default() };
         let mut indexes = survey.send(Duration::MAX, read).await?.state.unwrap_or_default().indexes;
@@ -65,7 +71,7 @@ impl<R: Runtime> IndexLister<R> {
         let mut shards: Vec<_> = progress.collect().await;
         shards.sort_unstable_by_key(|(shard, _)| *shard);
         Ok(v1::ListIndexesReply {
-            indexes: indexes.into_iter().map(|index| summarize(index, &shards)).collect(),
+            indexes: indexes.into_iter().map(|index| summarize(index, &shards, is_readable)).collect(),
         })
     }
 }
@@ -74,6 +80,7 @@ impl<R: Runtime> IndexLister<R> {
 fn summarize(
     index: v1::MetaIndex,
     shards: &[(ShardNumber, Option<v1::IndexProgressReply>)],
+    is_readable: impl Fn(&[u8]) -> bool,
 ) -> v1::IndexInfo {
     let replies = shards.iter().filter_map(|(_, reply)| reply.as_ref());
     let parts = replies.filter_map(|reply| {
@@ -86,7 +93,13 @@ fn summarize(
     let (shards_total, shards_ready) =
         (shards.len() as u32, parts.clone().filter(|part| part.ready).count() as u32);
     let progress: u32 = parts.clone().map(|part| part.progress_per_mille.min(1_000)).sum();
+    let duplicates = parts.clone().flat_map(|part| &part.duplicates);
+    let is_shown = |it: &&v1::IndexDuplicate| {
+        is_readable(&it.key) && (it.other_key.is_empty() || is_readable(&it.other_key))
+    };
     v1::IndexInfo {
+        failed: duplicates.clone().next().is_some(),
+        duplicates: duplicates.filter(is_shown).take(DUPLICATES_MAX).cloned().collect(),
         ready: shards_ready == shards_total,
         shards_total,
         shards_ready,
@@ -133,7 +146,13 @@ mod tests {
         run("", async |server| {
             server.backend.respond(&metadata());
             for (ready, progress_per_mille) in [(true, 1_000), (false, 600)] {
-                let indexes = vec![v1::ShardIndex { id: 1, ready, keys_built: 10, progress_per_mille }];
+                let indexes = vec![v1::ShardIndex {
+                    id: 1,
+                    ready,
+                    keys_built: 10,
+                    progress_per_mille,
+                    ..Default::default()
+                }];
                 server.backend.respond(&v1::IndexProgressReply { indexes });
             }
             server.backend.respond(&v1::IndexProgressReply::default());
@@ -145,6 +164,8 @@ mod tests {
                 field: Some(Path::new(["f"]).unwrap().to_wire()),
                 fields: vec![Path::new(["f"]).unwrap().to_wire()],
                 unique: false,
+                failed: false,
+                duplicates: Vec::new(),
                 ready: false,
                 shards_total: 4,
                 shards_ready: 1,
@@ -154,6 +175,22 @@ mod tests {
             };
             assert_eq!(lister.list(&reader, &[], None).await.unwrap().indexes, [expected]);
         });
+    }
+
+    #[test]
+    fn failed_unique_index_lists_only_duplicates_whose_keys_the_caller_may_read() {
+        let pair = |key: &'static str, other: &'static str| v1::IndexDuplicate {
+            key: key.into(),
+            other_key: other.into(),
+        };
+        let summary = |duplicates| {
+            let indexes = vec![v1::ShardIndex { id: 1, duplicates, ..Default::default() }];
+            let shards = [(ShardNumber(1), Some(v1::IndexProgressReply { indexes }))];
+            summarize(v1::MetaIndex { id: 1, ..Default::default() }, &shards, |key| key.starts_with(b"own/"))
+        };
+        let info = summary(vec![pair("own/a", "other/b"), pair("own/c", "own/d"), pair("other/e", "own/f")]);
+        assert_eq!((info.failed, info.ready, info.duplicates), (true, false, vec![pair("own/c", "own/d")]));
+        assert!(summary(vec![pair("own/a", "other/b")]).failed && !summary(Vec::new()).failed);
     }
 
     #[test]

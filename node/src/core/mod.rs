@@ -52,6 +52,7 @@ use crate::storage::open::ReplicaOpener;
 use crate::transaction::TransactionService;
 use crate::transaction::snapshot_views::ViewFinder;
 use crate::transfer::{TransferDriver, Transfers};
+use crate::unique::Unique;
 use crate::writes::batch_parts::PartExecutor;
 use crate::writes::divided_batches::DividedBatches;
 use crate::writes::idempotency::IdempotencyRecords;
@@ -99,6 +100,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) part_executor: PartExecutor<R>,
     pub(crate) view_finder: ViewFinder<R>,
     pub(crate) indexer: Rc<Indexer<R>>,
+    pub(crate) unique: Unique<R>,
     pub(crate) transfers: Rc<Transfers<R>>,
     transfer_driver: Rc<TransferDriver<R>>,
     hash_tags: Rc<HashTags<R>>,
@@ -198,6 +200,7 @@ impl<R: Runtime> Core<R> {
         let part_executor = PartExecutor::new(&handles, memory.clone(), patcher.clone(), idempotency.clone());
         let view_finder = ViewFinder::new(&handles);
         let indexer = Rc::new(Indexer::new(&handles, replication.disk_space.clone()));
+        let unique = Unique::new(&handles, patcher.clone(), replication.disk_space.clone());
         let transfers = Rc::new(Transfers::new(&handles, replication.disk_space.clone()));
         let transfer_driver = Rc::new(TransferDriver::new(&handles));
         let hash_tags = Rc::new(HashTags::new(&handles));
@@ -253,6 +256,7 @@ impl<R: Runtime> Core<R> {
             part_executor,
             view_finder,
             indexer,
+            unique,
             transfers,
             transfer_driver,
             hash_tags,

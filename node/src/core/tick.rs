@@ -94,6 +94,7 @@ impl<R: Runtime> Core<R> {
         if is_expire_due {
             self.sweeper.tick(now);
             self.indexer.tick();
+            self.unique.tick(&self.transactions.host);
             self.views.expire(now, self.running.config().snapshot_ttl);
         }
         if is_expire_due || !superseded.is_empty() {

@@ -9,7 +9,9 @@ use krita_node_api::request::index::IndexRequest;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::command::unique::Duplicate;
 use krita_node_machine::indexes::{Phase, ShardIndex};
+use krita_node_machine::unique::Verification;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -146,9 +148,19 @@ fn progress_of<R: Runtime>(replica: &Replica<R>, index: &ShardIndex) -> v1::Shar
             (false, u128::from(*keys_built) * 1_000 / (u128::from(*keys_built) + u128::from(left.max(1))))
         }
     };
+    // A unique index is ready only once the keys are also verified, which is the second half of its build.
+    let unique = replica.machine().data().and_then(|machine| machine.unique().get(definition.id));
+    let (ready, per_mille, duplicates) = match unique.map(|unique| &unique.verification) {
+        _ if !definition.unique => (ready, per_mille, &[][..]),
+        Some(Verification::Passed) => (ready, per_mille, &[][..]),
+        Some(Verification::Failed(duplicates)) => (false, per_mille / 2, &duplicates[..]),
+        Some(Verification::Running { .. }) | None => (false, per_mille / 2, &[][..]),
+    };
+    let to_wire = |it: &Duplicate| v1::IndexDuplicate { key: it.key.clone(), other_key: it.other.clone() };
     v1::ShardIndex {
         id: definition.id.0,
         ready,
+        duplicates: duplicates.iter().map(to_wire).collect(),
         keys_built: *keys_built,
         progress_per_mille: per_mille as u32,
     }

@@ -2,12 +2,13 @@
 //! responds to the client or returns the request for another attempt.
 
 use futures_channel::oneshot;
-use krita_node_api::request::Write;
+use krita_node_api::request::{ClientRequest, Write};
 use krita_node_api::responder::Responder;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::Operation;
 use krita_node_machine::command::patch::PatchStep;
 use krita_node_machine::command::step::Step;
+use krita_node_machine::command::unique::Clearance;
 use krita_proto::ring::HashRange;
 use krita_runtime::Instant;
 
@@ -18,6 +19,14 @@ use crate::replica::proposer::Proposer;
 pub(crate) struct Resolved {
     pub(crate) operations: Vec<Operation>,
     pub(crate) step: PatchStep,
+}
+
+/// The command of one attempt of a write.
+pub(crate) struct Attempt {
+    pub(crate) operations: Vec<Operation>,
+    pub(crate) step: Step,
+    /// Set if the operations have been checked against the unique indexes.
+    pub(crate) clearance: Option<Clearance>,
 }
 
 /// An attempt that had no effect. It returns the responder for the next attempt.
@@ -45,13 +54,33 @@ impl Proposer<'_> {
         deadline: Instant,
         responder: Responder,
     ) -> oneshot::Receiver<Retry> {
+        let attempt = Attempt { operations, step: Step::Patch(step), clearance: None };
+        self.propose_attempt(stamp, write, attempt, deadline, responder)
+    }
+
+    /// Like [`Self::propose_patch`], for any step that completes `write` or loses a race.
+    pub(crate) fn propose_attempt(
+        &mut self,
+        stamp: Stamp,
+        write: &Write,
+        Attempt { operations, step, clearance }: Attempt,
+        deadline: Instant,
+        responder: Responder,
+    ) -> oneshot::Receiver<Retry> {
         let (retry, receiver) = oneshot::channel();
         let waiter = Waiter::Patch(Box::new(PatchWaiter { responder, shape: ReplyShape::of(write), retry }));
         // The digest covers the patches and not their results, which differ between attempts. The scope names
         // the anchor, because a rejection has only the key of the failed patch, which may be in another slice.
         let placement = self.machine.placement();
         let request = write.request(placement).within(HashRange::at(write.anchor(placement)));
-        self.propose_step_for(waiter, stamp, request, operations, Step::Patch(step), deadline);
+        self.propose_step_for(
+            waiter,
+            stamp,
+            ClientRequest { clearance, ..request },
+            operations,
+            step,
+            deadline,
+        );
         receiver
     }
 }

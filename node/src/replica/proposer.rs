@@ -112,6 +112,7 @@ impl Proposer<'_> {
             (Some(scope), None) if has_scopes => command.with_scope(scope),
             (Some(_), None) | (None, _) => command,
         });
+        let command = command.map(|command| command.with_clearance(request.clearance));
         let command = match command.and_then(|command| command.at_feature(stamp.feature).for_one_entry()) {
             Ok(command) => command,
             Err(error) => return waiter.fail(Failure::invalid(error.to_string())),

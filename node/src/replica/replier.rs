@@ -4,7 +4,7 @@
 //! committed on another shard. Such reads go to [`BlockedRequests`]; `reads` reads the values for all others.
 
 use bytes::Bytes;
-use krita_node_api::rejection::{name_add_key, refusal_of};
+use krita_node_api::rejection::{name_add_key, refusal_of, refusal_on};
 use krita_node_api::request::{KeyOperationExt as _, Write};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
@@ -160,7 +160,12 @@ impl<R: Runtime> Replier<'_, R> {
 
     fn reply_to_write(&mut self, responder: Responder, shape: ReplyShape, outcome: &Outcome, basis: Basis) {
         let Outcome::Applied(results) = outcome else {
-            return responder.fail(&rejection(outcome, &shape, self.state.machine.log_time_ms()));
+            let machine = &self.state.machine;
+            let failure = match machine.data() {
+                Some(machine) => refusal_on(machine, outcome),
+                None => refusal_of(outcome, machine.log_time_ms()),
+            };
+            return responder.fail(&rejection(failure, outcome, &shape));
         };
         match shape {
             ReplyShape::Single => {
@@ -182,10 +187,12 @@ impl<R: Runtime> Replier<'_, R> {
 }
 
 /// The error for a write that was not applied. It names a failed operation by its position in the request.
-fn rejection(outcome: &Outcome, shape: &ReplyShape, log_time_ms: u64) -> Failure {
-    let failure = refusal_of(outcome, log_time_ms);
+fn rejection(failure: Failure, outcome: &Outcome, shape: &ReplyShape) -> Failure {
     let names_operation = failure.code == ErrorCode::ConditionFailed
-        || matches!(outcome, Outcome::AddFailed { .. } | Outcome::PatchFailed { .. });
+        || matches!(
+            outcome,
+            Outcome::AddFailed { .. } | Outcome::PatchFailed { .. } | Outcome::UniqueViolation { .. }
+        );
     if !names_operation {
         return failure;
     }

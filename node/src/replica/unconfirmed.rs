@@ -123,6 +123,7 @@ impl<R: Runtime> UnconfirmedReads<'_, R> {
             }
             ShardOperation::Verify
             | ShardOperation::Index(_)
+            | ShardOperation::UniqueClaims(_)
             | ShardOperation::Transfer(_)
             | ShardOperation::Order(_)
             | ShardOperation::Recover(_)

@@ -9,6 +9,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::core::Core;
+use crate::unique::needs_check;
 use crate::writes::batch_parts::{KeyGuard, Writes};
 
 /// Executes the batch in a task of its own.
@@ -29,6 +30,7 @@ impl<R: Runtime> Writes for Rc<Core<R>> {
     fn is_unobstructed(&self, shard: ShardNumber, write: &Write) -> bool {
         let is_obstructed = self.replicas.inspect(shard, |replica| {
             self.must_queue(replica, write)
+                || needs_check(replica, write)
                 || self.replication.disk_space.rejection(replica, write.operations.iter()).is_some()
         });
         is_obstructed == Some(false)

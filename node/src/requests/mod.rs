@@ -13,5 +13,6 @@ pub(crate) mod router;
 mod snapshots;
 #[cfg(test)]
 mod tests;
+mod unique;
 mod watches;
 pub(crate) mod writes;

@@ -240,6 +240,9 @@ impl<R: Runtime> Core<R> {
                 let serve = self.indexer.clone().serve(shard, *request, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "inspect-index", serve);
             }
+            ShardOperation::UniqueClaims(request) => {
+                super::unique::serve(self, shard, *request, deadline, responder);
+            }
             ShardOperation::Transfer(request) => {
                 let serve = self.transfers.clone().serve(shard, *request, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "transfer-step", serve);

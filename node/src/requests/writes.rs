@@ -15,6 +15,7 @@ use krita_runtime::{Instant, Runtime, TaskClass};
 use crate::core::Core;
 use crate::replica::Replica;
 use crate::replica::reads::{self, AsOf};
+use crate::unique::needs_check;
 
 /// How often a write checks whether a transaction still has its key locked.
 const LOCK_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(5);
@@ -61,6 +62,9 @@ impl<R: Runtime> Core<R> {
             && let Some(outcome) = replica.state().remembered_write(&write)
         {
             return replica.replier().reply_remembered(&write, responder, &outcome);
+        }
+        if needs_check(replica, &write) {
+            return super::unique::write(self, replica.shard(), write, deadline, responder);
         }
         if write.operations.iter().any(KeyOperation::needs_resolving)
             || !write.changes_data()

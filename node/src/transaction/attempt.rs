@@ -7,6 +7,7 @@ use krita_node_api::rejection::{add_failed, was_settled};
 use krita_node_api::request::{Action, ClientRequest, KeyOperation, KeyOperationExt as _};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
+use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::{FailedOperation, Outcome, ranks};
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
@@ -25,6 +26,7 @@ use crate::transaction::prepare::{
     split_by_shard,
 };
 use crate::transaction::resolver::READ_WITHIN;
+use crate::transaction::unique_values::UniqueValues;
 
 /// The result of an attempt. If it committed, this holds the results of the gets.
 pub(super) type AttemptResult = Result<Vec<v1::OperationResult>, AttemptError>;
@@ -84,9 +86,10 @@ impl<H: Host> Attempt<'_, H> {
                 parts.entry(shard).or_default();
             }
         }
+        let unique = UniqueValues::of(self.host, self.request, self.ring).await?;
         let is_distributed_read =
             transaction.is_atomic_read() || (!transaction.changes_data() && !parts.is_empty());
-        let commit = match is_distributed_read || !transaction.ranges.is_empty() {
+        let commit = match is_distributed_read || !transaction.ranges.is_empty() || unique.needs_claims() {
             true => {
                 if !own.is_empty() || !transaction.ranges.is_empty() {
                     parts.insert(shard, own.clone());
@@ -94,17 +97,17 @@ impl<H: Host> Attempt<'_, H> {
                 let writers =
                     self.writers(&parts, |part| part.iter().any(|(_, operation)| operation.is_write()))?;
                 // Boxed, so that this future does not enlarge the future of the common case.
-                Box::pin(self.prepare_everywhere(&parts, &own, writers)).await
+                Box::pin(self.prepare_everywhere(&parts, &own, writers, &unique)).await
             }
             false => {
                 let writers = self.writers(&parts, |_| true)?;
                 self.check_own_versions(&own, &writers)?;
-                self.prepare_others(&parts, &own, writers).await
+                self.prepare_others(&parts, &own, writers, unique.clearance).await
             }
         };
         let participants = parts.into_keys().collect();
         match commit {
-            Ok(commit) => self.decide(commit, participants).await,
+            Ok(commit) => self.decide(commit, participants, unique.clearance).await,
             Err(error) => {
                 self.finisher.broadcast(self.id, participants, Decision::Abort);
                 Err(error)
@@ -159,11 +162,12 @@ impl<H: Host> Attempt<'_, H> {
         parts: &BTreeMap<ShardNumber, Part>,
         own: &Part,
         writers: Vec<ShardNumber>,
+        clearance: Option<Clearance>,
     ) -> Result<Commit<H>, AttemptError> {
         let Request { shard, deadline, .. } = *self.request;
         let above = match parts.is_empty() {
             true => 0,
-            false => prepare_all(self.host, self.request, self.id, self.ring, parts).await?,
+            false => prepare_all(self.host, self.request, self.id, self.ring, parts, clearance).await?,
         };
         let mut operations: Vec<KeyOperation> = own.iter().map(|(_, operation)| operation.clone()).collect();
         let mut guard = None;
@@ -211,17 +215,21 @@ impl<H: Host> Attempt<'_, H> {
         Ok(guard)
     }
 
-    /// Prepares the coordinator's shard like a participant, for transactions with ranges or reads. All keys are then
-    /// locked at the same time. The decision only proves that the transaction was not aborted, and therefore that no
-    /// lock was released early.
+    /// Prepares the coordinator's shard like a participant, for transactions with ranges, reads or new unique values.
+    /// All keys are then locked at the same time. The decision only proves that the transaction was not aborted, and
+    /// therefore that no lock was released early.
     async fn prepare_everywhere(
         &self,
         parts: &BTreeMap<ShardNumber, Part>,
         own: &Part,
         writers: Vec<ShardNumber>,
+        unique: &UniqueValues,
     ) -> Result<Commit<H>, AttemptError> {
         let began = self.host.now();
-        let above = prepare_all(self.host, self.request, self.id, self.ring, parts).await?;
+        let above = prepare_all(self.host, self.request, self.id, self.ring, parts, unique.clearance).await?;
+        if unique.needs_claims() {
+            unique.claim(self.host, self.request).await?;
+        }
         let results = match self.request.transaction.is_atomic_read() {
             true => self.read(self.id.number).await?,
             false => Vec::new(),
@@ -257,12 +265,18 @@ impl<H: Host> Attempt<'_, H> {
     }
 
     /// Proposes the deciding entry, and delivers its outcome to the participants.
-    async fn decide(&self, commit: Commit<H>, mut participants: Vec<ShardNumber>) -> AttemptResult {
+    async fn decide(
+        &self,
+        commit: Commit<H>,
+        mut participants: Vec<ShardNumber>,
+        clearance: Option<Clearance>,
+    ) -> AttemptResult {
         let Commit { operations, writers, above, guard, results } = commit;
         let (Request { shard, deadline, .. }, id) = (self.request, self.id);
         let operations = operations.into_iter().filter_map(command_operation).collect();
         let step = Step::Decide { transaction: id, others: writers, above };
-        let proposal = self.host.propose(*shard, self.session(), operations, step, *deadline);
+        let request = ClientRequest { clearance, ..self.session() };
+        let proposal = self.host.propose(*shard, request, operations, step, *deadline);
         // Release the keys. The log already orders later writes after this one, so they can share its flush.
         drop(guard);
         let outcome = match outcome_of(proposal).await {
@@ -310,6 +324,9 @@ pub(super) fn result_of(host: &impl Host, request: &Request, outcome: &Outcome) 
             Err(condition_failed(position(operation), *current_version).into())
         }
         Outcome::AddFailed { operation, error } => Err(add_failed(position(operation), *error).into()),
+        Outcome::UniqueViolation { operation, .. } => {
+            Err(Failure { operation: position(operation) as u32, ..host.refusal(shard, outcome) }.into())
+        }
         Outcome::Locked(_) | Outcome::LostRace | Outcome::Over | Outcome::NoRoom | Outcome::NotOwner => {
             Err(AttemptError::Retry(host.refusal(shard, outcome)))
         }

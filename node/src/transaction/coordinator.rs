@@ -15,6 +15,7 @@ use krita_node_base::shares::LockShares;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::patch::{PatchStep, Rejection};
 use krita_node_machine::command::step::{Step, TransactionId};
+use krita_node_machine::command::unique::UniqueStep;
 use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_node_machine::{FailedOperation, Outcome};
 use krita_proto::counter::AddError;
@@ -190,6 +191,12 @@ impl<H: Host> Coordinator<H> {
                     let step = PatchStep::Reject { operation: position, reason: Rejection::Value(error) };
                     return self.record(request, Step::Patch(step), patch_failed(position, error)).await;
                 }
+                Err(AttemptError::Violation { position, index }) => {
+                    let operation = FailedOperation::InRequest(u16::try_from(position).unwrap_or(0));
+                    let failure = host.refusal(request.shard, &Outcome::UniqueViolation { operation, index });
+                    let step = UniqueStep::Refuse { operation, index, patches: Vec::new() };
+                    return self.record(request, Step::Unique(step), failure).await;
+                }
                 Err(AttemptError::Stale { position }) => {
                     match Box::pin(self.confirm_stale(request, position)).await {
                         failure if is_rejection(&failure) => return self.reject(request, failure).await,
@@ -218,7 +225,10 @@ impl<H: Host> Coordinator<H> {
         metrics.count_abort(match result {
             Ok(_) => return metrics.count_commit(),
             Err(
-                AttemptError::Rejected(_) | AttemptError::PatchRejected { .. } | AttemptError::Stale { .. },
+                AttemptError::Rejected(_)
+                | AttemptError::PatchRejected { .. }
+                | AttemptError::Violation { .. }
+                | AttemptError::Stale { .. },
             ) => AbortCause::Condition,
             Err(AttemptError::Fatal(failure)) if is_rejection(failure) => AbortCause::Condition,
             Err(AttemptError::Fatal(failure)) if failure.code == ErrorCode::UnknownOutcome => return,
@@ -290,7 +300,7 @@ impl<H: Host> Coordinator<H> {
                 failure
             }
             AttemptError::PatchRejected { position, error } => patch_failed(position, error),
-            AttemptError::Stale { .. } => conflict(),
+            AttemptError::Stale { .. } | AttemptError::Violation { .. } => conflict(),
         })
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_node_api::metrics::CoreMetrics;
-use krita_node_api::rejection::refusal_of;
+use krita_node_api::rejection::refusal_on;
 use krita_node_api::request::transaction::ScannedRange;
 use krita_node_api::request::{ClientRequest, KeyOperation};
 use krita_node_base::failure::Failure;
@@ -190,8 +190,7 @@ pub(super) trait HostExt: Host {
 
     /// The error for an outcome that applied nothing.
     fn refusal(&self, shard: ShardNumber, outcome: &Outcome) -> Failure {
-        self.inspect(shard, |shard| refusal_of(outcome, shard.machine().log_time_ms()))
-            .unwrap_or_else(shard_left)
+        self.inspect(shard, |shard| refusal_on(shard.machine(), outcome)).unwrap_or_else(shard_left)
     }
 
     /// Proposes a step and waits for its outcome.

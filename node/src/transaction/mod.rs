@@ -21,6 +21,7 @@ use std::rc::Rc;
 use krita_node_base::shares::LockShares;
 
 mod attempt;
+pub(crate) mod claimant;
 mod coordinator;
 mod finisher;
 mod freezes;
@@ -43,6 +44,7 @@ mod seniority;
 mod settle;
 mod snapshot;
 pub(crate) mod snapshot_views;
+mod unique_values;
 mod wire;
 
 pub(crate) use coordinator::Coordinator;

@@ -8,6 +8,7 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
+use krita_node_machine::command::unique::Clearance;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -36,6 +37,7 @@ struct Part {
     ranges: Vec<ScannedRange>,
     /// The part of the ring in which `ranges` are checked; `None` without ranges.
     scope: Option<HashRange>,
+    clearance: Option<Clearance>,
 }
 
 pub(crate) struct Participant<H: Host> {
@@ -73,11 +75,11 @@ impl<H: Host> Participant<H> {
         let scope = || self.scope_of(shard, request.hash_range);
         let finished = || step_reply(TransactionState::Finished, 0);
         match request.action {
-            StepAction::Prepare { operations, ranges } => {
+            StepAction::Prepare { operations, ranges, clearance } => {
                 let id = if request.lock_owner == 0 { transaction.number } else { request.lock_owner };
                 let priority = Priority { began_ms: transaction.began_ms, id };
                 let scope = (!ranges.is_empty()).then(scope).transpose()?;
-                let part = Part { transaction, priority, operations, ranges, scope };
+                let part = Part { transaction, priority, operations, ranges, scope, clearance };
                 let reply = self.prepare(shard, part, deadline).await;
                 // Replicated locks have replaced the advisory ones, or the attempt has failed.
                 self.locks.release(shard, priority);
@@ -138,7 +140,7 @@ impl<H: Host> Participant<H> {
 
     /// Waits for the part's keys and ranges, and locks them.
     async fn prepare(&self, shard: ShardNumber, part: Part, deadline: Instant) -> StepResult {
-        let Part { transaction, priority, operations, ranges: scanned, scope } = part;
+        let Part { transaction, priority, operations, ranges: scanned, scope, clearance } = part;
         self.check_owns(shard, scope, &operations)?;
         if !self.host.admits(shard, &transaction) || self.would_starve_scan(shard, &operations) {
             return Ok(conflict());
@@ -167,7 +169,13 @@ impl<H: Host> Participant<H> {
         };
         let version = match self
             .host
-            .execute(shard, ClientRequest { scope, ..Default::default() }, operations, step, deadline)
+            .execute(
+                shard,
+                ClientRequest { scope, clearance, ..Default::default() },
+                operations,
+                step,
+                deadline,
+            )
             .await?
         {
             Outcome::Prepared { version } => version,
@@ -209,7 +217,7 @@ impl<H: Host> Participant<H> {
                 let message = "the shard's log time is past the transaction's deadline".to_owned();
                 Err(Failure { message, ..failure })
             }
-            Outcome::Locked(_) | Outcome::Over | Outcome::NoRoom => Ok(conflict()),
+            Outcome::Locked(_) | Outcome::LostRace | Outcome::Over | Outcome::NoRoom => Ok(conflict()),
             Outcome::NotOwner => Err(part_moved()),
             _ => Err(failure),
         }

@@ -167,7 +167,10 @@ fn retry_if_changed(resolved: &Transaction, error: AttemptError) -> AttemptError
         AttemptError::Rejected(failure) => {
             failure.code == ErrorCode::ConditionFailed && is_computed(failure.operation as usize)
         }
-        AttemptError::PatchRejected { .. } | AttemptError::Retry(_) | AttemptError::Fatal(_) => false,
+        AttemptError::PatchRejected { .. }
+        | AttemptError::Violation { .. }
+        | AttemptError::Retry(_)
+        | AttemptError::Fatal(_) => false,
     };
     if has_changed { AttemptError::Retry(conflict()) } else { error }
 }

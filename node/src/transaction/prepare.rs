@@ -10,6 +10,8 @@ use krita_node_api::request::transaction::Transaction;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::patch::PatchError;
 use krita_node_machine::command::step::TransactionId;
+use krita_node_machine::command::unique::Clearance;
+use krita_node_machine::indexes::IndexId;
 use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
@@ -113,6 +115,12 @@ pub(super) enum AttemptError {
         position: u16,
         error: PatchError,
     },
+    /// Another key has a value that the put at this position needs in a unique index. The coordinator has yet to record
+    /// that.
+    Violation {
+        position: usize,
+        index: IndexId,
+    },
     /// The operation at this position seems to expect an outdated version. The coordinator has yet to confirm that.
     Stale {
         position: usize,
@@ -139,7 +147,9 @@ pub(super) async fn prepare_all(
     id: TransactionId,
     ring: &ShardRing,
     parts: &BTreeMap<ShardNumber, Part>,
+    clearance: Option<Clearance>,
 ) -> Result<u64, AttemptError> {
+    let checked_index = clearance.map_or(0, |clearance| clearance.checked.0);
     let ranges = &request.transaction.ranges;
     let timeout = STEP_TIMEOUT.min(request.deadline.since(host.now()));
     let lock_owner = request.transaction.lock_owner.map_or(0, |owner| owner.id);
@@ -148,7 +158,8 @@ pub(super) async fn prepare_all(
     let votes = parts.iter().map(|(shard, part)| {
         let operations = part.iter().map(|(_, operation)| operation_to_wire(operation)).collect();
         let ranges = ranges.iter().map(|(_, range)| range_to_wire(range)).collect();
-        let step = v1::transaction_step::Step::Prepare(v1::TransactionPart { operations, ranges });
+        let step =
+            v1::transaction_step::Step::Prepare(v1::TransactionPart { operations, ranges, checked_index });
         let hash_range = hash_ranges.get(shard).map(|range| range.to_wire());
         let message =
             v1::TransactionStep { lock_owner, hash_range, ..step_message(*shard, &id, step, timeout) };

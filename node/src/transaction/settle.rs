@@ -71,6 +71,7 @@ async fn outcome(
         digest: 0,
         scope: Some(HashRange::at(settle.position)),
         receipt: None,
+        clearance: None,
     };
     let operation = if settle.divides { FailedOperation::Divided } else { FailedOperation::Settled };
     let step = Step::Refuse { operation, current_version: 0 };
@@ -92,9 +93,10 @@ async fn outcome(
         Outcome::Applied(results) => {
             reply(true, results.iter().map(|result| result.version).max().unwrap_or(0))
         }
-        Outcome::ConditionFailed { .. } | Outcome::AddFailed { .. } | Outcome::PatchFailed { .. } => {
-            reply(false, 0)
-        }
+        Outcome::ConditionFailed { .. }
+        | Outcome::AddFailed { .. }
+        | Outcome::PatchFailed { .. }
+        | Outcome::UniqueViolation { .. } => reply(false, 0),
         Outcome::SessionUnknown if never_registered && !settle.divides => reply(false, 0),
         _ => Err(host.refusal(shard, &outcome)),
     }

@@ -7,8 +7,9 @@
 //!     20     8  keys sent
 //!     28     8  bytes sent
 //!     36     1  1 if the source has sealed, else 0
-//!     37     1  part: 1 = keys, 2 = history, 3 = journal, 4 = sessions, 5 = complete, 6 = idempotency records
-//!     38     -  for keys, history, sessions and records: where that part continues
+//!     37     1  part: 1 = keys, 2 = history, 3 = journal, 4 = sessions, 5 = complete, 6 = idempotency records,
+//!               7 = claims
+//!     38     -  for keys, history, sessions, records and claims: where that part continues
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -26,6 +27,7 @@ const JOURNAL: u8 = 3;
 const SESSIONS: u8 = 4;
 const COMPLETE: u8 = 5;
 const RECORDS: u8 = 6;
+const CLAIMS: u8 = 7;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Cursor {
@@ -49,6 +51,8 @@ pub(super) enum Part {
     History(Bytes),
     /// The idempotency records from this one on.
     Records(RecordKey),
+    /// The claims on unique values from this one on.
+    Claims(Bytes),
     /// The changes that the journal lists, until the source has sealed and all are sent.
     Journal,
     Sessions(SessionCursor),
@@ -86,6 +90,7 @@ impl Cursor {
             Part::Keys(from) => put_part(KEYS, from),
             Part::History(from) => put_part(HISTORY, from),
             Part::Records(from) => put_part(RECORDS, from.as_bytes()),
+            Part::Claims(from) => put_part(CLAIMS, from),
             Part::Journal => put_part(JOURNAL, &[]),
             Part::Sessions(from) => put_part(SESSIONS, &from.to_bytes()),
             Part::Complete => put_part(COMPLETE, &[]),
@@ -103,6 +108,7 @@ impl Cursor {
             (KEYS, from) => Part::Keys(from),
             (HISTORY, from) => Part::History(from),
             (RECORDS, from) => Part::Records(RecordKey::of_item(&from)?),
+            (CLAIMS, from) => Part::Claims(from),
             (JOURNAL, _) => Part::Journal,
             (SESSIONS, from) => Part::Sessions(SessionCursor::from_bytes(&from)?),
             (COMPLETE, _) => Part::Complete,
@@ -121,9 +127,15 @@ mod tests {
         let from = Bytes::from_static(b"from");
         let sessions = Part::Sessions(SessionCursor::START);
         let records = Part::Records(RecordKey::first_at(7));
-        for part in
-            [Part::Keys(from.clone()), Part::History(from), records, Part::Journal, sessions, Part::Complete]
-        {
+        for part in [
+            Part::Keys(from.clone()),
+            Part::Claims(from.clone()),
+            Part::History(from),
+            records,
+            Part::Journal,
+            sessions,
+            Part::Complete,
+        ] {
             let cursor =
                 Cursor { keys: 7, bytes: 900, is_sealed: true, part, ..Cursor::start(Term(3), Index(41)) };
             let encoded = cursor.encode();

@@ -21,6 +21,7 @@ use crate::changes::history::export as history;
 use crate::replica::reads::read_failure;
 use crate::replica::source::ReadSource;
 use crate::transfer::cursor::Part;
+use crate::unique::read_claims;
 
 /// The most keys that one round examines. Every replica of the target applies an import without yielding.
 const PAGE_ITEMS_MAX: usize = 256;
@@ -114,7 +115,20 @@ impl<R: Runtime> Exporter<R> {
         let end = self.range.last().checked_add(1).map(RecordKey::first_at);
         let page = record_page(&self.view, start, end.as_ref().map(RecordKey::as_bytes)).await?;
         page.records.into_iter().for_each(|record| self.batch.record(record));
-        Ok(page.next.map_or(Part::Journal, Part::Records))
+        match page.next {
+            Some(next) => Ok(Part::Records(next)),
+            None => self.claims(&self.range.first().to_be_bytes()).await,
+        }
+    }
+
+    /// Adds the range's next claims on unique values, and returns the part to send next.
+    pub(super) async fn claims(&mut self, start: &[u8]) -> Result<Part, Failure> {
+        let end = self.range.last().checked_add(1).map(u64::to_be_bytes);
+        let claims = read_claims(&self.view, start, end.as_ref().map(|end| &end[..]), PAGE_ITEMS_MAX).await?;
+        let last = claims.last().filter(|_| claims.len() == PAGE_ITEMS_MAX);
+        let next = last.map_or(Part::Journal, |last| Part::Claims(successor(&last.encode())));
+        claims.into_iter().for_each(|claim| self.batch.claim(claim));
+        Ok(next)
     }
 
     /// Reads the next pages of the journal, and adds the current state of each item that they list. A key is sent once,
@@ -157,6 +171,9 @@ impl<R: Runtime> Exporter<R> {
                     record.is_none_or(|record| {
                         budget.admit(record.value().len()).then(|| self.batch.record(record)).is_some()
                     })
+                }
+                Journaled::Claim(claim) => {
+                    budget.admit(claim.encoded_bytes()).then(|| self.batch.claim(claim.clone())).is_some()
                 }
                 Journaled::HistoryRecord(key) => {
                     match history::get(&self.view, key, self.source.owned.placement()).await? {
@@ -243,14 +260,14 @@ async fn read_record<R: Runtime>(view: &PinnedView<R>, key: RecordKey) -> Result
 fn record_key(named: &Journaled) -> Option<RecordKey> {
     match named {
         Journaled::IdempotencyRecord(key) => Some(*key),
-        Journaled::Key(_) | Journaled::HistoryRecord(_) => None,
+        Journaled::Key(_) | Journaled::HistoryRecord(_) | Journaled::Claim(_) => None,
     }
 }
 
 fn data_key(named: &Journaled) -> Option<&Bytes> {
     match named {
         Journaled::Key(key) => Some(key),
-        Journaled::HistoryRecord(_) | Journaled::IdempotencyRecord(_) => None,
+        Journaled::HistoryRecord(_) | Journaled::IdempotencyRecord(_) | Journaled::Claim(_) => None,
     }
 }
 

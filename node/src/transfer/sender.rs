@@ -178,7 +178,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
             }
         };
         match (cursor.part.clone(), stage) {
-            (Part::Keys(_) | Part::History(_) | Part::Records(_), _) => {
+            (Part::Keys(_) | Part::History(_) | Part::Records(_) | Part::Claims(_), _) => {
                 self.copy(incoming.imports, cursor, stage).await
             }
             (Part::Journal, SourceStage::Offered) => self.catch_up(incoming.imports, cursor).await,
@@ -215,13 +215,14 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         self.leader.inspect(|replica, _| Cursor::start(self.leader.term(), replica.applied()))
     }
 
-    /// Sends the next keys, history records or idempotency records.
+    /// Sends the next keys, history records, idempotency records or claims.
     async fn copy(&mut self, sequence: u64, cursor: Cursor, stage: SourceStage) -> Result<Duration, Failure> {
         let (began, mut exporter) = (self.leader.now(), self.exporter()?);
         let part = match &cursor.part {
             Part::Keys(from) => exporter.keys(from).await?,
             Part::History(from) => exporter.history(from).await?,
             Part::Records(from) => exporter.records(*from).await?,
+            Part::Claims(from) => exporter.claims(from).await?,
             Part::Journal | Part::Sessions(_) | Part::Complete => unreachable!("the copy has ended"),
         };
         let bytes =

@@ -11,7 +11,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::transfer::{TransferAction, TransferId};
 use krita_node_machine::ownership::Stage;
-use krita_node_machine::spaces::HISTORY;
+use krita_node_machine::spaces::{CLAIMS, HISTORY};
 use krita_node_machine::{Machine, Outcome};
 use krita_node_meta::node_of;
 use krita_proto::feature::Feature;
@@ -104,16 +104,21 @@ impl<R: Runtime> Transfers<R> {
     }
 }
 
-/// The ids of the indexes that queries can use.
+/// The ids of the indexes that queries can use. A unique one must also be enforced, which a take-over requires.
 pub(super) fn ready_indexes(machine: &Machine) -> impl Iterator<Item = u64> + '_ {
-    machine.indexes().live().iter().filter(|index| !index.is_building()).map(|index| index.definition.id.0)
+    let built =
+        machine.indexes().live().iter().filter(|index| !index.is_building()).map(|index| &index.definition);
+    built.filter(|index| !index.unique || machine.unique().get(index.id).is_some()).map(|index| index.id.0)
 }
 
 /// The approximate size of what a transfer of the whole shard would send. It is an overestimate, because the disk space
 /// check uses it.
 pub(super) fn copied_bytes<R: Runtime>(replica: &Replica<R>) -> u64 {
     let (store, shard) = (replica.store(), replica.engine_shard());
-    store.data_bytes_high(shard) + store.space_bytes(shard, HISTORY) + record_bytes(replica.state())
+    store.data_bytes_high(shard)
+        + store.space_bytes(shard, HISTORY)
+        + store.space_bytes(shard, CLAIMS)
+        + record_bytes(replica.state())
 }
 
 async fn propose<R: Runtime>(leader: &Leader<R>, command: &Bytes, deadline: Instant) -> Result<(), Failure> {

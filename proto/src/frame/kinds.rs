@@ -252,6 +252,10 @@ kinds! {
     RelayHistory = 104, Request;
     /// The reply to `RelayHistory`.
     RelayHistoryReply = 105, Reply;
+    /// Registers, challenges or releases claims on the values of unique indexes.
+    ClaimStep = 106, Request;
+    /// The reply to `ClaimStep`.
+    ClaimStepReply = 107, Reply;
     /// Watches, claims from or changes one partition of a queue.
     QueuePartition = 112, Request;
     /// The reply to `QueuePartition`.
@@ -340,6 +344,7 @@ requests! {
     QueryShards => QueryShardsReply,
     QueryNode => QueryNodeReply,
     IndexProgress => IndexProgressReply,
+    ClaimStep => ClaimStepReply,
     Transfer => TransferReply,
     CutShards => CutShardsReply,
 }

@@ -1371,6 +1371,22 @@ pub struct IndexInfo {
     /// No two keys may have the same values in the fields.
     #[prost(bool, tag = "26")]
     pub unique: bool,
+    /// The build of this unique index has found duplicates. The index never becomes ready: drop it, correct the data, and
+    /// create it again.
+    #[prost(bool, tag = "40")]
+    pub failed: bool,
+    /// If `failed`: up to 10 examples, of keys that the caller may read.
+    #[prost(message, repeated, tag = "41")]
+    pub duplicates: ::prost::alloc::vec::Vec<IndexDuplicate>,
+}
+/// Two keys that have the same value in a unique index. A key is truncated to 400 bytes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IndexDuplicate {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// Empty if the problem is that `key` has more than 1,000 values in the index.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub other_key: ::prost::bytes::Bytes,
 }
 /// Checks one page of a shard's keys against an index, on the shard's leader. Requires admin permission on the index's
 /// prefix.
@@ -1783,6 +1799,10 @@ pub struct Error {
     /// INVALID_ARGUMENT: the idempotency key was already used for a different request. Nothing was applied.
     #[prost(bool, tag = "9")]
     pub idempotency_key_reused: bool,
+    /// Set if the error is a UNIQUE_VIOLATION: the name of the index, or empty if that has just been dropped. In the
+    /// native protocol, `code` is then INVALID_ARGUMENT, which released clients also know to mean that nothing was applied.
+    #[prost(string, optional, tag = "40")]
+    pub unique_index: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(message, repeated, tag = "15")]
     pub trace: ::prost::alloc::vec::Vec<TraceStep>,
 }
@@ -5049,6 +5069,9 @@ pub struct TransactionPart {
     /// contents.
     #[prost(message, repeated, tag = "2")]
     pub ranges: ::prost::alloc::vec::Vec<OperationCheckRange>,
+    /// The coordinator checks the puts against the unique indexes up to this id; 0 = against none.
+    #[prost(uint64, tag = "40")]
+    pub checked_index: u64,
 }
 /// The result of a TransactionStep. A failed condition or add is returned as an Error instead.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5447,7 +5470,7 @@ pub struct IndexProgressReply {
     #[prost(message, repeated, tag = "1")]
     pub indexes: ::prost::alloc::vec::Vec<ShardIndex>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ShardIndex {
     #[prost(uint64, tag = "1")]
     pub id: u64,
@@ -5457,6 +5480,38 @@ pub struct ShardIndex {
     pub keys_built: u64,
     #[prost(uint32, tag = "4")]
     pub progress_per_mille: u32,
+    /// If not empty, the build of this unique index has failed.
+    #[prost(message, repeated, tag = "40")]
+    pub duplicates: ::prost::alloc::vec::Vec<IndexDuplicate>,
+}
+/// A request to a shard's leader about claims on the values of unique indexes.
+/// docs/internals/unique_indexes.md describes the protocol.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClaimStep {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(uint32, tag = "2")]
+    pub timeout_ms: u32,
+    #[prost(enumeration = "ClaimAction", tag = "3")]
+    pub action: i32,
+    /// 1 to 128 claims, each encoded as it is stored.
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    pub claims: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClaimStepReply {
+    /// Register: the version of the new claims.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// Register: the earlier claims, oldest first for each value.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub earlier: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Register: there may be more earlier claims than the reply lists.
+    #[prost(bool, tag = "3")]
+    pub truncated: bool,
+    /// Challenge: the standing of each claim, in order.
+    #[prost(enumeration = "ClaimStanding", repeated, tag = "4")]
+    pub standings: ::prost::alloc::vec::Vec<i32>,
 }
 /// A request to the leader of a shard that is the source or the target of a split or a merge.
 /// docs/internals/sharding.md describes the protocol. Without an action, the leader only reports its state.
@@ -5730,6 +5785,73 @@ impl CutRound {
             "CUT_ROUND_BEGIN" => Some(Self::Begin),
             "CUT_ROUND_CONFIRM" => Some(Self::Confirm),
             "CUT_ROUND_CANCEL" => Some(Self::Cancel),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ClaimAction {
+    Unspecified = 0,
+    /// To the owner of the values: store the claims, and return the earlier claims on those values.
+    Register = 1,
+    /// To the owner of the keys: report whether each key has the claimed value, and fence the key if not.
+    Challenge = 2,
+    /// To the owner of the values: remove the claims.
+    Release = 3,
+}
+impl ClaimAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CLAIM_ACTION_UNSPECIFIED",
+            Self::Register => "CLAIM_ACTION_REGISTER",
+            Self::Challenge => "CLAIM_ACTION_CHALLENGE",
+            Self::Release => "CLAIM_ACTION_RELEASE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CLAIM_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "CLAIM_ACTION_REGISTER" => Some(Self::Register),
+            "CLAIM_ACTION_CHALLENGE" => Some(Self::Challenge),
+            "CLAIM_ACTION_RELEASE" => Some(Self::Release),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ClaimStanding {
+    /// The key is locked or keeps changing.
+    Unspecified = 0,
+    /// The key has the value.
+    Held = 1,
+    /// The key does not have the value, and cannot get it through this claim.
+    Fenced = 2,
+}
+impl ClaimStanding {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CLAIM_STANDING_UNSPECIFIED",
+            Self::Held => "CLAIM_STANDING_HELD",
+            Self::Fenced => "CLAIM_STANDING_FENCED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CLAIM_STANDING_UNSPECIFIED" => Some(Self::Unspecified),
+            "CLAIM_STANDING_HELD" => Some(Self::Held),
+            "CLAIM_STANDING_FENCED" => Some(Self::Fenced),
             _ => None,
         }
     }

@@ -182,7 +182,13 @@ fn transfer_commands() -> Vec<WriteCommand> {
         Machine::new().sessions().export(SliceNumber(2)..=SliceNumber(2), SessionCursor::START, 1_000).0,
     );
     let (import, puts) = batch.finish(0, "cursor".into());
-    let take_over = TakeOver { imports: 1, version: 9, log_time_ms: 1_005, history: Default::default() };
+    let take_over = TakeOver {
+        imports: 1,
+        version: 9,
+        log_time_ms: 1_005,
+        history: Default::default(),
+        verified: Vec::new(),
+    };
     let purge = Purge { round: 9, next: "z".into(), keys: vec![stored.clone()] };
     let later = [
         (1, TransferAction::TakeOver(take_over)),

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// The layers, from the lowest to the highest. `node/src/lib.rs` describes them.
-const LAYERS: [&str; 19] = [
+const LAYERS: [&str; 20] = [
     "peers",
     "replica",
     "context",
@@ -21,6 +21,7 @@ const LAYERS: [&str; 19] = [
     "query",
     "expiry",
     "writes",
+    "unique",
     "indexing",
     "cluster",
     "transfer",

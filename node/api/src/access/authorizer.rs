@@ -320,6 +320,7 @@ impl Authorizer {
             ShardOperation::Step(_)
             | ShardOperation::Round(_)
             | ShardOperation::Transfer(_)
+            | ShardOperation::UniqueClaims(_)
             | ShardOperation::Claim(_) => check_everywhere(permissions, Rights::ADMINISTER),
         }
     }

@@ -582,7 +582,7 @@ impl Measured {
         if let Role::Request(front_end) = self.role {
             // Errors are rare, so decoding their body for the code costs little.
             let error = (kind == FrameKind::Error)
-                .then(|| ErrorCode::from_number(v1::Error::decode(&body[..]).map_or(0, |error| error.code)));
+                .then(|| v1::Error::decode(&body[..]).unwrap_or_default().error_code());
             self.count(front_end, took, error);
         }
         step

@@ -98,6 +98,11 @@ metrics! {
         "Entries of secondary indexes that were stale or dropped, and removed one by one, on the shards that this node leads.";
     IndexSweeps, Counter, "krita_secondary_index_sweeps_total", [],
         "Sweeps of a shard's secondary indexes for stale entries. One starts after an election, or if cleaning falls behind the writes.";
+    UniqueViolations, Counter, "krita_unique_violations_total", [], "Writes for which this node has found a value of a unique index taken.";
+    UniqueClaimsRegistered, Counter, "krita_unique_claims_registered_total", [],
+        "Claims on values of unique indexes that were stored on the shards that this node leads.";
+    UniqueClaimsRemoved, Counter, "krita_unique_claims_removed_total", [],
+        "Obsolete claims on values of unique indexes that were removed from the shards that this node leads.";
     TransferKeys, Counter, "krita_transfer_sent_keys_total", [],
         "Keys that this node has sent to another shard in splits and merges.";
     TransferBytes, Counter, "krita_transfer_sent_bytes_total", [],

@@ -50,6 +50,7 @@ impl ShardRequest {
             FrameKind::Scan => decode_scan(body, ring),
             FrameKind::Verify => decode_verify(body),
             FrameKind::IndexProgress | FrameKind::VerifyIndex => index::decode(kind, body),
+            FrameKind::ClaimStep => super::claims::decode(body),
             FrameKind::Transfer => transfer::decode(body),
             FrameKind::ShardOrder => decode_order(body),
             FrameKind::ClusterRead => decode_meta_read(body),

@@ -1,6 +1,7 @@
 //! Requests to one shard. They are decoded and validated once, when they enter the node, and the rest of the node
 //! assumes that they are valid.
 
+pub mod claims;
 pub mod condition;
 mod decode;
 mod expiry;
@@ -30,6 +31,7 @@ pub use self::decode::{Checked, Decoded, batch_operation, check_distinct};
 pub use self::decode::{check_key, check_range, consistency, malformed};
 pub use self::key_operation::KeyOperationExt;
 pub use self::route::Route;
+use crate::request::claims::ClaimRequest;
 pub use crate::request::condition::Condition;
 use crate::request::index::IndexRequest;
 use crate::request::lock::LockRequest;
@@ -43,6 +45,7 @@ use krita_node_machine::command;
 use krita_node_machine::command::digest;
 use krita_node_machine::command::receipt::Receipt;
 use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::command::unique::Clearance;
 use krita_node_meta::change::MetaChange;
 use krita_node_meta::order::Order;
 use krita_node_meta::recovery::Recovery;
@@ -87,6 +90,8 @@ pub enum ShardOperation {
     Verify,
     /// Report or verify the secondary indexes.
     Index(Box<IndexRequest>),
+    /// Register, challenge or release claims on the values of unique indexes.
+    UniqueClaims(Box<ClaimRequest>),
     /// Execute a step of a split or a merge.
     Transfer(Box<TransferRequest>),
     /// Change or report the members of the shard's Raft group.
@@ -183,6 +188,8 @@ pub struct ClientRequest {
     pub scope: Option<HashRange>,
     /// The receipt of the idempotency key. It is recorded at the first position of `scope`, which must then be set.
     pub receipt: Option<Receipt>,
+    /// Set if the step's puts have been checked against the unique indexes.
+    pub clearance: Option<Clearance>,
 }
 
 impl ClientRequest {
@@ -191,7 +198,7 @@ impl ClientRequest {
             0 => 0,
             _ => digest::of_operations(operations, |key, value| value_checksum(key, value)),
         };
-        Self { id: request_id(id), digest, scope: None, receipt: None }
+        Self { id: request_id(id), digest, ..Self::default() }
     }
 
     /// Whether a session or an idempotency record stores the outcome.
@@ -310,6 +317,7 @@ impl ShardRequest {
             ShardOperation::Step(_)
             | ShardOperation::Round(_)
             | ShardOperation::Transfer(_)
+            | ShardOperation::UniqueClaims(_)
             | ShardOperation::Claim(_) => true,
             ShardOperation::Index(request) => matches!(**request, IndexRequest::Progress),
             ShardOperation::Transact(_)
@@ -338,6 +346,7 @@ impl ShardRequest {
             ShardOperation::Write(write) => !write.changes_data(),
             ShardOperation::Verify
             | ShardOperation::Index(_)
+            | ShardOperation::UniqueClaims(_)
             | ShardOperation::Transfer(_)
             | ShardOperation::Order(_)
             | ShardOperation::Recover(_)
@@ -361,6 +370,7 @@ impl ShardRequest {
             // These requests are safe to repeat, so a lost response needs no special handling.
             ShardOperation::Order(_)
             | ShardOperation::Index(_)
+            | ShardOperation::UniqueClaims(_)
             | ShardOperation::Transfer(_)
             | ShardOperation::Recover(_)
             | ShardOperation::MetaRead { .. }

@@ -43,6 +43,7 @@ impl ShardRequest {
             }
             ShardOperation::Verify
             | ShardOperation::Index(_)
+            | ShardOperation::UniqueClaims(_)
             | ShardOperation::Transfer(_)
             | ShardOperation::Order(_)
             | ShardOperation::Recover(_)

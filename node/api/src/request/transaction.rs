@@ -4,6 +4,8 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{Decision, KeyRange, TransactionId};
+use krita_node_machine::command::unique::Clearance;
+use krita_node_machine::indexes::IndexId;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{
     BATCH_OPERATIONS_MAX, RangeDigest, TRANSACTION_BYTES_MAX, TRANSACTION_RANGE_KEYS_MAX,
@@ -108,6 +110,8 @@ pub enum StepAction {
     Prepare {
         operations: Vec<KeyOperation>,
         ranges: Vec<ScannedRange>,
+        /// Set if the coordinator checks the puts against the unique indexes.
+        clearance: Option<Clearance>,
     },
     /// Blocks writes to the shard.
     Freeze,
@@ -198,6 +202,8 @@ pub(super) fn decode_step(body: &Bytes) -> Decoded {
     };
     let action = match step {
         Step::Prepare(prepare) => StepAction::Prepare {
+            clearance: (prepare.checked_index != 0)
+                .then_some(Clearance::of_transaction(IndexId(prepare.checked_index))),
             operations: without_patches(operations_of(prepare.operations)?)?,
             ranges: prepare.ranges.into_iter().map(scanned).collect::<Result<_, _>>()?,
         },

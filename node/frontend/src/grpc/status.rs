@@ -123,6 +123,9 @@ fn details(code: u8, failure: &Failure) -> Vec<u8> {
     if failure.idempotency_key_reused {
         metadata.insert("idempotency_key_reused".to_owned(), "true".to_owned());
     }
+    if let Some(index) = &failure.unique_index {
+        metadata.insert("index".to_owned(), index.to_string());
+    }
     let info = ErrorInfo { reason: row.name.to_owned(), domain: DOMAIN.to_owned(), metadata };
     // The message must fit in a header. Programs do not parse it, so truncating it is safe.
     let mut error = failure.to_wire();

@@ -138,6 +138,7 @@ impl RestError {
             operation: (is_condition || concerns_key(failure)).then_some(failure.operation),
             contended: failure.contended,
             idempotency_key_reused: failure.idempotency_key_reused,
+            index: failure.unique_index.as_deref().map(str::to_owned),
             key: self.key.as_deref().map(EncodedKey::new),
             leader_node: failure.hint.map(|hint| hint.node_number),
             stale: self.stale_at > 0,
@@ -178,7 +179,7 @@ impl RestError {
 /// Whether the failure is a failed add, patch or lock wait, whose `operation` identifies the key.
 fn concerns_key(failure: &Failure) -> bool {
     failure.contended
-        || matches!(failure.code, ErrorCode::NotJson | ErrorCode::NotANumber)
+        || matches!(failure.code, ErrorCode::NotJson | ErrorCode::NotANumber | ErrorCode::UniqueViolation)
         || AddError::from_code(failure.code).is_some()
 }
 

@@ -10,7 +10,7 @@
 //!               40 to 45: see `index`; 60 and 61: see `patch`; since feature version 15: 70 to 80: see `transfer`;
 //!               90 and 91: see `receipt`; since feature version 16: 21 = checkpoint leases; 82: see `transfer`;
 //!               since feature version 17: 50 to 53: see `tags`; 62: see `parts`;
-//!               since feature version 18: 140 to 148: see `unique`
+//!               since feature version 18: 140 to 148: see `unique`; 150 and 151: see `transfer`
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
 //!  prepare, commit, abort, decide, settle, freeze, prepare with ranges:
@@ -451,7 +451,9 @@ impl Step {
             },
             parts::STEP => Self::Parts(Parts::decode(reader)?),
             _ if patch::STEPS.contains(&step) => Self::Patch(PatchStep::decode(step, reader)?),
-            _ if transfer::STEPS.contains(&step) => Self::Transfer(TransferStep::decode(step, reader)?),
+            _ if transfer::STEPS.contains(&step) || transfer::UNIQUE_STEPS.contains(&step) => {
+                Self::Transfer(TransferStep::decode(step, reader)?)
+            }
             _ if receipt::STEPS.contains(&step) => Self::Receipt(ReceiptStep::decode(step, reader)?),
             _ if tags::STEPS.contains(&step) => Self::Tags(TagStep::decode(step, reader)?),
             PREPARE => Self::Prepare(TransactionId::decode(reader)?),

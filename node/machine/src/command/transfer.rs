@@ -7,7 +7,8 @@
 //! offset  size  field, little-endian; a string has a 2-byte length, a block a 4-byte one; a range is two u64
 //!      0     1  step: 70 = accept, 71 = offer, 72 = import, 73 = trim the journal, 74 = seal, 75 = cancel,
 //!               76 = take over, 77 = release, 78 = abandon, 79 = purge, 80 = reset, 81 = reopen; since feature
-//!               version 16: 82 = import in which the TTL of each lease is what remains of it
+//!               version 16: 82 = import in which the TTL of each lease is what remains of it;
+//!               since feature version 18: 150 = import with claims, 151 = take over with unique indexes
 //!      1     8  transfer id, not 0
 //!      9     4  the shard whose log this is
 //!     13     4  number of slices
@@ -21,6 +22,9 @@
 //!               take over: number of imports (8); version (8); log time (8); the history's part (block)
 //!               purge: round (8); next key (string); number of keys (2), each a string
 //!               reset: 0, or 1 and the range
+//!               import with claims: 1 if its TTLs are as in step 82, else 0; the import; number of claims (2), each
+//!                 a string
+//!               take over with unique indexes: the take-over; number of index ids (2), each (8)
 //! ```
 
 use std::ops::RangeInclusive;
@@ -34,14 +38,16 @@ use krita_proto::sharding::ShardNumber;
 
 use super::receipt::take_record_key;
 use super::step::Step;
+use super::unique::{claims_bytes, put_claims, take_claims};
 use super::{
     Action, CommandError, Condition, OPERATIONS_MAX, Operation, PutValue, Reader, RequestId, WriteCommand,
 };
 use crate::history::{Handover, HistoryRecord};
-use crate::indexes::{put_string, take_string};
+use crate::indexes::{IndexId, put_string, take_string};
 use crate::ownership::journal::JournalPosition;
 use crate::receipts::{RECORD_KEY_BYTES, Record};
 use crate::sessions::SessionChunk;
+use crate::unique::{Claim, ENFORCED_MAX};
 use crate::versions::VERSION_MAX;
 
 /// The limit on each list of an import (puts, deleted keys and history records), and on the keys of one purge.
@@ -51,6 +57,7 @@ pub const TRANSFER_ITEMS_MAX: usize = OPERATIONS_MAX;
 pub const CURSOR_BYTES_MAX: usize = KEY_BYTES_MAX + 128;
 
 pub(super) const STEPS: RangeInclusive<u8> = ACCEPT..=TIMED_IMPORT;
+pub(super) const UNIQUE_STEPS: RangeInclusive<u8> = IMPORT_WITH_CLAIMS..=TAKE_OVER_UNIQUE;
 
 const ACCEPT: u8 = 70;
 const OFFER: u8 = 71;
@@ -65,6 +72,8 @@ const PURGE: u8 = 79;
 const RESET: u8 = 80;
 const REOPEN: u8 = 81;
 const TIMED_IMPORT: u8 = 82;
+const IMPORT_WITH_CLAIMS: u8 = 150;
+const TAKE_OVER_UNIQUE: u8 = 151;
 
 pub(crate) const RANGE_BYTES: usize = 2 * 8;
 const KEY_STATE_BYTES: usize = 8 + 8 + 4;
@@ -156,6 +165,8 @@ pub struct Import {
     pub sessions: Option<SessionChunk>,
     /// Idempotency records of the range, by rising key.
     pub records: Vec<Record>,
+    /// Claims on the unique values in the range.
+    pub claims: Vec<Claim>,
 }
 
 /// The meaning of the lease TTLs in an import.
@@ -189,6 +200,8 @@ pub struct TakeOver {
     pub log_time_ms: u64,
     /// The state of the source's history.
     pub history: Handover,
+    /// The unique indexes in which every key of the range has claims on its values.
+    pub verified: Vec<IndexId>,
 }
 
 /// A step that deletes one batch of leftovers, in key order.
@@ -245,6 +258,12 @@ impl ImportBatch {
         }
     }
 
+    /// Adds a claim on a unique value.
+    pub fn claim(&mut self, claim: Claim) {
+        self.items_bytes += 2 + claim.encoded_bytes();
+        self.import.claims.push(claim);
+    }
+
     /// Sets the chunk of sessions.
     pub fn sessions(&mut self, chunk: SessionChunk) {
         self.items_bytes += chunk.as_bytes().len();
@@ -253,7 +272,11 @@ impl ImportBatch {
 
     /// The number of keys and records in the batch. One import always has capacity for [`TRANSFER_ITEMS_MAX`] of them.
     pub fn items(&self) -> usize {
-        self.puts.len() + self.import.deleted.len() + self.import.history.len() + self.import.records.len()
+        self.puts.len()
+            + self.import.deleted.len()
+            + self.import.history.len()
+            + self.import.records.len()
+            + self.import.claims.len()
     }
 
     /// The encoded size of the keys and records. A log entry can hold the largest key and value, plus 48 KiB.
@@ -309,15 +332,18 @@ impl TransferStep {
             (1..=VERSION_MAX).contains(version) && (deadline.at_ms != 0 || deadline.lease_ms == 0)
         };
         let is_action_valid = match &self.action {
-            TransferAction::Import(Import { cursor, states, deleted, history, records, .. }) => {
+            TransferAction::Import(Import { cursor, states, deleted, history, records, claims, .. }) => {
                 cursor.len() <= CURSOR_BYTES_MAX
                     && states.iter().all(is_state)
                     && are_keys(deleted)
                     && history.len() <= TRANSFER_ITEMS_MAX
                     && records.len() <= TRANSFER_ITEMS_MAX
+                    && claims.len() <= TRANSFER_ITEMS_MAX
                     && records.is_sorted_by(|a, b| a.key() < b.key())
             }
-            TransferAction::TakeOver(take_over) => take_over.version <= VERSION_MAX,
+            TransferAction::TakeOver(take_over) => {
+                take_over.version <= VERSION_MAX && take_over.verified.len() <= ENFORCED_MAX
+            }
             TransferAction::Purge(Purge { next, keys, .. }) => {
                 next.len() <= CURSOR_BYTES_MAX && are_keys(keys)
             }
@@ -351,7 +377,14 @@ impl TransferStep {
             TransferAction::Accept(_) => RANGE_BYTES,
             TransferAction::Offer(_) => RANGE_BYTES + 4,
             TransferAction::Import(Import {
-                cursor, states, deleted, history, sessions, records, ..
+                cursor,
+                states,
+                deleted,
+                history,
+                sessions,
+                records,
+                claims,
+                ..
             }) => {
                 8 + (2 + cursor.len())
                     + (2 + states.len() * KEY_STATE_BYTES)
@@ -359,9 +392,15 @@ impl TransferStep {
                     + (2 + history.iter().map(record_bytes).sum::<usize>())
                     + (4 + sessions.as_ref().map_or(0, |chunk| chunk.as_bytes().len()))
                     + (2 + records.iter().map(idempotency_bytes).sum::<usize>())
+                    + if claims.is_empty() { 0 } else { 1 + claims_bytes(claims) }
             }
             TransferAction::TrimJournal(_) => 8 + 4,
-            TransferAction::TakeOver(take_over) => 3 * 8 + 4 + take_over.history.encode().len(),
+            TransferAction::TakeOver(TakeOver { history, verified, .. }) => {
+                3 * 8
+                    + 4
+                    + history.encode().len()
+                    + if verified.is_empty() { 0 } else { 2 + 8 * verified.len() }
+            }
             TransferAction::Purge(Purge { next, keys, .. }) => 8 + 2 + next.len() + keys_bytes(keys),
             TransferAction::Reset(range) => 1 + range.map_or(0, |_| RANGE_BYTES),
             TransferAction::Seal
@@ -382,14 +421,23 @@ impl TransferStep {
         match &self.action {
             TransferAction::Accept(range) => put_range(out, *range),
             TransferAction::Offer(outgoing) => outgoing.encode(out),
-            TransferAction::Import(import) => import.encode(out),
+            TransferAction::Import(import) if import.claims.is_empty() => import.encode(out),
+            TransferAction::Import(import) => {
+                out.put_u8((import.lease_ttls == LeaseTtls::Remaining).into());
+                import.encode(out);
+                put_claims(out, &import.claims);
+            }
             TransferAction::TrimJournal(JournalPosition { index, ordinal }) => {
                 out.put_u64_le(*index);
                 out.put_u32_le(*ordinal);
             }
-            TransferAction::TakeOver(TakeOver { imports, version, log_time_ms, history }) => {
+            TransferAction::TakeOver(TakeOver { imports, version, log_time_ms, history, verified }) => {
                 [imports, version, log_time_ms].into_iter().for_each(|field| out.put_u64_le(*field));
                 put_block(out, &history.encode());
+                if !verified.is_empty() {
+                    out.put_u16_le(verified.len() as u16);
+                    verified.iter().for_each(|id| out.put_u64_le(id.0));
+                }
             }
             TransferAction::Purge(Purge { round, next, keys }) => {
                 out.put_u64_le(*round);
@@ -413,17 +461,19 @@ impl TransferStep {
             OFFER => TransferAction::Offer(Outgoing::decode(reader)?),
             IMPORT => TransferAction::Import(Import::decode(reader, LeaseTtls::Full)?),
             TIMED_IMPORT => TransferAction::Import(Import::decode(reader, LeaseTtls::Remaining)?),
+            IMPORT_WITH_CLAIMS => TransferAction::Import(Import::decode_with_claims(reader)?),
             TRIM_JOURNAL => TransferAction::TrimJournal(JournalPosition {
                 index: reader.u64("log index")?,
                 ordinal: reader.u32("ordinal")?,
             }),
             SEAL => TransferAction::Seal,
             CANCEL => TransferAction::Cancel,
-            TAKE_OVER => TransferAction::TakeOver(TakeOver {
+            TAKE_OVER | TAKE_OVER_UNIQUE => TransferAction::TakeOver(TakeOver {
                 imports: reader.u64("number of imports")?,
                 version: reader.u64("version")?,
                 log_time_ms: reader.u64("source's log time")?,
                 history: Handover::decode(&take_block(reader)?).ok_or(CommandError::InvalidTransferStep)?,
+                verified: if kind == TAKE_OVER { Vec::new() } else { take_index_ids(reader)? },
             }),
             RELEASE => TransferAction::Release,
             ABANDON => TransferAction::Abandon,
@@ -455,11 +505,13 @@ impl TransferAction {
         match self {
             Self::Accept(_) => ACCEPT,
             Self::Offer(_) => OFFER,
+            Self::Import(import) if !import.claims.is_empty() => IMPORT_WITH_CLAIMS,
             Self::Import(Import { lease_ttls: LeaseTtls::Full, .. }) => IMPORT,
             Self::Import(Import { lease_ttls: LeaseTtls::Remaining, .. }) => TIMED_IMPORT,
             Self::TrimJournal(_) => TRIM_JOURNAL,
             Self::Seal => SEAL,
             Self::Cancel => CANCEL,
+            Self::TakeOver(take_over) if !take_over.verified.is_empty() => TAKE_OVER_UNIQUE,
             Self::TakeOver(_) => TAKE_OVER,
             Self::Release => RELEASE,
             Self::Abandon => ABANDON,
@@ -528,7 +580,27 @@ impl Import {
             Record::decode(key, take_block(reader)?).ok_or(CommandError::InvalidTransferStep)
         });
         let records = records.collect::<Result<_, CommandError>>()?;
-        Ok(Self { sequence, cursor, states, lease_ttls, deleted, history, sessions, records })
+        Ok(Self {
+            sequence,
+            cursor,
+            states,
+            lease_ttls,
+            deleted,
+            history,
+            sessions,
+            records,
+            claims: Vec::new(),
+        })
+    }
+
+    fn decode_with_claims(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
+        let lease_ttls = match reader.u8("kind of TTLs")? {
+            0 => LeaseTtls::Full,
+            1 => LeaseTtls::Remaining,
+            _ => return Err(CommandError::InvalidTransferStep),
+        };
+        let (import, claims) = (Self::decode(reader, lease_ttls)?, take_claims(reader)?);
+        if claims.is_empty() { Err(CommandError::InvalidTransferStep) } else { Ok(Self { claims, ..import }) }
     }
 }
 
@@ -570,6 +642,13 @@ fn put_keys(out: &mut BytesMut, keys: &[Bytes]) {
 
 fn take_keys(reader: &mut Reader<'_>) -> Result<Vec<Bytes>, CommandError> {
     (0..reader.u16("number of keys")?).map(|_| take_string(reader, "key")).collect()
+}
+
+fn take_index_ids(reader: &mut Reader<'_>) -> Result<Vec<IndexId>, CommandError> {
+    match reader.u16("number of indexes")? {
+        0 => Err(CommandError::InvalidTransferStep),
+        count => (0..count).map(|_| reader.u64("index id").map(IndexId)).collect(),
+    }
 }
 
 fn put_block(out: &mut BytesMut, block: &[u8]) {

@@ -257,7 +257,8 @@ impl UniqueStep {
             REFUSE => {
                 let operation = FailedOperation::decode(reader.u16("operation")?);
                 let index = IndexId(reader.u64("index id")?);
-                let patches = (0..reader.u16("number of patches")?).map(|_| reader.u16("position of a patch"));
+                let patches =
+                    (0..reader.u16("number of patches")?).map(|_| reader.u16("position of a patch"));
                 Self::Refuse { operation, index, patches: patches.collect::<Result<_, _>>()? }
             }
             step => return Err(CommandError::UnknownStep(step)),
@@ -281,7 +282,8 @@ pub(super) fn take_claims(reader: &mut Reader<'_>) -> Result<Vec<Claim>, Command
 }
 
 pub(crate) fn take_name(reader: &mut Reader<'_>) -> Result<String, CommandError> {
-    String::from_utf8(take_string(reader, "index name")?.to_vec()).map_err(|_| CommandError::InvalidUniqueStep)
+    String::from_utf8(take_string(reader, "index name")?.to_vec())
+        .map_err(|_| CommandError::InvalidUniqueStep)
 }
 
 pub(crate) fn are_duplicates_valid(duplicates: &[Duplicate]) -> bool {
@@ -302,7 +304,8 @@ pub(crate) fn take_duplicates(reader: &mut Reader<'_>) -> Result<Vec<Duplicate>,
     let mut duplicates = Vec::new();
     for _ in 0..reader.u16("number of duplicates")? {
         let (key, other) = (take_string(reader, "duplicate")?, take_string(reader, "duplicate")?);
-        duplicates.push(Duplicate { key: Bytes::copy_from_slice(&key), other: Bytes::copy_from_slice(&other) });
+        duplicates
+            .push(Duplicate { key: Bytes::copy_from_slice(&key), other: Bytes::copy_from_slice(&other) });
     }
     Ok(duplicates)
 }

@@ -5,7 +5,7 @@
 //! offset  size  an item's key, big-endian; its value is empty, because it could not hold the longest key
 //!      0     8  log index of the change
 //!      8     4  ordinal within the entry
-//!     12     1  the space that changed: data, history or idempotency records
+//!     12     1  the space that changed: data, history, idempotency records or claims
 //!     13     -  the key in that space
 //! ```
 
@@ -16,7 +16,8 @@ use krita_proto::placement::PlacedRange;
 use crate::Changes;
 use crate::history::records_in;
 use crate::receipts::RecordKey;
-use crate::spaces::{HISTORY, JOURNAL, RECEIPTS};
+use crate::spaces::{CLAIMS, HISTORY, JOURNAL, RECEIPTS};
+use crate::unique::Claim;
 
 const POSITION_BYTES: usize = 8 + 4;
 
@@ -38,6 +39,8 @@ pub enum Journaled {
     HistoryRecord(Bytes),
     /// An idempotency record that was stored in the range.
     IdempotencyRecord(RecordKey),
+    /// A claim that was registered in the range. Removals are not listed, because an obsolete claim is harmless.
+    Claim(Claim),
 }
 
 impl JournalPosition {
@@ -68,6 +71,7 @@ pub fn parse_item(item: &Bytes) -> Option<(JournalPosition, Journaled)> {
         Space::DATA => Some((position, Journaled::Key(key))),
         HISTORY => Some((position, Journaled::HistoryRecord(key))),
         RECEIPTS => Some((position, Journaled::IdempotencyRecord(RecordKey::of_item(&key)?))),
+        CLAIMS => Some((position, Journaled::Claim(Claim::decode(&key)?))),
         _ => None,
     }
 }
@@ -85,6 +89,9 @@ pub(crate) fn append(changes: &mut Changes, index: u64, range: PlacedRange) {
     records.dedup();
     records.retain(|key| range.range.contains(key.position()));
     named.extend(records.iter().map(|key| (RECEIPTS, Bytes::copy_from_slice(key.as_bytes()))));
+    let claims =
+        changes.iter().filter_map(stored_claim).filter(|claim| range.range.contains(claim.value.position));
+    named.extend(claims.map(|claim| (CLAIMS, claim.encode())));
     changes.extend((0..).zip(named).map(|(ordinal, (space, key))| {
         let mut item = Vec::with_capacity(POSITION_BYTES + 1 + key.len());
         item.put_slice(&JournalPosition { index, ordinal }.key());
@@ -101,6 +108,10 @@ pub(super) fn trim(below: JournalPosition) -> Change {
 
 fn stored_record(change: &Change) -> Option<RecordKey> {
     if let Change::Insert { space: RECEIPTS, key, .. } = change { RecordKey::of_item(key) } else { None }
+}
+
+fn stored_claim(change: &Change) -> Option<Claim> {
+    if let Change::Insert { space: CLAIMS, key, .. } = change { Claim::decode(key) } else { None }
 }
 
 fn changed_key(change: &Change) -> Option<&Bytes> {

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `Finished` | The step has taken effect, now or before. |
 //! | `Over` | The step does not fit the shard's stage or range, and changed nothing. |
-//! | `NoRoom` | Retry later: another transfer or a purge is in progress, or the sessions do not fit. |
+//! | `NoRoom` | Retry later: a transfer or a purge is in progress, the sessions do not fit, or an index is missing. |
 //! | `Locked` | Retry once that transaction has ended. |
 
 use std::cmp::Ordering;
@@ -36,7 +36,8 @@ impl Machine {
         let Stage::Sealed(Outgoing { range, .. }) = self.ownership.stage() else { return None };
         let (version, log_time_ms, history) =
             (self.version(), self.log_time_ms, self.history_handover(*range));
-        Some(TransferAction::TakeOver(TakeOver { imports, version, log_time_ms, history }))
+        let verified = self.unique.passed();
+        Some(TransferAction::TakeOver(TakeOver { imports, version, log_time_ms, history, verified }))
     }
 
     /// Applies a transfer step. For an import, the returned changes start with its puts, which keep their own versions.
@@ -155,7 +156,8 @@ impl Machine {
         let mut keys = puts.iter().map(|put| &put.key).chain(&import.deleted);
         let is_in_range = keys.all(|key| self.placement().keys_in(incoming.range).contains_key(key))
             && import.history.iter().all(|record| record.is_in(incoming.range))
-            && import.records.iter().all(|record| incoming.range.contains(record.key().position()));
+            && import.records.iter().all(|record| incoming.range.contains(record.key().position()))
+            && import.claims.iter().all(|claim| incoming.range.contains(claim.value.position));
         if import.sequence != incoming.imports || !is_in_range {
             return Err(Outcome::Over);
         }
@@ -188,6 +190,7 @@ impl Machine {
         }
         self.delete_unrecorded(import.deleted.iter(), changes);
         import.history.iter().for_each(|record| self.import_history(record, changes));
+        changes.extend(import.claims.iter().map(crate::unique::insert));
         let (imports, cursor) = (incoming.imports.saturating_add(1), Bytes::copy_from_slice(&import.cursor));
         self.state().stage = Stage::Importing(Incoming { range: incoming.range, imports, cursor });
         Ok(())
@@ -207,7 +210,12 @@ impl Machine {
             return Err(Outcome::Over);
         }
         self.check_unlocked(|_| false)?;
+        // The shard would otherwise accept unchecked writes under an index that is reported as ready.
+        if !self.enforces_all(&take_over.verified) {
+            return Err(Outcome::NoRoom);
+        }
         self.clock.advance_to(take_over.version);
+        self.take_over_unique(&take_over.verified);
         self.log_time_ms = self.log_time_ms.max(take_over.log_time_ms);
         self.sessions.record_transfer(self.log_time_ms);
         self.take_over_history(&take_over.history, self.ownership.range());

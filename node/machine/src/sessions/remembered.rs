@@ -136,7 +136,9 @@ impl Remembered {
                 FinalOutcome::AddFailed { operation: *operation, error: *error }
             }
             &Outcome::PatchFailed { operation, error } => FinalOutcome::PatchFailed { operation, error },
-            &Outcome::UniqueViolation { operation, index } => FinalOutcome::UniqueViolation { operation, index },
+            &Outcome::UniqueViolation { operation, index } => {
+                FinalOutcome::UniqueViolation { operation, index }
+            }
             Outcome::ConditionFailed { operation, current_version } => {
                 FinalOutcome::ConditionFailed { operation: *operation, current_version: *current_version }
             }
@@ -194,7 +196,9 @@ impl Remembered {
 
     pub(super) fn decode(reader: &mut ByteReader<'_>) -> Result<Self, MachineError> {
         let kind = reader.u8().ok_or(TRUNCATED)?;
-        if kind <= HAS_DIGEST || matches!(kind, RESULT_ADD_FAILED | RESULT_PATCH_FAILED | RESULT_UNIQUE_VIOLATION) {
+        if kind <= HAS_DIGEST
+            || matches!(kind, RESULT_ADD_FAILED | RESULT_PATCH_FAILED | RESULT_UNIQUE_VIOLATION)
+        {
             return Ok(Self { digest: 0, result: FinalOutcome::decode(kind, reader)? });
         }
         let digest = reader.u32().ok_or(TRUNCATED)?;

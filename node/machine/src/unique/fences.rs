@@ -38,7 +38,8 @@ impl Fences {
     /// Returns a test of whether a key was fenced after the version `since`.
     pub(super) fn after(&self, since: u64) -> impl Fn(&[u8]) -> bool + use<> {
         let later = self.recent.iter().rev().take_while(|(version, _)| *version > since);
-        let (hashes, is_all): (BTreeSet<u64>, bool) = (later.map(|(_, hash)| *hash).collect(), self.floor > since);
+        let (hashes, is_all): (BTreeSet<u64>, bool) =
+            (later.map(|(_, hash)| *hash).collect(), self.floor > since);
         move |key: &[u8]| is_all || hashes.contains(&XxHash3_64::oneshot(key))
     }
 

@@ -36,8 +36,10 @@ use fences::Fences;
 pub(crate) const ENFORCED_MAX: usize = 2 * INDEXES_MAX;
 
 /// The maximum size of the encoded state, in bytes. An index's duplicates are no larger than a position.
-pub(super) const SECTION_BYTES_MAX: usize =
-    8 + fences::ENCODED_BYTES_MAX + 2 + ENFORCED_MAX * (8 + 2 + NAME_BYTES_MAX + 1 + 8 + 2 + POSITION_BYTES_MAX);
+pub(super) const SECTION_BYTES_MAX: usize = 8
+    + fences::ENCODED_BYTES_MAX
+    + 2
+    + ENFORCED_MAX * (8 + 2 + NAME_BYTES_MAX + 1 + 8 + 2 + POSITION_BYTES_MAX);
 
 const RUNNING: u8 = 1;
 const PASSED: u8 = 2;
@@ -230,12 +232,14 @@ impl Machine {
     }
 
     fn is_cleared(&self, enforced: &Enforced, command: &WriteCommand) -> bool {
-        let (checked, since) = command.clearance().map_or((IndexId(0), u64::MAX), |it| (it.checked, it.since));
+        let (checked, since) =
+            command.clearance().map_or((IndexId(0), u64::MAX), |it| (it.checked, it.since));
         let is_fenced = self.unique.fences.after(since);
         command.operations().iter().all(|operation| {
             let Some(put) = operation.action.value() else { return true };
-            let mut unchecked =
-                enforced.covering(&operation.key).filter(|index| index.id > checked || is_fenced(&operation.key));
+            let mut unchecked = enforced
+                .covering(&operation.key)
+                .filter(|index| index.id > checked || is_fenced(&operation.key));
             unchecked.all(|index| index.fields.identities(&put.value).is_empty())
         })
     }
@@ -253,7 +257,11 @@ impl Machine {
             UniqueStep::Verified { id, round, next } => {
                 let next = Bytes::copy_from_slice(next);
                 let running = Verification::Running { round: self.applied_index, next: next.clone() };
-                self.advance_verification(*id, *round, if next.is_empty() { Verification::Passed } else { running })
+                self.advance_verification(
+                    *id,
+                    *round,
+                    if next.is_empty() { Verification::Passed } else { running },
+                )
             }
             UniqueStep::Fail { id, round, duplicates } => {
                 self.advance_verification(*id, *round, Verification::Failed(duplicates.clone()))
@@ -326,7 +334,8 @@ impl Machine {
             return Outcome::NoRoom;
         }
         let continues = |index: &&mut UniqueIndex| {
-            index.id == id && matches!(index.verification, Verification::Running { round: own, .. } if own == round)
+            index.id == id
+                && matches!(index.verification, Verification::Running { round: own, .. } if own == round)
         };
         let Some(index) = self.unique.enforced.iter_mut().find(continues) else { return Outcome::Over };
         index.verification = next;

@@ -40,7 +40,8 @@ async fn send(
 }
 
 async fn take_over(shard: &Fixture, imports: u64) {
-    let take_over = TakeOver { imports, version: 9, log_time_ms: 0, history: Default::default() };
+    let take_over =
+        TakeOver { imports, version: 9, log_time_ms: 0, history: Default::default(), verified: Vec::new() };
     transfer(shard, 2, TransferAction::TakeOver(take_over), Vec::new()).await;
 }
 

@@ -150,17 +150,17 @@ impl<R: Runtime> Patcher<R> {
     }
 
     /// The outcome of an earlier copy of the request.
-    fn remembered(&self, shard: ShardNumber, write: &Write) -> Option<Outcome> {
+    pub(crate) fn remembered(&self, shard: ShardNumber, write: &Write) -> Option<Outcome> {
         self.replicas.inspect(shard, |replica| replica.state().remembered_write(write)).flatten()
     }
 
-    fn repeat(&self, shard: ShardNumber, write: &Write, responder: Responder, outcome: &Outcome) {
+    pub(crate) fn repeat(&self, shard: ShardNumber, write: &Write, responder: Responder, outcome: &Outcome) {
         self.replicas
             .with_replica(shard, |replica| replica.replier().reply_remembered(write, responder, outcome));
     }
 
     /// Responds with `failure`, unless another copy of the request has reached an outcome meanwhile.
-    fn fail(&self, shard: ShardNumber, write: &Write, responder: Responder, failure: &Failure) {
+    pub(crate) fn fail(&self, shard: ShardNumber, write: &Write, responder: Responder, failure: &Failure) {
         match self.remembered(shard, write) {
             Some(outcome) => self.repeat(shard, write, responder, &outcome),
             None => responder.fail(failure),

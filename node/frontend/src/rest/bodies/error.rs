@@ -39,6 +39,10 @@ pub(crate) struct ErrorDetail {
     /// INVALID_ARGUMENT: the idempotency key was already used for a different request. Nothing was applied.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub idempotency_key_reused: bool,
+    /// UNIQUE_VIOLATION: the name of the index.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub index: Option<String>,
     // The key of a failed add or patch, or the contended key.
     #[serde(flatten)]
     pub key: Option<EncodedKey>,

@@ -71,6 +71,35 @@ pub(crate) struct Index<'a> {
     unreachable_shards: &'a [u32],
     /// The number of keys that the build has examined.
     keys_built: u64,
+    /// The build of this unique index has found duplicates, so it never becomes ready. Drop it, correct the data, and
+    /// create it again.
+    failed: bool,
+    /// If failed: examples, of keys that the token may read.
+    duplicates: Vec<Duplicate<'a>>,
+}
+
+/// Two keys with the same value in a unique index. A key is truncated to 400 bytes.
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct Duplicate<'a> {
+    /// The key as text; null if it is not UTF-8.
+    key: Option<&'a str>,
+    key_base64: Base64<&'a [u8]>,
+    /// Empty if the problem is that `key` has more than 1,000 values in the index.
+    other_key: Option<&'a str>,
+    other_key_base64: Base64<&'a [u8]>,
+}
+
+impl<'a> Duplicate<'a> {
+    fn from_wire(duplicate: &'a v1::IndexDuplicate) -> Self {
+        let (key, other) = (&duplicate.key, &duplicate.other_key);
+        Self {
+            key: encoding::text(key),
+            key_base64: Base64(&key[..]),
+            other_key: encoding::text(other),
+            other_key_base64: Base64(&other[..]),
+        }
+    }
 }
 
 impl<'a> Index<'a> {
@@ -90,6 +119,8 @@ impl<'a> Index<'a> {
             shards_total: index.shards_total,
             unreachable_shards: &index.unreachable_shards,
             keys_built: index.keys_built,
+            failed: index.failed,
+            duplicates: index.duplicates.iter().map(Duplicate::from_wire).collect(),
         }
     }
 }

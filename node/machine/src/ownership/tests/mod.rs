@@ -208,7 +208,7 @@ impl Shard {
             end = position.next();
             match journaled {
                 Journaled::Key(key) => keys.push(key),
-                Journaled::HistoryRecord(_) | Journaled::IdempotencyRecord(_) => {}
+                Journaled::HistoryRecord(_) | Journaled::IdempotencyRecord(_) | Journaled::Claim(_) => {}
             }
         }
         (keys, end)

@@ -1,0 +1,225 @@
+//! Claims the unique values of a write, on the core that is about to commit it. Transactions, plain writes and the
+//! verification of a new index all use it. `docs/internals/unique_indexes.md` has the protocol.
+//!
+//! The claimant registers its claims, and then challenges the key of every earlier claim on the same values. Of two
+//! writes that want one value, the later one therefore finds the other: it sees the value stored, or fences the key.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::stream::{self, StreamExt as _};
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_node_machine::command::unique::STEP_CLAIMS_MAX;
+use krita_node_machine::unique::{Claim, Conflict, Demand, Demands, UniqueValue};
+use krita_proto::error::ErrorCode;
+use krita_proto::sharding::ShardNumber;
+use krita_proto::v1::{self, ClaimAction, ClaimStanding};
+use krita_runtime::{Instant, Spawn as _, TaskClass};
+
+use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::wire::{STEP_TIMEOUT, send};
+
+/// The most requests that one claimant has in flight.
+const REQUESTS_AT_ONCE: usize = 16;
+
+/// Whether a write may have its unique values.
+#[derive(Debug)]
+pub(crate) enum Verdict {
+    /// No other key has them, or can get them without challenging the write's keys.
+    Free {
+        /// The write itself must take a value away from one of its keys.
+        moves_values: bool,
+    },
+    /// Other keys have these values. There is at least one conflict, and they are in the order of the operations.
+    Taken(Vec<Conflict>),
+}
+
+/// The claims that one call has dealt with.
+#[derive(Default)]
+struct Handled {
+    own: Vec<Claim>,
+    obsolete: Vec<Claim>,
+    /// Claims that the write need not challenge, but that are so many that they hide others.
+    crowding: Vec<Claim>,
+}
+
+/// Claims the values that `demands` wants. The caller must have locked its keys, or have read the version for its
+/// clearance. It may commit only after [`Verdict::Free`].
+///
+/// # Errors
+/// A shard was unavailable, or a key was locked. Another attempt may succeed, unless a disk is full.
+pub(crate) async fn claim<H: Host>(
+    host: &H,
+    demands: &Demands,
+    deadline: Instant,
+) -> Result<Verdict, Failure> {
+    let duplicates = demands.duplicates();
+    if !duplicates.is_empty() {
+        return Ok(Verdict::Taken(duplicates));
+    }
+    let mut handled = Handled::default();
+    let verdict = contest(host, demands, &mut handled, deadline).await;
+    let Handled { own, mut obsolete, crowding } = handled;
+    if !matches!(verdict, Ok(Verdict::Free { .. })) {
+        obsolete.extend(own);
+    }
+    if !obsolete.is_empty() || !crowding.is_empty() {
+        // Whatever this task fails to remove is left to later claimants and to the sweeper.
+        let owned = host.clone();
+        host.runtime().spawn(TaskClass::Foreground, "release-claims", async move {
+            obsolete.extend(fenced(challenge(&owned, crowding, owned.now() + STEP_TIMEOUT).await));
+            exchange(&owned, ClaimAction::Release, obsolete, owned.now() + STEP_TIMEOUT).await;
+        });
+    }
+    verdict
+}
+
+/// Challenges the keys of these claims, and returns each claim with its standing.
+pub(crate) async fn challenge(
+    host: &impl Host,
+    claims: Vec<Claim>,
+    deadline: Instant,
+) -> Vec<(Claim, ClaimStanding)> {
+    let mut standings = Vec::with_capacity(claims.len());
+    for (claims, reply) in exchange(host, ClaimAction::Challenge, claims, deadline).await {
+        let reply = reply.unwrap_or_default();
+        let numbers = reply.standings.into_iter().chain(std::iter::repeat(0));
+        let known =
+            numbers.map(|number| ClaimStanding::try_from(number).unwrap_or(ClaimStanding::Unspecified));
+        standings.extend(claims.into_iter().zip(known));
+    }
+    standings
+}
+
+/// The claims that a challenge has made obsolete.
+pub(crate) fn fenced(standings: Vec<(Claim, ClaimStanding)>) -> impl Iterator<Item = Claim> {
+    standings.into_iter().filter(|(_, standing)| *standing == ClaimStanding::Fenced).map(|(claim, _)| claim)
+}
+
+async fn contest(
+    host: &impl Host,
+    demands: &Demands,
+    handled: &mut Handled,
+    deadline: Instant,
+) -> Result<Verdict, Failure> {
+    let wanted: BTreeMap<UniqueValue, &Demand> =
+        demands.wanted().iter().map(|demand| (demand.value, demand)).collect();
+    let (earlier, is_truncated) = register(host, demands, &mut handled.own, deadline).await?;
+    let (mut same_key, mut replaced, mut oldest, mut others) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut challenged = BTreeSet::new();
+    for claim in earlier {
+        match wanted.get(&claim.value) {
+            None => return Err(malformed()),
+            Some(demand) if demand.key == claim.key => same_key.push(claim),
+            Some(_) if demands.replaces(&claim.key) => replaced.push(claim),
+            Some(_) if challenged.insert(claim.value) => oldest.push(claim),
+            Some(_) => others.push(claim),
+        }
+    }
+    // If a value is taken, its oldest claim is nearly always that of the holder. The writers that are about to fail
+    // then need not fence each other.
+    let mut is_undecided = false;
+    for rivals in [oldest, others] {
+        let mut conflicts = Vec::new();
+        for (claim, standing) in challenge(host, rivals, deadline).await {
+            match standing {
+                ClaimStanding::Held => {
+                    conflicts
+                        .push(Conflict { demand: Demand::clone(wanted[&claim.value]), holder: claim.key });
+                }
+                ClaimStanding::Fenced => handled.obsolete.push(claim),
+                ClaimStanding::Unspecified => is_undecided = true,
+            }
+        }
+        if !conflicts.is_empty() {
+            conflicts.sort_by_key(|conflict| conflict.demand.operation);
+            return Ok(Verdict::Taken(conflicts));
+        }
+    }
+    if is_truncated {
+        handled.crowding = [same_key, replaced].concat();
+        return Err(Failure::overloaded("too many writes have claimed a unique value; nothing was applied"));
+    }
+    if is_undecided {
+        return Err(Failure::overloaded(
+            "cannot check a unique value: a key that has claimed it is locked or unavailable; nothing was applied",
+        ));
+    }
+    // The new claim replaces older ones of its key only if every claimant in between has been fenced. Such a claimant
+    // may not have read the older ones yet, and it ignores the new one.
+    if replaced.is_empty() {
+        handled.obsolete.extend(same_key);
+    }
+    Ok(Verdict::Free { moves_values: !replaced.is_empty() })
+}
+
+/// Registers the claims, and adds them to `own`. Returns the earlier claims on their values, oldest first for each
+/// value, and whether some are missing from that list.
+async fn register(
+    host: &impl Host,
+    demands: &Demands,
+    own: &mut Vec<Claim>,
+    deadline: Instant,
+) -> Result<(Vec<Claim>, bool), Failure> {
+    let claims = demands.wanted().iter().map(|it| Claim { value: it.value, version: 0, key: it.key.clone() });
+    let (mut earlier, mut is_truncated, mut failed) = (Vec::new(), false, None);
+    for (claims, reply) in exchange(host, ClaimAction::Register, claims.collect(), deadline).await {
+        match reply {
+            Ok(reply) => {
+                own.extend(claims.into_iter().map(|claim| Claim { version: reply.version, ..claim }));
+                earlier.extend(reply.earlier.iter().map(Claim::decode));
+                is_truncated |= reply.truncated;
+            }
+            Err(failure) => failed = Some(failure),
+        }
+    }
+    match failed {
+        None => Ok((earlier.into_iter().collect::<Option<_>>().ok_or_else(malformed)?, is_truncated)),
+        Some(failure) if failure.code == ErrorCode::ResourceExhausted => {
+            Err(Failure { hint: None, ..failure })
+        }
+        // The code and the hint of the failure concern another shard, and would mislead the client.
+        Some(failure) => Err(Failure::unavailable(format!(
+            "cannot check a unique value: its shard has failed with {}; nothing was applied",
+            failure.code
+        ))),
+    }
+}
+
+/// Sends each claim to the shard of its key for a challenge, and otherwise to the shard of its value.
+async fn exchange(
+    host: &impl Host,
+    action: ClaimAction,
+    claims: Vec<Claim>,
+    deadline: Instant,
+) -> Vec<(Vec<Claim>, Result<v1::ClaimStepReply, Failure>)> {
+    let ring = match host.ring() {
+        Ok(ring) => ring,
+        Err(failure) => return vec![(claims, Err(failure))],
+    };
+    let mut by_shard: BTreeMap<ShardNumber, Vec<Claim>> = BTreeMap::new();
+    for claim in claims {
+        let is_for_key = action == ClaimAction::Challenge;
+        let shard = if is_for_key { ring.shard_of(&claim.key) } else { ring.shard_at(claim.value.position) };
+        by_shard.entry(shard).or_default().push(claim);
+    }
+    let mut requests = Vec::new();
+    for (shard, claims) in by_shard {
+        requests.extend(claims.chunks(STEP_CLAIMS_MAX).map(|chunk| (shard, chunk.to_vec())));
+    }
+    let replies = stream::iter(requests).map(|(shard, claims)| async move {
+        let step = v1::ClaimStep {
+            shard: shard.0,
+            timeout_ms: timeout_ms(STEP_TIMEOUT.min(deadline.since(host.now()))),
+            action: action as i32,
+            claims: claims.iter().map(Claim::encode).collect(),
+        };
+        (claims, send(host, step, Tenant::default()).await)
+    });
+    replies.buffer_unordered(REQUESTS_AT_ONCE).collect().await
+}
+
+fn malformed() -> Failure {
+    Failure::unavailable("cannot check a unique value: its shard has returned a malformed claim")
+}

@@ -1,0 +1,67 @@
+//! Enforces unique indexes on the shards that one core leads. `docs/internals/unique_indexes.md` describes the protocol.
+//!
+//! | Module | Role |
+//! |---|---|
+//! | `writer` | Checks and proposes a plain write |
+//! | `service` | Serves `ClaimStep`: registers and releases claims, and answers challenges |
+//! | `verifier` | Starts to enforce a new index, and claims the values of the existing keys |
+//! | `sweeper` | Removes the claims that no key needs any longer |
+//! | `view` | Reads the unique values of keys from a pinned view |
+//!
+//! The claimant itself is in `crate::transaction`, whose coordinator needs it too.
+
+use std::rc::Rc;
+
+use krita_node_base::budget::Budget;
+use krita_runtime::Runtime;
+
+use crate::context::Handles;
+use crate::replication::disk_space::DiskSpaceMonitor;
+use crate::transaction::Host;
+use crate::writes::patch::Patcher;
+
+mod service;
+mod sweeper;
+mod verifier;
+mod view;
+mod writer;
+
+use service::ClaimService;
+use sweeper::ClaimSweeper;
+use verifier::Verifier;
+pub(crate) use view::read_claims;
+use writer::CheckedWriter;
+pub(crate) use writer::needs_check;
+
+/// The most bytes of values that these components of a core read at a time.
+const READING_BYTES_MAX: u64 = 32 << 20;
+
+/// The components of one core that enforce unique indexes.
+pub(crate) struct Unique<R: Runtime> {
+    pub(crate) writer: CheckedWriter<R>,
+    pub(crate) service: ClaimService<R>,
+    verifier: Rc<Verifier<R>>,
+    sweeper: Rc<ClaimSweeper<R>>,
+}
+
+impl<R: Runtime> Unique<R> {
+    pub(crate) fn new(
+        handles: &Handles<'_, R>,
+        patcher: Rc<Patcher<R>>,
+        disk_space: Rc<DiskSpaceMonitor<R>>,
+    ) -> Self {
+        let reading = Budget::new(READING_BYTES_MAX);
+        Self {
+            writer: CheckedWriter::new(handles, patcher, reading.clone()),
+            service: ClaimService::new(handles, disk_space, reading.clone()),
+            verifier: Rc::new(Verifier::new(handles, reading)),
+            sweeper: Rc::new(ClaimSweeper::new(handles)),
+        }
+    }
+
+    /// Starts the background work that is due. Reads nothing from disk, and proposes nothing.
+    pub(crate) fn tick(&self, host: &impl Host) {
+        self.verifier.tick(host);
+        self.sweeper.tick(host);
+    }
+}

@@ -1,0 +1,230 @@
+//! Serves `ClaimStep` on the core of a shard's leader: registers and releases the claims on the values that the shard
+//! owns, and answers the challenges of the keys that it owns.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_node_api::context::MetaView;
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_api::request::claims::ClaimRequest;
+use krita_node_api::request::{Action, KeyOperation, Write};
+use krita_node_base::budget::Budget;
+use krita_node_base::failure::Failure;
+use krita_node_machine::Outcome;
+use krita_node_machine::command::Operation;
+use krita_node_machine::command::step::Step;
+use krita_node_machine::command::unique::UniqueStep;
+use krita_node_machine::indexes::Definition;
+use krita_node_machine::unique::Claim;
+use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
+use krita_proto::v1::{self, ClaimStanding};
+use krita_runtime::{Instant, Runtime, jitter};
+
+use crate::context::leader_handle::LeaderTerm;
+use crate::context::{Handles, LeaderHandle, ReplicaSet};
+use crate::replication::disk_space::DiskSpaceMonitor;
+use crate::transaction::part_moved;
+use crate::unique::view::{KeyState, KeyView, led_machine, pin, read_claims, shard_left};
+
+/// The most earlier claims in one reply.
+const EARLIER_MAX: usize = 1024;
+
+/// How long a challenge waits for locks, before jitter. Two transactions can wait for each other's keys, and the jitter
+/// lets one of them abort first.
+const PATIENCE: Duration = Duration::from_millis(200);
+
+const LOCK_CHECK_INTERVAL: Duration = Duration::from_millis(2);
+
+/// How often a challenge reads its keys again after one of them has changed.
+const RACES_MAX: u32 = 3;
+
+pub(crate) struct ClaimService<R: Runtime> {
+    runtime: R,
+    replicas: Rc<ReplicaSet<R>>,
+    leader: LeaderHandle<R>,
+    meta: Rc<MetaView>,
+    metrics: Rc<CoreMetrics>,
+    disk_space: Rc<DiskSpaceMonitor<R>>,
+    reading: Rc<Budget>,
+}
+
+impl<R: Runtime> ClaimService<R> {
+    pub(super) fn new(
+        handles: &Handles<'_, R>,
+        disk_space: Rc<DiskSpaceMonitor<R>>,
+        reading: Rc<Budget>,
+    ) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            replicas: handles.replicas.clone(),
+            leader: LeaderHandle::new(handles),
+            meta: handles.meta.clone(),
+            metrics: handles.metrics.clone(),
+            disk_space,
+            reading,
+        }
+    }
+
+    /// Executes one request. `hold` waits for the keys of a write until a deadline, and holds them in the lock queue
+    /// until its result is dropped.
+    pub(crate) async fn serve<Guard>(
+        &self,
+        shard: ShardNumber,
+        request: ClaimRequest,
+        deadline: Instant,
+        hold: impl AsyncFn(&Write, Instant) -> Result<Guard, Failure>,
+    ) -> Result<v1::ClaimStepReply, Failure> {
+        let leader = self.replicas.inspect(shard, |replica| self.leader.term_of(replica));
+        let leader = leader.ok_or_else(shard_left)?;
+        match request {
+            ClaimRequest::Register(claims) => self.register(&leader, claims, deadline).await,
+            ClaimRequest::Challenge(claims) => {
+                let standings = self.challenge(&leader, &claims, deadline, hold).await?;
+                let standings = standings.into_iter().map(|standing| standing as i32).collect();
+                Ok(v1::ClaimStepReply { standings, ..Default::default() })
+            }
+            ClaimRequest::Release(claims) => {
+                let count = claims.len();
+                leader.commit(Step::Unique(UniqueStep::Release(claims)), Vec::new(), deadline).await?;
+                self.metrics.indexes.count_claims_removed(count);
+                Ok(v1::ClaimStepReply::default())
+            }
+        }
+    }
+
+    /// Stores the claims, and then reads the earlier claims on the same values.
+    async fn register(
+        &self,
+        leader: &LeaderTerm<R>,
+        claims: Vec<Claim>,
+        deadline: Instant,
+    ) -> Result<v1::ClaimStepReply, Failure> {
+        if let Some(failure) = leader.inspect(|replica| self.disk_space.rejection_of_values(replica))? {
+            return Err(failure);
+        }
+        let values: Vec<_> = claims.iter().map(|claim| claim.value).collect();
+        let step = Step::Unique(UniqueStep::Register(claims));
+        let Outcome::Prepared { version } = leader.commit(step, Vec::new(), deadline).await? else {
+            return Err(part_moved());
+        };
+        self.metrics.indexes.count_claims_registered(values.len());
+        let view = leader.inspect(|replica| {
+            // Once a range has moved, its claims may be purged here.
+            let ownership = led_machine(replica)?.ownership();
+            let owns_all = values.iter().all(|value| ownership.owns(HashRange::at(value.position)));
+            if owns_all { pin(replica) } else { Err(part_moved()) }
+        })??;
+        let mut reply = v1::ClaimStepReply { version, ..Default::default() };
+        for value in values {
+            let (start, end) = (value.claims_from(0), value.claims_from(version));
+            let earlier =
+                read_claims(&view, &start, Some(&end[..]), EARLIER_MAX - reply.earlier.len()).await?;
+            reply.earlier.extend(earlier.iter().map(Claim::encode));
+            if reply.earlier.len() >= EARLIER_MAX {
+                reply.truncated = true;
+                break;
+            }
+        }
+        Ok(reply)
+    }
+
+    /// Finds out whether the key of each claim has the claimed value, and fences the keys that do not.
+    async fn challenge<Guard>(
+        &self,
+        leader: &LeaderTerm<R>,
+        claims: &[Claim],
+        deadline: Instant,
+        hold: impl AsyncFn(&Write, Instant) -> Result<Guard, Failure>,
+    ) -> Result<Vec<ClaimStanding>, Failure> {
+        let indexes = self.definitions(claims)?;
+        let keys = Vec::from_iter(claims.iter().map(|claim| claim.key.clone()).collect::<BTreeSet<_>>());
+        self.replicas.barrier(leader.shard(), self.runtime.now(), deadline).await?;
+        let until = deadline.min(self.runtime.now() + jitter(PATIENCE, self.runtime.random_u64()));
+        let (mut races, mut guard) = (0, None);
+        loop {
+            let states = self.read_unlocked(leader, &keys, &indexes, until).await?;
+            let holds =
+                |claim: &Claim| states.get(&claim.key).map(|state| state.values.contains(&claim.value));
+            let lacking: BTreeSet<&Bytes> =
+                claims.iter().filter(|claim| holds(claim) == Some(false)).map(|claim| &claim.key).collect();
+            let checks: Vec<Operation> =
+                lacking.iter().map(|key| Operation::check(Bytes::clone(key), states[*key].version)).collect();
+            let outcome = match checks.is_empty() {
+                true => Outcome::Finished,
+                false => leader.commit(Step::Unique(UniqueStep::Fence), checks, deadline).await?,
+            };
+            if matches!(outcome, Outcome::ConditionFailed { .. }) && races < RACES_MAX {
+                races += 1;
+                // One lost race is usually the write that made the claim. After two, the key is hot.
+                if races > 1 && guard.is_none() {
+                    guard = hold(&write_of(&lacking), deadline.min(self.runtime.now() + PATIENCE)).await.ok();
+                }
+                continue;
+            }
+            if matches!(outcome, Outcome::Locked(_)) && self.runtime.now() < until {
+                self.runtime.sleep(LOCK_CHECK_INTERVAL).await;
+                continue;
+            }
+            let standing = |claim: &Claim| match holds(claim) {
+                Some(true) => ClaimStanding::Held,
+                Some(false) if outcome == Outcome::Finished => ClaimStanding::Fenced,
+                Some(false) | None => ClaimStanding::Unspecified,
+            };
+            return Ok(claims.iter().map(standing).collect());
+        }
+    }
+
+    /// Reads the keys once no transaction has locked them for writing. It omits those that are still locked at `until`.
+    async fn read_unlocked(
+        &self,
+        leader: &LeaderTerm<R>,
+        keys: &[Bytes],
+        indexes: &[Definition],
+        until: Instant,
+    ) -> Result<BTreeMap<Bytes, KeyState>, Failure> {
+        while self.runtime.now() < until
+            && leader.inspect(|replica| keys.iter().any(|key| replica.machine().is_written(key)))?
+        {
+            self.runtime.sleep(LOCK_CHECK_INTERVAL).await;
+        }
+        let (unlocked, view) = leader.inspect(|replica| {
+            let ownership = led_machine(replica)?.ownership();
+            if !keys.iter().all(|key| ownership.owns_key(key)) {
+                return Err(part_moved());
+            }
+            let unlocked: Vec<Bytes> =
+                keys.iter().filter(|key| !replica.machine().is_written(key)).cloned().collect();
+            // A key whose deadline has passed only on the clock counts as expired. The fence confirms that in the log.
+            let log_time_ms = replica.state().log_time_now(self.runtime.now());
+            Ok((unlocked, KeyView::pin(replica, log_time_ms, &self.reading)?))
+        })??;
+        let states = view.states(&unlocked, indexes).await?;
+        Ok(unlocked.into_iter().zip(states).collect())
+    }
+
+    /// The definitions of the claims' indexes, except for dropped ones. The shard itself may not have them yet.
+    fn definitions(&self, claims: &[Claim]) -> Result<Vec<Definition>, Failure> {
+        let unknown = || Failure::unavailable("this node does not know the unique index yet");
+        let state = self.meta.state();
+        let catalog = state.as_ref().map(|state| state.indexes()).ok_or_else(unknown)?;
+        let ids: BTreeSet<_> = claims.iter().map(|claim| claim.value.index).collect();
+        let live = ids.into_iter().filter(|id| !catalog.has_dropped(*id));
+        live.map(|id| catalog.get(id).map(|index| index.definition.clone()).ok_or_else(unknown)).collect()
+    }
+}
+
+/// A write that conflicts with every other write of these keys. It is never proposed.
+fn write_of(keys: &BTreeSet<&Bytes>) -> Write {
+    let delete =
+        |key: &&Bytes| KeyOperation { key: Bytes::clone(key), condition: None, action: Action::Delete };
+    Write {
+        operations: keys.iter().map(delete).collect(),
+        request_id: v1::RequestId::default(),
+        is_batch: true,
+        transaction: 0,
+        receipt: None,
+    }
+}
