@@ -1,9 +1,13 @@
 //! Applies commands to a real store on the simulated disk, as a replica does.
 
 use krita_engine::{CheckpointMeta, EntryRecord, Index, LogId, Options, ReplicaId, Term};
+use krita_node_machine::command::history::HistoryStep;
+use krita_node_machine::command::step::{KeyRange, Step};
 use krita_node_machine::command::{Condition, Operation, RequestId};
+use krita_node_machine::history::COPIED_VALUE_BYTES_MAX;
 use krita_node_machine::{Machine, Outcome};
 use krita_proto::counter::{AddError, Addition};
+use krita_proto::feature::Feature;
 use krita_runtime::Disk as _;
 use krita_runtime::sim::SimRuntime;
 
@@ -91,6 +95,42 @@ impl Shard {
         }
         Ok(sums)
     }
+
+    /// Applies the rest of the log as if the previous values of `range` were recorded, and returns those of "k".
+    async fn apply_with_previous(&mut self, range: KeyRange) -> Vec<Previous> {
+        let step = Step::History(HistoryStep::RecordPrevious(vec![range]));
+        let record = WriteCommand::of_step(0, RequestId::default(), Vec::new(), step).unwrap();
+        let record = record.at_feature(Feature::WatchFilters.version());
+        let mut recorder = Machine::new();
+        recorder.apply(1, &record, &self.read_ahead.state_for(&self.store, SHARD, &record).unwrap());
+        let history = recorder.history();
+
+        let from = self.store.applied(SHARD).unwrap().next();
+        let entries = self.store.read_entries(SHARD, from, Index(u64::MAX), usize::MAX).await.unwrap();
+        let mut values = Vec::new();
+        for (position, entry) in entries.iter().enumerate() {
+            let command = WriteCommand::decode(&entry.payload).unwrap();
+            let state = loop {
+                if let Some(mut state) = self.read_ahead.state_for(&self.store, SHARD, &command)
+                    && self.read_ahead.add_previous(&self.store, SHARD, &command, history, &mut state)
+                {
+                    break state;
+                }
+                assert!(self.read_ahead.attempts <= ATTEMPTS_MAX, "the last attempt reads everything");
+                let payloads = entries[position..].iter().map(|entry| &entry.payload);
+                let wanted = self.read_ahead.plan(&self.store, SHARD, payloads.clone());
+                let fetched = wanted.with_previous(payloads, history).read(&self.store, SHARD).await;
+                self.read_ahead.set_fetched(fetched.unwrap());
+                self.reads += 1;
+            };
+            values.push(state.previous_value(b"k"));
+            let applied = self.machine.apply(entry.index.0, &command, &state);
+            self.read_ahead.observe(&applied.changes);
+            self.store.apply_at(SHARD, entry.index, Index(applied.version), applied.changes);
+            self.read_ahead.entry_applied();
+        }
+        values
+    }
 }
 
 fn put(value: impl Into<Bytes>) -> Operation {
@@ -173,5 +213,29 @@ fn last_read_attempt_succeeds_without_the_store_caches() {
         let cold = shard.restart(&context).await;
         let state = read_ahead.state_for(&cold.store, SHARD, &command).unwrap();
         assert_eq!((state.version(b"k"), state.counter(b"k")), (Some(1), Some(40)));
+    });
+}
+
+#[test]
+fn previous_values_follow_the_writes_of_a_window_after_one_read() {
+    testing::run(async |context| {
+        let mut shard = Shard::with_cold_value(&context, "40").await;
+        let delete = Operation::delete("k".into(), Condition::None);
+        shard.append(vec![put("7"), put(vec![0; COPIED_VALUE_BYTES_MAX + 1]), delete, put("8")]).await;
+        let value = |text: &'static str| Previous::Value(text.into());
+        let expected = [value("40"), value("7"), Previous::Unknown, Previous::Absent];
+        assert_eq!(shard.apply_with_previous(KeyRange::default()).await, expected);
+        assert_eq!(shard.reads, 1);
+    });
+}
+
+#[test]
+fn put_outside_the_ranges_with_previous_values_reads_nothing() {
+    testing::run(async |context| {
+        let mut shard = Shard::with_cold_value(&context, "40").await;
+        shard.append(vec![put("7")]).await;
+        let range = KeyRange { start: "a".into(), end: "b".into() };
+        assert_eq!(shard.apply_with_previous(range).await, [Previous::Unknown]);
+        assert_eq!(shard.reads, 0);
     });
 }
