@@ -143,6 +143,36 @@ PATCH = '''
         self.operation = operation
 '''
 
+UNIQUE = '''
+    def __init__(
+        self,
+        message: str = "",
+        *,
+        retry_after: float | None = None,
+        index: str = "",
+        key: bytes = b"",
+        operation: int = 0,
+    ) -> None:
+        super().__init__(message, retry_after=retry_after)
+        #: The name of the index.
+        self.index = index
+        #: The key of the rejected write. The error never reveals the other key.
+        self.key = cast("Data", key)
+        #: The zero-based index of the write in a batch.
+        self.operation = operation
+
+
+class IndexBuildFailed(UniqueViolation):
+    """The build of a unique index has found duplicates. Drop the index, correct the data, and create it again."""
+
+    advice = "drop the index, correct the data, and create it again"
+
+    def __init__(self, message: str = "", index: str = "", duplicates: Sequence[tuple[Data, Data]] = ()) -> None:
+        super().__init__(message, index=index)
+        #: Examples of keys that have the same value, of those that the token may read.
+        self.duplicates = list(duplicates)
+'''
+
 HISTORY = '''
     def __str__(self) -> str:
         return f"{super().__str__()} (initial=True)"
@@ -245,6 +275,7 @@ def _from_code(
     operation: int,
     key: bytes = b"",
     write_id: tuple[int, int] | None = None,
+    index: str = "",
 ) -> KritaError:
     """Creates the exception for an error of the native client."""
     error_class = BY_CODE.get(code, @LAST@)
@@ -254,6 +285,8 @@ def _from_code(
         return error_class(message, retry_after=retry_after, current_version=current_version, operation=operation)
     if issubclass(error_class, (AddFailed, NotJson, NotANumber)):
         return error_class(message, retry_after=retry_after, key=key, operation=operation)
+    if error_class is UniqueViolation:
+        return UniqueViolation(message, retry_after=retry_after, index=index, key=key, operation=operation)
     error = error_class(message, retry_after=retry_after)
     if isinstance(error, OutcomeUnknown):
         error.write_id = write_id
@@ -306,7 +339,10 @@ def generate() -> str:
         if row[4] == "Condition":
             classes += [row_class(row, "NotApplied"), CONDITION]
             tree += [f"     |    +-- {class_name(row[1])}", "     |    |    +-- WriteConditionFailed"]
-        elif row[4] in ("Snapshot", "History", "Patch"):
+        elif row[4] == "Unique":
+            classes += [row_class(row, "NotApplied"), UNIQUE]
+            tree += [f"     |    +-- {class_name(row[1])}", "     |    |    +-- IndexBuildFailed"]
+        elif row[4] in ("Snapshot", "History", "Patch", "Queue"):
             classes.append(row_class(row, "NotApplied"))
             tree.append(f"     |    +-- {class_name(row[1])}")
             classes.append({"History": HISTORY, "Patch": PATCH}.get(row[4], ""))

@@ -219,14 +219,25 @@ fn exception<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, PyAny>>
     let (current_version, operation, key) = match error {
         Error::ConditionFailed { current_version, operation, .. } => (*current_version, *operation, &[][..]),
         Error::WriteConditionFailed { key, current_version, .. } => (*current_version, 0, &key[..]),
-        Error::AddFailed { key, operation, .. } | Error::PatchFailed { key, operation, .. } => {
-            (0, *operation, &key[..])
-        }
+        Error::AddFailed { key, operation, .. }
+        | Error::PatchFailed { key, operation, .. }
+        | Error::UniqueViolation { key, operation, .. } => (0, *operation, &key[..]),
         Error::LockLost { key, .. } => (0, 0, &key[..]),
         _others => (0, 0, &[][..]),
     };
     static DATA: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
-    let key = of_package(py, &DATA, "kritaclient._values", "Data")?.call1((PyBytes::new(py, key),))?;
+    let data = of_package(py, &DATA, "kritaclient._values", "Data")?;
+    let key = data.call1((PyBytes::new(py, key),))?;
+    if let Error::IndexBuildFailed { index, duplicates, .. } = error {
+        static BUILD_FAILED: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+        let mut pairs = Vec::with_capacity(duplicates.len());
+        for (key, other) in duplicates {
+            pairs.push((data.call1((PyBytes::new(py, key),))?, data.call1((PyBytes::new(py, other),))?));
+        }
+        let class = of_package(py, &BUILD_FAILED, "kritaclient.errors", "IndexBuildFailed")?;
+        return class.call1((&detail.message, index, pairs));
+    }
+    let index = if let Error::UniqueViolation { index, .. } = error { index.as_str() } else { "" };
     if let Error::LockLost { .. } = error {
         static LOCK_LOST: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
         return of_package(py, &LOCK_LOST, "kritaclient.errors", "LockLost")?.call1((&detail.message, key));
@@ -240,6 +251,7 @@ fn exception<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, PyAny>>
         operation,
         key,
         write_id,
+        index,
     ))
 }
 
@@ -414,6 +426,8 @@ fn category(error: &Error) -> &'static str {
         Error::ConditionFailed { .. } => "Condition",
         Error::AddFailed { .. } => "Add",
         Error::PatchFailed { .. } => "Patch",
+        Error::UniqueViolation { .. } => "Unique",
+        Error::JobLost(_) | Error::QueueFull(_) => "Queue",
         Error::Unavailable(_) => "Unavailable",
         Error::UnknownOutcome(_) => "Unknown",
         Error::SnapshotEnded(_) => "Snapshot",

@@ -130,6 +130,9 @@ pub(crate) fn index_fields(py: Python<'_>, index: &Index) -> PyResult<Py<PyAny>>
     fields.set_item("fields", index.fields.iter().map(Path::to_string).collect::<Vec<_>>())?;
     fields.set_item("unique", index.is_unique)?;
     fields.set_item("is_ready", index.is_ready)?;
+    fields.set_item("failed", index.has_failed)?;
+    let pairs = index.duplicates.iter().map(|(key, other)| (PyBytes::new(py, key), PyBytes::new(py, other)));
+    fields.set_item("duplicates", pairs.collect::<Vec<_>>())?;
     fields.set_item("progress", f64::from(index.progress_per_mille) / 1000.0)?;
     fields.set_item("shards_ready", index.shards_ready)?;
     fields.set_item("shards_total", index.shards_total)?;

@@ -153,7 +153,8 @@ impl Client {
         let condition = condition_to_wire(&options.condition)?;
         let request =
             v1::Put { key: key.clone(), value, condition, request_id: None, timeout_ms: 0, trace: false };
-        let reply = self.write(&key, Request::Put(request), &options).await?;
+        let written = self.write(&key, Request::Put(request), &options).await;
+        let reply = written.map_err(|error| error.with_failed_key(|_| Some(&key)))?;
         Ok(Written { version: reply.version })
     }
 

@@ -677,6 +677,10 @@ pub(crate) fn more_actionable(first: Option<Error>, second: Error) -> Error {
         | Error::WriteConditionFailed { .. }
         | Error::AddFailed { .. }
         | Error::PatchFailed { .. }
+        | Error::UniqueViolation { .. }
+        | Error::IndexBuildFailed { .. }
+        | Error::JobLost(_)
+        | Error::QueueFull(_)
         | Error::Codec(_)
         | Error::LockLost { .. }
         | Error::ConditionFailed { .. } => 1,

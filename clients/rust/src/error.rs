@@ -68,6 +68,34 @@ pub enum Error {
         /// The error's code, which is `NOT_JSON` or `NOT_A_NUMBER`, and its message.
         detail: Detail,
     },
+    /// Another key has the same value in a unique index. Nothing was applied.
+    #[error("{detail}")]
+    UniqueViolation {
+        /// The name of the index. It is empty if the index has just been dropped.
+        index: String,
+        /// The key of the rejected write. The error never reveals the other key.
+        key: Bytes,
+        /// The zero-based index of the write in the batch or transaction, or 0 for a single write.
+        operation: usize,
+        /// The error's code and message.
+        detail: Detail,
+    },
+    /// The build of a unique index has found duplicates. Drop the index, correct the data, and create it again.
+    #[error("{detail}")]
+    IndexBuildFailed {
+        /// The name of the index.
+        index: String,
+        /// Examples; see [`Index::duplicates`](crate::Index::duplicates).
+        duplicates: Vec<(Bytes, Bytes)>,
+        /// The error's code, which is `UNIQUE_VIOLATION`, and its message.
+        detail: Detail,
+    },
+    /// The worker no longer holds the job. Drop it. Nothing was applied.
+    #[error("{0}")]
+    JobLost(Detail),
+    /// The queue has reached its maximum depth. Nothing was applied.
+    #[error("{0}")]
+    QueueFull(Detail),
     /// The client cannot encode a typed value, or a stored value does not fit its type. The code is `INVALID_ARGUMENT`.
     /// Nothing was applied.
     #[error("{0}")]
@@ -135,6 +163,11 @@ impl Error {
             ErrorCode::NotJson | ErrorCode::NotANumber => {
                 Self::PatchFailed { key: Bytes::new(), operation: 0, detail }
             }
+            ErrorCode::UniqueViolation => {
+                Self::UniqueViolation { index: String::new(), key: Bytes::new(), operation: 0, detail }
+            }
+            ErrorCode::JobLost => Self::JobLost(detail),
+            ErrorCode::QueueFull => Self::QueueFull(detail),
             ErrorCode::NotLeader
             | ErrorCode::Unavailable
             | ErrorCode::Overloaded
@@ -173,9 +206,12 @@ impl Error {
         Self::LockLost { key: key.clone(), detail }
     }
 
-    /// Fills in the key of a failed add or patch, which the server identifies only by its position in the request.
+    /// Fills in the key of a failed add, patch or unique value, which the server identifies only by its position.
     pub(crate) fn with_failed_key<'k>(mut self, key_at: impl FnOnce(usize) -> Option<&'k Bytes>) -> Self {
-        if let Self::AddFailed { key, operation, .. } | Self::PatchFailed { key, operation, .. } = &mut self {
+        if let Self::AddFailed { key, operation, .. }
+        | Self::PatchFailed { key, operation, .. }
+        | Self::UniqueViolation { key, operation, .. } = &mut self
+        {
             *key = key_at(*operation).cloned().unwrap_or_default();
         }
         self
@@ -201,6 +237,10 @@ impl Error {
             | Self::WriteConditionFailed { detail, .. }
             | Self::AddFailed { detail, .. }
             | Self::PatchFailed { detail, .. }
+            | Self::UniqueViolation { detail, .. }
+            | Self::IndexBuildFailed { detail, .. }
+            | Self::JobLost(detail)
+            | Self::QueueFull(detail)
             | Self::Codec(detail)
             | Self::LockLost { detail, .. }
             | Self::Unavailable(detail)

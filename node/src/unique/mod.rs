@@ -1,4 +1,4 @@
-//! Enforces unique indexes on the shards that one core leads. `docs/internals/unique_indexes.md` describes the protocol.
+//! Enforces unique indexes on the shards that one core leads. `docs/internals/unique_indexes.md` has the protocol.
 //!
 //! | Module | Role |
 //! |---|---|

@@ -445,6 +445,9 @@ pub(super) fn problem(error: &ServerError) -> Problem {
         | ErrorCode::NotAnInteger
         | ErrorCode::HistoryGone
         | ErrorCode::NotJson
+        | ErrorCode::UniqueViolation
+        | ErrorCode::JobLost
+        | ErrorCode::QueueFull
         | ErrorCode::RangeMoved
         | ErrorCode::NotReady => false,
     };

@@ -152,6 +152,7 @@ fn state(index: &Index) -> &'static str {
     let building =
         index.shards_total.saturating_sub(index.shards_ready) as usize > index.unreachable_shards.len();
     match (index.is_ready, building) {
+        _ if index.has_failed => "failed",
         (true, _) => "ready",
         (false, true) => "building",
         (false, false) => "unknown",
@@ -175,7 +176,7 @@ fn write_line(out: &mut dyn Write, index: &Index) -> io::Result<()> {
     if index.is_unique {
         write!(out, "  unique")?;
     }
-    if !index.is_ready {
+    if !index.is_ready && !index.has_failed {
         write!(out, "  {} %, {}", index.progress_per_mille / 10, shards(index))?;
     }
     writeln!(out)
@@ -194,6 +195,12 @@ fn write_details(out: &mut dyn Write, index: &Index) -> io::Result<()> {
     }
     writeln!(out, "state: {}, {}", state(index), shards(index))?;
     writeln!(out, "build: {} %, {} keys examined", index.progress_per_mille / 10, index.keys_built)?;
+    for (key, other) in &index.duplicates {
+        match other.is_empty() {
+            true => writeln!(out, "too many values: {}", label(key))?,
+            false => writeln!(out, "same value: {} and {}", label(key), label(other))?,
+        }
+    }
     if !index.unreachable_shards.is_empty() {
         writeln!(out, "unreachable shards: {:?}", index.unreachable_shards)?;
     }
@@ -217,5 +224,14 @@ fn to_json(index: &Index) -> Value {
         .map(|(name, value)| (name.to_owned(), value)),
     );
     insert_bytes(&mut object, "prefix", &index.prefix);
+    if index.has_failed {
+        let pairs = index.duplicates.iter().map(|(key, other)| {
+            let mut pair = Map::new();
+            insert_bytes(&mut pair, "key", key);
+            insert_bytes(&mut pair, "other_key", other);
+            Value::from(pair)
+        });
+        object.insert("duplicates".to_owned(), pairs.collect());
+    }
     object.into()
 }

@@ -43,6 +43,10 @@ class Index:
     fields: list[str] = dataclasses.field(default_factory=list)
     #: Whether no two keys may have the same values in the fields.
     unique: bool = False
+    #: Whether the build of this unique index has found duplicates. It then never becomes ready.
+    failed: bool = False
+    #: If it has failed: up to 10 pairs of keys with the same value, of those that the token may read.
+    duplicates: list[tuple[Data, Data]] = dataclasses.field(default_factory=list)
 
 
 class BaseQueries(Runner, Generic[QueryT]):
@@ -222,6 +226,7 @@ class RangeAndIndexMethods(Runner):
         """Waits until every shard has built an index.
 
         :param timeout: raise :class:`kritaclient.UnavailableError` after this long. ``None`` waits indefinitely.
+        :raises kritaclient.IndexBuildFailed: the index is unique, and existing keys have the same value.
         """
         self._before_waiting()
         return _index_of((await self._run(self._handle.wait_for_index(name, timeout)))[0])
@@ -243,4 +248,5 @@ class RangeAndIndexMethods(Runner):
 
 
 def _index_of(fields: dict[str, Any]) -> Index:
-    return Index(**{**fields, "prefix": Data(fields["prefix"])})
+    duplicates = [(Data(key), Data(other)) for key, other in fields["duplicates"]]
+    return Index(**{**fields, "prefix": Data(fields["prefix"]), "duplicates": duplicates})

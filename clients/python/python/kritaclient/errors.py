@@ -33,6 +33,10 @@ the deadline whether the write was applied. The client retries internally, and r
      |    +-- SnapshotEnded
      |    +-- HistoryGone
      |    +-- NotJson
+     |    +-- UniqueViolation
+     |    |    +-- IndexBuildFailed
+     |    +-- JobLost
+     |    +-- QueueFull
      |    +-- NotANumber
      |    +-- LockLost
      |    +-- LockTimeout
@@ -383,6 +387,64 @@ class NotJson(NotApplied):
         self.operation = operation
 
 
+class UniqueViolation(NotApplied):
+    """Use another value, or change the key that has this one."""
+
+    code = 22
+    name = "UNIQUE_VIOLATION"
+    advice = "use another value, or change the key that has this one"
+    retryable = False
+    exit_code = 1
+
+    def __init__(
+        self,
+        message: str = "",
+        *,
+        retry_after: float | None = None,
+        index: str = "",
+        key: bytes = b"",
+        operation: int = 0,
+    ) -> None:
+        super().__init__(message, retry_after=retry_after)
+        #: The name of the index.
+        self.index = index
+        #: The key of the rejected write. The error never reveals the other key.
+        self.key = cast("Data", key)
+        #: The zero-based index of the write in a batch.
+        self.operation = operation
+
+
+class IndexBuildFailed(UniqueViolation):
+    """The build of a unique index has found duplicates. Drop the index, correct the data, and create it again."""
+
+    advice = "drop the index, correct the data, and create it again"
+
+    def __init__(self, message: str = "", index: str = "", duplicates: Sequence[tuple[Data, Data]] = ()) -> None:
+        super().__init__(message, index=index)
+        #: Examples of keys that have the same value, of those that the token may read.
+        self.duplicates = list(duplicates)
+
+
+class JobLost(NotApplied):
+    """Drop the job; extend the visibility timeout of long jobs."""
+
+    code = 23
+    name = "JOB_LOST"
+    advice = "drop the job; extend the visibility timeout of long jobs"
+    retryable = False
+    exit_code = 1
+
+
+class QueueFull(NotApplied):
+    """Add workers or raise the queue's maximum depth, then send again."""
+
+    code = 24
+    name = "QUEUE_FULL"
+    advice = "add workers or raise the queue's maximum depth, then send again"
+    retryable = False
+    exit_code = 1
+
+
 class NotANumber(NotApplied):
     """Set the field to a number, or remove it."""
 
@@ -481,6 +543,9 @@ BY_CODE: dict[int, type[KritaError]] = {
     19: HistoryGone,
     20: NotJson,
     21: RangeMoved,
+    22: UniqueViolation,
+    23: JobLost,
+    24: QueueFull,
     25: NotANumber,
 }
 
@@ -493,6 +558,7 @@ def _from_code(
     operation: int,
     key: bytes = b"",
     write_id: tuple[int, int] | None = None,
+    index: str = "",
 ) -> KritaError:
     """Creates the exception for an error of the native client."""
     error_class = BY_CODE.get(code, Internal)
@@ -502,6 +568,8 @@ def _from_code(
         return error_class(message, retry_after=retry_after, current_version=current_version, operation=operation)
     if issubclass(error_class, (AddFailed, NotJson, NotANumber)):
         return error_class(message, retry_after=retry_after, key=key, operation=operation)
+    if error_class is UniqueViolation:
+        return UniqueViolation(message, retry_after=retry_after, index=index, key=key, operation=operation)
     error = error_class(message, retry_after=retry_after)
     if isinstance(error, OutcomeUnknown):
         error.write_id = write_id

@@ -160,6 +160,13 @@ impl Client {
         {
             return Sent::Again(halves.into());
         }
+        // The other writes of a chunk must not fail because of one duplicate.
+        if matches!(error, Error::UniqueViolation { .. })
+            && let Some([first, second]) = group.bisect()
+        {
+            // The caller sends the last group first, and the earlier of two duplicates should win.
+            return Sent::Again(vec![second, first]);
+        }
         match (error.code(), self.cluster.ring().and_then(|ring| group.divide(&ring))) {
             (ErrorCode::RangeMoved, Some(groups)) => Sent::Again(groups),
             // The new groups get new request ids, so first make sure that the old request can never be applied.
@@ -195,6 +202,7 @@ fn is_patch(operation: &v1::Operation) -> bool {
 fn with_batch_position(mut error: Error, positions: &[usize]) -> Error {
     if let Error::ConditionFailed { operation, .. }
     | Error::AddFailed { operation, .. }
+    | Error::UniqueViolation { operation, .. }
     | Error::PatchFailed { operation, .. } = &mut error
     {
         *operation = positions.get(*operation).copied().unwrap_or(*operation);

@@ -12,7 +12,7 @@ use super::Client;
 use crate::cluster::{Cluster, in_parallel, unexpected};
 use crate::core::call::CallKind;
 use crate::core::message::{Request, Response};
-use crate::error::{Error, Result};
+use crate::error::{Detail, Error, Result};
 use crate::v1;
 use crate::v1::cluster_change::Change;
 use crate::waiter::Waiter;
@@ -77,6 +77,11 @@ pub struct Index {
     pub is_unique: bool,
     /// True if every shard has built the index.
     pub is_ready: bool,
+    /// True if the build of this unique index has found duplicates. The index never becomes ready.
+    pub has_failed: bool,
+    /// If the build has failed: up to 10 pairs of keys with the same value, of those that the token may read. The
+    /// second key is empty if the first has too many values.
+    pub duplicates: Vec<(Bytes, Bytes)>,
     /// The number of shards.
     pub shards_total: u32,
     /// The number of shards that have built the index.
@@ -108,12 +113,32 @@ impl Index {
             fields,
             is_unique: info.unique,
             is_ready: info.ready,
+            has_failed: info.failed,
+            duplicates: info.duplicates.into_iter().map(|pair| (pair.key, pair.other_key)).collect(),
             shards_total: info.shards_total,
             shards_ready: info.shards_ready,
             unreachable_shards: info.unreachable_shards,
             keys_built: info.keys_built,
             progress_per_mille: info.progress_per_mille,
         })
+    }
+
+    /// The error that describes a failed build; `None` unless it has failed.
+    pub fn failure(&self) -> Option<Error> {
+        let examples = self.duplicates.iter().map(|(key, other)| match other.is_empty() {
+            true => format!(", \"{}\" has too many values", key.escape_ascii()),
+            false => {
+                format!(", \"{}\" and \"{}\" have the same value", key.escape_ascii(), other.escape_ascii())
+            }
+        });
+        let message = format!(
+            "the build of the unique index {:?} has failed{}; drop the index, correct the data, and create it again",
+            self.name,
+            examples.collect::<String>().replacen(',', ":", 1)
+        );
+        let detail = Detail { code: ErrorCode::UniqueViolation, message, retry_after: None };
+        let (index, duplicates) = (self.name.clone(), self.duplicates.clone());
+        self.has_failed.then_some(Error::IndexBuildFailed { index, duplicates, detail })
     }
 }
 
@@ -189,6 +214,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::InvalidRequest`] if it does not exist. [`Error::Unavailable`] after `timeout`; the build continues.
+    /// [`Error::IndexBuildFailed`] if the index is unique, and existing keys have the same value.
     pub async fn wait_for_index(&self, name: &str, timeout: Duration) -> Result<Index> {
         self.wait_for_index_with(name, timeout, |_| ()).await
     }
@@ -222,6 +248,9 @@ impl Client {
             on_progress(&index);
             if index.is_ready {
                 return Ok(index);
+            }
+            if let Some(error) = index.failure() {
+                return Err(error);
             }
             let left = waiter.remaining();
             if left.is_zero() {

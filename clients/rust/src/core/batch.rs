@@ -250,17 +250,24 @@ impl Group {
 
     /// Splits a group of gets whose values do not fit in one response. Returns `None` if it cannot be split.
     pub fn halves(&self) -> Option<[Self; 2]> {
-        if !self.is_chunk || self.has_writes || self.operations.len() < 2 {
+        if self.has_writes { None } else { self.bisect() }
+    }
+
+    /// Splits a chunk into two. The caller must know that none of its writes was applied, or ever will be.
+    pub(crate) fn bisect(&self) -> Option<[Self; 2]> {
+        if !self.is_chunk || self.operations.len() < 2 {
             return None;
         }
         let (positions, operations) = (&self.positions, &self.operations);
         let middle = operations.len() / 2;
-        let part = |range: std::ops::Range<usize>| Self {
-            positions: positions[range.clone()].to_vec(),
-            operations: operations[range].to_vec(),
-            ..Self::chunk(self.shard)
+        let part = |range: std::ops::Range<usize>| {
+            let mut half = Self { spans_slices: self.spans_slices, ..Self::chunk(self.shard) };
+            for (position, operation) in positions[range.clone()].iter().zip(&operations[range]) {
+                half.push(*position, operation.operation.clone()?);
+            }
+            Some(half)
         };
-        Some([part(0..middle), part(middle..operations.len())])
+        Some([part(0..middle)?, part(middle..operations.len())?])
     }
 
     fn push(&mut self, position: usize, wire: Wire) {

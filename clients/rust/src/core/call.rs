@@ -250,6 +250,10 @@ impl Call {
                     | Error::HistoryGone(_)
                     | Error::AddFailed { .. }
                     | Error::PatchFailed { .. }
+                    | Error::UniqueViolation { .. }
+                    | Error::IndexBuildFailed { .. }
+                    | Error::JobLost(_)
+                    | Error::QueueFull(_)
                     | Error::Codec(_)
                     | Error::LockLost { .. }
                     | Error::Failed(_) => true,
@@ -365,6 +369,9 @@ impl Call {
             | ErrorCode::NotANumber
             | ErrorCode::IntegerOverflow
             | ErrorCode::NotAnInteger
+            | ErrorCode::UniqueViolation
+            | ErrorCode::JobLost
+            | ErrorCode::QueueFull
             | ErrorCode::NotJson => Next::Fail(error.to_error()),
             ErrorCode::ConditionFailed => match self.kind {
                 // The shard records the failure under the request id, so it is the outcome of every attempt.

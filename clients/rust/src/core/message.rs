@@ -472,7 +472,7 @@ pub struct ServerError {
 impl ServerError {
     /// Wraps a protocol error and decodes its code.
     pub fn new(message: v1::Error) -> Self {
-        Self { code: ErrorCode::from_number(message.code), message }
+        Self { code: message.error_code(), message }
     }
 
     /// Whether the shard rejected the session as unknown and too old to register. *This attempt* was not applied, but
@@ -502,6 +502,12 @@ impl ServerError {
             Error::AddFailed { key, detail, .. } => {
                 Error::AddFailed { key, operation: self.message.operation as usize, detail }
             }
+            Error::UniqueViolation { key, detail, .. } => Error::UniqueViolation {
+                index: self.message.unique_index.clone().unwrap_or_default(),
+                key,
+                operation: self.message.operation as usize,
+                detail,
+            },
             Error::PatchFailed { key, detail, .. } => {
                 Error::PatchFailed { key, operation: self.message.operation as usize, detail }
             }
