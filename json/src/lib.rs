@@ -40,7 +40,7 @@ pub use arithmetic::{NUMBER_DIGITS_MAX, Number, QUOTIENT_DIGITS, Quotient};
 pub use declaration::{declare_index, declared_fields};
 pub use document::{is_json, validate_json};
 pub use error::Error;
-pub use filter::{Field, FieldType, Filter, TypeMismatch};
+pub use filter::{Field, FieldType, Filter, OrderedFilter, TypeMismatch};
 pub use identity::{Identities, UNIQUE_VALUES_MAX};
 pub use increment::{INCREMENTS_MAX, Increment, IncrementError, Increments};
 pub use index::{Access, COMPOUND_TERM_BYTES_MAX, IndexFields, RangeOrder};

@@ -404,6 +404,13 @@ def test_documents_are_patched_queried_and_deleted() -> None:
     summed = data_pb2.Query(prefix=b"grpc/json/", aggregation=total, for_check=True)
     reply = STUB.Aggregate(service_pb2.AggregateQuery(query=summed), metadata=AUTHORIZED)
     assert (reply.aggregates.groups[0].values[0].json, reply.check.keys) == ("4.50", 3)
+    marker = operation(put=data_pb2.OperationPut(key=b"grpc/json-summed", value=b"v"))
+    checked = service_pb2.KeyBatch(operations=[operation(check_range=reply.check), marker], atomic=True)
+    STUB.Patch(service_pb2.KeyPatch(key=b"grpc/json/0", patch=b'{"unrelated":1}'), metadata=AUTHORIZED)
+    assert len(STUBS[1].Batch(checked, metadata=AUTHORIZED).outcomes) == 2
+    STUB.Patch(service_pb2.KeyPatch(key=b"grpc/json/0", patch=b'{"n":9}'), metadata=AUTHORIZED)
+    code, _, error = refused(lambda: STUBS[1].Batch(checked, metadata=AUTHORIZED))
+    assert (code, error.operation) == (grpc.StatusCode.FAILED_PRECONDITION, 0), error
     assert not STUBS[1].ListIndexes(data_pb2.ListIndexes(name="absent"), metadata=AUTHORIZED).indexes
     replies = all_replies(STUBS[2].DeleteRange, data_pb2.DeleteRange(prefix=b"grpc/json/"))
     assert sum(reply.deleted for reply in replies) == 3

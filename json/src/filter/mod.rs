@@ -2,10 +2,12 @@
 //!
 //! This file defines filters, their limits and their evaluation. `field` builds filters in Rust, `wire` and `syntax`
 //! convert them to and from protobuf and text, `ranges` derives which index ranges to read, `relaxed` weakens a
-//! filter for older clusters, and `mismatch` explains why a value does not match.
+//! filter for older clusters, `ordered` evaluates one together with an order, and `mismatch` explains why a value does
+//! not match.
 
 mod field;
 mod mismatch;
+mod ordered;
 mod ranges;
 mod relaxed;
 mod syntax;
@@ -16,10 +18,11 @@ use std::cmp::Ordering;
 use std::ops::{BitAnd, BitOr, Not};
 
 use krita_proto::feature::Feature;
-use smallvec::SmallVec;
+use smallvec::{SmallVec, smallvec};
 
 pub use field::Field;
 pub use mismatch::{FieldType, TypeMismatch};
+pub use ordered::OrderedFilter;
 
 use crate::document::{find_fields, visit_matches};
 use crate::error::check_limit;
@@ -100,8 +103,8 @@ impl Filter {
     }
 
     /// Returns the field at each of `self.stems`, or `None` if `value` is not JSON.
-    fn fields<'a>(&self, value: &'a [u8]) -> Option<Vec<Option<FieldValue<'a>>>> {
-        let mut found = vec![None; self.stems.len()];
+    fn fields<'a>(&self, value: &'a [u8]) -> Option<SmallVec<[Option<FieldValue<'a>>; 4]>> {
+        let mut found: SmallVec<[Option<&'a str>; 4]> = smallvec![None; self.stems.len()];
         find_fields(value, &self.stems, &mut found)?;
         // Decoding takes time in proportion to a field's length, so it must not be repeated for each condition.
         Some(found.into_iter().map(|text| text.map(FieldValue::new)).collect())

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use krita_engine::Slot;
-use krita_json::{Aggregator, TermKind};
+use krita_json::{Aggregator, OrderedFilter, TermKind};
 use krita_node_api::range::query::Query;
 use krita_node_base::failure::Failure;
 use krita_proto::routing::PAGE_BYTES_MAX;
@@ -18,7 +18,8 @@ pub(super) const TYPE_CHECKS_MAX: usize = 8;
 
 pub(super) struct Matches<'a> {
     query: &'a Query,
-    terms: TermKind,
+    /// The filter of an ordered query.
+    ordered: Option<OrderedFilter<'a>>,
     limits: Limits,
     part: v1::ShardPage,
     aggregator: Option<Aggregator<'a>>,
@@ -31,7 +32,10 @@ impl<'a> Matches<'a> {
     pub(super) fn new(query: &'a Query, terms: TermKind, limits: Limits) -> Self {
         Self {
             query,
-            terms,
+            ordered: query
+                .order_by
+                .as_ref()
+                .map(|field| OrderedFilter::new(query.filter.as_ref(), field, terms)),
             limits,
             part: v1::ShardPage::default(),
             aggregator: query.aggregation.as_ref().map(|it| Aggregator::new(it, query.filter.as_ref())),
@@ -65,14 +69,14 @@ impl<'a> Matches<'a> {
         deadline: impl FnOnce() -> Option<v1::Deadline>,
     ) -> Result<bool, Failure> {
         let query = self.query;
-        let is_match = match &mut self.aggregator {
-            // The aggregator applies the filter, so that the value is parsed once.
-            Some(aggregator) => aggregator.add(value).map_err(aggregation_failure)?,
+        // The aggregator and the order apply the filter, so that the value is parsed once.
+        let is_match = match (&mut self.aggregator, &self.ordered) {
+            (Some(aggregator), _) => aggregator.add(value).map_err(aggregation_failure)?,
             // Ignore a stale entry. Otherwise the key would also appear at the position of an earlier value.
-            None => {
-                query.filter.as_ref().is_none_or(|filter| filter.matches(value))
-                    && nominee.is_current(query, self.terms, value)
+            (None, Some(ordered)) => {
+                ordered.term_of_match(value).is_some_and(|term| term.as_bytes() == nominee.term())
             }
+            (None, None) => query.filter.as_ref().is_none_or(|filter| filter.matches(value)),
         };
         if !is_match {
             self.check_types(value);

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use krita_engine::{Direction, Space};
-use krita_json::{Path, Term, TermKind};
+use krita_json::{OrderedFilter, Path, TermKind};
 use krita_node_api::range::planning::IndexRead;
 use krita_node_api::range::query::Query;
 use krita_node_machine::command::step::KeyRange;
@@ -172,10 +172,8 @@ impl<R: Runtime> Sorter<'_, R> {
 
     /// Reads the values of the keys, and sorts those that match. Returns `None` if memory or time does not suffice.
     async fn sort_by_field(&self, field: &Path, found: &[Nominee]) -> Result<Option<Vec<Nominee>>, Stopped> {
-        let term_of_match = |value: &[u8]| -> Option<Term> {
-            let is_match = self.query.filter.as_ref().is_none_or(|filter| filter.matches(value));
-            is_match.then(|| self.terms.term_of(value, field))?
-        };
+        let ordered = OrderedFilter::new(self.query.filter.as_ref(), field, self.terms);
+        let term_of_match = |value: &[u8]| ordered.term_of_match(value);
         let (mut matches, mut bytes) = (Vec::new(), 0);
         for group in found.chunks(LOOKUPS_MAX) {
             if bytes > self.bytes_max || self.reader.now() >= self.stop_at {

@@ -162,6 +162,7 @@ impl<'a> Stream<'a> {
                 other.as_ref().is_none_or(|other| progress.compare(&nominee.sort_key, other).is_le())
             };
             let nominees = &mut self.lanes[number].nominees;
+            batch.nominees.reserve(nominees.len().min(count - batch.nominees.len()));
             while batch.nominees.len() < count && nominees.front().is_some_and(is_next) {
                 batch.nominees.extend(nominees.pop_front().filter(|it| progress.is_ahead(&it.sort_key)));
             }
@@ -207,9 +208,10 @@ impl Lane<'_> {
         if let Some((last, _)) = chunk.items.last() {
             continue_after(progress.direction(), &mut segment.suffixes, last.slice(segment.prefix.len()..));
         }
+        self.nominees.reserve(chunk.items.len());
         for (item, slot) in chunk.items {
             // An entry cannot be malformed, because it has a checksum.
-            let Some(nominee) = segment.nominee(&item) else { continue };
+            let Some(nominee) = segment.nominee(item) else { continue };
             if !is_tied {
                 self.nominees.push_back(Nominee { slot, ..nominee });
                 continue;
@@ -304,7 +306,10 @@ impl<'a> Segment<'a> {
         Some(with_prefix(&self.prefix, &suffixes.intersection(&self.suffixes)?))
     }
 
-    fn nominee(&self, item: &Bytes) -> Option<Nominee> {
+    fn nominee(&self, item: Bytes) -> Option<Nominee> {
+        if let (Layout::Key { term }, true) = (&self.layout, self.prefix.is_empty()) {
+            return Some(Nominee::new(term, item));
+        }
         let suffix = item.slice(self.prefix.len()..);
         Some(match &self.layout {
             Layout::Key { term } => Nominee::new(term, suffix),
