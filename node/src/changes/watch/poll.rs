@@ -316,17 +316,11 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
 
     /// Returns the next keys of the initial state whose version is at most `version`.
     async fn scan(&self, tail: &Tail, version: u64, next_key: &Bytes) -> Result<Reply, Interrupt> {
-        let ScanPage { mut items, next_key } = {
-            let _turn = self.hub.turn_to_read(tail).await?;
-            let request = ScanRequest {
-                range: &self.range,
-                next_key,
-                limit: self.limit,
-                timeout_ms: self.scan_timeout_ms(),
-            };
-            scan::page(self.scanner, request).await?
-        };
-        items.retain(|item| self.selection.matches(&item.value));
+        let mut page = self.scan_page(tail, version, next_key, self.limit).await?;
+        if self.selection.has_filter() {
+            self.end_before_a_match(tail, version, &mut page).await?;
+        }
+        let ScanPage { items, next_key } = page;
         let next = match next_key {
             Some(next_key) => Phase::Scanning { version, next_key },
             None => {
@@ -337,7 +331,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
                 self.rest_of_initial_state(tail, Position::after(version), until).await?
             }
         };
-        let changes = items.into_iter().filter(|item| item.version <= version).map(|item| v1::Change {
+        let changes = items.into_iter().map(|item| v1::Change {
             kind: v1::ChangeKind::Put as i32,
             cursor: self.codec.encode(&Phase::Scanning { version, next_key: successor(&item.key) }),
             deadline: item.deadline.map(|deadline| v1::Deadline { remaining_ms: 0, ..deadline }),
@@ -348,6 +342,46 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
             ..Default::default()
         });
         Ok(self.initial_reply(changes.collect(), &next))
+    }
+
+    /// Scans one page, and keeps the selected keys whose version is at most `version`.
+    async fn scan_page(
+        &self,
+        tail: &Tail,
+        version: u64,
+        next_key: &Bytes,
+        limit: PageLimit,
+    ) -> Result<ScanPage, Interrupt> {
+        let _turn = self.hub.turn_to_read(tail).await?;
+        let request = ScanRequest { range: &self.range, next_key, limit, timeout_ms: self.scan_timeout_ms() };
+        let mut page = scan::page(self.scanner, request).await?;
+        page.items.retain(|item| item.version <= version && self.selection.matches(&item.value));
+        Ok(page)
+    }
+
+    /// Makes a filtered page end the scan or precede another match, because the last change of the initial state must
+    /// be marked. The search for that match has a time limit.
+    async fn end_before_a_match(
+        &self,
+        tail: &Tail,
+        version: u64,
+        page: &mut ScanPage,
+    ) -> Result<(), Interrupt> {
+        if page.items.len() > 1 && page.next_key.is_some() {
+            page.next_key = page.items.pop().map(|last| last.key);
+            return Ok(());
+        }
+        let limit = PageLimit { changes_max: CHANGES_DEFAULT, ..self.limit };
+        while !page.items.is_empty() && self.hub.runtime.now() < self.began + self.grace / 2 {
+            let Some(next_key) = &page.next_key else { break };
+            let ahead = self.scan_page(tail, version, next_key, limit).await?;
+            if let Some(first) = ahead.items.first() {
+                page.next_key = Some(first.key.clone());
+                break;
+            }
+            page.next_key = ahead.next_key;
+        }
+        Ok(())
     }
 
     /// Returns the next changes that were made during the scan.
@@ -378,6 +412,13 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
                 return Ok(Phase::Completing { position, until });
             }
             position = page.next;
+            // Keep the progress if the filter leaves out more changes than one request can read.
+            if self.selection.has_filter()
+                && position.after < until
+                && self.hub.runtime.now() > self.began + self.grace
+            {
+                return Ok(Phase::Completing { position, until });
+            }
         }
         Ok(Phase::Following(Position::after(until)))
     }

@@ -53,6 +53,22 @@ fn filter_applies_to_the_initial_state_and_reports_keys_that_leave() {
 }
 
 #[test]
+fn last_match_ends_the_initial_state_even_if_other_keys_follow() {
+    run(async |world| {
+        let values = [OPEN, OPEN, CLOSED, CLOSED, CLOSED, OPEN, CLOSED, CLOSED, CLOSED];
+        let keys = (0..values.len()).map(|number| Bytes::from(format!("a{number}")));
+        let version = world.fake.commit(&keys.zip(values.map(|value| Some(Bytes::from(value)))).collect());
+        for changes_max in 1..=4 {
+            let request = v1::Watch { changes_max, ..filtered(watch_from("a", From::Initial(true))) };
+            let changes = changes_through(&world, request, version).await;
+            assert_eq!(kinds(&changes), ["a0", "a1", "a5"].map(|key| (key, ChangeKind::Put)));
+            let marks: Vec<bool> = changes.iter().map(|change| change.ends_transaction).collect();
+            assert_eq!(marks, [false, false, true], "with pages of {changes_max}");
+        }
+    });
+}
+
+#[test]
 fn change_from_before_previous_values_were_recorded_is_delivered() {
     run(async |world| {
         let first = set(&world, "a1", OPEN);
