@@ -29,6 +29,16 @@ def test_range_operations_see_exactly_their_tag(client: KritaClient, prefix: str
     assert (client.count(orders), client.count(prefix)) == (0, ORDERS)
 
 
+def test_aggregate_sees_exactly_its_tag(client: KritaClient, orders: str) -> None:
+    def body(t: Transaction) -> object:
+        t.put_json(f"{orders}new", {"total": 1})
+        return t.aggregate(orders, sum="total")[0].sum["total"]
+
+    [totals] = client.aggregate(orders, sum="total")
+    assert (totals.count, totals.sum["total"]) == (ORDERS, -sum(range(ORDERS)))
+    assert client.transact(body) == 1 - sum(range(ORDERS))
+
+
 def test_ordered_query_examines_only_its_tag(client: KritaClient, prefix: str, orders: str) -> None:
     client.create_index("tagged_totals", prefix=prefix, field="total")
     try:

@@ -39,8 +39,33 @@ pub(crate) fn an_index_is_created_used_and_dropped(nodes: &[Rest]) {
         query(&nodes[1], json!({ "prefix": "ranked/", "order_by": "rank" })),
         ["ranked/b", "ranked/a"]
     );
+    let named = |index: &str| json!({ "prefix": "ranked/", "where": "rank > 1", "index": index });
+    let page = post(&nodes[1], "/v1/query", &named("by_rank")).expect(200).json();
+    assert_eq!(
+        (&page["items"][0]["key"], &page["explain"]["index"]),
+        (&json!("ranked/a"), &json!("by_rank"))
+    );
+    assert_error(&post(&nodes[1], "/v1/query", &named("by_rnak")), 400, "INVALID_ARGUMENT");
     nodes[2].call("DELETE", "/v1/indexes/by_rank", &[], b"").expect(200);
     nodes[0].get("/v1/indexes/by_rank").expect(404);
+}
+
+pub(crate) fn batch_fails_only_if_the_result_of_its_query_has_changed(nodes: &[Rest]) {
+    let read = |target: &str, body: Value| post(&nodes[0], target, &body).expect(200).json();
+    nodes[0].put("/v1/json/bill/1", &JSON, br#"{"open":true,"total":2}"#).expect(200);
+    let page = read("/v1/query", json!({ "prefix": "bill/", "where": "open = true", "for_check": true }));
+    let totals = read("/v1/aggregate", json!({ "prefix": "bill/", "sum": ["total"], "for_check": true }));
+    assert_eq!(totals["groups"][0]["sum"]["total"], 2);
+    let commit = |result: &Value| {
+        let put = json!({ "put": { "key": "billed", "value": "yes" } });
+        let operations = json!([{ "check_range": result["check_range"] }, put]);
+        post(&nodes[1], "/v1/batch", &json!({ "atomic": true, "operations": operations })).status
+    };
+    assert_eq!((commit(&page), commit(&totals)), (200, 200));
+    nodes[2].put("/v1/json/bill/2", &JSON, br#"{"open":false,"total":3}"#).expect(200);
+    assert_eq!((commit(&page), commit(&totals)), (200, 412));
+    nodes[2].put("/v1/json/bill/3", &JSON, br#"{"open":true}"#).expect(200);
+    assert_eq!(commit(&page), 412);
 }
 
 /// Runs a query, and returns the keys of all its pages.
