@@ -37,6 +37,7 @@ pub(super) struct Pacer<R: Runtime> {
 pub(super) struct Slice<'a, R: Runtime> {
     pacer: &'a Pacer<R>,
     units: Cell<usize>,
+    holds_locks: bool,
 }
 
 impl<R: Runtime> Pacer<R> {
@@ -46,7 +47,13 @@ impl<R: Runtime> Pacer<R> {
 
     /// The first slice of a request.
     pub(super) fn slice(&self) -> Slice<'_, R> {
-        Slice { pacer: self, units: Cell::new(0) }
+        Slice { pacer: self, units: Cell::new(0), holds_locks: false }
+    }
+
+    /// The first slice of a query that a transaction checks. Writers wait for its locks, so it yields between slices,
+    /// but never sleeps.
+    pub(super) fn slice_under_locks(&self) -> Slice<'_, R> {
+        Slice { holds_locks: true, ..self.slice() }
     }
 
     async fn rest(&self) {
@@ -71,7 +78,10 @@ impl<R: Runtime> Slice<'_, R> {
         let _turn = self.pacer.turn.take(1).await;
         // Check again: another shard of the request may have started a new slice meanwhile.
         if self.units.get() >= SLICE_UNITS {
-            self.pacer.rest().await;
+            match self.holds_locks {
+                true => self.pacer.runtime.pause().await,
+                false => self.pacer.rest().await,
+            }
             self.units.set(0);
         }
     }
@@ -127,6 +137,13 @@ mod tests {
             };
             assert!(time_after(FrameKind::Query).await < 50 * REST);
             assert!(time_after(FrameKind::Get).await >= 50 * REST);
+
+            let (began, checking) = (runtime.now(), pacer.slice_under_locks());
+            for _ in 0..50 {
+                checking.charge_keys(SLICE_UNITS);
+                checking.proceed().await;
+            }
+            assert!(runtime.now().since(began) < 50 * REST);
         });
     }
 }

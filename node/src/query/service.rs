@@ -105,7 +105,10 @@ impl<R: Runtime> QueryService<R> {
         self.in_progress.update(|count| count + 1);
         let service = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "query-shards", async move {
-            let slice = service.pacer.slice();
+            let slice = match request.query.transaction {
+                0 => service.pacer.slice(),
+                _ => service.pacer.slice_under_locks(),
+            };
             let parts = wire.positions.iter().map(|position| service.part(&request, position, &slice));
             responder.message(&v1::QueryShardsReply { shards: join_all(parts).await });
             service.in_progress.update(|count| count - 1);

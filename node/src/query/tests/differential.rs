@@ -11,7 +11,7 @@ const INDEXES: [&str; 6] =
     ["status", "created", "total", "tags[]", "user, created", "status, created, total"];
 const KEYS: u64 = 400;
 
-/// What a page may examine beyond its bound: the first turns of a race, and the least budget for sorting, on each shard.
+/// What a page may examine beyond its bound: on each shard, the first turns of a race and the least sorting budget.
 const SLACK_PER_PAGE: u64 = 48;
 
 #[derive(Clone, Debug)]
