@@ -1,6 +1,7 @@
 //! Serves `ListIndexes` for all front ends of one core: reads the definitions from shard 0, removes those that the
 //! client may not see, and adds the progress that each shard's leader reports.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use krita_json::{Path, declared_fields};
 use krita_node_api::access::{Authorizer, Caller};
 use krita_node_base::failure::Failure;
 use krita_node_meta::Rights;
+use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::Runtime;
@@ -70,9 +72,24 @@ impl<R: Runtime> IndexLister<R> {
         });
         let mut shards: Vec<_> = progress.collect().await;
         shards.sort_unstable_by_key(|(shard, _)| *shard);
+        let ranges: BTreeMap<ShardNumber, HashRange> = survey.ring().shards().collect();
+        for (shard, reply) in &mut shards {
+            if let (Some(reply), Some(range)) = (reply, ranges.get(&*shard)) {
+                require_range(reply, *range);
+            }
+        }
         Ok(v1::ListIndexesReply {
             indexes: indexes.into_iter().map(|index| summarize(index, &shards, is_readable)).collect(),
         })
+    }
+}
+
+/// Marks a unique index as not ready if the shard has verified less than `range`. The rest has moved to another shard,
+/// which may not have verified it yet.
+fn require_range(reply: &mut v1::IndexProgressReply, range: HashRange) {
+    for index in &mut reply.indexes {
+        index.ready &=
+            index.verified_range.is_none_or(|it| it.first <= range.first() && range.last() <= it.last);
     }
 }
 

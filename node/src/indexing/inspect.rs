@@ -11,6 +11,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::command::unique::Duplicate;
 use krita_node_machine::indexes::{Phase, ShardIndex};
+use krita_node_machine::ownership::Ownership;
 use krita_node_machine::unique::Verification;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
@@ -150,9 +151,11 @@ fn progress_of<R: Runtime>(replica: &Replica<R>, index: &ShardIndex) -> v1::Shar
     };
     // A unique index is ready only once the keys are also verified, which is the second half of its build.
     let unique = replica.machine().data().and_then(|machine| machine.unique().get(definition.id));
+    let ownership = replica.machine().data().map(|machine| machine.ownership());
+    let has_range = |ownership: &Ownership| ownership.is_plain() || ownership.range().is_some();
     let (ready, per_mille, duplicates) = match unique.map(|unique| &unique.verification) {
         _ if !definition.unique => (ready, per_mille, &[][..]),
-        Some(Verification::Passed) => (ready, per_mille, &[][..]),
+        Some(Verification::Passed) => (ready && ownership.is_some_and(has_range), per_mille, &[][..]),
         Some(Verification::Failed(duplicates)) => (false, per_mille / 2, &duplicates[..]),
         Some(Verification::Running { .. }) | None => (false, per_mille / 2, &[][..]),
     };
@@ -161,6 +164,10 @@ fn progress_of<R: Runtime>(replica: &Replica<R>, index: &ShardIndex) -> v1::Shar
         id: definition.id.0,
         ready,
         duplicates: duplicates.iter().map(to_wire).collect(),
+        verified_range: ownership
+            .and_then(Ownership::range)
+            .filter(|_| definition.unique)
+            .map(|it| it.to_wire()),
         keys_built: *keys_built,
         progress_per_mille: per_mille as u32,
     }

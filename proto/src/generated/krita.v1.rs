@@ -5483,6 +5483,9 @@ pub struct ShardIndex {
     /// If not empty, the build of this unique index has failed.
     #[prost(message, repeated, tag = "40")]
     pub duplicates: ::prost::alloc::vec::Vec<IndexDuplicate>,
+    /// For a ready unique index: the hash range whose keys are verified. Unset if the shard owns exactly its slice.
+    #[prost(message, optional, tag = "41")]
+    pub verified_range: ::core::option::Option<HashRange>,
 }
 /// A request to a shard's leader about claims on the values of unique indexes.
 /// docs/internals/unique_indexes.md describes the protocol.

@@ -20,6 +20,7 @@
 //! - `scenario`: short runs with wrong clocks and operator actions: [`expiry_watch`], keys with TTLs, locks and
 //!   watchers; [`queries`], indexes, queries, patches and range deletes.
 //! - [`sharding`]: those workloads while shards split and merge. [`scale`]: automatic sharding as nodes come and go.
+//! - [`unique`]: writers that race for the values of a unique index, while shards split and merge.
 //! - [`hash_tags`]: turning on hash tags, and tags that outgrow a shard. `placement`: the slice of a key.
 //! - [`idempotency`]: REST callers that retry with idempotency keys.
 //! - [`operators`]: operator actions on a set of machines (`site`), checked by an external prober (`probes`).
@@ -95,6 +96,7 @@ pub mod snapshot_cuts;
 mod tills;
 mod totals;
 pub(crate) mod trace;
+pub mod unique;
 pub mod unread;
 pub mod versions;
 pub mod watch_positions;

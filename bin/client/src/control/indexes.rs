@@ -136,6 +136,8 @@ fn wait(client: &Client, name: &str) -> Result<Index, Failure> {
     match until_hangup(client, || client.wait_for_index_with(name, Duration::MAX, show)) {
         None => Err(Failure::Refused(format!("stdout was closed; {done}"))),
         Some(Err(error @ Error::Unavailable(_))) => Err(Failure::Interrupted { error, done }),
+        // The usual advice for this code concerns a write.
+        Some(Err(error @ Error::IndexBuildFailed { .. })) => Err(Failure::Refused(error.to_string())),
         Some(result) => Ok(result?),
     }
 }

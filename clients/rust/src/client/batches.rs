@@ -162,7 +162,8 @@ impl Client {
         }
         // The other writes of a chunk must not fail because of one duplicate.
         if matches!(error, Error::UniqueViolation { .. })
-            && let Some([first, second]) = group.bisect()
+            && let Some(ring) = self.cluster.ring()
+            && let Some([first, second]) = group.bisect(|key| ring.slice_of(key))
         {
             // The caller sends the last group first, and the earlier of two duplicates should win.
             return Sent::Again(vec![second, first]);

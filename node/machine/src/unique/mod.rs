@@ -27,6 +27,8 @@ use crate::{Applied, Changes, FailedOperation, KeyVersions, Machine, MachineErro
 mod claim;
 mod demands;
 mod fences;
+#[cfg(test)]
+mod tests;
 
 pub use claim::{Claim, TooManyValues, UniqueValue};
 pub use demands::{Conflict, Demand, Demands, Enforced};

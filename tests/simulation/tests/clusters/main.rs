@@ -30,6 +30,7 @@ mod sharding;
 mod shutdown;
 mod slow_reads;
 mod snapshot_cuts;
+mod unique;
 mod versions;
 mod watch_positions;
 mod watch_shards;
