@@ -4,6 +4,8 @@ export interface ErrorDetail {
   name: string;
   message: string;
   stale?: boolean;
+  /** The index of a `UNIQUE_VIOLATION`. */
+  index?: string;
 }
 
 export type Permission = 'read' | 'write' | 'admin' | 'monitor';
@@ -192,7 +194,11 @@ export interface Feed {
 export interface Index {
   name: string;
   prefix_base64: string;
-  field: string;
+  fields: string[];
+  unique: boolean;
+  failed: boolean;
+  /** Examples from a failed build. Without another key, the key has too many values. */
+  duplicates: { key_base64: string; other_key_base64: string }[];
   ready: boolean;
   progress_per_mille: number;
   shards_ready: number;
@@ -213,18 +219,78 @@ export interface ScanPage {
   versions: { stale: boolean }[];
 }
 
+export interface Explanation {
+  index: string | null;
+  examined: number;
+  plan?: string;
+  suggested_index?: string;
+  type_mismatch?: string;
+}
+
+/** With `as_text`, each value is JSON text. */
+export interface AggregateGroup extends Partial<
+  Record<'sum' | 'min' | 'max' | 'avg' | 'count_of', Record<string, string>>
+> {
+  key: Record<string, string>;
+  count: number;
+  rounded?: string[];
+}
+
+export interface Aggregates {
+  groups: AggregateGroup[];
+  explain: Explanation;
+  stale: boolean;
+}
+
 export interface QueryPage {
   items: Item[];
   cursor: string | null;
   count: number;
-  explain: { index: string | null; examined: number };
+  explain: Explanation;
   stale: boolean;
 }
 
 export interface Change {
-  kind: 'put' | 'delete' | 'expire';
+  kind: 'put' | 'delete' | 'expire' | 'leave';
   key_base64: string;
   value_base64?: string;
   value_omitted?: boolean;
+  previous?: { existed: boolean; value_base64?: string };
   version: number;
+}
+
+export type JobState = 'ready' | 'delayed' | 'blocked' | 'in_flight' | 'dead';
+
+export interface QueueSettings {
+  max_attempts: number;
+  backoff_ms: number;
+  max_backoff_ms: number;
+  max_depth: number;
+  deduplication_window_ms: number;
+}
+
+export interface Queue {
+  name: string;
+  settings: QueueSettings;
+  counts: Record<JobState, number>;
+  depth: number;
+  oldest_ready_age_ms: number;
+  full: boolean;
+  unavailable_partitions: number;
+}
+
+export interface QueueJob {
+  id: string;
+  value_base64: string;
+  attempts: number;
+  group: string | null;
+  deduplication_id: string | null;
+  last_error: string | null;
+  sent_at_ms: number;
+  ready_at_ms: number;
+}
+
+export interface QueueChange {
+  jobs: number;
+  more: boolean;
 }

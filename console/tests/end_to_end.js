@@ -236,7 +236,7 @@ await scenario('keys are paged, queried and indexed', async () => {
   await click('New index');
   await fill('Name', 'by_n');
   await fill('Prefix', 'pay/');
-  await fill('Field', 'n');
+  await fill('Fields', 'n');
   assert.equal(await shownCommand(), 'kritactl index create by_n --prefix pay/ --field n');
   await confirm('Create');
 
@@ -247,6 +247,134 @@ await scenario('keys are paged, queried and indexed', async () => {
   await click('Count');
   await see('2 matching keys');
   assert.equal(shell(await shownCommand()).trim(), '2');
+});
+
+await scenario('a query is explained, and its suggested index is created', async () => {
+  const order = (/** @type {number} */ n) =>
+    `{"status":"${n < 3 ? 'open' : 'paid'}","total":${n === 0 ? BIG : 0.1},"zip":"${n}","tags":["t${n}"],` +
+    `"at":"2026-01-31T12:00:00${n === 1 ? '-01:00' : 'Z'}"}`;
+  const operations = Array.from({ length: 200 }, (_, n) => ({ put: { key: `order/${100 + n}`, value: order(n) } }));
+  await rest('POST', '/v1/batch', { operations });
+  await open(page, '/query?prefix=order/');
+  await main.getByText('Filter syntax').click();
+  await see('lines[].quantity');
+  await fill('Filter', 'zip > 60');
+  await click('Run query');
+  await see('Type mismatch');
+  await fill('Filter', 'tags contains "t1" and at > time "2026-01-31T12:30:00Z"');
+  await click('Run query');
+  await see('order/101');
+  await see('scanned the keys');
+  await checkAccessibility();
+  await click('Create this index');
+  assert.equal(await dialog.getByLabel('Prefix').inputValue(), 'order/');
+  assert.equal(await dialog.getByLabel('Fields', { exact: true }).inputValue(), 'tags[],at');
+  await confirm('Create');
+  await see(/^Ready$/, main.getByRole('row', { name: 'tags[], at' }));
+  await open(page, '/query?prefix=order/');
+  await fill('Filter', 'tags contains "t1"');
+  await fill('Index', 'order_by_tags_at');
+  await click('Count');
+  await see('with the index order_by_tags_at');
+  assert.equal(shell(await shownCommand()).trim(), '1');
+});
+
+await scenario('aggregates are exact', async () => {
+  await open(page, '/query?prefix=order/');
+  await main.getByText('Aggregates', { exact: true }).click();
+  await fill('Group by', 'status');
+  await fill('Sum', 'total');
+  await fill('Average', 'total');
+  await click('Aggregate');
+  await see(`${BIG}.2`, main.getByRole('row', { name: '"open"' }));
+  await see('≈', main.getByRole('row', { name: '"open"' }));
+  await see('19.7', main.getByRole('row', { name: '"paid"' }));
+  assert.ok(shell(await shownCommand()).includes(`${BIG}.2`));
+});
+
+await scenario(
+  'a unique index lists duplicates, and then rejects them in the editor',
+  async () => {
+    async function create() {
+      await click('New index');
+      await fill('Name', 'by_email');
+      await fill('Prefix', 'user/');
+      await fill('Fields', 'email');
+      await dialog.getByLabel('Unique').check();
+      assert.equal(await shownCommand(), 'kritactl index create by_email --prefix user/ --field email --unique');
+      await confirm('Create');
+    }
+    const row = main.getByRole('row', { name: 'by_email' });
+    for (const name of ['ann', 'bob']) await rest('PUT', `/v1/kv/user/${name}`, '{"email":"a@example.com"}');
+    await open(page, '/indexes');
+    await create();
+    await see('not unique', row);
+    await see('user/bob', row);
+    await checkAccessibility();
+    await click('Drop by_email');
+    await confirm('Drop', 'by_email');
+    await row.waitFor({ state: 'detached' });
+    await rest('DELETE', '/v1/kv/user/bob');
+    await create();
+    await see(/^Ready$/, row);
+    await open(page, '/new');
+    await fill('Key', 'user/bob');
+    await fill('Value', '{"email":"a@example.com"}');
+    await click('Create');
+    await see('same value in the unique index by_email');
+    await fill('Value', '{"email":"b@example.com"}');
+    await click('Create');
+    await buttonIn('Edit').waitFor();
+  },
+  /409/,
+);
+
+await scenario('a filtered tail shows a value that stops matching', async () => {
+  await open(page, '/tail?prefix=order/');
+  await fill('Filter', 'status = "open"');
+  await main.getByLabel('Previous values').check();
+  await click('Start');
+  await main.getByRole('status').getByText('Live').waitFor();
+  await rest('PUT', '/v1/kv/order/102', '{"status":"paid"}');
+  await see('Before: {"status":"open"', main.getByRole('row', { name: 'leave' }));
+});
+
+await scenario('a job is sent, redriven and purged, and its text stays text', async () => {
+  const target = '/v1/queues/shop%2Fmail';
+  await open(page, '/queues');
+  await click('Send a job');
+  await fill('Queue', 'shop/mail');
+  await fill('Value', `{"id":${BIG}}`);
+  await fill('Group', MARKUP);
+  await confirm('Send');
+  await see(`{"id":${BIG}}`);
+  await click('Settings');
+  await fill('Maximum attempts', '1');
+  await confirm('Save');
+  assert.equal(JSON.parse(await rest('GET', target)).settings.max_attempts, 1);
+
+  const [job] = JSON.parse(await rest('POST', `${target}/receive?wait=10`)).jobs;
+  await rest('POST', `${target}/nack`, { receipts: [job.receipt], error: MARKUP });
+  await click('Dead letters');
+  await click(`View ${job.id}`);
+  await see(BIG, main.locator('pre'));
+  await see(`Last error: ${MARKUP}`);
+  assert.equal(await page.locator('main script, main img').count(), 0);
+  await checkAccessibility();
+  await click(`Redrive ${job.id}`);
+  await confirm('Redrive');
+  await open(page, '/queues');
+  await main.getByRole('row', { name: /^shop\/mail 1 1 0 0 0 0/ }).waitFor();
+
+  await open(page, '/queue?name=shop/mail');
+  await click('Purge jobs');
+  assert.ok(await buttonIn('Purge', dialog).isDisabled());
+  await confirm('Purge', 'shop/mail');
+  assert.equal(JSON.parse(await rest('GET', target)).depth, 0);
+  await click('Send a job');
+  shell(await shownCommand());
+  await page.keyboard.press('Escape');
+  assert.equal(JSON.parse(await rest('GET', target)).depth, 1);
 });
 
 await scenario('a setting is validated and changed', async () => {
@@ -296,7 +424,12 @@ await scenario(
     await logIn(page, secret);
     await see('may not open this page');
     const pages = await page.getByRole('navigation').getByRole('link').allInnerTexts();
-    assert.deepEqual(pages, ['Browse', 'Query', 'Live tail', 'Indexes']);
+    assert.deepEqual(pages, ['Browse', 'Query', 'Live tail', 'Queues', 'Indexes']);
+    await open(page, '/queue?name=shop/mail');
+    await see('Maximum attempts');
+    assert.equal(await main.getByRole('button', { name: /Send|Purge|Settings|Delete/ }).count(), 0);
+    await open(page, '/queue?name=other');
+    await see('may not read this queue');
     await open(page, '/data');
     assert.doesNotMatch(await main.innerText(), /pay\/|New key/);
     await main.getByRole('link', { name: 'shop/cart' }).click();
@@ -314,6 +447,7 @@ await scenario(
 await scenario('every page is accessible, and fits 400 pixels', async () => {
   const routes = ['overview', 'nodes', 'node?name=node2', 'shards?shard=1', 'jobs', 'activity', 'data?prefix=shop/'];
   routes.push('query?prefix=shop/&run=items', 'settings', 'roles', 'tokens', 'indexes', 'feeds');
+  routes.push('query?prefix=order/&group_by=status&avg=total&run=aggregate', 'queues', 'queue?name=shop/mail');
   for (const [index, route] of routes.entries()) {
     // The pages share their colors, so each is checked in one theme.
     await page.emulateMedia({ colorScheme: index % 2 ? 'light' : 'dark' });

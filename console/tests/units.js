@@ -5,11 +5,13 @@ import { execFileSync } from 'node:child_process';
 import { test } from 'node:test';
 
 import { fromHex, fromText, parseKey, showKey, toEditableText, toHex } from '../src/lib/bytes.js';
-import { command, keyCommand, putCommand, quote } from '../src/lib/command.js';
+import { command, keyCommand, putCommand, quote, sendCommand } from '../src/lib/command.js';
 import { InputError } from '../src/lib/errors.js';
 import * as format from '../src/lib/format.js';
 import { compactJson, indentJson } from '../src/lib/json.js';
 import { mergeMetrics } from '../src/lib/metrics.js';
+import { addExplanations, fieldsOf, parseSuggestion, splitFields } from '../src/lib/queries.js';
+import { fillPage, parseName, parseSetting, repeatChange, settingText, showName } from '../src/lib/queues.js';
 
 const AWKWARD = [
   ...['', 'plain', 'two words', ' edges ', "it's", '"quoted"', '$(echo x)', '`echo x`', '$HOME', '~', '*', '!!', '=x'],
@@ -81,4 +83,68 @@ test('a restarted node does not erase its share of the known history', () => {
     /** @type {import('../api.js').Metrics} */ ({ time_ms: 20, at_ms, nodes, stored_bytes: nodes.map((n) => 100 * n) });
   const merged = mergeMetrics(metrics([5, 10], [3, 1]), metrics([5, 10, 15], [2, 2, 3]), ['stored_bytes']);
   assert.deepEqual(merged, metrics([5, 10, 15], [3, 2, 3]));
+});
+
+test('a list of fields is split at commas outside quotes', () => {
+  assert.deepEqual(splitFields(' a.b, lines[].sku,"x,\\"y".z , '), ['a.b', 'lines[].sku', '"x,\\"y".z']);
+  assert.deepEqual(splitFields(' , '), []);
+});
+
+test('a suggested index is read as a shell would read it', () => {
+  const suggest = (/** @type {string} */ rest) => parseSuggestion(`kritactl index create by_a ${rest}`);
+  assert.deepEqual(suggest("--prefix '' --field a"), { name: 'by_a', prefix: fromText(''), fields: 'a' });
+  assert.deepEqual(suggest(String.raw`--prefix 'it'\''s $1 \x41' --fields 'tags[],"a b"'`), {
+    name: 'by_a',
+    prefix: fromText("it's $1 \\x41"),
+    fields: 'tags[],"a b"',
+  });
+  for (const unknown of ['', '--prefix p', '--prefix p --field a --unique']) assert.equal(suggest(unknown), null);
+});
+
+test('a short last reply does not replace the explanation', () => {
+  const first = { index: 'a', examined: 900, plan: 'followed', suggested_index: 'create', type_mismatch: 'strings' };
+  assert.deepEqual(addExplanations(first, { index: null, examined: 2, plan: 'scanned' }), { ...first, examined: 902 });
+});
+
+test('the columns of an aggregate are in the requested order', () => {
+  const group = { key: { a: '1', b: '2', z: '3' }, count: 1 };
+  assert.deepEqual(fieldsOf(group, 'group_by', 'z, a, "b"'), ['z', 'a', 'b']);
+  assert.deepEqual(fieldsOf(group, 'sum', ''), []);
+});
+
+test('the name of a queue parses back, and must be text', () => {
+  for (const name of AWKWARD) assert.equal(parseName(showName(name)), name);
+  assert.throws(() => parseName('\\xff'), InputError);
+});
+
+test('the settings of a queue may be zero, and are never rounded', () => {
+  for (const ms of [0, 1, 900_000]) assert.equal(parseSetting('backoff_ms', settingText('backoff_ms', ms)), ms);
+  assert.equal(parseSetting('max_depth', '0'), 0);
+  assert.throws(() => parseSetting('backoff_ms', '5'), InputError);
+  for (const invalid of ['', '-1', '1e3', '9007199254740993']) {
+    assert.throws(() => parseSetting('max_depth', invalid), InputError);
+  }
+});
+
+test('a page is filled from short and empty replies, with bounded work', async () => {
+  const replies = [[1], [], [2, 3, 4], [5]];
+  /** @param {{cursor: string | null, limit: number}} query @returns {Promise<[number[], string | null]>} */
+  const read = async ({ cursor, limit }) => [
+    replies[Number(cursor)]?.slice(0, limit) ?? [],
+    cursor === '3' ? null : `${Number(cursor) + 1}`,
+  ];
+  assert.deepEqual(await fillPage(4, null, read), { rows: [1, 2, 3, 4], cursor: '3' });
+  assert.deepEqual(await fillPage(4, '3', read), { rows: [5], cursor: null });
+  assert.deepEqual(await fillPage(4, '4', read), { rows: [], cursor: '20' });
+});
+
+test('a purge is repeated until it is done, and reports if it is not', async () => {
+  let left = 3;
+  assert.deepEqual(await repeatChange(async () => ({ jobs: 2, more: --left > 0 })), { jobs: 6, more: false });
+  assert.deepEqual(await repeatChange(async () => ({ jobs: 1, more: true })), { jobs: 16, more: true });
+});
+
+test('a payload that cannot be an argument is read from a file', () => {
+  assert.equal(sendCommand('q', fromText('{"a":1}'), []), `kritaclient queue send q '{"a":1}'`);
+  assert.equal(sendCommand('q', Uint8Array.of(0), []), 'kritaclient queue send q --file PAYLOAD_FILE');
 });

@@ -53,6 +53,14 @@ export function putCommand(key, value, options) {
   return `echo ${toBase64(value)} | base64 -d | ${keyCommand('put', key, options, ['-'])}`;
 }
 
+/** @param {string} queue @param {Bytes} payload @param {Option[]} options */
+export function sendCommand(queue, payload, options) {
+  const program = 'kritaclient queue send';
+  const isInline = payload.length <= INLINE_VALUE_BYTES_MAX && !isBinary(payload) && toText(payload) !== '-';
+  if (isInline) return command(program, [queue, payload], options);
+  return command(program, [queue], [['file', 'PAYLOAD_FILE'], ...options]);
+}
+
 /** @param {Word} word */
 const bytesOf = (word) => (word instanceof Uint8Array ? word : fromText(String(word)));
 

@@ -19,6 +19,8 @@ export class ApiError extends Error {
     this.code = detail.name;
     /** The error is the result of a read that no quorum confirmed. */
     this.isStale = detail.stale ?? false;
+    /** The index of a `UNIQUE_VIOLATION`. It is empty if the index has just been dropped. */
+    this.index = detail.index ?? '';
   }
 }
 

@@ -44,9 +44,9 @@ export function chosenPrefix({ session, parameters }) {
 export const widestPrefix = (session, permission) =>
   session.prefixes(permission).sort((a, b) => a.length - b.length)[0] ?? new Uint8Array();
 
-/** @param {Bytes} prefix */
-export const prefixField = (prefix) =>
-  textField('Prefix', { id: 'prefix', value: showKey(prefix), placeholder: 'All keys' });
+/** @param {Bytes} prefix @param {string} [id] */
+export const prefixField = (prefix, id = 'prefix') =>
+  textField('Prefix', { id, value: showKey(prefix), placeholder: 'All keys' });
 
 /** Links to the prefixes of a token that may not read all keys. @param {Session} session @param {string} path */
 export function readablePrefixes(session, path) {

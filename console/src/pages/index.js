@@ -11,6 +11,7 @@ import { keyPage, newKeyPage } from './key.js';
 import { nodePage, nodesPage } from './nodes.js';
 import { overviewPage } from './overview.js';
 import { queryPage } from './query.js';
+import { queuePage, queuesPage } from './queues.js';
 import { rolesPage } from './roles.js';
 import { settingsPage } from './settings.js';
 import { shardsPage } from './shards.js';
@@ -49,6 +50,8 @@ export const PAGES = [
   { ...data, path: '/new', title: 'New key', parent: '/data', render: newKeyPage, isAllowed: (session) => session.may('write') },
   { ...data, path: '/query', title: 'Query', icon: 'query', render: queryPage },
   { ...data, path: '/tail', title: 'Live tail', icon: 'tail', render: tailPage },
+  { ...data, path: '/queues', title: 'Queues', icon: 'queues', render: queuesPage },
+  { ...data, path: '/queue', title: 'Queue', parent: '/queues', render: queuePage },
   { ...configuration, path: '/settings', title: 'Settings', icon: 'settings', render: settingsPage, isAllowed: cluster.isAllowed },
   { ...configuration, path: '/roles', title: 'Roles', icon: 'roles', render: rolesPage },
   { ...configuration, path: '/tokens', title: 'Tokens', icon: 'tokens', render: tokensPage },

@@ -7,9 +7,10 @@
 import { parseKey, showKey } from '../lib/bytes.js';
 import { putCommand } from '../lib/command.js';
 import { h, patch, replace } from '../lib/dom.js';
-import { InputError, expected, hasCode } from '../lib/errors.js';
+import { ApiError, InputError, expected, hasCode } from '../lib/errors.js';
 import { exactDuration, parseDuration } from '../lib/format.js';
-import { button, changeErrorNotice, commandLine, notice, toast } from '../widgets/basics.js';
+import { link } from '../lib/router.js';
+import { button, changeErrorNotice, code, commandLine, notice, toast } from '../widgets/basics.js';
 import { form, selectField, submitButton, textField } from '../widgets/forms.js';
 import { KEY_HINT, LOCK_WARNING } from './data_parts.js';
 import { ABSENT, readKey, writeKey } from './key_store.js';
@@ -59,6 +60,9 @@ export function keyEditor({ session, name, stored, saved, cancelled }) {
     try {
       await writeKey(key, value, options);
     } catch (error) {
+      if (error instanceof ApiError && error.code === 'UNIQUE_VIOLATION') {
+        return replace(outcome, uniqueViolation(session, error.index));
+      }
       if (!hasCode(error, 'CONDITION_FAILED')) throw error;
       if (!session.may('read', key)) throw new InputError('This key already exists.');
       const { stored: current } = await readKey(key);
@@ -118,6 +122,21 @@ function expiryFields(stored) {
     return mode.input.value === 'keep' ? 'keep' : 'none';
   }
   return { element: h('div', { class: 'toolbar compact' }, mode.element, ttl.element), read };
+}
+
+/** @param {Session} session @param {string} index */
+function uniqueViolation(session, index) {
+  // A link in this tab would discard the draft. A new tab keeps the token only if it has an opener.
+  const indexes = h('a', { href: link('/indexes'), target: '_blank', rel: 'opener' }, 'Show the indexes in a new tab');
+  const alert = notice(
+    'bad',
+    h('strong', {}, 'Not saved. '),
+    ['Another key has the same value in ', index ? ['the unique index ', code(index)] : 'a unique index', '. '],
+    'Use another value, or change that key first.',
+    session.may('read') && h('div', {}, indexes),
+  );
+  alert.setAttribute('role', 'alert');
+  return alert;
 }
 
 /**

@@ -1,30 +1,28 @@
-// Runs a query on the JSON values of a prefix, or counts its matches.
+// Runs a query on the JSON values of a prefix, or counts or aggregates its matches.
 
 /** @import { QueryPage } from '../../api.js' */
-/** @import { Bytes } from '../lib/bytes.js' */
-/** @import { PageContext } from '../lib/session.js' */
+/** @import { PageContext, Session } from '../lib/session.js' */
 
 import { call } from '../lib/api.js';
-import { toBase64 } from '../lib/bytes.js';
 import { keyCommand } from '../lib/command.js';
 import { h } from '../lib/dom.js';
-import { count, plural } from '../lib/format.js';
+import { plural } from '../lib/format.js';
 import { ONCE, Poll } from '../lib/poll.js';
+import { addExplanations, splitFields } from '../lib/queries.js';
 import { link, navigate } from '../lib/router.js';
 import { button, code, commandLine, empty, pageHeader } from '../widgets/basics.js';
 import { checkbox, form, submitButton, textField } from '../widgets/forms.js';
 import { live } from '../widgets/live.js';
 import { tableFooter } from '../widgets/table.js';
+import { aggregateForm, aggregateView } from './aggregates.js';
 import * as parts from './data_parts.js';
+import { examinedText, explanation, filterHelp, selectionBody, selectionOptions } from './query_parts.js';
 
-/** @typedef {{prefix: Bytes, where: string, select: string, orderBy: string, reverse: boolean}} Query */
+/** @typedef {import('./query_parts.js').Selection & {select: string, orderBy: string, reverse: boolean}} Query */
 /** @typedef {QueryPage & {readMs: number}} Result */
 
 /** The node bounds the work for one reply. The console asks for more until a page is full, or for this long. */
 const SEARCH_MS_MAX = 5000;
-
-/** A field in a list: anything up to a comma that is not inside quotes. */
-const LISTED_FIELD = /(?:"(?:[^"\\]|\\.)*"|[^,])+/g;
 
 /** @param {PageContext} context */
 export function queryPage(context) {
@@ -34,25 +32,27 @@ export function queryPage(context) {
   const query = {
     prefix: parts.chosenPrefix(context),
     where: text('where'),
+    index: text('index'),
     select: text('select'),
     orderBy: text('order_by'),
     reverse: parameters.has('reverse'),
   };
   const cursor = parameters.get('cursor');
   let result;
-  if (text('run') === 'count') result = live(signal, ...counter(query, signal));
+  if (text('run') === 'count') result = live(signal, ...counter(session, query, signal));
+  else if (text('run') === 'aggregate') result = aggregateView(context, query);
   else if (text('run')) {
     const poll = new Poll(signal, ONCE, () => search(query, cursor, signal));
-    result = live(signal, poll, (page) => results(query, cursor, page));
+    result = live(signal, poll, (page) => results(session, query, cursor, page));
   } else {
     const example = code('status = "open" and amount >= 100');
     result = empty('Filter JSON values by their fields', 'For example: ', example);
   }
-  return [pageHeader('Query'), queryForm(query), parts.readablePrefixes(session, '/query'), result];
+  return [pageHeader('Query'), queryForm(query, parameters), parts.readablePrefixes(session, '/query'), result];
 }
 
-/** @param {Query} query */
-function queryForm(query) {
+/** @param {Query} query @param {URLSearchParams} parameters */
+function queryForm(query, parameters) {
   const prefix = parts.prefixField(query.prefix);
   const where = textField('Filter', { id: 'where', value: query.where, placeholder: 'All values' });
   const select = textField('Fields', {
@@ -65,28 +65,38 @@ function queryForm(query) {
     value: query.orderBy,
     placeholder: 'Key, or an indexed field',
   });
+  const index = textField('Index', { id: 'index', value: query.index, placeholder: 'The cheapest, or a name' });
   const reverse = checkbox('Descending', { checked: query.reverse });
-  const open = (/** @type {'items' | 'count'} */ run) => () => {
+  const open = (/** @type {'items' | 'count' | 'aggregate'} */ run) => () => {
     const texts = { where: where.input.value, select: select.input.value, order_by: orderBy.input.value };
-    navigate(link('/query', { prefix: prefix.input.value, ...texts, reverse: reverse.input.checked ? 1 : null, run }));
+    const more = { index: index.input.value, reverse: reverse.input.checked ? 1 : null, ...aggregates.read() };
+    navigate(link('/query', { prefix: prefix.input.value, ...texts, ...more, run }));
   };
+  const aggregates = aggregateForm(parameters, open('aggregate'));
   where.element.classList.add('grow');
-  return form(
-    'panel stack',
+  const main = form(
+    'stack',
     open('items'),
     h('div', { class: 'toolbar' }, prefix.element, where.element),
     h(
       'div',
       { class: 'toolbar' },
-      [select.element, orderBy.element, reverse.element],
+      [select.element, orderBy.element, index.element, reverse.element],
       h('div', { class: 'actions' }, button('Count', open('count')), submitButton('Run query', 'primary')),
     ),
+  );
+  return h(
+    'div',
+    { class: 'panel stack' },
+    main,
+    h('div', { class: 'stack notices' }, filterHelp(), aggregates.element),
   );
 }
 
 /** @param {Query} query @param {object} more @param {AbortSignal} signal @returns {Promise<QueryPage>} */
-function request({ prefix, where }, more, signal) {
-  const json = { prefix_base64: toBase64(prefix), where: where || null, ...more };
+function request(query, more, signal) {
+  // Without `check_types`, a query that uses an index cannot see a type mismatch.
+  const json = { ...selectionBody(query), check_types: true, ...more };
   return call('POST', '/v1/query', { json, query: parts.READ_OPTIONS, signal });
 }
 
@@ -96,10 +106,7 @@ function add(sum, reply) {
     items: [...(sum?.items ?? []), ...(reply.items ?? [])],
     cursor: reply.cursor,
     count: (sum?.count ?? 0) + reply.count,
-    explain: {
-      index: reply.explain.index ?? sum?.explain.index ?? null,
-      examined: (sum?.explain.examined ?? 0) + reply.explain.examined,
-    },
+    explain: addExplanations(sum?.explain, reply.explain),
     stale: reply.stale || (sum?.stale ?? false),
     readMs: Date.now(),
   };
@@ -107,8 +114,9 @@ function add(sum, reply) {
 
 /** @param {Query} query @param {string | null} cursor @param {AbortSignal} signal */
 async function search(query, cursor, signal) {
+  const select = splitFields(query.select);
   const shape = {
-    select: query.select.match(LISTED_FIELD)?.map((field) => field.trim()),
+    select: select.length > 0 ? select : null,
     order_by: query.orderBy || null,
     reverse: query.reverse,
     // As JSON, large numbers would be rounded when the reply is parsed.
@@ -125,11 +133,12 @@ async function search(query, cursor, signal) {
 
 /**
  * Counts reply by reply, and shows the sum so far.
+ * @param {Session} session
  * @param {Query} query
  * @param {AbortSignal} signal
  * @returns {[Poll<Result>, (sum: Result) => import('../lib/dom.js').Child]}
  */
-function counter(query, signal) {
+function counter(session, query, signal) {
   /** @type {Result | null} */
   let sum = null;
   /** @type {Poll<Result>} */
@@ -140,24 +149,21 @@ function counter(query, signal) {
   });
   const render = (/** @type {Result} */ total) => [
     total.stale && parts.staleReadNotice(),
-    empty(`${plural(total.count, 'matching key')}${total.cursor ? ' so far…' : ''}`, explanation(total)),
-    commandLine(keyCommand('query', query.prefix, [query.where !== '' && ['where', query.where], ['count']])),
+    empty(`${plural(total.count, 'matching key')}${total.cursor ? ' so far…' : ''}`, examinedText(total)),
+    !total.cursor && explanation(session, total.explain, { hasMatches: total.count > 0 }),
+    commandLine(keyCommand('query', query.prefix, [...selectionOptions(query), ['count']])),
   ];
   return [poll, render];
 }
 
-/** @param {Result} result */
-function explanation({ explain: { index, examined }, readMs }) {
-  return `${count(examined)} examined ${index ? `with the index ${index}` : 'without an index'} · ${parts.readAt(readMs)}`;
-}
-
-/** @param {Query} query @param {string | null} cursor @param {Result} page */
-function results({ prefix, where, select, orderBy, reverse }, cursor, page) {
+/** @param {Session} session @param {Query} query @param {string | null} cursor @param {Result} page */
+function results(session, query, cursor, page) {
+  const { prefix, select, orderBy, reverse } = query;
   const nothing = page.cursor
     ? empty('No matches so far', 'Choose Next to continue the search. An index makes it faster.')
     : empty(cursor ? 'No more matches' : 'No matches', 'Only values that are JSON can match a filter.');
   const line = keyCommand('query', prefix, [
-    where !== '' && ['where', where],
+    ...selectionOptions(query),
     select !== '' && ['select', select],
     orderBy !== '' && ['order-by', orderBy],
     reverse && ['reverse'],
@@ -165,7 +171,12 @@ function results({ prefix, where, select, orderBy, reverse }, cursor, page) {
   return [
     page.stale && parts.staleReadNotice(),
     page.items.length > 0 ? parts.itemsTable('Results', page.items) : nothing,
-    tableFooter(`${plural(page.items.length, 'key')} · ${explanation(page)}`, parts.pagingButtons(cursor, page.cursor)),
+    tableFooter(
+      `${plural(page.items.length, 'key')} · ${examinedText(page)}`,
+      parts.pagingButtons(cursor, page.cursor),
+    ),
+    // An earlier page may have had matches.
+    explanation(session, page.explain, { hasMatches: page.items.length > 0 || cursor !== null }),
     commandLine(line),
   ];
 }

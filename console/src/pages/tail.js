@@ -11,11 +11,17 @@ import { ApiError, expected, hasCode, isTransient } from '../lib/errors.js';
 import { clock, count, plural } from '../lib/format.js';
 import { link, navigate } from '../lib/router.js';
 import { button, commandLine, empty, errorNotice, muted, notice, pageHeader, status } from '../widgets/basics.js';
-import { form, submitButton } from '../widgets/forms.js';
+import { checkbox, form, submitButton, textField } from '../widgets/forms.js';
 import { table, tableFooter } from '../widgets/table.js';
 import * as parts from './data_parts.js';
+import { filterHelp } from './query_parts.js';
 
-/** @typedef {{number: number, receivedMs: number, kind: string, key: string, value: string, version: number}} Row */
+/** @typedef {{prefix: Bytes, where: string, previous: boolean}} Watch */
+/**
+ * @typedef {object} Row
+ * @property {number} number @property {number} receivedMs @property {string} kind @property {string} key
+ * @property {string} value @property {string} previous @property {number} version
+ */
 
 const ROWS_MAX = 200;
 const DRAW_INTERVAL_MS = 200;
@@ -37,13 +43,19 @@ export function tailPage(context) {
   const { session, parameters, signal } = context;
   const prefix = parts.chosenPrefix(context);
   const field = parts.prefixField(prefix);
-  const start = () => navigate(link('/tail', { prefix: field.input.value, run: 1 }));
+  const watch = { prefix, where: parameters.get('where')?.trim() ?? '', previous: parameters.has('previous') };
+  const where = textField('Filter', { id: 'where', value: watch.where, placeholder: 'All changes' });
+  const previous = checkbox('Previous values', { checked: watch.previous });
+  function start() {
+    const options = { where: where.input.value, previous: previous.input.checked ? 1 : null };
+    navigate(link('/tail', { prefix: field.input.value, ...options, run: 1 }));
+  }
   const view = h('div', { class: 'stack' });
   if (parameters.has('run')) {
-    const tail = new Tail(prefix, signal);
+    const tail = new Tail(watch, signal);
     let drawn = -1;
     const draw = () => {
-      if (drawn !== tail.revision && !document.hidden) patch(view, tailView(tail, prefix));
+      if (drawn !== tail.revision && !document.hidden) patch(view, tailView(tail, watch));
       if (!document.hidden) drawn = tail.revision;
     };
     const timer = setInterval(draw, DRAW_INTERVAL_MS);
@@ -52,14 +64,15 @@ export function tailPage(context) {
   } else patch(view, empty('Watch changes as they happen', 'Choose a prefix, and start the tail.'));
   return [
     pageHeader('Live tail'),
-    form('toolbar', start, field.element, submitButton('Start', 'primary')),
+    form('toolbar', start, field.element, where.element, previous.element, submitButton('Start', 'primary')),
+    filterHelp(),
     parts.readablePrefixes(session, '/tail'),
     view,
   ];
 }
 
-/** @param {Tail} tail @param {Bytes} prefix */
-function tailView(tail, prefix) {
+/** @param {Tail} tail @param {Watch} watch */
+function tailView(tail, { prefix, where, previous }) {
   const { state, rows, total, error, hasGap } = tail;
   const [tone, text] = STATES[state];
   const isStopped = state === 'paused' || state === 'failed';
@@ -73,7 +86,14 @@ function tailView(tail, prefix) {
       { title: 'Received', cell: (row) => muted(clock(row.receivedMs)) },
       { title: 'Change', cell: (row) => h('span', { class: 'tag' }, row.kind) },
       { title: 'Key', kind: 'key', cell: (row) => parts.keyLink(row.key) },
-      { title: 'Value', kind: 'wide', cell: (row) => h('div', { class: 'preview' }, row.value) },
+      {
+        title: 'Value',
+        kind: 'wide',
+        cell: (row) => [
+          h('div', { class: 'preview' }, row.value),
+          previous && h('div', { class: 'preview muted' }, `Before: ${row.previous}`),
+        ],
+      },
       { title: 'Version', kind: 'number', cell: (row) => muted(row.version) },
     ],
   });
@@ -86,7 +106,8 @@ function tailView(tail, prefix) {
     error && errorNotice(error),
     hasGap && notice('warning', 'Some changes were missed, because the cluster no longer stores them.'),
     rows.length > 0 ? list : empty('No changes yet', 'Puts, deletes and expirations appear here, newest first.'),
-    commandLine(keyCommand('watch', prefix)),
+    where !== '' && muted('A value that stops matching the filter has the change "leave".'),
+    commandLine(keyCommand('watch', prefix, [where !== '' && ['where', where], previous && ['previous']])),
   ];
 }
 
@@ -98,20 +119,20 @@ class Tail {
   rows = [];
   total = 0;
   hasGap = false;
-  /** Why the tail has failed. @type {Error | null} */
+  /** Why the tail has failed, or cannot start yet. @type {Error | null} */
   error = null;
   /** Grows whenever one of the fields above changes. */
   revision = 0;
 
-  #prefix;
+  #watch;
   #signal;
   #running = new AbortController();
   /** @type {string | undefined} */
   #cursor;
 
-  /** @param {Bytes} prefix @param {AbortSignal} signal */
-  constructor(prefix, signal) {
-    this.#prefix = prefix;
+  /** @param {Watch} watch @param {AbortSignal} signal */
+  constructor(watch, signal) {
+    this.#watch = watch;
     this.#signal = signal;
     this.resume();
   }
@@ -134,6 +155,12 @@ class Tail {
     this.state = state;
   }
 
+  /** @param {Error | null} error */
+  #report(error) {
+    if (error !== this.error) this.revision += 1;
+    this.error = error;
+  }
+
   /** @param {AbortSignal} signal */
   async #run(signal) {
     while (!signal.aborted) {
@@ -147,6 +174,8 @@ class Tail {
         this.error = error;
         return this.#enter('failed');
       }
+      // A filter must wait for the end of an upgrade, which can take long.
+      this.#report(error && hasCode(error, 'NOT_READY') ? error : null);
       this.#enter('connecting');
       await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
     }
@@ -156,8 +185,10 @@ class Tail {
   async #stream(signal) {
     const silence = new AbortController();
     let timer = setTimeout(() => silence.abort(), SILENCE_MS_MAX);
+    const { prefix, where, previous } = this.#watch;
+    const selection = { prefix: toBase64Url(prefix), where: where || null, previous: previous || null };
     const response = await send('GET', '/v1/watch', {
-      query: { prefix: toBase64Url(this.#prefix), key_encoding: 'base64url', progress_ms: PROGRESS_MS },
+      query: { ...selection, key_encoding: 'base64url', progress_ms: PROGRESS_MS },
       headers: this.#cursor ? { 'Last-Event-ID': this.#cursor } : {},
       signal: AbortSignal.any([signal, silence.signal]),
       timeoutMs: null,
@@ -168,15 +199,17 @@ class Tail {
       timer = setTimeout(() => silence.abort(), SILENCE_MS_MAX);
       if (event === 'error') throw new ApiError(JSON.parse(data).error);
       if (event === 'change') this.#record(JSON.parse(data));
+      this.#report(null);
       this.#cursor = id ?? this.#cursor;
       this.#enter(event === 'paused' ? 'waiting' : 'live');
     }
   }
 
   /** @param {Change} change */
-  #record({ kind, key_base64: key, value_base64: stored, value_omitted: isOmitted, version }) {
+  #record({ kind, key_base64: key, value_base64: stored, value_omitted: isOmitted, previous: old, version }) {
     const value = stored !== undefined ? parts.preview(stored) : isOmitted ? 'large value, overwritten since' : '';
-    this.rows.push({ number: ++this.total, receivedMs: Date.now(), kind, key, value, version });
+    const previous = !old ? 'unknown' : old.existed ? parts.preview(old.value_base64 ?? '') : 'did not exist';
+    this.rows.push({ number: ++this.total, receivedMs: Date.now(), kind, key, value, previous, version });
     if (this.rows.length > ROWS_MAX) this.rows.shift();
     this.revision += 1;
   }

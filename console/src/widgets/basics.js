@@ -75,9 +75,11 @@ export const loading = () => h('div', { class: 'empty muted', 'aria-busy': 'true
 
 /** @param {Error} error @param {...Child} more */
 export function errorNotice(error, ...more) {
+  // NOT_READY gives its own reason, such as an unfinished upgrade.
+  const isOutage = error instanceof ApiError && isTransient(error) && !hasCode(error, 'NOT_READY');
   const advice = hasCode(error, 'UNKNOWN_OUTCOME')
     ? MAYBE_APPLIED
-    : error instanceof ApiError && isTransient(error) && ' The cluster may have lost its quorum, or be busy.';
+    : isOutage && ' The cluster may have lost its quorum, or be busy.';
   const element = notice('bad', sentence(error.message), advice, ...more);
   element.setAttribute('role', 'alert');
   return element;
