@@ -483,7 +483,7 @@ impl Handle {
     ) -> PyResult<Call> {
         let patch = crate::patch::build(key, patch)?.condition(condition(if_version, if_value)?);
         let timeout = duration(timeout)?;
-        self.call(key.py(), |client| async move {
+        self.call(key.py(), move |client| async move {
             let client = timeout.map(|timeout| client.with_timeout(timeout)).unwrap_or(client);
             client.apply_patch(patch).await.map(Reply::Written)
         })
@@ -550,7 +550,7 @@ impl Handle {
     }
 
     /// Creates a watch. Does no I/O. The caller has checked that the arguments do not conflict.
-    #[pyo3(signature = (*, prefix, start, end, key, initial, after, after_version, since, timeout))]
+    #[pyo3(signature = (*, prefix, start, end, key, initial, after, after_version, since, selection, timeout))]
     #[expect(clippy::too_many_arguments, reason = "mirrors the Python signature")]
     fn watch(
         &self,

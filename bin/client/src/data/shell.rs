@@ -49,7 +49,7 @@ impl Line {
 #[derive(Subcommand, Debug)]
 enum LineCommand {
     #[command(flatten)]
-    Data(Command),
+    Data(Box<Command>),
     /// Exit the shell.
     #[command(alias = "quit")]
     Exit,

@@ -201,6 +201,7 @@ fn command_with_a_duplicate_key_is_rejected() {
         request_digest: 0,
         scope: None,
         receipt: None,
+        clearance: None,
     }
     .encode();
     assert_eq!(WriteCommand::decode(&bytes), Err(CommandError::KeyTwice { operation: 1 }));
