@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -40,15 +40,16 @@ def test_every_kind_of_write_is_rejected_with_the_name_of_the_index(
     client: KritaClient, prefix: str, by_email: str
 ) -> None:
     bob = prefix + "bob"
-    for write in (
+    writes: list[Callable[[], object]] = [
         lambda: client.put(bob, user("a")),
         lambda: client.put(bob, user("a"), ttl=60),
         lambda: client.patch(bob, {"email": "a"}),
         lambda: client.batch([Put(prefix + "cat", user("c")), Put(bob, user("a"))], atomic=True),
         lambda: client.transact(lambda t: t.put(bob, user("a"))),
-    ):
+    ]
+    for write in writes:
         with pytest.raises(UniqueViolation) as raised:
-            write()  # type: ignore[no-untyped-call, unused-ignore]
+            write()
         assert (raised.value.index, raised.value.key) == (by_email, bob.encode())
         assert prefix + "ann" not in str(raised.value)
     assert (client.get(bob), client.get(prefix + "cat")) == (None, None)

@@ -311,8 +311,8 @@ fn may_unblock(command: &WriteCommand, machine: &Machine) -> bool {
     match command.step() {
         // Reads may wait for a sweep, because it advances log time.
         Some(Step::Finish { .. } | Step::Expire(_)) => true,
-        // The decision releases the coordinator's own range locks.
-        Some(Step::Decide { transaction, .. }) => machine.transactions().locks().holds_ranges(transaction),
+        // The decision releases the coordinator's own locks, which it has for ranges or for new unique values.
+        Some(Step::Decide { transaction, .. }) => machine.transactions().is_prepared(transaction),
         _ => false,
     }
 }
