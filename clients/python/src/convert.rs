@@ -18,6 +18,7 @@ use crate::expiry::{ExpiryArguments, expiry, ttl};
 use crate::lock::Lock;
 use crate::patch::{self, PatchArguments};
 use crate::query::index_fields;
+use crate::queue::QueueReply;
 use crate::snapshot::Taken;
 use crate::transaction::Attempt;
 
@@ -49,6 +50,7 @@ pub(crate) enum Reply {
     Attempt(Attempt),
     Lock(Option<Lock>),
     Snapshot(Taken),
+    Queue(QueueReply),
 }
 
 /// Converts a key or a value: a `str` as UTF-8, or a bytes-like object.
@@ -277,6 +279,7 @@ impl Reply {
         let version = |written: Written| Ok(written.version.into_pyobject(py)?.into_any().unbind());
         match self {
             Self::Nothing => Ok(py.None()),
+            Self::Queue(reply) => reply.into_python(py),
             Self::Resolved(version) => {
                 Ok(version.is_some().into_pyobject(py)?.to_owned().into_any().unbind())
             }
@@ -427,7 +430,7 @@ fn category(error: &Error) -> &'static str {
         Error::AddFailed { .. } => "Add",
         Error::PatchFailed { .. } => "Patch",
         Error::UniqueViolation { .. } => "Unique",
-        Error::JobLost(_) | Error::QueueFull(_) => "Queue",
+        Error::JobLost { .. } | Error::QueueFull(_) => "Queue",
         Error::Unavailable(_) => "Unavailable",
         Error::UnknownOutcome(_) => "Unknown",
         Error::SnapshotEnded(_) => "Snapshot",

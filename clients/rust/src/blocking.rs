@@ -2,6 +2,7 @@
 
 mod expiry;
 mod query;
+mod queue;
 mod typed;
 mod watch;
 
@@ -16,6 +17,7 @@ use tokio::runtime::{Handle, Runtime};
 
 pub use self::expiry::Lock;
 pub use self::query::QueryResults;
+pub use self::queue::{Queue, Receiver};
 pub use self::watch::Watch;
 use crate::access::TokenPermissions;
 use crate::error::{Error, Result};

@@ -679,7 +679,7 @@ pub(crate) fn more_actionable(first: Option<Error>, second: Error) -> Error {
         | Error::PatchFailed { .. }
         | Error::UniqueViolation { .. }
         | Error::IndexBuildFailed { .. }
-        | Error::JobLost(_)
+        | Error::JobLost { .. }
         | Error::QueueFull(_)
         | Error::Codec(_)
         | Error::LockLost { .. }

@@ -91,8 +91,13 @@ pub enum Error {
         detail: Detail,
     },
     /// The worker no longer holds the job. Drop it. Nothing was applied.
-    #[error("{0}")]
-    JobLost(Detail),
+    #[error("{detail}")]
+    JobLost {
+        /// The zero-based index of the ack, nack or extension in its request.
+        operation: usize,
+        /// The error's code and message.
+        detail: Detail,
+    },
     /// The queue has reached its maximum depth. Nothing was applied.
     #[error("{0}")]
     QueueFull(Detail),
@@ -166,7 +171,7 @@ impl Error {
             ErrorCode::UniqueViolation => {
                 Self::UniqueViolation { index: String::new(), key: Bytes::new(), operation: 0, detail }
             }
-            ErrorCode::JobLost => Self::JobLost(detail),
+            ErrorCode::JobLost => Self::JobLost { operation: 0, detail },
             ErrorCode::QueueFull => Self::QueueFull(detail),
             ErrorCode::NotLeader
             | ErrorCode::Unavailable
@@ -239,7 +244,7 @@ impl Error {
             | Self::PatchFailed { detail, .. }
             | Self::UniqueViolation { detail, .. }
             | Self::IndexBuildFailed { detail, .. }
-            | Self::JobLost(detail)
+            | Self::JobLost { detail, .. }
             | Self::QueueFull(detail)
             | Self::Codec(detail)
             | Self::LockLost { detail, .. }

@@ -38,6 +38,8 @@ mod lock;
 #[cfg(feature = "tokio")]
 mod pool;
 #[cfg(feature = "tokio")]
+mod queue;
+#[cfg(feature = "tokio")]
 mod random;
 #[cfg(feature = "tokio")]
 mod reachability;
@@ -79,6 +81,7 @@ pub use codec::{Codec, CodecError, Json, Protobuf, encode_json};
 pub use core::lock::LockOptions;
 pub use core::parts::SnapshotPart;
 pub use core::query::RangeDelete;
+pub use core::queue::{Job, JobUpdate, Nack, NewJob, ReceiveOptions};
 pub use core::retry::RetryPolicy;
 pub use core::topology::Shard;
 pub use error::{Detail, Error, Result};
@@ -104,6 +107,8 @@ pub use lock::{Fence, Lock};
 pub use options::{Options, Security};
 pub use profile::Profile;
 pub use query::{Direction, Explanation, Query, QueryPage, parse_filter, parse_path};
+#[cfg(feature = "tokio")]
+pub use queue::{Claimed, Queue, QueueTransaction, Receiver};
 #[cfg(feature = "tokio")]
 pub use scan::Scan;
 #[cfg(feature = "tokio")]

@@ -24,6 +24,7 @@ impl Client {
     /// - Locks are lost, and no longer renewed. Their holders may still be working, so the next waiter gets a lock only
     ///   when its [`Lock`](crate::Lock) is released or dropped, or after its TTL.
     /// - Snapshots are released.
+    /// - Receivers of queues end, and release the jobs that they have prefetched.
     ///
     /// Calls that end by themselves, such as puts, scans and transactions, still work. A program does not have to call
     /// this: dropping a lock, a watch, a snapshot or the future of a call ends it too.

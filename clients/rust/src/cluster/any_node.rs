@@ -1,5 +1,5 @@
-//! Sends the requests for queries, range deletes and indexes, which any node can serve. Detects a node that is too old
-//! to support them.
+//! Sends the requests for queries, range deletes, indexes and queues, which any node can serve. Detects a node that is
+//! too old to support them.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ impl Cluster {
     /// cores. A request inside one hash tag goes to that tag's shard instead. It fails over like any other request.
     pub(crate) async fn run_anywhere(&self, request: Request, timeout: Option<Duration>) -> Result<Response> {
         let mut call = self.call(CallKind::Read, timeout);
-        if matches!(request, Request::DeleteRange(_)) {
+        if matches!(request, Request::DeleteRange(_) | Request::ChangeQueue(_)) {
             // Use a long timeout per attempt. If an attempt times out, the keys that it deletes are missing from the
             // count.
             call = call.with_long_attempts();

@@ -252,7 +252,7 @@ impl Call {
                     | Error::PatchFailed { .. }
                     | Error::UniqueViolation { .. }
                     | Error::IndexBuildFailed { .. }
-                    | Error::JobLost(_)
+                    | Error::JobLost { .. }
                     | Error::QueueFull(_)
                     | Error::Codec(_)
                     | Error::LockLost { .. }

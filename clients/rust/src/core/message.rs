@@ -60,6 +60,14 @@ pub enum Request {
     ListIndexes(v1::ListIndexes),
     /// Checks one batch of a shard's keys against an index.
     VerifyIndex(v1::VerifyIndex),
+    /// Claims jobs of a queue, once there are any.
+    ReceiveJobs(v1::ReceiveJobs),
+    /// Lists queues with their settings and counts.
+    ListQueues(v1::ListQueues),
+    /// Reads jobs without claiming them.
+    PeekJobs(v1::PeekJobs),
+    /// Configures, redrives or purges a queue. It is safe to retry.
+    ChangeQueue(v1::ChangeQueue),
     /// Carries requests for several shards of one node; see [`krita_proto::bundle`].
     Bundle(v1::Bundle),
 }
@@ -92,6 +100,10 @@ impl Request {
             Self::DeleteRange(_) => FrameKind::DeleteRange,
             Self::ListIndexes(_) => FrameKind::ListIndexes,
             Self::VerifyIndex(_) => FrameKind::VerifyIndex,
+            Self::ReceiveJobs(_) => FrameKind::ReceiveJobs,
+            Self::ListQueues(_) => FrameKind::ListQueues,
+            Self::PeekJobs(_) => FrameKind::PeekJobs,
+            Self::ChangeQueue(_) => FrameKind::ChangeQueue,
             Self::Bundle(_) => FrameKind::Bundle,
         }
     }
@@ -123,6 +135,10 @@ impl Request {
             Self::DeleteRange(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
             Self::ListIndexes(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
             Self::VerifyIndex(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
+            Self::ReceiveJobs(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
+            Self::ListQueues(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
+            Self::PeekJobs(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
+            Self::ChangeQueue(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
             Self::Bundle(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
         }
     }
@@ -157,6 +173,10 @@ impl Request {
             Self::DeleteRange(message) => of(message),
             Self::ListIndexes(message) => of(message),
             Self::VerifyIndex(message) => of(message),
+            Self::ReceiveJobs(message) => of(message),
+            Self::ListQueues(message) => of(message),
+            Self::PeekJobs(message) => of(message),
+            Self::ChangeQueue(message) => of(message),
             Self::Bundle(message) => of(message),
         }
     }
@@ -176,6 +196,10 @@ impl Request {
             | Self::DeleteRange(_)
             | Self::ListIndexes(_)
             | Self::VerifyIndex(_)
+            | Self::ReceiveJobs(_)
+            | Self::ListQueues(_)
+            | Self::PeekJobs(_)
+            | Self::ChangeQueue(_)
             | Self::Bundle(_)
             | Self::Settle(_)
             | Self::Moment(_)
@@ -218,6 +242,10 @@ impl Request {
             | Self::DeleteRange(_)
             | Self::ListIndexes(_)
             | Self::VerifyIndex(_)
+            | Self::ReceiveJobs(_)
+            | Self::ListQueues(_)
+            | Self::PeekJobs(_)
+            | Self::ChangeQueue(_)
             | Self::Bundle(_)
             | Self::NodeOrder(_) => return false,
         };
@@ -251,6 +279,10 @@ impl Request {
             | Self::DeleteRange(_)
             | Self::ListIndexes(_)
             | Self::VerifyIndex(_)
+            | Self::ReceiveJobs(_)
+            | Self::ListQueues(_)
+            | Self::PeekJobs(_)
+            | Self::ChangeQueue(_)
             | Self::Bundle(_)
             | Self::NodeOrder(_) => return false,
         };
@@ -262,6 +294,7 @@ impl Request {
     pub fn wait_ms(&self) -> u32 {
         if let Self::Acquire(v1::Acquire { wait_ms, .. })
         | Self::Wait(v1::Wait { wait_ms, .. })
+        | Self::ReceiveJobs(v1::ReceiveJobs { wait_ms, .. })
         | Self::Watch(v1::Watch { wait_ms, .. }) = self
         {
             return WAIT_MS_MAX.min(*wait_ms);
@@ -273,6 +306,7 @@ impl Request {
     pub fn set_wait_ms(&mut self, milliseconds: u32) {
         if let Self::Acquire(v1::Acquire { wait_ms, .. })
         | Self::Wait(v1::Wait { wait_ms, .. })
+        | Self::ReceiveJobs(v1::ReceiveJobs { wait_ms, .. })
         | Self::Watch(v1::Watch { wait_ms, .. }) = self
         {
             *wait_ms = milliseconds;
@@ -302,6 +336,10 @@ impl Request {
             Self::DeleteRange(message) => message.timeout_ms = milliseconds,
             Self::ListIndexes(message) => message.timeout_ms = milliseconds,
             Self::VerifyIndex(message) => message.timeout_ms = milliseconds,
+            Self::ReceiveJobs(message) => message.timeout_ms = milliseconds,
+            Self::ListQueues(message) => message.timeout_ms = milliseconds,
+            Self::PeekJobs(message) => message.timeout_ms = milliseconds,
+            Self::ChangeQueue(message) => message.timeout_ms = milliseconds,
             Self::ClusterStatus(_)
             | Self::NodeStatus(_)
             | Self::Scrub(_)
@@ -358,6 +396,14 @@ pub enum Response {
     ListIndexes(v1::ListIndexesReply),
     /// The response to an index check.
     VerifyIndex(v1::VerifyIndexReply),
+    /// The response to a receive.
+    ReceiveJobs(v1::ReceiveJobsReply),
+    /// The response to a listing of queues.
+    ListQueues(v1::ListQueuesReply),
+    /// The response to a peek at jobs.
+    PeekJobs(v1::PeekJobsReply),
+    /// The response to a change of a queue.
+    ChangeQueue(v1::ChangeQueueReply),
     /// Some of the responses to a bundle.
     Bundle(v1::BundleReply),
 }
@@ -388,6 +434,10 @@ impl Response {
             FrameKind::DeleteRangeReply => frame.decode().map(Self::DeleteRange),
             FrameKind::ListIndexesReply => frame.decode().map(Self::ListIndexes),
             FrameKind::VerifyIndexReply => frame.decode().map(Self::VerifyIndex),
+            FrameKind::ReceiveJobsReply => frame.decode().map(Self::ReceiveJobs),
+            FrameKind::ListQueuesReply => frame.decode().map(Self::ListQueues),
+            FrameKind::PeekJobsReply => frame.decode().map(Self::PeekJobs),
+            FrameKind::ChangeQueueReply => frame.decode().map(Self::ChangeQueue),
             FrameKind::BundleReply => frame.decode().map(Self::Bundle),
             other => unreachable!("no client request has a {other} response"),
         }
@@ -417,6 +467,10 @@ impl Response {
             | Self::DeleteRange(_)
             | Self::ListIndexes(_)
             | Self::VerifyIndex(_)
+            | Self::ReceiveJobs(_)
+            | Self::ListQueues(_)
+            | Self::PeekJobs(_)
+            | Self::ChangeQueue(_)
             | Self::Bundle(_)
             | Self::NodeOrder(_) => &[],
         }
@@ -454,6 +508,10 @@ impl Response {
             | Self::DeleteRange(_)
             | Self::ListIndexes(_)
             | Self::VerifyIndex(_)
+            | Self::ReceiveJobs(_)
+            | Self::ListQueues(_)
+            | Self::PeekJobs(_)
+            | Self::ChangeQueue(_)
             | Self::Bundle(_)
             | Self::NodeOrder(_) => None,
         }
@@ -510,6 +568,9 @@ impl ServerError {
             },
             Error::PatchFailed { key, detail, .. } => {
                 Error::PatchFailed { key, operation: self.message.operation as usize, detail }
+            }
+            Error::JobLost { detail, .. } => {
+                Error::JobLost { operation: self.message.operation as usize, detail }
             }
             other => other,
         }

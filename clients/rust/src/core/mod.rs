@@ -14,6 +14,7 @@
 //! | [`parts`] | the views of a snapshot, and pages by hash range |
 //! | [`query`] | the paging of queries, counts and range deletes |
 //! | [`transaction`] | a transaction's reads, writes, locks and retries |
+//! | [`queue`] | jobs, and the requests that send, claim and update them |
 //! | [`lock`] | the acquisition, renewal and validity of a distributed lock |
 //!
 //! Nothing here uses a clock, a socket or a random source. Time and randomness are arguments, so every decision can be
@@ -27,6 +28,7 @@ pub mod merge;
 pub mod message;
 pub mod parts;
 pub mod query;
+pub mod queue;
 pub mod retry;
 pub mod routing;
 pub mod session;

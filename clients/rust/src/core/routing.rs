@@ -175,6 +175,10 @@ fn anchor(request: &Request) -> Anchor<'_> {
         | Request::Query(_)
         | Request::DeleteRange(_)
         | Request::Bundle(_)
+        | Request::ReceiveJobs(_)
+        | Request::ListQueues(_)
+        | Request::PeekJobs(_)
+        | Request::ChangeQueue(_)
         | Request::ListIndexes(_) => Anchor::Slice,
     }
 }

@@ -13,6 +13,7 @@ use crate::client::Client;
 use crate::client::query::{self, QueryResults};
 use crate::core::call::CallKind;
 use crate::core::message::Response;
+use crate::core::queue::{JobUpdate, NewJob};
 use crate::core::transaction::{
     Attempt, Context, Exchange, FunctionOutcome, Intent, KeyRange, LockPlan, QueryKind, QueryRead, RangeRead,
     Source, Step, Transaction,
@@ -170,6 +171,18 @@ impl TransactionAttempt {
     /// See [`crate::Transaction::add_with`].
     pub fn add(&self, add: &Add) {
         self.write(|attempt| attempt.add(add));
+    }
+
+    /// See [`crate::QueueTransaction::send`].
+    pub fn send_job(&self, queue: &str, job: NewJob) -> String {
+        let (ids, mut id) = (self.shared.client.job_ids(), String::new());
+        self.write(|attempt| id = attempt.send_job(queue, job, ids));
+        id
+    }
+
+    /// Buffers an ack, a nack or an extension; see [`crate::QueueTransaction`].
+    pub fn update_job(&self, queue: &str, receipt: &str, update: &JobUpdate) {
+        self.write(|attempt| attempt.update_job(queue, receipt, update));
     }
 
     /// Commits the attempt, or only validates its reads if the function failed. Returns `None` if the function's result

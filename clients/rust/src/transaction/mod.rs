@@ -198,6 +198,10 @@ impl Transaction {
         Ok(entries.into_iter().map(|entry| entry.map(|entry| entry.value)).collect())
     }
 
+    pub(crate) fn attempt(&self) -> &TransactionAttempt {
+        &self.attempt
+    }
+
     pub(crate) fn begin(client: &Client) -> Self {
         Self { attempt: TransactionAttempt::begin(client) }
     }

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use krita_proto::v1;
 
 use super::query::{QueryKind, QueryRead};
 use super::scan::{KeyRange, RangeRead, ScannedItems};
 use super::write::{PendingAdd, Write, check_condition, condition_failed};
+use crate::core::queue::{JobIds, JobUpdate, NewJob};
 use crate::error::{Error, Result};
 use crate::expiry::{Expiry, Record};
 use crate::query::{Direction, Query};
@@ -41,6 +43,9 @@ pub struct Attempt {
     writes: BTreeMap<Bytes, Write>,
     /// The caller's conditions on written keys. They refer to the state before the transaction.
     conditions: BTreeMap<Bytes, Condition>,
+    /// The operations on the jobs of queues, in call order.
+    jobs: Vec<v1::Operation>,
+    job_ids: Option<JobIds>,
     /// The error of the first write that could not be buffered. The commit fails with it.
     write_error: Option<Error>,
     snapshot: Option<KeyRange>,
@@ -195,6 +200,22 @@ impl Attempt {
         self.record_error(result);
     }
 
+    /// Buffers the send of a job, and returns its id. `ids` must be new, and only the attempt's first send uses it.
+    pub fn send_job(&mut self, queue: &str, job: NewJob, ids: JobIds) -> String {
+        let id = self.job_ids.get_or_insert(ids).next_id();
+        self.jobs.push(job.into_operation(queue, id.clone()));
+        id
+    }
+
+    /// Buffers an ack, a nack or an extension.
+    pub fn update_job(&mut self, queue: &str, receipt: &str, update: &JobUpdate) {
+        self.jobs.push(update.to_operation(queue, receipt));
+    }
+
+    pub(super) fn jobs(&self) -> &[v1::Operation] {
+        &self.jobs
+    }
+
     pub(super) fn is_missing(&self, key: &Bytes) -> bool {
         self.writes.get(key).is_none_or(Write::needs_stored_value)
             && !self.stored.contains_key(key)
@@ -240,6 +261,7 @@ impl Attempt {
     }
 
     pub(super) fn discard_writes(&mut self) {
+        self.jobs.clear();
         (self.writes, self.conditions, self.write_error) = (BTreeMap::new(), BTreeMap::new(), None);
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
+use krita_proto::queue::{JOBS_MAX, for_routing};
 use krita_proto::routing::coordinator_key;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
@@ -16,6 +17,7 @@ use super::write::condition_failed;
 use crate::core::batch::Plannable;
 use crate::core::call::CallKind;
 use crate::core::message::{Response, check_key};
+use crate::core::queue::invalid;
 use crate::error::{Error, Result};
 use crate::types::{BatchOperation, ScannedRange};
 
@@ -62,9 +64,10 @@ pub(super) struct Failure {
 /// An atomic set of writes and checks.
 #[derive(Debug)]
 pub struct Commit {
-    /// The writes, then the checks of other keys in key order, then the ranges. Empty once the request is built.
+    /// The writes, then the checks of other keys in key order, then the ranges, then the operations on jobs. Empty once
+    /// the request is built.
     operations: Vec<v1::Operation>,
-    /// The subject of each operation. The first `write_count` operations are writes.
+    /// The subject of each operation that is not on a job. The first `write_count` operations are writes.
     subjects: Vec<Subject>,
     write_count: usize,
 }
@@ -80,16 +83,27 @@ impl Commit {
         ranges: Vec<ScannedRange>,
         writes: Vec<BatchOperation>,
     ) -> Result<Self> {
-        Self::with_queries(checks, ranges, [], writes)
+        Self::with_queries(checks, ranges, [], writes, Vec::new())
     }
 
-    /// Like [`Commit::new`], and also checks the results of queries.
+    /// Combines operations on the jobs of queues.
+    pub(crate) fn of_jobs(jobs: Vec<v1::Operation>) -> Result<Self> {
+        Self::with_queries(Vec::new(), Vec::new(), [], Vec::new(), jobs)
+    }
+
+    /// Like [`Commit::new`], and also checks the results of queries and applies operations on jobs. The failure of such
+    /// an operation is never a conflict.
     pub(super) fn with_queries(
         checks: Vec<(Bytes, u64)>,
         ranges: Vec<ScannedRange>,
         queries: impl IntoIterator<Item = v1::OperationCheckRange>,
         writes: Vec<BatchOperation>,
+        jobs: Vec<v1::Operation>,
     ) -> Result<Self> {
+        if jobs.len() > JOBS_MAX {
+            return Err(Error::invalid(format!("a request must send or update at most {JOBS_MAX} jobs")));
+        }
+        for_routing(&jobs).map_err(invalid)?;
         let mut versions = BTreeMap::new();
         for (key, version) in checks {
             if versions.insert(key, version).is_some_and(|other| other != version) {
@@ -118,6 +132,7 @@ impl Commit {
             let subject = Subject::Range(KeyRange { start: check.start.clone(), end: check.end.clone() });
             commit.push(Wire::CheckRange(check), subject);
         }
+        commit.operations.extend(jobs);
         if commit.operations.is_empty() {
             return Err(Error::invalid("a transaction must have at least one operation"));
         }
@@ -146,16 +161,17 @@ impl Commit {
     /// Builds the request, and prefers the shard of the most contended key as the coordinator. The coordinator applies
     /// its own writes without locking them, and earlier than the other shards.
     pub(super) fn exchange(&mut self, locks: &Locks, hot_keys: &HotKeys) -> Exchange {
+        let routed = for_routing(&self.operations).expect("the operations on jobs are valid");
         let locked = self.written_keys().filter(|key| locks.is_exclusive(key));
         let coordinator = locked
             .max_by_key(|key| (locks.waited_for(key), hot_keys.recency(key)))
             .or_else(|| hot_keys.most_recently_contended(self.written_keys()))
-            .or_else(|| coordinator_key(&self.operations))
+            .or_else(|| coordinator_key(&routed))
             .expect("the request is built once, and has an operation")
             .clone();
         // A commit without writes changes nothing, so it needs no request id and cannot have an unknown outcome.
         let kind = match self.write_count {
-            0 => CallKind::Read,
+            0 if !self.operations.last().is_some_and(v1::Operation::is_on_job) => CallKind::Read,
             _ => CallKind::Write { condition_is_remembered: true },
         };
         let operations = std::mem::take(&mut self.operations);

@@ -3,6 +3,7 @@
 //! earlier version.
 
 use bytes::Bytes;
+use krita_proto::v1;
 
 use super::attempt::Attempt;
 use super::commit::{Commit, Failure, Subject};
@@ -32,8 +33,13 @@ impl Fence {
             .any(|write| matches!(write, BatchOperation::Basic(Operation::Delete { key, .. }) if key == lock))
     }
 
-    /// Combines `writes` with the checks of the attempt's reads and of the lock.
-    pub(super) fn commit(&self, attempt: &Attempt, writes: Vec<BatchOperation>) -> Result<Commit> {
+    /// Combines `writes` and `jobs` with the checks of the attempt's reads and of the lock.
+    pub(super) fn commit(
+        &self,
+        attempt: &Attempt,
+        writes: Vec<BatchOperation>,
+        jobs: Vec<v1::Operation>,
+    ) -> Result<Commit> {
         let (mut checks, ranges) = attempt.reads();
         if let Some((key, version)) = &self.0 {
             if checks.iter().any(|(read, read_version)| read == key && read_version != version) {
@@ -41,7 +47,7 @@ impl Fence {
             }
             checks.push((key.clone(), *version));
         }
-        Commit::with_queries(checks, ranges, attempt.query_checks(), writes)
+        Commit::with_queries(checks, ranges, attempt.query_checks(), writes, jobs)
     }
 
     /// Returns an error if the check of the lock failed. Returns any other failure unchanged.

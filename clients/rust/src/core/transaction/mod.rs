@@ -378,7 +378,7 @@ impl Transaction {
         let writes = self.attempt.writes();
         self.deletes_fence = writes.as_ref().is_ok_and(|writes| self.fence.is_deleted_by(writes));
         let writes = match writes {
-            Ok(writes) if writes.is_empty() => {
+            Ok(writes) if writes.is_empty() && self.attempt.jobs().is_empty() => {
                 let checks_fence = self.fence.is_set() && outcome == FunctionOutcome::Returned;
                 let validate = if checks_fence { Self::send_validation } else { Self::validate };
                 return validate(self, Ok(()), context);
@@ -386,7 +386,7 @@ impl Transaction {
             Ok(writes) => writes,
             Err(error) => return self.validate(Err(error), context),
         };
-        match self.fence.commit(&self.attempt, writes) {
+        match self.fence.commit(&self.attempt, writes, self.attempt.jobs().to_vec()) {
             Ok(mut commit) => {
                 let exchange = commit.exchange(&self.locks, context.hot_keys);
                 self.send(exchange, Phase::Committing(commit), context.now)
@@ -485,7 +485,7 @@ impl Transaction {
     }
 
     fn send_validation(&mut self, result: Result<()>, context: &mut Context<'_>) -> Step {
-        match self.fence.commit(&self.attempt, Vec::new()) {
+        match self.fence.commit(&self.attempt, Vec::new(), Vec::new()) {
             Ok(mut commit) => {
                 let exchange = commit.exchange(&self.locks, context.hot_keys);
                 self.send(exchange, Phase::Validating(commit, result), context.now)
@@ -568,12 +568,13 @@ impl Transaction {
         let is_late = 3 * now.since(self.began) > self.deadline.since(self.began);
         let keeps_conflicting =
             self.conflicts >= CONFLICTS_BEFORE_SNAPSHOT || (self.conflicts > 1 && is_late);
-        let strategy = match written.is_empty() {
+        let is_read_only = written.is_empty() && attempt.jobs().is_empty();
+        let strategy = match is_read_only {
             false => Strategy::Lock,
             true if keeps_conflicting || !ranges.is_empty() => Strategy::Snapshot,
             true => Strategy::Prefetch,
         };
-        if written.is_empty() && read.len() + self.footprint.read.len() <= BATCH_OPERATIONS_MAX {
+        if is_read_only && read.len() + self.footprint.read.len() <= BATCH_OPERATIONS_MAX {
             read.append(&mut self.footprint.read);
         }
         self.footprint = Footprint { read, written, ranges };

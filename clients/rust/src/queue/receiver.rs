@@ -1,0 +1,229 @@
+//! Waits for jobs, and releases those that were claimed but never reached the caller.
+//!
+//! The protocol cannot withdraw a long poll, so each poll runs to its end in a task of its own. Its jobs travel as a
+//! [`Claimed`], which releases them when it is dropped. If the caller has stopped waiting, that happens on arrival. If
+//! the caller waits again sooner, it takes over the poll, so cancelled waits do not accumulate polls.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use krita_proto::placement::hash_tag;
+use krita_proto::queue::queue_prefix;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::Queue;
+use crate::client::Client;
+use crate::cluster::unexpected;
+use crate::core::call::CallKind;
+use crate::core::message::{Request, Response};
+use crate::core::queue::{Job, JobUpdate, Nack, ReceiveOptions};
+use crate::core::retry::milliseconds;
+use crate::core::topology::Topology;
+use crate::error::Result;
+use crate::lifetime::{Resource, shutting_down};
+use crate::v1;
+use crate::waiter::Waiter;
+
+/// The longest wait of one long poll. It bounds how long a worker stays on an unresponsive node, and how long a poll
+/// outlives its receiver.
+const POLL_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// Where a poll in flight sends its result. It is empty once the poll has ended.
+type Mailbox = Mutex<Option<oneshot::Sender<Result<Claimed>>>>;
+
+/// One worker's source of jobs; see [`Queue::receive`].
+///
+/// It waits through any outage. Dropping it, or closing the client, releases the jobs that it has prefetched. A job
+/// that it has returned stays claimed until the caller acknowledges it or gives it up, or its visibility timeout ends.
+#[derive(Debug)]
+pub struct Receiver {
+    queue: Queue,
+    options: ReceiveOptions,
+    /// Selects the node and core that serve the polls. It changes only after a failure, because a core remembers which
+    /// partitions have jobs.
+    choice: u32,
+    poll: Weak<Mailbox>,
+    /// Created by the first response that has more jobs than the caller wants.
+    prefetched: Option<Arc<Prefetched>>,
+    has_failed: bool,
+}
+
+impl Receiver {
+    pub(super) fn new(queue: Queue, options: ReceiveOptions) -> Self {
+        let choice = match hash_tag(queue.name.as_bytes()) {
+            Some(_) => 0,
+            None => queue.client.cluster().with_context(|context| context.random as u32),
+        };
+        Self { queue, options, choice, poll: Weak::new(), prefetched: None, has_failed: false }
+    }
+
+    /// Waits for the next job. Returns `None` once the client is closed, and after an error, such as a missing
+    /// permission. An outage is not an error. This method is cancel safe.
+    pub async fn next(&mut self) -> Option<Result<Job>> {
+        if self.has_failed {
+            return None;
+        }
+        match self.next_batch(1, Duration::MAX).await {
+            Ok(mut jobs) => jobs.pop().map(Ok),
+            Err(_) if self.queue.client.is_closed() => None,
+            Err(error) => {
+                self.has_failed = true;
+                Some(Err(error))
+            }
+        }
+    }
+
+    /// Returns up to `limit` jobs, at most 1,000, as soon as there is one. Returns none if `wait` passes first; zero
+    /// does not wait, and `Duration::MAX` waits indefinitely. This method is cancel safe.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`](crate::Error::Unavailable) if an outage lasts beyond `wait`, or the client is closed.
+    pub async fn next_batch(&mut self, limit: usize, wait: Duration) -> Result<Vec<Job>> {
+        self.claim(limit, wait).await.map(Claimed::into_jobs)
+    }
+
+    /// Like [`Receiver::next_batch`], for a language binding whose caller may be gone when the jobs arrive.
+    #[doc(hidden)]
+    pub async fn claim(&mut self, limit: usize, wait: Duration) -> Result<Claimed> {
+        let client = self.queue.client.clone();
+        client.cluster().lifetime.until_closed(self.wait_for_jobs(&client, limit, wait)).await
+    }
+
+    async fn wait_for_jobs(&mut self, client: &Client, limit: usize, wait: Duration) -> Result<Claimed> {
+        let request = self.options.request(&self.queue.name, limit, 0)?;
+        let prefetched = self.prefetched.as_ref().and_then(|prefetched| lock(&prefetched.0).take());
+        // Release jobs that have used half of their visibility timeout. The worker might not finish them in time.
+        let age_max = self.options.visibility / 2;
+        if let Some(claimed) = prefetched.filter(|claimed| claimed.arrived.elapsed() < age_max) {
+            return self.keep_surplus(claimed, limit);
+        }
+        let mut waiter = Waiter::new(client, queue_prefix(&self.queue.name), wait);
+        loop {
+            match self.next_response(request.clone(), &waiter).await {
+                Ok(claimed) if claimed.jobs.is_empty() && !waiter.remaining().is_zero() => {}
+                Ok(claimed) => return self.keep_surplus(claimed, limit),
+                Err(error) => {
+                    // This node may be cut off from the cluster.
+                    self.choice = self.choice.wrapping_add(1);
+                    waiter.pause_after(error).await?;
+                }
+            }
+        }
+    }
+
+    /// Waits for the poll of a cancelled call if it is still in flight, and otherwise for a new one.
+    async fn next_response(&mut self, request: v1::ReceiveJobs, waiter: &Waiter<'_>) -> Result<Claimed> {
+        let remaining = waiter.remaining();
+        if !remaining.is_zero()
+            && let Some(response) = self.take_over_poll()
+        {
+            return match tokio::time::timeout(remaining, response).await {
+                Ok(response) => response.map_err(|_| shutting_down())?,
+                Err(_elapsed) => Ok(Claimed::new(self.queue.clone(), Vec::new())),
+            };
+        }
+        let wait_ms = milliseconds(remaining.min(POLL_WAIT_MAX)) as u32;
+        let (request, timeout) = (v1::ReceiveJobs { wait_ms, ..request }, waiter.request_timeout(wait_ms));
+        let (sender, response) = oneshot::channel();
+        let mailbox = Arc::new(Mutex::new(Some(sender)));
+        self.poll = Arc::downgrade(&mailbox);
+        let (queue, choice) = (self.queue.clone(), self.choice);
+        tokio::spawn(async move {
+            let result = poll(queue, choice, request, timeout).await;
+            let sender = lock(&mailbox).take().expect("only this task empties the mailbox");
+            // If the caller is gone, this drops the result, which releases its jobs.
+            drop(sender.send(result));
+        });
+        response.await.map_err(|_| shutting_down())?
+    }
+
+    fn take_over_poll(&self) -> Option<oneshot::Receiver<Result<Claimed>>> {
+        let mailbox = self.poll.upgrade()?;
+        let (sender, response) = oneshot::channel();
+        *lock(&mailbox).as_mut()? = sender;
+        Some(response)
+    }
+
+    /// Returns the first `limit` jobs, and keeps the others for later calls.
+    fn keep_surplus(&mut self, mut claimed: Claimed, limit: usize) -> Result<Claimed> {
+        if claimed.jobs.len() <= limit {
+            return Ok(claimed);
+        }
+        let mut surplus = Claimed::new(self.queue.clone(), claimed.jobs.split_off(limit));
+        surplus.arrived = claimed.arrived;
+        let (is_registered, lifetime) = (self.prefetched.is_some(), &self.queue.client.cluster().lifetime);
+        let prefetched = self.prefetched.get_or_insert_default();
+        *lock(&prefetched.0) = Some(surplus);
+        let resource: Arc<dyn Resource> = prefetched.clone();
+        // Check only now, so that a concurrent `close` either finds the surplus or makes the check fail.
+        let open =
+            if is_registered { lifetime.check_open() } else { lifetime.register(Arc::downgrade(&resource)) };
+        open.map(|()| claimed).inspect_err(|_| resource.release())
+    }
+}
+
+async fn poll(queue: Queue, choice: u32, request: v1::ReceiveJobs, timeout: Duration) -> Result<Claimed> {
+    let cluster = queue.client.cluster().clone();
+    let mut call = cluster.call(CallKind::Read, Some(timeout));
+    // A queue with a hash tag has `choice` 0 at first, and so starts at the slice of its tag.
+    let prefix = queue_prefix(&queue.name);
+    let slice_of = |map: &Topology| (map.slice_of(&prefix) - 1).wrapping_add(choice) % map.slice_count() + 1;
+    let slice = cluster.with_topology(&mut call, slice_of).await?;
+    match cluster.run(call, CallKind::Read, slice, Request::ReceiveJobs(request)).await? {
+        Response::ReceiveJobs(reply) => {
+            Ok(Claimed::new(queue, reply.jobs.into_iter().map(Job::from).collect()))
+        }
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// Jobs that have not reached the application. Dropping them releases them, and their attempts do not count.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Claimed {
+    queue: Queue,
+    jobs: Vec<Job>,
+    arrived: Instant,
+    /// The runtime that sends the release, even if another thread drops the jobs.
+    runtime: Handle,
+}
+
+impl Claimed {
+    fn new(queue: Queue, jobs: Vec<Job>) -> Self {
+        Self { queue, jobs, arrived: Instant::now(), runtime: Handle::current() }
+    }
+
+    /// Hands the jobs to the application.
+    pub fn into_jobs(mut self) -> Vec<Job> {
+        std::mem::take(&mut self.jobs)
+    }
+}
+
+impl Drop for Claimed {
+    fn drop(&mut self) {
+        if self.jobs.is_empty() {
+            return;
+        }
+        let receipts: Vec<String> = self.jobs.drain(..).map(|job| job.receipt).collect();
+        let (queue, update) = (self.queue.clone(), JobUpdate::Nack(Nack::release()));
+        // If the release fails, the jobs return after their visibility timeout.
+        let release = async move { queue.update_many(&receipts, &update).await };
+        self.queue.client.cluster().lifetime.spawn_release(&self.runtime, release);
+    }
+}
+
+/// The jobs that a receiver has claimed ahead of its caller.
+#[derive(Debug, Default)]
+struct Prefetched(Mutex<Option<Claimed>>);
+
+impl Resource for Prefetched {
+    fn release(&self) {
+        drop(lock(&self.0).take());
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
