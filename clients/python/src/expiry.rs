@@ -71,7 +71,8 @@ fn deadline(object: &Bound<'_, PyAny>) -> PyResult<Expiry> {
     Ok(Expiry::At(UNIX_EPOCH + Duration::from_millis((timestamp * 1000.0).round() as u64)))
 }
 
-fn seconds(object: &Bound<'_, PyAny>, name: &str) -> PyResult<f64> {
+/// Converts a number of seconds or a `timedelta`.
+pub(crate) fn seconds(object: &Bound<'_, PyAny>, name: &str) -> PyResult<f64> {
     let py = object.py();
     let is_number =
         object.is_instance_of::<pyo3::types::PyInt>() || object.is_instance_of::<pyo3::types::PyFloat>();

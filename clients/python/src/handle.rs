@@ -22,6 +22,7 @@ use crate::expiry::{self, ExpiryArguments};
 use crate::lock::Lock;
 use crate::process::{Owned, Process};
 use crate::query::{Query, direction, next_page, path};
+use crate::queue::QueueReply;
 use crate::scan::Scan;
 use crate::snapshot::Snapshot;
 use crate::transaction::Attempt;
@@ -51,7 +52,7 @@ pub(crate) struct Handle {
 
 impl Handle {
     /// Runs `work` on this process's connection. In a forked child, it first creates a new connection.
-    fn on_connection<R>(
+    pub(crate) fn on_connection<R>(
         &self,
         py: Python<'_>,
         work: impl FnOnce(&Owned<Arc<Connection>>) -> R,
@@ -70,7 +71,11 @@ impl Handle {
         Ok(work(connection))
     }
 
-    fn call<F>(&self, py: Python<'_>, run: impl FnOnce(Client) -> F + Send + 'static) -> PyResult<Call>
+    pub(crate) fn call<F>(
+        &self,
+        py: Python<'_>,
+        run: impl FnOnce(Client) -> F + Send + 'static,
+    ) -> PyResult<Call>
     where
         F: Future<Output = Result<Reply, Error>> + Send,
     {
@@ -170,6 +175,14 @@ impl Handle {
     /// Connects if necessary, trying each seed node once.
     fn connect(&self, py: Python<'_>) -> PyResult<Call> {
         self.call(py, |client| async move { client.greet().await.map(|()| Reply::Nothing) })
+    }
+
+    /// Lists the queues that the token may read.
+    fn list_queues(&self, py: Python<'_>) -> PyResult<Call> {
+        self.call(
+            py,
+            |client| async move { client.list_queues().await.map(QueueReply::Queues).map(Reply::Queue) },
+        )
     }
 
     /// Sets a key's value. Returns the version.

@@ -12,6 +12,7 @@
 //! | [`lock`] | a distributed lock that was granted |
 //! | [`expiry`] | TTLs and deadlines as arguments |
 //! | [`watch`] | a watch, one page at a time |
+//! | [`queue`] | a queue, and a worker's source of jobs |
 //! | [`convert`] | the conversion of arguments, results and errors |
 //! | [`command`] | the command `kritaclient` |
 //!
@@ -29,6 +30,7 @@ mod lock;
 mod patch;
 mod process;
 mod query;
+mod queue;
 mod scan;
 mod snapshot;
 mod transaction;
@@ -56,6 +58,8 @@ mod native {
     use crate::process::wait_for_releases;
     #[pymodule_export]
     use crate::query::{Query, merge_patch};
+    #[pymodule_export]
+    use crate::queue::{Delivery, Queue, Receiver};
     #[pymodule_export]
     use crate::scan::Scan;
     #[pymodule_export]

@@ -17,6 +17,7 @@ use crate::handle::scan_options;
 use crate::patch::PatchArguments;
 use crate::process::{Owned, Process};
 use crate::query::Query;
+use crate::queue::{JobArguments, UpdateArguments, job_update, new_job};
 
 /// An attempt, from its start until `finish` or `abort`.
 #[pyclass(frozen, module = "kritaclient._native")]
@@ -157,6 +158,25 @@ impl Attempt {
     ) -> PyResult<()> {
         let add = addition(key, delta, at_least, at_most, ttl)?;
         self.running().map(|(_, attempt)| attempt.add(&add))
+    }
+
+    /// Buffers the sends of jobs. Returns their ids.
+    fn send_jobs(&self, queue: &str, jobs: Vec<JobArguments<'_>>) -> PyResult<Vec<String>> {
+        let jobs = jobs.into_iter().map(new_job).collect::<PyResult<Vec<_>>>()?;
+        let (_, attempt) = self.running()?;
+        Ok(jobs.into_iter().map(|job| attempt.send_job(queue, job)).collect())
+    }
+
+    /// Buffers an ack, a nack or an extension.
+    fn update_job(
+        &self,
+        py: Python<'_>,
+        queue: &str,
+        receipt: &str,
+        update: UpdateArguments<'_>,
+    ) -> PyResult<()> {
+        let update = job_update(py, update)?;
+        self.running().map(|(_, attempt)| attempt.update_job(queue, receipt, &update))
     }
 
     /// Commits, or only validates the reads if the function failed. Returns the next attempt, or `None` if the

@@ -44,6 +44,8 @@ def test_public_objects_can_be_copied_and_pickled() -> None:
         *(kritaclient.DistributedLock, kritaclient.AsyncDistributedLock),
         *(getattr(kritaclient, name) for name in kritaclient.__all__ if "Typed" in name),
         *(kritaclient.Query, kritaclient.AsyncQuery),
+        *(kritaclient.Queue, kritaclient.AsyncQueue, kritaclient.Receiver, kritaclient.AsyncReceiver),
+        *(kritaclient.Job, kritaclient.AsyncJob, kritaclient.JobTransaction, kritaclient.QueueTransaction),
     }
     value, put = kritaclient.Value("v", 7, 9), kritaclient.Put("k", "v", if_value=None)
     failed = errors.ConditionFailed("why", retry_after=1.5, current_version=7, operation=3)
@@ -66,6 +68,9 @@ def test_public_objects_can_be_copied_and_pickled() -> None:
     made += [kritaclient.Record(value, 1, 7), kritaclient.QueryPage([value], "cursor"), kritaclient.Explanation()]
     made.append(kritaclient.Index("by_a", value, "a", True, 1.0, 8, 8, []))
     made.append(kritaclient.Group({"a": 1}, 2, {}, {"b": 3}, {}, {}, {}, []))
+    settings = kritaclient.QueueSettings(10, 1.0, 900.0, 0, 300.0)
+    made += [settings, kritaclient.QueueInfo("q", settings, 1, 2, 3, 4, 5, 0.5, False, 0), kritaclient.NewJob({})]
+    made.append(kritaclient.JobInfo("id", kritaclient.Data(b"{}"), 1, None, None, None, 1.0, 2.0))
     codecs = {kritaclient.Codec, kritaclient.Json, kritaclient.Protobuf, kritaclient.MessagePack}
     public = {member for member in vars(kritaclient).values() if inspect.isclass(member)}
     classes = {member for member in vars(errors).values() if inspect.isclass(member)}

@@ -26,9 +26,11 @@ from ._codecs import Codec, Json, MessagePack, Protobuf
 from ._documents import Index
 from ._filters import F, Filter
 from ._increments import Increment
+from ._jobs import JobInfo, NewJob, QueueInfo, QueueSettings
 from ._lock import AsyncDistributedLock, DistributedLock
 from ._native import VERSION as __version__  # noqa: N811
 from ._query import AsyncQuery, Explanation, Query, QueryPage
+from ._queue import AsyncJob, AsyncQueue, AsyncReceiver, Job, JobTransaction, Queue, QueueTransaction, Receiver
 from ._records import Record, TypedChange
 from ._transaction import AsyncTransaction, Transaction
 from ._typed import Typed, TypedReader, TypedTransaction, TypedWatch
@@ -90,8 +92,11 @@ __all__ = [
     "Add",
     "AddFailed",
     "AsyncDistributedLock",
+    "AsyncJob",
     "AsyncKritaClient",
     "AsyncQuery",
+    "AsyncQueue",
+    "AsyncReceiver",
     "AsyncScan",
     "AsyncSnapshot",
     "AsyncTransaction",
@@ -120,7 +125,10 @@ __all__ = [
     "IndexBuildFailed",
     "IntegerOverflow",
     "Item",
+    "Job",
+    "JobInfo",
     "JobLost",
+    "JobTransaction",
     "Json",
     "KritaClient",
     "KritaError",
@@ -131,6 +139,7 @@ __all__ = [
     "ManyFailed",
     "MemberHealth",
     "MessagePack",
+    "NewJob",
     "NotANumber",
     "NotAnInteger",
     "NotApplied",
@@ -145,8 +154,13 @@ __all__ = [
     "Put",
     "Query",
     "QueryPage",
+    "Queue",
     "QueueFull",
+    "QueueInfo",
+    "QueueSettings",
+    "QueueTransaction",
     "Read",
+    "Receiver",
     "Record",
     "RequestError",
     "Result",

@@ -16,6 +16,7 @@ from . import _calls, _json, _native
 from ._documents import BaseQueries, QueriesMethods, RangeAndIndexMethods
 from ._filters import Where, filter_of
 from ._increments import split_patch
+from ._jobs import QueueInfo, queue_info_of
 from ._query import Pager
 from ._resources import Resources
 from ._values import (
@@ -91,8 +92,8 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         return f"<{type(self).__name__} {self._handle.description}{' (closed)' if self._handle.is_closed else ''}>"
 
     def close(self) -> None:
-        """Ends the client's locks, waits, watches and snapshots, also those of other threads and tasks. Other calls in
-        flight finish first, and later calls raise :class:`RuntimeError`. Closing twice has no effect.
+        """Ends the client's locks, waits, watches, receivers and snapshots, also those of other threads and tasks.
+        Other calls in flight finish first, and later calls raise :class:`RuntimeError`. Closing twice has no effect.
 
         A lock that is in a ``with`` block, or that another running thread or task has acquired, is lost but not
         released: it passes on when its holder releases it, or after its TTL.
@@ -533,6 +534,10 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
     async def health(self) -> Sequence[MemberHealth]:
         """Returns the health of every cluster member, including those that do not respond."""
         return _calls.members_of(await self._run(self._handle.health()))
+
+    async def list_queues(self) -> list[QueueInfo]:
+        """Returns the queues that the token may read, with their settings and counts."""
+        return [queue_info_of(queue) for queue in await self._run(self._handle.list_queues())]
 
     async def list_locks(self, *, limit: int = 100) -> LockList:
         """Returns the oldest locks of all shards. It requires the same permission as :meth:`health`.

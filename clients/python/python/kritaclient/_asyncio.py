@@ -15,6 +15,7 @@ from ._api import ClientMethods, SnapshotMethods
 from ._codecs import Codec
 from ._lock import AsyncDistributedLock, BaseLock, grant_of
 from ._query import AsyncQuery, Pager
+from ._queue import AsyncQueue
 from ._records import Namespace
 from ._transaction import AsyncTransaction
 from ._typed_asyncio import AsyncTyped
@@ -106,6 +107,10 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
     def typed(self, prefix: Bytes, codec: Codec[T]) -> AsyncTyped[T]:
         """See :meth:`kritaclient.KritaClient.typed`."""
         return AsyncTyped(self, Namespace(prefix, codec))
+
+    def queue(self, name: str) -> AsyncQueue:
+        """See :meth:`kritaclient.KritaClient.queue`."""
+        return AsyncQueue(self, self._handle, name, self._resolver)
 
     def lock(
         self, key: Bytes, ttl: Duration, *, timeout: Duration | None = None, value: Bytes = b""

@@ -13,6 +13,7 @@ from ._api import BaseClient, BaseSnapshot, ClientMethods, SnapshotMethods
 from ._codecs import Codec
 from ._lock import BaseLock, DistributedLock, grant_of
 from ._query import Pager, Query
+from ._queue import Queue
 from ._records import Namespace
 from ._running import blocking
 from ._transaction import Transaction
@@ -140,6 +141,7 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
     rotate_token = blocking(ClientMethods.rotate_token)
     revoke_token = blocking(ClientMethods.revoke_token)
     health = blocking(ClientMethods.health)
+    list_queues = blocking(ClientMethods.list_queues)
     list_locks = blocking(ClientMethods.list_locks)
     shards = blocking(ClientMethods.shards)
     split_shard = blocking(ClientMethods.split_shard)
@@ -156,6 +158,18 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
             object with ``encode`` and ``decode``.
         """
         return Typed(self, Namespace(prefix, codec))
+
+    def queue(self, name: str) -> Queue:
+        """Returns a queue of jobs, which needs no creation. A job and a change of data can commit together::
+
+            emails = client.queue('emails')
+            client.transact(lambda t: (t.put('order/7', 'paid'), emails.within(t).send({'order': 7})))
+            for job in emails.receive():
+                client.transact(lambda t: (t.add('sent', 1), job.within(t).ack()))
+
+        Delivery is at least once. Permissions on the key prefix ``name + '/'`` apply to the queue.
+        """
+        return Queue(self, self._handle, name, self._resolver)
 
     def lock(
         self, key: Bytes, ttl: Duration, *, timeout: Duration | None = None, value: Bytes = b""
@@ -204,6 +218,7 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
         :raises kritaclient.WriteConditionFailed: a write's condition did not hold, and nothing was written.
         :raises kritaclient.ConditionFailed: conflicts used up the time, and nothing was written.
         :raises kritaclient.AddFailed: an add failed, and nothing was written.
+        :raises kritaclient.JobLost: a job that ``body`` acknowledged was lost, and nothing was written.
         :raises kritaclient.OutcomeUnknown: the transaction wrote something, and may have committed or may still commit.
         :raises TypeError: ``body`` is an ``async def`` or a generator function.
         """

@@ -44,7 +44,7 @@ def wait(call: _native.Call[T]) -> T:
 
 def discard(result: object) -> None:
     """Releases what a cancelled call has returned. The traceback of the cancellation would keep it alive."""
-    if isinstance(result, _native.Lock):
+    if isinstance(result, (_native.Lock, _native.Delivery)):
         result.discard()
     elif isinstance(result, _native.Attempt):
         result.abort()

@@ -1,0 +1,125 @@
+"""The values that describe jobs and queues, and their conversion from and to the native module's tuples."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from . import _calls, _json
+from ._values import Bytes, Data, Duration
+
+#: The state of a job; see :class:`QueueInfo`.
+JobState = Literal["ready", "delayed", "blocked", "in_flight", "dead"]
+
+#: The body, the delay, the group and the deduplication id of a job to send.
+JobArguments = tuple[Bytes, Duration | None, str | None, str | None]
+
+#: The kind of an update, its delay or visibility timeout, and its error text.
+Update = tuple[str, Duration | None, str | None]
+
+
+@dataclass(frozen=True)
+class NewJob:
+    """A job with options of its own, for :meth:`Queue.send_many`. The fields are the parameters of ``send``."""
+
+    body: object
+    delay: Duration | None = None
+    group: str | None = None
+    deduplication_id: str | None = None
+
+
+@dataclass(frozen=True)
+class JobInfo:
+    """A job as :meth:`Queue.peek` shows it."""
+
+    #: The id that the send returned.
+    id: str
+    #: The stored bytes. See also :meth:`json` and :attr:`text`.
+    body: Data
+    #: The number of deliveries, including the current one.
+    attempts: int
+    group: str | None
+    deduplication_id: str | None
+    #: Why the previous attempt failed, if that is known.
+    last_error: str | None
+    #: When the send was committed, in seconds since 1970.
+    sent_at: float
+    #: When the job became or becomes ready. For a dead letter, when it became one.
+    ready_at: float
+
+    @property
+    def text(self) -> str:
+        """The body decoded as UTF-8."""
+        return self.body.text
+
+    def json(self) -> Any:  # noqa: ANN401
+        """The body parsed as JSON; see :meth:`kritaclient.Data.json`."""
+        return self.body.json()
+
+
+@dataclass(frozen=True)
+class QueueSettings:
+    """The settings of a queue, with durations in seconds; see :meth:`Queue.configure`."""
+
+    max_attempts: int
+    backoff: float
+    max_backoff: float
+    max_depth: int
+    deduplication_window: float
+
+
+@dataclass(frozen=True)
+class QueueInfo:
+    """The settings of a queue, and the number of its jobs in each state."""
+
+    name: str
+    settings: QueueSettings
+    #: Jobs that the next receive can claim.
+    ready: int
+    #: Jobs that wait for their delay or their backoff.
+    delayed: int
+    #: Jobs that wait for an earlier job of their group.
+    blocked: int
+    #: Jobs that a worker has claimed.
+    in_flight: int
+    #: Dead letters.
+    dead: int
+    #: For how many seconds the oldest ready job has been ready, or 0 if there is none.
+    oldest_ready_age: float
+    #: Sends raise :class:`kritaclient.QueueFull`.
+    full: bool
+    #: The number of the queue's partitions that did not respond. The counts omit them.
+    unavailable_partitions: int
+
+    @property
+    def depth(self) -> int:
+        """The number of jobs, not counting dead letters."""
+        return self.ready + self.delayed + self.blocked + self.in_flight
+
+
+def arguments_of(job: NewJob) -> JobArguments:
+    """Encodes a job to send. Text and bytes are stored unchanged, and any other body as JSON."""
+    body = job.body
+    if isinstance(body, NewJob):
+        raise TypeError("a NewJob is only for send_many: pass its body and options to send")
+    data = body if isinstance(body, (str, bytes, bytearray, memoryview)) else _json.dumps(body)
+    return data, job.delay, job.group, job.deduplication_id
+
+
+def arguments_of_many(jobs: Iterable[object]) -> list[JobArguments]:
+    """Encodes bodies and :class:`NewJob` objects."""
+    if isinstance(jobs, dict):
+        raise TypeError("jobs must be a list or another collection, not dict: use send for a single job")
+    listed = _calls.collection_of(jobs, "jobs")
+    return [arguments_of(job if isinstance(job, NewJob) else NewJob(job)) for job in listed]
+
+
+def job_fields(native: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Converts a native job to the fields of :class:`JobInfo`, followed by its receipt."""
+    return native[0], Data(native[1]), *native[2:]
+
+
+def queue_info_of(native: tuple[Any, ...]) -> QueueInfo:
+    """Converts a native queue, which has the fields of :class:`QueueInfo` in order."""
+    return QueueInfo(native[0], QueueSettings(*native[1]), *native[2:])
