@@ -53,7 +53,7 @@ pub enum Failure {
     Refused(String),
     /// The arguments are invalid. The text says how to correct them.
     Usage(String),
-    /// `lock` ends with its command's exit code, or with one of its own.
+    /// `lock` or `queue receive` ends with its command's exit code, or with one of its own.
     Exit {
         /// The exit code.
         code: u8,

@@ -14,6 +14,7 @@ use super::forms::Columns;
 use super::lock::{LOCK_HELP, LockArguments};
 use super::patch::{PATCH_HELP, PatchArguments};
 use super::query::{QUERY_HELP, QueryArguments};
+use super::queue::{QUEUE_HELP, QueueCommand};
 use super::watch::{WAIT_HELP, WATCH_HELP, WaitArguments, WatchArguments};
 use crate::connection::{ConnectionArguments, PROFILE_HELP};
 use crate::failure::{EXIT_CODES, Failure};
@@ -125,6 +126,9 @@ Examples:
     /// Wait until a key exists or changes, and print its value.
     #[command(after_help = WAIT_HELP)]
     Wait(WaitArguments),
+    /// Send, receive, inspect and manage the jobs of queues.
+    #[command(subcommand, after_help = QUEUE_HELP)]
+    Queue(QueueCommand),
     /// Run many operations from a file. Some can fail while others are applied, unless you pass --atomic.
     #[command(after_help = "\
 Write one JSON object per line. A JSON array also works, as does a CSV or TSV table with these column names. Each key \
@@ -299,6 +303,7 @@ impl Command {
         match self {
             Self::Put(put) => is_stdin(put.input()),
             Self::Patch(patch) => is_stdin(patch.input()),
+            Self::Queue(command) => command.reads_stdin(),
             Self::Batch { file, .. } | Self::Import { file, .. } => {
                 [Path::new("-"), Path::new(STDIN)].contains(&file.as_path())
             }

@@ -22,6 +22,7 @@ mod part;
 mod patch;
 mod proto;
 mod query;
+mod queue;
 mod rows;
 mod sequence;
 mod shell;
@@ -75,6 +76,7 @@ fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Resul
         Command::ListKeys(range) => keys::list(range, keys::Listing::Keys, target, print),
         Command::Scan(range) => keys::list(range, keys::Listing::Values, target, print),
         Command::Watch(arguments) => watch::watch(arguments, target, print),
+        Command::Queue(command) => queue::run(command, target, print),
         Command::Wait(arguments) => watch::wait(arguments, target, print),
         Command::Batch { file, atomic, dry_run } => {
             let atomicity = if *atomic { batch::Atomicity::Transaction } else { batch::Atomicity::PerSlice };

@@ -194,6 +194,14 @@ impl<'w> Printer<'w> {
         self.out.flush()
     }
 
+    /// Writes all buffered output in the middle of a list. A table continues under a new heading.
+    pub(crate) fn flush_items(&mut self) -> io::Result<()> {
+        let items = self.items;
+        self.flush()?;
+        self.items = items;
+        Ok(())
+    }
+
     /// Prints the buffered rows of a list that was interrupted.
     fn end_table(&mut self) -> io::Result<()> {
         self.items = 0;

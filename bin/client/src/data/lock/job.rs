@@ -30,7 +30,7 @@ const EXIT_NOT_FOUND: u8 = 127;
 const EXIT_SIGNAL_BASE: u8 = 128;
 
 /// A running command. Dropping it kills what is left of its process group.
-pub(super) struct Job {
+pub(in crate::data) struct Job {
     command: Pid,
     watchdog: Child,
     terminal: Terminal,
@@ -45,7 +45,7 @@ enum Terminal {
 
 impl Job {
     /// Starts the command.
-    pub(super) fn start(mut command: Command) -> Result<Self, Failure> {
+    pub(in crate::data) fn start(mut command: Command) -> Result<Self, Failure> {
         let unsupervised = |error: io::Error| {
             Failure::Refused(format!("cannot supervise the command with /bin/sh: {error}"))
         };
@@ -63,14 +63,14 @@ impl Job {
     }
 
     /// Sends a signal to the command's processes, and resumes them in case they are stopped.
-    pub(super) fn signal(&self, signal: Signal) {
+    pub(in crate::data) fn signal(&self, signal: Signal) {
         for group in [self.command, pid_of(&self.watchdog)] {
             let _no_such_group = killpg(group, signal).and_then(|()| killpg(group, Signal::SIGCONT));
         }
     }
 
     /// Returns the command's exit code once it has ended. Never blocks.
-    pub(super) fn poll(&mut self) -> io::Result<Option<u8>> {
+    pub(in crate::data) fn poll(&mut self) -> io::Result<Option<u8>> {
         match waitpid(self.command, Some(WaitPidFlag::WNOHANG | WaitPidFlag::WUNTRACED))? {
             WaitStatus::Exited(_, code) => return Ok(Some(code as u8)),
             WaitStatus::Signaled(_, signal, _) => return Ok(Some(EXIT_SIGNAL_BASE + signal as u8)),

@@ -1,7 +1,7 @@
 //! `lock`: holds a distributed lock while it runs a command, and stops the command before the lock can expire.
 
 #[cfg(unix)]
-mod job;
+pub(super) mod job;
 #[cfg(unix)]
 mod supervisor;
 

@@ -1,0 +1,219 @@
+//! `queue`: sends, receives, inspects and manages the jobs of queues.
+
+mod arguments;
+mod report;
+#[cfg(unix)]
+mod worker;
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read};
+use std::time::Duration;
+
+use krita_proto::queue::{JOB_BYTES_MAX, JOBS_MAX};
+use kritaclient::blocking::{Client, Queue};
+use kritaclient::{Error, Nack, NewJob, ReceiveOptions, v1};
+use serde_json::json;
+
+use self::arguments::{Confirmation, ReceiveArguments, SendArguments};
+pub(super) use self::arguments::{QUEUE_HELP, QueueCommand};
+use crate::confirm::confirm;
+use crate::connection::Target;
+use crate::failure::Failure;
+use crate::hangup::until_hangup;
+use crate::output::Printer;
+
+/// A request of `send --lines` ends once its bodies have this many bytes, so that it fits in a cross-shard commit.
+const LINES_BYTES_MAX: usize = 256 * 1024;
+
+/// The exit code of a `receive` that got no job, as for a key that does not exist.
+const EXIT_NO_JOB: u8 = 3;
+
+pub(super) fn run(command: &QueueCommand, target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+    let queue = |name: &String| target.client().map(|client| client.queue(name));
+    match command {
+        QueueCommand::Send(arguments) => send(arguments, &queue(&arguments.name)?, print),
+        QueueCommand::Receive(arguments) => receive(arguments, target.waiting_client()?, print),
+        QueueCommand::Ack { name, receipt } => Ok(queue(name)?.ack(receipt)?),
+        QueueCommand::Nack { name, receipt, release, dead_letter, delay, error } => {
+            let nack = match (release, dead_letter) {
+                (true, _) => Nack::release(),
+                (false, true) => Nack::dead_letter(),
+                (false, false) => Nack::retry(),
+            };
+            let nack = nack.error(error.clone().unwrap_or_default());
+            let nack = if let Some(delay) = delay { nack.delay(*delay) } else { nack };
+            Ok(queue(name)?.nack(receipt, nack)?)
+        }
+        QueueCommand::Extend { name, receipt, visibility } => Ok(queue(name)?.extend(receipt, *visibility)?),
+        QueueCommand::List => Ok(report::queues(print, &target.client()?.list_queues()?)?),
+        QueueCommand::Show { name } => Ok(report::queue(print, &queue(name)?.info()?)?),
+        QueueCommand::Peek { name, state, limit } => {
+            for job in queue(name)?.peek(state.to_wire(), *limit)? {
+                report::job(print, &job)?;
+            }
+            Ok(print.end_list()?)
+        }
+        QueueCommand::Configure { name, settings } => {
+            Ok(report::settings(print, &queue(name)?.configure(settings.to_wire())?)?)
+        }
+        QueueCommand::Redrive { name, ids } => {
+            let queue = queue(name)?;
+            let jobs = if ids.is_empty() { queue.redrive() } else { queue.redrive_jobs(ids) }?;
+            Ok(report::count(print, "redriven", jobs)?)
+        }
+        QueueCommand::Purge { name, dead, confirmation } => {
+            let scope = if *dead { v1::PurgeScope::DeadLetters } else { v1::PurgeScope::Jobs };
+            purge(&queue(name)?, scope, confirmation, print)
+        }
+        QueueCommand::Delete { name, confirmation } => {
+            purge(&queue(name)?, v1::PurgeScope::Queue, confirmation, print)
+        }
+    }
+}
+
+fn send(arguments: &SendArguments, queue: &Queue, print: &mut Printer<'_>) -> Result<(), Failure> {
+    let new_job = |body: Vec<u8>| {
+        NewJob::new(body)
+            .delay(arguments.delay.unwrap_or_default())
+            .group(arguments.group.clone().unwrap_or_default())
+            .deduplication_id(arguments.deduplication_id.clone().unwrap_or_default())
+    };
+    let source: Box<dyn Read + '_> = match (&arguments.file, arguments.body.as_deref()) {
+        (Some(path), _) => Box::new(
+            File::open(path)
+                .map_err(|error| Failure::Refused(format!("cannot read {}: {error}", path.display())))?,
+        ),
+        (None, None | Some("-")) => Box::new(io::stdin().lock()),
+        (None, Some(body)) => Box::new(body.as_bytes()),
+    };
+    let mut source = BufReader::with_capacity(LINES_BYTES_MAX, source);
+    if !arguments.lines {
+        let mut body = Vec::new();
+        source.take(JOB_BYTES_MAX as u64 + 1).read_to_end(&mut body)?;
+        check_size(&body, "the body")?;
+        let id = queue.send(new_job(body))?;
+        return Ok(print.result(|out| writeln!(out, "{id}"), || json!({ "id": id }))?);
+    }
+    let mut sent = 0;
+    loop {
+        let bodies = next_lines(&mut source, sent)?;
+        if bodies.is_empty() {
+            return Ok(report::count(print, "sent", sent)?);
+        }
+        let ids = queue.send_many(bodies.into_iter().map(new_job).collect());
+        let ids =
+            ids.map_err(|error| Failure::Interrupted { error, done: format!("{sent} jobs were sent") })?;
+        sent += ids.len() as u64;
+    }
+}
+
+/// Reads the next lines that are not empty, or none at the end. It does not wait for more lines once it has one.
+fn next_lines(source: &mut BufReader<impl Read>, sent: u64) -> Result<Vec<Vec<u8>>, Failure> {
+    let (mut lines, mut bytes) = (Vec::new(), 0);
+    while lines.is_empty()
+        || (lines.len() < JOBS_MAX && bytes < LINES_BYTES_MAX && source.buffer().contains(&b'\n'))
+    {
+        let mut line = Vec::new();
+        if source.by_ref().take(JOB_BYTES_MAX as u64 + 2).read_until(b'\n', &mut line)? == 0 {
+            break;
+        }
+        if line.pop_if(|byte| *byte == b'\n').is_some() {
+            line.pop_if(|byte| *byte == b'\r');
+        }
+        check_size(&line, &format!("{sent} jobs were sent, but every line"))?;
+        bytes += line.len();
+        lines.extend((!line.is_empty()).then_some(line));
+    }
+    Ok(lines)
+}
+
+fn check_size(body: &[u8], what: &str) -> Result<(), Failure> {
+    match body.len() <= JOB_BYTES_MAX {
+        true => Ok(()),
+        false => Err(Failure::Refused(format!(
+            "{what} must be at most {JOB_BYTES_MAX} bytes: store large data under a key, and send the key"
+        ))),
+    }
+}
+
+fn receive(arguments: &ReceiveArguments, client: &Client, print: &mut Printer<'_>) -> Result<(), Failure> {
+    let queue = client.queue(&arguments.name);
+    let mut receiver = queue.receive(ReceiveOptions::default().visibility(arguments.visibility));
+    let (wait, is_worker) = (arguments.wait.unwrap_or(Duration::MAX), !arguments.command.is_empty());
+    let limit = match arguments.limit {
+        Some(0) => u64::MAX,
+        Some(limit) => limit,
+        None if is_worker => u64::MAX,
+        None => 1,
+    };
+    let mut received = 0;
+    while received < limit {
+        let Some(jobs) = until_hangup(client, || receiver.next_batch(1, wait)) else { return Ok(()) };
+        let Some(job) = jobs?.pop() else { break };
+        received += 1;
+        if is_worker {
+            worker::run(&queue, &job, arguments)?;
+            continue;
+        }
+        if let Err(error) = report::job(print, &job).and_then(|()| print.flush_items()) {
+            // The job has reached no reader. If the release fails, it returns after its visibility timeout.
+            let _released: Result<(), Error> = queue.nack(&job.receipt, Nack::release());
+            return Err(error.into());
+        }
+        if arguments.ack {
+            queue.ack(&job.receipt)?;
+        }
+    }
+    match (is_worker, received) {
+        (true, _) => Ok(()),
+        (false, 0) => Err(Failure::Exit { code: EXIT_NO_JOB, message: Some("no job is ready".to_owned()) }),
+        (false, _) => Ok(print.end_list()?),
+    }
+}
+
+fn purge(
+    queue: &Queue,
+    scope: v1::PurgeScope,
+    confirmation: &Confirmation,
+    print: &mut Printer<'_>,
+) -> Result<(), Failure> {
+    if confirmation.dry_run || !confirmation.yes {
+        let counts = queue.info()?.counts.unwrap_or_default();
+        let (jobs, what) = match scope {
+            v1::PurgeScope::DeadLetters => (counts.dead, "dead letters"),
+            v1::PurgeScope::Queue => (counts.depth() + counts.dead, "jobs and the settings"),
+            v1::PurgeScope::Jobs | v1::PurgeScope::Unspecified => (counts.depth(), "jobs"),
+        };
+        if confirmation.dry_run {
+            let text = |out: &mut dyn io::Write| writeln!(out, "would delete {jobs} {what}");
+            return Ok(print.result(text, || json!({ "jobs": jobs, "dry_run": true }))?);
+        }
+        confirm(&format!("delete {jobs} {what} of the queue {:?}", queue.name()))?;
+    }
+    Ok(report::count(print, "deleted", queue.purge(scope)?)?)
+}
+
+#[cfg(not(unix))]
+mod worker {
+    use super::{Failure, Nack, Queue, ReceiveArguments};
+
+    pub(super) fn run(queue: &Queue, job: &kritaclient::Job, _: &ReceiveArguments) -> Result<(), Failure> {
+        queue.nack(&job.receipt, Nack::release())?;
+        Err(Failure::Refused("cannot run a command for each job: it requires a Unix system".to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_are_sent_without_their_endings_in_bounded_requests() {
+        let text = format!("a\r\n\n{}b", "x\n".repeat(JOBS_MAX));
+        let mut source = BufReader::new(text.as_bytes());
+        let requests: Vec<_> = (0..4).map(|_| next_lines(&mut source, 0).unwrap()).collect();
+        assert_eq!(requests.iter().map(Vec::len).collect::<Vec<_>>(), [JOBS_MAX, 1, 1, 0]);
+        assert_eq!([&requests[0][0][..], &requests[2][0][..]], [b"a", b"b"]);
+        assert!(next_lines(&mut BufReader::new(io::repeat(b'x')), 0).is_err());
+    }
+}
