@@ -169,3 +169,11 @@ fn benchmark_scenarios_deliver_every_watched_change_and_hand_over_locks() {
         assert!(results[result].as_f64() > Some(0.0), "{words}: {results}");
     }
 }
+
+#[test]
+fn queue_scenario_acknowledges_every_job_once() {
+    let cluster = Cluster::start_automatic(1);
+    let answer = run(&mut connected(&cluster, "queue --workers 4 --batch 3", 1), &[]).expect(0);
+    let results: Value = serde_json::from_slice(&answer.stdout).expect("it prints JSON");
+    assert!(results["jobs_per_second"].as_f64() > Some(0.0), "{results}");
+}

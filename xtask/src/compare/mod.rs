@@ -50,7 +50,7 @@ pub(crate) struct Options {
     /// ratios.
     #[arg(long, conflicts_with_all = ["steady", "rounds", "seconds", "clients", "operations", "keys"])]
     hot_keys: bool,
-    /// Instead, measure these features on Krita and etcd, with the same settings in every round.
+    /// Instead, measure these features on Krita and etcd or NATS, with the same settings in every round.
     #[arg(long, value_enum, value_delimiter = ',',
         conflicts_with_all = ["steady", "hot_keys", "seconds", "clients", "operations", "keys"])]
     features: Vec<scenarios::Feature>,
@@ -67,6 +67,7 @@ pub(crate) struct Options {
         value_enum,
         default_value = "krita,etcd,redis",
         default_value_if("hot_keys", "true", "krita,krita-grpc,krita-rest,etcd"),
+        default_value_if("features", "queues", "krita-auto,nats"),
         default_value_if("features", "sharding", "krita,krita-auto"),
         default_value_if("features", ArgPredicate::IsPresent, "krita,etcd")
     )]

@@ -1,4 +1,4 @@
-//! `cargo xtask compare --features`: benchmarks TTLs, locks, watches, queries and sharding, in interleaved runs.
+//! `cargo xtask compare --features`: benchmarks TTLs, locks, watches, queries, queues and sharding.
 
 use std::path::Path;
 
@@ -24,6 +24,8 @@ pub(super) enum Feature {
     Queries,
     /// Lookups by index in ten million documents. One round, Krita only.
     LargeIndex,
+    /// Jobs per second beside NATS JetStream. Then, once, the cost of a receive after and beside a million jobs.
+    Queues,
     /// Puts and short scans with automatic and with fixed shards. Then, once, the split of a 1 GiB shard.
     Sharding,
 }
@@ -57,6 +59,10 @@ const QUERIES: &[&str] = &[
     "indexed_put_cpu_us",
     "delete_seconds",
 ];
+
+const JOBS: &[&str] = &["jobs_per_second", "cycle_p99_ms", "server_cpu_us_per_job"];
+const RECEIVES: &[&str] =
+    &["fresh_p50_ms", "used_p50_ms", "backlog_p50_ms", "fresh_cpu_us", "used_cpu_us", "backlog_cpu_us"];
 
 const SCANS: &[&str] =
     &["shards", "scan_p50_ms", "scan_cpu_us", "scan_by_slice_p50_ms", "scan_by_slice_cpu_us"];
@@ -123,6 +129,16 @@ impl Feature {
                 Run::Scenario("queries --documents 10000000 --lookups-only"),
                 &["index_build_seconds", "get_p50_ms", "by_index_p50_ms"],
             )],
+            Self::Queues => &[
+                ("1 worker", Run::Scenario("queue --workers 1 --seconds 2"), JOBS),
+                ("16 workers", Run::Scenario("queue --workers 16 --seconds 2"), JOBS),
+                ("64 workers", Run::Scenario("queue --workers 64 --seconds 2"), JOBS),
+                (
+                    "64 workers, batches of 10",
+                    Run::Scenario("queue --workers 64 --batch 10 --seconds 2"),
+                    JOBS,
+                ),
+            ],
             Self::Sharding => &[
                 ("puts", Run::Puts(None), &["ops_per_second", "server_cpu_us_per_op"]),
                 ("first ten keys", Run::Scenario("scans"), SCANS),
@@ -132,12 +148,22 @@ impl Feature {
 
     /// Returns the case that runs only once, after all rounds, because it changes its cluster.
     fn last_case(self) -> Option<(Target, Case)> {
-        (self == Self::Sharding).then_some((Target::KritaAuto, ("split", Run::Scenario("split"), SPLIT)))
+        let case = match self {
+            Self::Sharding => ("split", Run::Scenario("split"), SPLIT),
+            Self::Queues => ("one receive", Run::Scenario("queue --receive-cost 1000000"), RECEIVES),
+            Self::Expiry
+            | Self::MassExpiry
+            | Self::Watch
+            | Self::IdleWatches
+            | Self::Queries
+            | Self::LargeIndex => return None,
+        };
+        Some((Target::KritaAuto, case))
     }
 
     fn is_comparison(self) -> bool {
         match self {
-            Self::Expiry | Self::Watch | Self::Sharding => true,
+            Self::Expiry | Self::Watch | Self::Queues | Self::Sharding => true,
             Self::MassExpiry | Self::IdleWatches | Self::Queries | Self::LargeIndex => false,
         }
     }

@@ -1,4 +1,4 @@
-//! Scenarios that measure more than single puts and gets: watches, locks, expiry, queries, scans and splits.
+//! Scenarios that measure more than single puts and gets: watches, locks, expiry, queries, queues, scans and splits.
 //!
 //! Each runs on one thread, so that the times at which different clients see one event are comparable. Krita is reached
 //! through its client library, and etcd through its gRPC API.
@@ -9,6 +9,7 @@ mod locality;
 mod mass_expiry;
 mod probes;
 mod queries;
+mod queue;
 mod scans;
 mod split;
 mod watch;
@@ -29,7 +30,7 @@ use crate::targets::etcd::Etcd;
 use crate::targets::{ClientSettings, on_tokio};
 use crate::{Failure, report};
 
-/// Measure watches, locks, expiry, queries, scans, hash tags or splits.
+/// Measure watches, locks, expiry, queries, queues, scans, hash tags or splits.
 #[derive(Parser, Debug)]
 #[command(name = "krita-bench")]
 pub struct Arguments {
@@ -47,6 +48,8 @@ enum Scenario {
     MassExpiry(WithTarget<mass_expiry::Options>),
     /// Load JSON documents, and measure queries with and without an index. Krita only.
     Queries(WithTarget<queries::Options>),
+    /// Measure how fast workers send, receive and acknowledge jobs, or the cost of a receive. Krita and NATS only.
+    Queue(WithTarget<queue::Options>),
     /// Measure prefix scans with a limit of ten, by shard and by slice as older clients send them. Krita only.
     Scans(WithTarget<scans::Options>),
     /// Measure transfers and scans inside a hash tag and across shards, and the cost of batches. Krita only.
@@ -68,8 +71,9 @@ struct Common {
     /// Choose the database to test.
     #[arg(long, value_enum, default_value_t = System::Krita)]
     target: System,
-    /// Connect to these etcd nodes (comma-separated).
-    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT", required_if_eq("target", "etcd"))]
+    /// Connect to these etcd or NATS nodes (comma-separated).
+    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
+    #[arg(required_if_eq_any([("target", "etcd"), ("target", "nats")]))]
     endpoints: Vec<String>,
     /// Report the CPU, memory and disk use of these server processes.
     #[arg(long, value_delimiter = ',')]
@@ -88,6 +92,8 @@ enum System {
     Krita,
     /// etcd over gRPC.
     Etcd,
+    /// NATS JetStream, for the queue scenario.
+    Nats,
 }
 
 /// Results by name. Each name ends with the result's unit.
@@ -107,6 +113,7 @@ pub fn run(arguments: &Arguments) -> Result<(), Failure> {
     | Scenario::LockHandover(WithTarget { common, .. })
     | Scenario::MassExpiry(WithTarget { common, .. })
     | Scenario::Queries(WithTarget { common, .. })
+    | Scenario::Queue(WithTarget { common, .. })
     | Scenario::Scans(WithTarget { common, .. })
     | Scenario::Locality(WithTarget { common, .. })
     | Scenario::Split(WithTarget { common, .. })) = &arguments.scenario;
@@ -114,6 +121,12 @@ pub fn run(arguments: &Arguments) -> Result<(), Failure> {
         let servers = Servers { pids: common.server_pids.clone(), device: None };
         match common.target {
             System::Krita => measure(Krita::connect(&common.connection).await?, arguments, &servers).await,
+            System::Nats => {
+                let Scenario::Queue(scenario) = &arguments.scenario else {
+                    return Err(Failure::new("only the queue scenario supports NATS"));
+                };
+                queue::run_on_nats(&common.endpoints, &scenario.options, &servers).await
+            }
             System::Etcd => {
                 let settings = ClientSettings::of_endpoints(&common.endpoints);
                 measure(Etcd::connect(&settings, settings.nodes.len() as u32, 0).await?, arguments, &servers)
@@ -144,6 +157,7 @@ async fn measure(
         Scenario::LockHandover(scenario) => handover::run(&database, &scenario.options).await,
         Scenario::MassExpiry(scenario) => mass_expiry::run(krita()?, &scenario.options).await,
         Scenario::Queries(scenario) => queries::run(krita()?, &scenario.options, servers).await,
+        Scenario::Queue(scenario) => queue::run(krita()?, &scenario.options, servers).await,
         Scenario::Scans(scenario) => {
             let client = krita()?;
             let settings = ClientSettings::of(&scenario.common.connection.target()?.options()?);
@@ -192,7 +206,7 @@ mod tests {
     #[test]
     fn scenario_names_differ_from_workload_names() {
         assert!(
-            ["watch", "lock-handover", "mass-expiry", "queries", "scans", "locality", "split"]
+            ["watch", "lock-handover", "mass-expiry", "queries", "queue", "scans", "locality", "split"]
                 .into_iter()
                 .all(is_scenario)
         );
