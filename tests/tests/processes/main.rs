@@ -48,6 +48,7 @@ mod pinning;
 mod point_in_time;
 mod prefix_restores;
 mod python;
+mod queue_clients;
 mod released;
 mod released_clients;
 mod released_output;

@@ -54,6 +54,14 @@ const OPERATIONS: &[(&str, [&str; 6])] = &[
     ("ListIndexes", ["ListIndexes",          "ListIndexes",   "getIndexes",    "list_indexes",   "list_indexes",  "kritactl index list"]),
     ("CreateIndex", ["ClusterChange",        "CreateIndex",   "createIndex",   "create_index",   "create_index",  "kritactl index create"]),
     ("DropIndex",   ["ClusterChange",        "DropIndex",     "dropIndex",     "drop_index",     "drop_index",    "kritactl index drop"]),
+    ("Send",        ["OperationSend",        "SendJobs",      "sendJobs",      "send_many",      "send_many",     "kritaclient queue send"]),
+    ("ReceiveJobs", ["ReceiveJobs",          "ReceiveJobs",   "receiveJobs",   "receive",        "receive",       "kritaclient queue receive"]),
+    ("Ack",         ["OperationAck",         "UpdateJobs",    "ackJobs",       "ack",            "ack",           "kritaclient queue ack"]),
+    ("Nack",        ["OperationNack",        "UpdateJobs",    "nackJobs",      "nack",           "nack",          "kritaclient queue nack"]),
+    ("Extend",      ["OperationExtend",      "UpdateJobs",    "extendJobs",    "extend",         "extend",        "kritaclient queue extend"]),
+    ("ListQueues",  ["ListQueues",           "ListQueues",    "listQueues",    "list_queues",    "list_queues",   "kritaclient queue list"]),
+    ("PeekJobs",    ["PeekJobs",             "PeekJobs",      "peekJobs",      "peek",           "peek",          "kritaclient queue peek"]),
+    ("ChangeQueue", ["ChangeQueue",          "ChangeQueue",   "redriveJobs",   "redrive",        "redrive",       "kritaclient queue redrive"]),
 ];
 
 /// The operations that inspect or administer the cluster, or only carry others.
