@@ -101,7 +101,9 @@ export function createIndex(session, done, draft) {
   const range = prefixField(draft?.prefix ?? widestPrefix(session, 'admin'), 'index-prefix');
   const paths = textField('Fields', {
     value: draft?.fields,
-    hint: 'Up to 8 paths, such as status, address.city. Put those that queries compare with = first. One may name array elements, as tags[] or lines[].sku do.',
+    hint:
+      'Up to 8 paths, such as status, address.city. Put those that queries compare with = first. ' +
+      'One may name array elements, as tags[] or lines[].sku do.',
   });
   const uniqueness = checkbox('Unique: no two keys may have the same values in these fields');
   function prepare() {

@@ -124,7 +124,10 @@ export function deleteQueue(name, done) {
   });
 }
 
-/** Sends only the edited settings, so that another user's change of the others stays. @param {Queue} queue @param {() => unknown} done */
+/**
+ * Sends only the edited settings, so that another user's change of the others stays.
+ * @param {Queue} queue @param {() => unknown} done
+ */
 export function configureQueue({ name, settings }, done) {
   const inputs = SETTING_NAMES.map((setting) => {
     const { title, zero } = SETTINGS[setting];

@@ -1,6 +1,7 @@
 // The list of queues, and one queue's page with its jobs, dead letters and settings.
 
 /** @import { JobState, Queue, QueueJob } from '../../api.js' */
+/** @import { Child } from '../lib/dom.js' */
 /** @import { PageContext } from '../lib/session.js' */
 
 import { call, path } from '../lib/api.js';
@@ -200,7 +201,7 @@ function jobsSection({ parameters, signal }, { name, mayChange, reload }) {
   return section('Jobs', null, h('div', { class: 'table-footer' }, choice, controls), list, opened);
 }
 
-/** @param {QueueJob[]} rows @param {JobState} state @param {(job: QueueJob) => import('../lib/dom.js').Child} buttons */
+/** @param {QueueJob[]} rows @param {JobState} state @param {(job: QueueJob) => Child} buttons */
 function jobsTable(rows, state, buttons) {
   const payload = (/** @type {QueueJob} */ job) => [
     h('div', { class: 'preview' }, preview(job.value_base64)),
