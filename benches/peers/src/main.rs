@@ -1,0 +1,129 @@
+//! Compares Krita's queries and indexed writes with those of MongoDB and PostgreSQL.
+//!
+//! For each size, it starts all three systems on loopback, loads the same orders, and runs each workload on them in
+//! turns. Every system acknowledges a write only after two nodes have flushed it, and every result is checked.
+
+#![allow(clippy::disallowed_methods, reason = "this program measures the real machine")]
+
+mod krita;
+mod measure;
+mod mongodb;
+mod orders;
+mod postgresql;
+mod process;
+mod system;
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use clap::Parser;
+
+use crate::krita::Krita;
+use crate::measure::{Round, Workload};
+use crate::mongodb::MongoDb;
+use crate::orders::Orders;
+use crate::postgresql::PostgreSql;
+use crate::system::System;
+
+/// Compare Krita's queries and indexed writes with those of MongoDB and PostgreSQL.
+#[derive(Parser, Debug)]
+struct Options {
+    /// Load these numbers of orders, each into new clusters.
+    #[arg(long, value_delimiter = ',', default_value = "200000,2000000")]
+    #[arg(value_parser = clap::value_parser!(u64).range(10_000..=99_999_999))]
+    orders: Vec<u64>,
+    /// Report the median of this many rounds.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
+    rounds: u16,
+    /// Run each round for this many seconds.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..))]
+    seconds: u64,
+    /// Run this program as Krita's server.
+    #[arg(long, default_value = "kritad", value_name = "PATH")]
+    kritad: PathBuf,
+    /// Run this program as MongoDB's server.
+    #[arg(long, default_value = "mongod", value_name = "PATH")]
+    mongod: PathBuf,
+    /// Take initdb, pg_basebackup and postgres from this directory instead of PATH.
+    #[arg(long, value_name = "FOLDER")]
+    postgresql: Option<PathBuf>,
+    /// Measure only Krita.
+    #[arg(long)]
+    krita_only: bool,
+    /// Store the data in a temporary subdirectory of this directory. It must be on a disk.
+    #[arg(long, default_value = "/var/tmp", value_name = "FOLDER")]
+    directory: PathBuf,
+    /// Use eight ports, starting with this one.
+    #[arg(long, default_value_t = 20_480, value_parser = clap::value_parser!(u16).range(1024..65_000))]
+    base_port: u16,
+}
+
+/// The running systems.
+struct Systems {
+    krita: Krita,
+    peers: Option<(MongoDb, PostgreSql)>,
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<()> {
+    let options = Options::parse();
+    for &count in &options.orders {
+        compare(&options, Orders::new(count)).await?;
+    }
+    Ok(())
+}
+
+/// Prints the table for one size.
+async fn compare(options: &Options, orders: Orders) -> Result<()> {
+    let directory = tempfile::Builder::new().prefix("krita-peers-").tempdir_in(&options.directory);
+    let directory = directory.with_context(|| format!("cannot use {}", options.directory.display()))?;
+    let (folder, port) = (directory.path(), options.base_port);
+    let krita = loaded(Krita::start(&options.kritad, folder, port).await?, &orders).await?;
+    let peers = if options.krita_only {
+        None
+    } else {
+        let mongodb = MongoDb::start(&options.mongod, folder, port + 3).await?;
+        let postgresql = PostgreSql::start(options.postgresql.as_deref(), folder, port + 6).await?;
+        Some((loaded(mongodb, &orders).await?, loaded(postgresql, &orders).await?))
+    };
+    let systems = Systems { krita, peers };
+
+    println!("\n{} orders: operations per second, and median latency\n", orders.count());
+    println!("| Workload | Clients | Krita | MongoDB | PostgreSQL |\n|---|--:|--:|--:|--:|");
+    // The writes come last, because they change the results of the reads.
+    for workload in Workload::READS {
+        systems.print_row(options, &orders, workload).await?;
+    }
+    let costs = systems.krita.query_costs(&orders).await?;
+    for workload in Workload::WRITES {
+        systems.print_row(options, &orders, workload).await?;
+    }
+    println!("\n{costs}");
+    Ok(())
+}
+
+async fn loaded<S: System>(system: S, orders: &Orders) -> Result<S> {
+    let began = Instant::now();
+    system.load(orders).await.with_context(|| format!("cannot load {}", S::NAME))?;
+    eprintln!("{}: loaded and indexed in {:.1?}", S::NAME, began.elapsed());
+    Ok(system)
+}
+
+impl Systems {
+    /// Runs the rounds of a workload, on each system in turn. The first round warms the caches, and is not counted.
+    async fn print_row(&self, options: &Options, orders: &Orders, workload: Workload) -> Result<()> {
+        let mut rounds: [Vec<Round>; 3] = Default::default();
+        for round in 0..=options.rounds {
+            let time = Duration::from_secs(if round == 0 { 1 } else { options.seconds });
+            rounds[0].push(workload.run(&self.krita, orders, time).await?);
+            if let Some((mongodb, postgresql)) = self.peers.as_ref().filter(|_| workload.runs_on_peers()) {
+                rounds[1].push(workload.run(mongodb, orders, time).await?);
+                rounds[2].push(workload.run(postgresql, orders, time).await?);
+            }
+        }
+        let cells = rounds.map(|rounds| rounds.get(1..).map(measure::summary).unwrap_or_default());
+        println!("| {} | {} | {} |", workload.name(), workload.clients(), cells.join(" | "));
+        Ok(())
+    }
+}
