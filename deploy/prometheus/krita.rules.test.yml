@@ -413,6 +413,22 @@ tests:
               summary: "a is 20m 0s behind in deleting expired keys"
               action: "They are not readable, but use disk space, and watchers get their expire events late. Check kritactl locks and the node's CPU load."
 
+  - name: a queue alerts if its oldest job keeps waiting, but not for a backlog that drains
+    interval: 1m
+    input_series:
+      - series: 'krita_queue_oldest_ready_age_seconds{job="krita", instance="a", core="0", queue="emails"}'
+        values: "0+60x25"
+      - series: 'krita_queue_oldest_ready_age_seconds{job="krita", instance="a", core="0", queue="reports"}'
+        values: "0+60x17 0x8"
+    alert_rule_test:
+      - eval_time: 25m
+        alertname: KritaQueueStalled
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: krita, queue: emails }
+            exp_annotations:
+              summary: "A job of the queue emails has been ready for 25m 0s"
+              action: "The queue's workers have stopped or cannot keep up. Check them, or add more."
+
   - name: history that is dropped for disk space alerts for an hour
     interval: 1m
     input_series:

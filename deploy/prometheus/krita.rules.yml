@@ -198,6 +198,15 @@ groups:
           summary: "{{ $labels.instance }} is {{ $value | humanizeDuration }} behind in deleting expired keys"
           action: "They are not readable, but use disk space, and watchers get their expire events late. Check kritactl locks and the node's CPU load."
 
+      - alert: KritaQueueStalled
+        expr: max by (job, queue) (krita_queue_oldest_ready_age_seconds) > 900
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "A job of the queue {{ $labels.queue }} has been ready for {{ $value | humanizeDuration }}"
+          action: "The queue's workers have stopped or cannot keep up. Check them, or add more."
+
       - alert: KritaHistoryDroppedEarly
         expr: increase(krita_history_space_trims_total[1h]) > 0
         labels:

@@ -37,6 +37,7 @@
 //! | `writes` | Writes of several steps: patches, idempotency keys, divided batches and range deletes |
 //! | `unique` | Enforces unique indexes: checks writes, stores and sweeps claims, and verifies existing keys |
 //! | `indexing` | Builds, cleans, drops and verifies secondary indexes |
+//! | `queues` | Claims, delays and orders the jobs of queues, and serves their receivers |
 //! | `cluster` | Bootstrap, gossip, the metadata service and status reports |
 //! | `transfer` | Executes splits and merges: copies a hash range, hands it over, and purges it |
 //! | `hash_tags` | A shard's part in turning on hash tags, and the sampling of large shards |
@@ -60,6 +61,7 @@ mod node;
 pub mod parsers;
 mod peers;
 mod query;
+mod queues;
 mod repair;
 mod replica;
 mod replication;

@@ -13,6 +13,7 @@
 //! | [`topology`] | The members, the shard map and the gossip view, as one node sees them |
 //! | [`context`] | Shared handles: lifecycle, configuration, metadata, and the mesh between cores |
 //! | [`access`] | Authentication, authorization and auditing |
+//! | [`queue`] | The keys of queues, and their requests |
 //! | [`range`] | Queries and range deletes, validated and authorized |
 
 #![allow(
@@ -25,6 +26,7 @@ pub mod context;
 pub mod metrics;
 pub mod operation;
 pub mod part_replies;
+pub mod queue;
 pub mod range;
 pub mod readiness;
 pub mod rejection;

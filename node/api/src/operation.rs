@@ -100,6 +100,14 @@ operations! {
     Acquire:       frame Acquire,       "acquire",       Write, WRITE,      None;
     Wait:          frame Wait,          "wait",          Read,  READ,       None;
     Watch:         frame Watch,         "watch",         Read,  READ,       None;
+    Send:                               "send job",      Write, WRITE,      None;
+    Ack:                                "ack job",       Write, WRITE,      None;
+    Nack:                               "nack job",      Write, WRITE,      None;
+    Extend:                             "extend job",    Write, WRITE,      None;
+    ReceiveJobs:   frame ReceiveJobs,   "receive",       Write, WRITE,      None;
+    ListQueues:    frame ListQueues,    "queue list",    Read,  READ,       None;
+    PeekJobs:      frame PeekJobs,      "queue peek",    Read,  READ,       None;
+    ChangeQueue:   frame ChangeQueue,   "queue change",  Write, WRITE,      None;
     Lock:                               "read for update", Write, WRITE,    None;
     Settle:        frame Settle,        "settle",        Write, WRITE,      None;
     // Each request of a bundle is authorized, audited and measured by its own row.
@@ -153,8 +161,16 @@ impl OperationKind {
             Self::Query => v1::Query::decode(body).map(|query| query.start.max(query.prefix))?,
             Self::DeleteRange => v1::DeleteRange::decode(body).map(|range| range.start.max(range.prefix))?,
             Self::Watch => v1::Watch::decode(body)?.start,
+            Self::ReceiveJobs => v1::ReceiveJobs::decode(body)?.queue,
+            Self::ListQueues => v1::ListQueues::decode(body)?.queue,
+            Self::PeekJobs => v1::PeekJobs::decode(body)?.queue,
+            Self::ChangeQueue => v1::ChangeQueue::decode(body)?.queue,
             Self::Batch
             | Self::Bundle
+            | Self::Send
+            | Self::Ack
+            | Self::Nack
+            | Self::Extend
             | Self::Touch
             | Self::Renew
             | Self::Patch
@@ -225,6 +241,10 @@ impl<'a> KeyAccess<'a> {
                 let reveals_sum = add.return_value || add.at_least.is_some() || add.at_most.is_some();
                 Self { reveals_value: access.reveals_value || reveals_sum, ..access }
             }
+            Operation::Send(send) => Self::key(OperationKind::Send, &send.queue),
+            Operation::Ack(ack) => Self::key(OperationKind::Ack, &ack.queue),
+            Operation::Nack(nack) => Self::key(OperationKind::Nack, &nack.queue),
+            Operation::Extend(extend) => Self::key(OperationKind::Extend, &extend.queue),
             Operation::Get(get) => Self::key(OperationKind::Get, &get.key),
             Operation::Check(check) => Self::key(OperationKind::Check, &check.key),
             Operation::CheckRange(range) => Self::range(OperationKind::Scan, &range.start, &range.end),

@@ -222,9 +222,17 @@ impl Responder {
     #[cold]
     fn rejection(&self, kind: FrameKind, bytes: usize) -> Option<Failure> {
         use FrameKind::{BatchReply, GetReply, QueryReply, ScanReply, TransactReply, WatchReply};
-        let has_values =
-            matches!(kind, GetReply | ScanReply | QueryReply | BatchReply | TransactReply | WatchReply)
-                && (!self.changes_data || bytes > SMALL_WRITE_RESPONSE_BYTES);
+        let has_values = matches!(
+            kind,
+            GetReply
+                | ScanReply
+                | QueryReply
+                | BatchReply
+                | TransactReply
+                | WatchReply
+                | FrameKind::ReceiveJobsReply
+                | FrameKind::PeekJobsReply
+        ) && (!self.changes_data || bytes > SMALL_WRITE_RESPONSE_BYTES);
         if !has_values || self.sink.as_ref()?.admit(self.ticket, bytes) {
             return None;
         }

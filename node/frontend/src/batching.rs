@@ -9,6 +9,7 @@ use bytes::Bytes;
 use krita_node_api::access::Caller;
 use krita_node_api::access::events::of_batch;
 use krita_node_api::metrics::is_served;
+use krita_node_api::queue;
 use krita_node_api::request::long_poll::to_milliseconds;
 use krita_node_base::failure::Failure;
 use krita_proto::batch::Part;
@@ -17,6 +18,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::placement::{KeyPlacement, hash_tag};
+use krita_proto::queue::for_routing;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, coordinator_key};
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
@@ -33,7 +35,7 @@ use crate::deadline::Deadline;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 use crate::settling::{atomic_id, session_slice};
-use crate::{batch_plan, divided_writes, idempotency, locking};
+use crate::{batch_plan, divided_writes, idempotency, locking, queues};
 
 /// The maximum number of requests that one batch has in flight.
 pub(super) const PARTS_AT_ONCE: usize = 64;
@@ -178,7 +180,7 @@ async fn transact<R: Runtime>(
     limit: Option<Duration>,
     ring: &ShardRing,
 ) -> Result<v1::KeyBatchReply, Failure> {
-    let v1::KeyBatch { operations, request_id, timeout_ms, lock_owner, coordinator_key, .. } = request;
+    let v1::KeyBatch { mut operations, request_id, timeout_ms, lock_owner, coordinator_key, .. } = request;
     let request_id = request_id.filter(|id| id.session != 0).map(atomic_id);
     if !coordinator_key.is_empty() && request_id.is_some_and(|id| !id.coordinate_by_key) {
         return Err(Failure::invalid(
@@ -190,13 +192,19 @@ async fn transact<R: Runtime>(
         // An older node would send a retry or a settle to a different shard.
         return Err(Failure::needs_upgrade("request ids with coordinate_by_key"));
     }
+    queues::assign_ids(gateway, caller, request_id.as_ref(), &mut operations);
+    let committed: Vec<v1::OperationResult> = operations.iter().map(queues::committed_result).collect();
+    let routed = for_routing(&operations).map_err(queue::invalid)?;
     // A range check has keys in all slices, so its outcome reports slice 0.
     let of_key =
         |operation: &v1::Operation| operation.key().map_or(SliceNumber::NONE, |key| ring.slice_of(key));
-    let slices: Vec<SliceNumber> = operations.iter().map(of_key).collect();
-    let slice = coordinator_slice(&operations, &coordinator_key, request_id.as_ref(), ring);
-    let is_by_key = request_id.is_none_or(|id| id.coordinate_by_key);
-    let position = position_of_tag(&operations, ring).filter(|_| is_by_key);
+    let slices: Vec<SliceNumber> = routed.iter().map(of_key).collect();
+    let slice = coordinator_slice(&routed, &coordinator_key, request_id.as_ref(), ring);
+    // A settle finds the position of a tag by a key that the client names, and a client does not know the keys of jobs.
+    let is_by_key =
+        request_id.is_none_or(|id| id.coordinate_by_key && !operations.iter().any(v1::Operation::is_on_job));
+    let position = position_of_tag(&routed, ring).filter(|_| is_by_key);
+    drop(routed);
     let request = v1::Transact {
         shard: position.map_or(slice, |position| SliceNumber::at(position, ring.slice_count())).0,
         operations,
@@ -208,7 +216,7 @@ async fn transact<R: Runtime>(
     };
     let results = gateway.execute_part(caller, &request, limit, Scope::MainPart).await?.results;
     // Only a transaction of gets has results.
-    let mut results = results.into_iter().chain(std::iter::repeat_with(v1::OperationResult::default));
+    let mut results = results.into_iter().chain(committed);
     let outcomes = slices.into_iter().map(|slice| {
         let outcome = results.next().map(Outcome::Result);
         v1::KeyOutcome { shard: slice.0, outcome, stale_at: 0 }
@@ -400,6 +408,9 @@ fn validate(request: &v1::KeyBatch) -> Result<(), Failure> {
         return invalid(
             "a lock owner or a coordinator key is only allowed in an atomic batch; set atomic to true",
         );
+    }
+    if !atomic && operations.iter().any(v1::Operation::is_on_job) {
+        return invalid("an operation on a job is only allowed in an atomic batch; set atomic to true");
     }
     let is_check = |operation: &v1::Operation| matches!(operation.operation, Some(Kind::Check(_)));
     if !atomic && operations.iter().any(is_check) {

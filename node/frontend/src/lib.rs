@@ -40,6 +40,7 @@ mod monitoring;
 #[cfg(test)]
 mod moves_tests;
 mod native;
+mod queues;
 pub mod range_request;
 mod released_clients;
 mod rest;

@@ -471,7 +471,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
     fn responder(&self, session: &Session, frame: &Frame, changes_data: bool) -> Responder {
         let (bytes, is_client) = (frame.body.len(), session.peer.is_none());
         let mut sink = session.sink.clone();
-        if !is_client && LongPoll::has_kind(frame.kind) {
+        if !is_client && (LongPoll::has_kind(frame.kind) || frame.kind == FrameKind::QueuePartition) {
             // The leader has its own limit on long polls. Do not count them as open requests, because they could fill
             // the connection's limit and cause the peer's other forwarded requests to be rejected.
             sink = Rc::new(LongPollSink { inner: sink, in_flight: session.in_flight.clone() });

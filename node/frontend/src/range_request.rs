@@ -1,10 +1,12 @@
-//! The requests for a key range across all shards. The core that receives one serves it, so it is never forwarded.
+//! The requests for a key range across all shards, which includes those for whole queues. The core that receives one
+//! serves it, so it is never forwarded.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use krita_node_api::access::{Authorizer, Caller};
+use krita_node_api::queue::request::QueueRequest;
 use krita_node_api::range::delete::RangeDelete;
 use krita_node_api::range::query::ClientQuery;
 use krita_node_base::failure::Failure;
@@ -15,6 +17,7 @@ use krita_proto::frame::FrameKind;
 pub enum RangeRequest {
     Query(Rc<ClientQuery>),
     Delete(Rc<RangeDelete>),
+    Queue(Rc<QueueRequest>),
 }
 
 impl RangeRequest {
@@ -37,6 +40,11 @@ impl RangeRequest {
                     .map(Rc::new)
                     .map(Self::Delete),
             ),
+            FrameKind::ListQueues | FrameKind::PeekJobs | FrameKind::ChangeQueue => Some(
+                QueueRequest::authorize(authorizer, caller, kind, body, timeout_default)
+                    .map(Rc::new)
+                    .map(Self::Queue),
+            ),
             _ => None,
         }
     }
@@ -46,6 +54,7 @@ impl RangeRequest {
         match self {
             Self::Query(query) => query.timeout(),
             Self::Delete(delete) => delete.timeout(),
+            Self::Queue(request) => request.timeout,
         }
     }
 
@@ -54,6 +63,7 @@ impl RangeRequest {
         match self {
             Self::Query(_) => false,
             Self::Delete(_) => true,
+            Self::Queue(request) => request.changes_data(),
         }
     }
 }

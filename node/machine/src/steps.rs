@@ -66,6 +66,7 @@ impl Machine {
                 applied
             }
             Step::Receipt(step) => self.apply_receipt_step(step, command, versions),
+            Step::Queue => self.write(command, versions),
             Step::Tags(step) => self.apply_tag_step(step).alone(),
             Step::Expire(sweep) => self.sweep(sweep, versions),
             &Step::CheckpointLeases { after, elapsed_ms } => self.checkpoint_leases(after, elapsed_ms),

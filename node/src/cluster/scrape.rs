@@ -135,6 +135,7 @@ impl<R: Runtime> Scraper<R> {
         self.metrics.transactions.sample(&core, sample);
         self.metrics.idempotency.sample(&core, sample);
         self.metrics.expiry.sample(&core, sample);
+        self.metrics.queues.sample(&core, sample);
         sample.add(Id::CoreTasks, &[&core], usage.task_polls);
         sample.add(Id::CoreStalls, &[&core], usage.stalls);
         sample.add_fraction(Id::CoreStallLongest, &[&core], usage.stall_longest.as_secs_f64());

@@ -35,6 +35,7 @@ use crate::context::fan_out::LeaderCache;
 use crate::context::{Handles, LeaderHandle, LogClock, ReplicaSet};
 use crate::core::cluster::ClusterServices;
 use crate::core::history::HistoryComponents;
+use crate::core::queue_host::QueueHost;
 use crate::core::shard_cores::ShardCores;
 use crate::core::transaction_host::TransactionHost;
 use crate::core::waiter_host::WaiterHost;
@@ -43,6 +44,7 @@ use crate::hash_tags::HashTags;
 use crate::indexing::Indexer;
 use crate::peers::Peers;
 use crate::query::{Coordinator, NodeReader, QueryService};
+use crate::queues::Queues;
 use crate::repair::Repair;
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
@@ -63,6 +65,7 @@ mod cluster;
 mod emit;
 pub(crate) mod history;
 mod metadata;
+mod queue_host;
 pub(crate) mod shard_cores;
 mod step;
 mod tick;
@@ -94,6 +97,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) cut_service: Rc<CutService<R>>,
     pub(crate) range_deleter: RangeDeleter<R>,
     pub(crate) sweeper: Rc<Sweeper<R>>,
+    pub(crate) queues: Queues<R, QueueHost<R>>,
     pub(crate) patcher: Rc<Patcher<R>>,
     pub(crate) idempotency: Rc<IdempotencyRecords<R>>,
     pub(crate) divided_batches: DividedBatches<R>,
@@ -209,6 +213,7 @@ impl<R: Runtime> Core<R> {
         let query_service = Rc::new(QueryService::new(&handles));
         let (coordinator, shard_cores) =
             (Coordinator::prepare(&handles, memory.clone()), ShardCores::prepare(&handles));
+        let queues = Queues::<R, QueueHost<R>>::prepare(&handles, replication.disk_space.clone());
         let cut_service = Rc::new(CutService::new(&handles));
         let (snapshot_coordinator, snapshot_host) =
             (SnapshotCoordinator::prepare(&handles), ShardCores::prepare(&handles));
@@ -222,6 +227,7 @@ impl<R: Runtime> Core<R> {
             snapshot_coordinator: snapshot_coordinator(snapshot_host(core.clone())),
             cut_service,
             range_deleter: RangeDeleter::new(runtime.clone(), metrics.clone()),
+            queues: queues(QueueHost(core.clone())),
             history: history(core.clone()),
             transactions: TransactionService::new(TransactionHost {
                 runtime: runtime.clone(),

@@ -40,6 +40,7 @@ impl<R: Runtime> Core<R> {
                 self.transfers.tick(&self);
                 self.transfer_driver.tick(&self);
                 self.hash_tags.tick();
+                self.queues.service.tick(now);
                 self.cluster.metadata.tag_driver().tick(&self);
             }
         }

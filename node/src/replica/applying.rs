@@ -229,6 +229,9 @@ impl<R: Runtime> Replica<R> {
                     key_count.observe(machine.ownership(), store.keys_estimate(shard));
                 }
                 self.subscriptions.notify(&applied.changes);
+                if let Some(role) = &mut self.role {
+                    role.queues.observe(&command, &applied);
+                }
                 if let Some(role) = &mut self.role
                     && machine.indexes().last_write() == entry.index.0
                 {

@@ -20,6 +20,7 @@ use crate::replica::Replica;
 use crate::replica::cuts::Cuts;
 use crate::replica::history::{HistoryLeader, LedHistory};
 use crate::replica::indexing::Cleaning;
+use crate::replica::queues::QueueChanges;
 use crate::replica::tags::TagFindings;
 
 /// The state of one term of leadership.
@@ -28,6 +29,7 @@ pub(crate) struct LeaderRole<R: Runtime> {
     pub(super) cleaning: Cleaning<R>,
     pub(super) tags: TagFindings,
     pub(crate) cuts: Cuts<R>,
+    pub(crate) queues: QueueChanges,
     /// A sweep with at least this log time has been proposed for postponed reads.
     pub(super) sweep_proposed_ms: u64,
     is_newly_elected: bool,
@@ -41,6 +43,7 @@ impl<R: Runtime> LeaderRole<R> {
             cleaning: Cleaning::new(machine, now),
             tags: TagFindings::default(),
             cuts: Cuts::new(),
+            queues: QueueChanges::default(),
             sweep_proposed_ms: 0,
             is_newly_elected: true,
         }

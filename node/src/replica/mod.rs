@@ -66,6 +66,7 @@ pub(crate) mod parts;
 pub(crate) mod patch;
 pub(crate) mod proposals;
 pub(crate) mod proposer;
+pub(crate) mod queues;
 pub(crate) mod range_reads;
 pub(crate) mod read_ahead;
 pub(crate) mod reads;

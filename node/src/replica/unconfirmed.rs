@@ -124,6 +124,7 @@ impl<R: Runtime> UnconfirmedReads<'_, R> {
             ShardOperation::Verify
             | ShardOperation::Index(_)
             | ShardOperation::UniqueClaims(_)
+            | ShardOperation::Queue(_)
             | ShardOperation::Transfer(_)
             | ShardOperation::Order(_)
             | ShardOperation::Recover(_)

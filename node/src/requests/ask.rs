@@ -88,6 +88,7 @@ impl<R: Runtime> Backend for CoreBackend<R> {
     fn execute_long_poll(&self, poll: LongPoll, tenant: Tenant, responder: Responder) {
         match poll {
             LongPoll::Watch(watch) => super::watches::serve(self, watch, responder),
+            LongPoll::Receive(request, _) => super::queues::receive(&self.0, request, tenant, responder),
             LongPoll::Wait(wait) => {
                 let serve = self.waiters.relay.clone().wait(wait, tenant, responder);
                 self.runtime.spawn(TaskClass::Foreground, "wait", serve);
@@ -102,6 +103,7 @@ impl<R: Runtime> Backend for CoreBackend<R> {
     fn execute_on_range(&self, request: RangeRequest, timeout: Duration, responder: Responder) {
         match request {
             RangeRequest::Query(query) => super::queries::serve(self, query, timeout, responder),
+            RangeRequest::Queue(request) => super::queues::serve(&self.0, request, timeout, responder),
             RangeRequest::Delete(delete) => super::range_deletes::serve(self, delete, timeout, responder),
         }
     }

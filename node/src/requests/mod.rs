@@ -7,6 +7,7 @@ mod fallback;
 mod fan_out;
 mod node_requests;
 pub(crate) mod queries;
+mod queues;
 mod range_deletes;
 mod receipts;
 pub(crate) mod router;

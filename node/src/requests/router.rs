@@ -285,6 +285,11 @@ impl<R: Runtime> Core<R> {
                     self.transactions.read_for_update.clone().serve(shard, *request, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "read-for-update", serve);
             }
+            ShardOperation::Queue(request) => {
+                let serve = self.queues.service.clone().serve(shard, *request, deadline);
+                let respond = async move { responder.result(serve.await) };
+                self.runtime.spawn(TaskClass::Foreground, "queue-partition-request", respond);
+            }
             ShardOperation::Round(round) => {
                 let serve = self.waiters.parking.clone().serve(shard, tenant, *round, responder);
                 self.runtime.spawn(TaskClass::Foreground, "waiter", serve);

@@ -125,6 +125,7 @@ impl<H: Host> Coordinator<H> {
                         request.transaction.operation_at(position).filter(|found| found.action.is_add());
                     add.map(|add| &add.key)
                 });
+                let failure = request.transaction.describe_job_failure(failure);
                 responder.fail(&describe_range_failure(&request.transaction, failure));
             }
         }
@@ -317,6 +318,7 @@ fn check_feature(feature: u32, transaction: &Transaction) -> Result<(), Failure>
         _ if feature < Feature::ExtendedPatches.version() && transaction.has_patches() => {
             "patches in atomic writes"
         }
+        _ if feature < Feature::Queues.version() && transaction.has_jobs() => "queues",
         _ => return Ok(()),
     };
     Err(Failure::needs_upgrade(missing))

@@ -102,7 +102,10 @@ pub(super) fn operation_to_wire(operation: &KeyOperation) -> v1::Operation {
         let condition = match condition {
             Condition::Version(version) | Condition::Unchanged(version) => WireCondition::IfVersion(version),
             Condition::Value(value) => WireCondition::IfValue(value),
-            Condition::NotVersion(_) | Condition::VersionIn(_) | Condition::VersionNotIn(_) => {
+            Condition::NotVersion(version) => {
+                WireCondition::IfVersionNotIn(v1::VersionList { versions: vec![version] })
+            }
+            Condition::VersionIn(_) | Condition::VersionNotIn(_) => {
                 unreachable!("a transaction has no lists of versions")
             }
         };

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// The layers, from the lowest to the highest. `node/src/lib.rs` describes them.
-const LAYERS: [&str; 20] = [
+const LAYERS: [&str; 21] = [
     "peers",
     "replica",
     "context",
@@ -23,6 +23,7 @@ const LAYERS: [&str; 20] = [
     "writes",
     "unique",
     "indexing",
+    "queues",
     "cluster",
     "transfer",
     "hash_tags",
@@ -35,7 +36,8 @@ const LAYERS: [&str; 20] = [
 const WIRING: [&str; 3] = ["core", "requests", "node"];
 
 /// Each exception names a file, what it may use from higher layers, and the reason.
-const EXCEPTIONS: [(&str, &[&str], &str); 5] = [
+const EXCEPTIONS: [(&str, &[&str], &str); 6] = [
+    ("core/queue_host.rs", &["ask"], "the queue components send requests through the router"),
     ("core/waiter_host.rs", &["dispatch"], "the waiters send their requests through the router"),
     ("core/cluster.rs", &["ask", "barrier"], "the cluster components send requests through the router"),
     ("core/history.rs", &["ask"], "readers of the history send requests through the router"),

@@ -156,8 +156,12 @@ impl Authorizer {
     /// Authorizes a batch over many shards, before any shard is contacted. An error names the denied operation.
     pub fn authorize_batch(&self, caller: &Caller, batch: &[v1::Operation]) -> Result<(), Failure> {
         self.check(caller, |permissions| {
-            let mut accesses =
-                batch.iter().enumerate().filter_map(|(at, it)| Some((at, KeyAccess::of_wire(it)?)));
+            // Operations on jobs are authorized by their keys, once their transaction is decoded.
+            let mut accesses = batch
+                .iter()
+                .enumerate()
+                .filter(|(_, it)| !it.is_on_job())
+                .filter_map(|(at, it)| Some((at, KeyAccess::of_wire(it)?)));
             accesses.try_for_each(|(index, access)| check_operation(permissions, index, access))
         })
     }
@@ -293,8 +297,11 @@ impl Authorizer {
             }
             ShardOperation::Settle(settle) => on_key(OperationKind::Settle, &settle.key),
             ShardOperation::Transact(transaction) => {
-                for (index, operation) in &transaction.operations {
-                    check_operation(permissions, *index, operation.access())?;
+                for (at, (index, operation)) in transaction.operations.iter().enumerate() {
+                    // The check that guards a job's write needs no read permission.
+                    if operation.is_write() || !transaction.is_part_of_next(at) {
+                        check_operation(permissions, *index, operation.access())?;
+                    }
                 }
                 transaction.ranges.iter().try_for_each(|(index, ScannedRange { range, .. })| {
                     let access = KeyAccess::range(OperationKind::Scan, &range.start, &range.end);
@@ -321,6 +328,7 @@ impl Authorizer {
             | ShardOperation::Round(_)
             | ShardOperation::Transfer(_)
             | ShardOperation::UniqueClaims(_)
+            | ShardOperation::Queue(_)
             | ShardOperation::Claim(_) => check_everywhere(permissions, Rights::ADMINISTER),
         }
     }

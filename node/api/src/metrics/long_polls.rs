@@ -23,7 +23,8 @@ struct Counts {
 
 impl Default for LongPollMetrics {
     fn default() -> Self {
-        let operations = [OperationKind::Wait, OperationKind::Acquire, OperationKind::Watch];
+        let operations =
+            [OperationKind::Wait, OperationKind::Acquire, OperationKind::Watch, OperationKind::ReceiveJobs];
         Self(RefCell::new(operations.map(|operation| (operation.event_name(), Counts::default())).into()))
     }
 }

@@ -41,6 +41,7 @@ pub mod last_samples;
 mod long_polls;
 mod noteworthy;
 mod queries;
+pub mod queues;
 #[cfg(test)]
 mod reference_tests;
 #[cfg(test)]
@@ -228,6 +229,7 @@ pub struct CoreMetrics {
     pub patch_retries: Cell<u64>,
     pub transactions: transactions::TransactionMetrics,
     pub expiry: expiry::ExpiryMetrics,
+    pub queues: queues::QueueMetrics,
     pub indexes: indexes::IndexMetrics,
     pub idempotency: idempotency::IdempotencyMetrics,
     pub transfers: transfers::TransferMetrics,
@@ -268,6 +270,7 @@ impl CoreMetrics {
             patch_retries: Cell::new(0),
             transactions: Default::default(),
             expiry: Default::default(),
+            queues: Default::default(),
             indexes: Default::default(),
             idempotency: Default::default(),
             transfers: Default::default(),

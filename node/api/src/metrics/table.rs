@@ -58,7 +58,7 @@ metrics! {
     WriteStageTimes, Histogram, "krita_write_stage_duration_seconds", ["stage"], "Write latency by stage, measured on the shard's leader.";
     ReadStageTimes, Histogram, "krita_read_stage_duration_seconds", ["stage"], "Read latency by stage, measured on the shard's leader.";
     RequestsInFlight, Gauge, "krita_requests_in_flight", [], "Data requests in progress.";
-    LongPolls, Gauge, "krita_long_polls", ["operation"], "Open long polls of this node's clients. operation is wait, acquire or watch.";
+    LongPolls, Gauge, "krita_long_polls", ["operation"], "Open long polls of this node's clients. operation is wait, acquire, watch or receive.";
     LongPollsEnded, Counter, "krita_long_polls_total", ["operation", "code"], "Long polls completed. code is OK or the error name.";
     QueryKeysExamined, Counter, "krita_query_keys_examined_total", ["access"],
         "Keys and index entries that this node's replicas examined for queries. access is index or scan.";
@@ -132,6 +132,13 @@ metrics! {
         "Time since the deadline of the oldest expired key that the core has yet to delete. \
          Such keys use disk space, but are not readable.";
     ExpiryReadWaits, Counter, "krita_expiry_read_waits_total", [], "Reads that waited for a log entry or a lock because a key had just expired.";
+    QueueJobs, Gauge, "krita_queue_jobs", ["queue", "state"],
+        "Jobs in the partitions that this node leads; sum over the nodes. state is ready, delayed, blocked, in_flight or dead. \
+         Each core names its 50 largest queues, and adds up the others under an empty name.";
+    QueueOldestAge, Gauge, "krita_queue_oldest_ready_age_seconds", ["queue", "core"],
+        "Time for which the oldest ready job has been ready, in the partitions that the core leads. Take the maximum.";
+    QueueEvents, Counter, "krita_queue_job_events_total", ["event"],
+        "What happened to jobs in the partitions that this node leads: sent, deduplicated, delivered, nacked, timed_out or dead_lettered.";
     Connections, Gauge, "krita_connections", ["core"], "Open connections, including those between nodes.";
     ConnectionsAccepted, Counter, "krita_connections_accepted_total", [],
         "Connections accepted. A connection that moves to another core is counted twice.";

@@ -52,6 +52,7 @@ impl ShardRequest {
             FrameKind::IndexProgress | FrameKind::VerifyIndex => index::decode(kind, body),
             FrameKind::ClaimStep => super::claims::decode(body),
             FrameKind::Transfer => transfer::decode(body),
+            FrameKind::QueuePartition => crate::queue::request::decode_partition(body, ring),
             FrameKind::ShardOrder => decode_order(body),
             FrameKind::ClusterRead => decode_meta_read(body),
             FrameKind::ClusterChange => decode_meta_change(body),
@@ -243,6 +244,9 @@ pub fn batch_operation(wire: v1::Operation) -> Result<KeyOperation, Failure> {
             return Err(Failure::invalid(
                 "checks are allowed only in a transaction, not in a single-shard batch",
             ));
+        }
+        Some(Kind::Send(_) | Kind::Ack(_) | Kind::Nack(_) | Kind::Extend(_)) => {
+            return Err(Failure::invalid("operations on jobs are allowed only in a transaction"));
         }
         Some(Kind::Add(add)) => {
             let addition = Addition::new(add.delta, add.at_least, add.at_most);

@@ -20,6 +20,7 @@ use prost::Message as _;
 
 use crate::metrics::{CoreMetrics, Limit};
 use crate::operation::{KeyAccess, OperationKind};
+use crate::queue::request::decode_receive;
 use crate::request::receipt::receipt_of;
 use crate::request::{
     Action, Checked, Condition, Decoded, KeyOperation, Route, Scan, ShardOperation, ShardRequest, Write,
@@ -42,13 +43,15 @@ pub enum LongPoll {
     Wait(v1::Wait),
     Acquire(v1::Acquire, Option<Receipt>),
     Watch(v1::Watch),
+    /// The request with its defaults filled in, and the prefix of its queue.
+    Receive(v1::ReceiveJobs, Bytes),
 }
 
 impl LongPoll {
     /// Whether frames of this kind are long polls.
     #[inline]
     pub fn has_kind(kind: FrameKind) -> bool {
-        matches!(kind, FrameKind::Wait | FrameKind::Acquire | FrameKind::Watch)
+        matches!(kind, FrameKind::Wait | FrameKind::Acquire | FrameKind::Watch | FrameKind::ReceiveJobs)
     }
 
     /// Decodes a frame. The result shares no memory with `body`, which may be part of a large receive buffer.
@@ -66,6 +69,10 @@ impl LongPoll {
                 Self::Acquire(v1::Acquire::decode(body).map_err(malformed)?, receipt_of(body))
             }
             FrameKind::Watch => Self::Watch(v1::Watch::decode(body).map_err(malformed)?),
+            FrameKind::ReceiveJobs => {
+                let (receive, prefix) = decode_receive(body)?;
+                Self::Receive(receive, prefix)
+            }
             other => return Err(Failure::invalid(format!("{other} is not a long poll"))),
         };
         poll.validate()?;
@@ -85,6 +92,9 @@ impl LongPoll {
             Self::Acquire(acquire, _) => {
                 KeyAccess { reveals_value: true, ..KeyAccess::key(OperationKind::Acquire, &acquire.key) }
             }
+            Self::Receive(_, prefix) => {
+                KeyAccess { reveals_value: true, ..KeyAccess::key(OperationKind::ReceiveJobs, prefix) }
+            }
             Self::Watch(watch) => KeyAccess::range(OperationKind::Watch, &watch.start, &watch.end),
         }
     }
@@ -94,6 +104,7 @@ impl LongPoll {
         match self {
             Self::Wait(wait) => (FrameKind::Wait, wait.encode_to_vec().into()),
             Self::Acquire(acquire, _) => (FrameKind::Acquire, acquire.encode_to_vec().into()),
+            Self::Receive(receive, _) => (FrameKind::ReceiveJobs, receive.encode_to_vec().into()),
             Self::Watch(watch) => (FrameKind::Watch, watch.encode_to_vec().into()),
         }
     }
@@ -101,7 +112,7 @@ impl LongPoll {
     /// Whether a lost response leaves the outcome unknown.
     pub fn changes_data(&self) -> bool {
         match self {
-            Self::Acquire(..) => true,
+            Self::Acquire(..) | Self::Receive(..) => true,
             Self::Wait(_) | Self::Watch(_) => false,
         }
     }
@@ -110,6 +121,7 @@ impl LongPoll {
     pub fn duration_max(&self) -> Duration {
         let (Self::Wait(v1::Wait { wait_ms, timeout_ms, .. })
         | Self::Acquire(v1::Acquire { wait_ms, timeout_ms, .. }, _)
+        | Self::Receive(v1::ReceiveJobs { wait_ms, timeout_ms, .. }, _)
         | Self::Watch(v1::Watch { wait_ms, timeout_ms, .. })) = self;
         Duration::from_millis(u64::from(wait_ms + timeout_ms))
     }
@@ -123,6 +135,7 @@ impl LongPoll {
     fn times_mut(&mut self) -> (&mut u32, &mut u32) {
         let (Self::Wait(v1::Wait { wait_ms, timeout_ms, .. })
         | Self::Acquire(v1::Acquire { wait_ms, timeout_ms, .. }, _)
+        | Self::Receive(v1::ReceiveJobs { wait_ms, timeout_ms, .. }, _)
         | Self::Watch(v1::Watch { wait_ms, timeout_ms, .. })) = self;
         (wait_ms, timeout_ms)
     }
@@ -130,6 +143,7 @@ impl LongPoll {
     fn validate(&self) -> Result<(), Failure> {
         match self {
             Self::Wait(wait) => check_key(&wait.key),
+            Self::Receive(..) => Ok(()),
             Self::Acquire(acquire, _) if acquire.value.len() > LEASE_VALUE_BYTES_MAX => {
                 Err(Failure::invalid(format!(
                     "the value of a lease must be at most {LEASE_VALUE_BYTES_MAX} bytes, not {}",
@@ -165,7 +179,7 @@ pub(super) fn decode_round(
         LongPoll::Wait(wait) => Round::Wait(wait),
         LongPoll::Acquire(acquire, receipt) if acquire.wait_ms == 0 => Round::Grant(acquire, receipt),
         LongPoll::Acquire(acquire, _) => Round::Queue(acquire),
-        LongPoll::Watch(_) => unreachable!("a watch is not a request to one shard"),
+        LongPoll::Watch(_) | LongPoll::Receive(..) => unreachable!("it is not a request to one shard"),
     };
     Ok(Checked::new(route, ShardOperation::Round(Box::new(round)), timeout_ms))
 }

@@ -118,6 +118,8 @@ pub enum ShardOperation {
     Round(Box<Round>),
     /// Bind an idempotency key to its request.
     Claim(Box<Receipt>),
+    /// Watch, claim from or change a partition of a queue.
+    Queue(Box<v1::QueuePartition>),
 }
 
 /// Operations on the keys of one shard, which apply atomically.
@@ -318,6 +320,7 @@ impl ShardRequest {
             | ShardOperation::Round(_)
             | ShardOperation::Transfer(_)
             | ShardOperation::UniqueClaims(_)
+            | ShardOperation::Queue(_)
             | ShardOperation::Claim(_) => true,
             ShardOperation::Index(request) => matches!(**request, IndexRequest::Progress),
             ShardOperation::Transact(_)
@@ -347,6 +350,7 @@ impl ShardRequest {
             ShardOperation::Verify
             | ShardOperation::Index(_)
             | ShardOperation::UniqueClaims(_)
+            | ShardOperation::Queue(_)
             | ShardOperation::Transfer(_)
             | ShardOperation::Order(_)
             | ShardOperation::Recover(_)
@@ -371,6 +375,7 @@ impl ShardRequest {
             ShardOperation::Order(_)
             | ShardOperation::Index(_)
             | ShardOperation::UniqueClaims(_)
+            | ShardOperation::Queue(_)
             | ShardOperation::Transfer(_)
             | ShardOperation::Recover(_)
             | ShardOperation::MetaRead { .. }

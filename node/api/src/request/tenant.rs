@@ -44,6 +44,7 @@ impl ShardRequest {
             ShardOperation::Verify
             | ShardOperation::Index(_)
             | ShardOperation::UniqueClaims(_)
+            | ShardOperation::Queue(_)
             | ShardOperation::Transfer(_)
             | ShardOperation::Order(_)
             | ShardOperation::Recover(_)

@@ -15,6 +15,7 @@ use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use prost::Message as _;
 
+use crate::queue::operations::{EXISTS, translate};
 use crate::request::receipt::receipt_of;
 use crate::request::{
     Action, Checked, ClientRequest, Decoded, KeyOperation, KeyOperationExt as _, Route, ShardOperation,
@@ -24,7 +25,8 @@ use crate::request::{
 /// Operations on the keys of any shards, which apply atomically.
 #[derive(Clone, Debug)]
 pub struct Transaction {
-    /// The operations, each with its index in the request. Either all of them are gets, or none is.
+    /// The operations, each with its index in the request. Either all of them are gets, or none is. An
+    /// operation on a job becomes [several](crate::queue::operations) with the same index.
     pub operations: Vec<(usize, KeyOperation)>,
     /// The ranges that the transaction has scanned, each with its index in the request. Empty if the operations are
     /// gets.
@@ -141,8 +143,10 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
     }
     let (mut indexes, mut of_keys, mut ranges) =
         (Vec::with_capacity(count), Vec::with_capacity(count), vec![]);
+    let mut jobs = Vec::new();
     for (index, operation) in message.operations.into_iter().enumerate() {
         match operation.operation {
+            _ if operation.is_on_job() => jobs.push((index, operation)),
             Some(v1::operation::Operation::CheckRange(range)) => ranges.push((index, scanned(range)?)),
             _ => {
                 indexes.push(index);
@@ -151,7 +155,19 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
         }
     }
     check_ranges(&ranges)?;
-    let operations = operations_of(of_keys)?;
+    let mut operations = operations_of(of_keys, KeyOperation::has_extended_condition)?;
+    if !jobs.is_empty() {
+        for (index, operation) in translate(&jobs, ring.placement())? {
+            indexes.push(index);
+            operations.push(operation);
+        }
+        if operations.len() > BATCH_OPERATIONS_MAX {
+            return Err(Failure::invalid(
+                "the transaction has too many operations: each job counts as up to three",
+            ));
+        }
+        check_distinct(&operations)?;
+    }
     let gets = operations.iter().filter(|operation| matches!(operation.action, Action::Get)).count();
     if gets != 0 && gets != count {
         let message = "a transaction cannot mix gets with other operations: read the keys first, then check their \
@@ -204,7 +220,7 @@ pub(super) fn decode_step(body: &Bytes) -> Decoded {
         Step::Prepare(prepare) => StepAction::Prepare {
             clearance: (prepare.checked_index != 0)
                 .then_some(Clearance::of_transaction(IndexId(prepare.checked_index))),
-            operations: without_patches(operations_of(prepare.operations)?)?,
+            operations: without_patches(operations_of(prepare.operations, is_unsupported_in_prepare)?)?,
             ranges: prepare.ranges.into_iter().map(scanned).collect::<Result<_, _>>()?,
         },
         Step::Commit(true) => StepAction::Finish(Decision::Commit { version: message.commit_version }),
@@ -254,7 +270,15 @@ fn check_ranges(ranges: &[(usize, ScannedRange)]) -> Result<(), Failure> {
     Ok(())
 }
 
-fn operations_of(wire: Vec<v1::Operation>) -> Result<Vec<KeyOperation>, Failure> {
+/// A prepare may require a key to exist, because the operations on a job do.
+fn is_unsupported_in_prepare(operation: &KeyOperation) -> bool {
+    operation.has_extended_condition() && (operation.condition != Some(EXISTS) || operation.action.is_add())
+}
+
+fn operations_of(
+    wire: Vec<v1::Operation>,
+    has_unsupported_condition: fn(&KeyOperation) -> bool,
+) -> Result<Vec<KeyOperation>, Failure> {
     let mut operations = Vec::with_capacity(wire.len());
     for operation in wire {
         operations.push(match operation.operation {
@@ -270,7 +294,8 @@ fn operations_of(wire: Vec<v1::Operation>) -> Result<Vec<KeyOperation>, Failure>
         return Err(Failure::invalid("cannot renew a lease in a transaction: send the renewal on its own"));
     }
     // The coordinator evaluates the condition of a patch, so that may be of any kind.
-    if operations.iter().any(|operation| operation.has_extended_condition() && !operation.action.is_patch()) {
+    if operations.iter().any(|operation| has_unsupported_condition(operation) && !operation.action.is_patch())
+    {
         return Err(Failure::invalid(
             "a transaction cannot have a list of versions or a conditional add: use if_version on a put or a check",
         ));

@@ -12,6 +12,7 @@ mod data;
 mod framing;
 mod health;
 mod indexes;
+mod queues;
 mod reflection;
 mod snapshots;
 mod status;
@@ -92,6 +93,7 @@ pub(crate) fn is_long_poll(path: &str) -> bool {
         path,
         "/krita.v1.Krita/Wait"
             | "/krita.v1.Krita/Acquire"
+            | "/krita.v1.Krita/ReceiveJobs"
             | "/krita.v1.Krita/Watch"
             | "/grpc.health.v1.Health/Watch"
     )
@@ -155,6 +157,12 @@ async fn dispatch<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Respo
         "/krita.v1.Krita/ListIndexes" => data::native(&call, FrameKind::ListIndexes, body).await,
         "/krita.v1.Krita/CreateIndex" => Box::pin(indexes::create(&call, body)).await,
         "/krita.v1.Krita/DropIndex" => Box::pin(indexes::remove(&call, body)).await,
+        "/krita.v1.Krita/SendJobs" => Box::pin(queues::send(&call, body)).await,
+        "/krita.v1.Krita/ReceiveJobs" => data::native(&call, FrameKind::ReceiveJobs, body).await,
+        "/krita.v1.Krita/UpdateJobs" => Box::pin(queues::update(&call, body)).await,
+        "/krita.v1.Krita/ListQueues" => data::native(&call, FrameKind::ListQueues, body).await,
+        "/krita.v1.Krita/PeekJobs" => data::native(&call, FrameKind::PeekJobs, body).await,
+        "/krita.v1.Krita/ChangeQueue" => data::native(&call, FrameKind::ChangeQueue, body).await,
         "/krita.v1.Krita/OpenSnapshot" => Box::pin(snapshots::open(&call, body)).await,
         "/krita.v1.Krita/GetSnapshot" => Box::pin(snapshots::get(&call, body)).await,
         "/krita.v1.Krita/QuerySnapshot" => Box::pin(snapshots::query(&call, body)).await,

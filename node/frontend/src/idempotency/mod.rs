@@ -135,6 +135,13 @@ pub(super) fn receipt_of_write(caller: &Caller, key: &[u8]) -> Receipt {
     Receipt { id, ..*receipt }
 }
 
+/// Returns the caller for one of the transactions of a request that has several. Each has its own key, derived from the
+/// client's. Receipts are stored, so the derivation must never change.
+pub(super) fn for_round(caller: &Caller, round: u32) -> Caller {
+    let Some(Idempotency::Key(id, token)) = caller.idempotency() else { return caller.clone() };
+    caller.with_idempotency(Idempotency::Key(hash_to_id(&[&id.0[..], &round.to_le_bytes()].concat()), *token))
+}
+
 /// The error for a range delete with an idempotency key.
 pub(super) fn not_for_range_deletes() -> Failure {
     Failure::invalid(

@@ -110,6 +110,7 @@ enum ResultKind {
     Touch,
     Delete,
     Get,
+    Sent,
     /// The operation is a write or a check in an atomic batch. Its result reports only that the batch was committed.
     Committed,
 }
@@ -125,6 +126,7 @@ impl ResultKind {
                 | Kind::Patch(_)
                 | Kind::PatchExtended(_),
             ) if !is_atomic => Self::Put,
+            Some(Kind::Send(_)) => Self::Sent,
             Some(Kind::Add(_)) if !is_atomic => Self::Add,
             Some(Kind::Touch(_)) if !is_atomic => Self::Touch,
             Some(Kind::Delete(_)) if !is_atomic => Self::Delete,
@@ -138,6 +140,9 @@ impl ResultKind {
                 | Kind::Add(_)
                 | Kind::Delete(_)
                 | Kind::Check(_)
+                | Kind::Ack(_)
+                | Kind::Nack(_)
+                | Kind::Extend(_)
                 | Kind::CheckRange(_),
             ) => Self::Committed,
             Some(Kind::Get(_)) | None => Self::Get,
@@ -148,6 +153,7 @@ impl ResultKind {
         let (shard, version) = (Shard(outcome.shard), Version(result.version));
         match self {
             Self::Put => OperationResult::Put { shard, version },
+            Self::Sent => OperationResult::Sent { shard, job_id: String::from_utf8_lossy(&result.value) },
             Self::Add => match counter::parse(&result.value) {
                 Some(sum) => OperationResult::Sum { shard, version, sum, sum_text: sum_text(sum) },
                 None => OperationResult::Put { shard, version },

@@ -67,7 +67,7 @@ pub(super) fn check_touch(touch: v1::OperationTouch) -> Result<v1::OperationTouc
 
 /// Parses a duration into milliseconds, rounded up. An overflow saturates, so that the caller's error message can name
 /// the caller's own limit.
-fn parse_ms(name: &str, text: &str) -> Result<u64, RestError> {
+pub(super) fn parse_ms(name: &str, text: &str) -> Result<u64, RestError> {
     let invalid = |rule: &str| RestError::invalid(format!("{name} must {rule}, not {text:?}"));
     let malformed = || invalid("be a number of seconds, or a duration such as 500ms or 1h30m");
     if text.starts_with('-') {

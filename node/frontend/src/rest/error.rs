@@ -135,7 +135,8 @@ impl RestError {
             action,
             retry_after_ms: (failure.retry_after_ms > 0).then_some(failure.retry_after_ms),
             current_version: is_condition.then_some(failure.current_version),
-            operation: (is_condition || concerns_key(failure)).then_some(failure.operation),
+            operation: (is_condition || concerns_key(failure) || concerns_job(failure))
+                .then_some(failure.operation),
             contended: failure.contended,
             idempotency_key_reused: failure.idempotency_key_reused,
             index: failure.unique_index.as_deref().map(str::to_owned),
@@ -181,6 +182,10 @@ fn concerns_key(failure: &Failure) -> bool {
     failure.contended
         || matches!(failure.code, ErrorCode::NotJson | ErrorCode::NotANumber | ErrorCode::UniqueViolation)
         || AddError::from_code(failure.code).is_some()
+}
+
+fn concerns_job(failure: &Failure) -> bool {
+    matches!(failure.code, ErrorCode::JobLost | ErrorCode::QueueFull)
 }
 
 #[cfg(test)]

@@ -68,6 +68,8 @@ mod openapi;
 mod query;
 #[cfg(test)]
 mod query_tests;
+mod queue_routes;
+mod queues;
 mod range_routes;
 mod ranges;
 mod response;
@@ -204,6 +206,7 @@ pub(crate) fn is_long_poll(method: &Method, path: &str) -> bool {
     path == "/v1/watch"
         || path.starts_with("/v1/wait/")
         || (path.starts_with("/v1/leases/") && method == Method::POST)
+        || (path.starts_with("/v1/queues/") && path.ends_with("/receive") && method == Method::POST)
 }
 
 /// The response to a request that is rejected before it is routed.
@@ -308,6 +311,7 @@ async fn handle<R: Runtime>(
         Endpoint::RenewLease => leases::renew(gateway, &call).await,
         Endpoint::ReleaseLease => leases::release(gateway, &call).await,
         Endpoint::WaitForKey => kv::wait(gateway, &call).await,
+        Endpoint::Queue(endpoint) => Box::pin(queues::serve(gateway, &call, endpoint, body)).await,
         Endpoint::Cluster => management::cluster(gateway).await,
         Endpoint::Nodes => management::nodes(gateway).await,
         Endpoint::Shards => management::shards(gateway).await,

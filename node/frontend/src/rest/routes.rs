@@ -14,7 +14,7 @@ use super::response::{BYTES, JSON};
 use super::snapshots::{self, SNAPSHOT};
 use super::{
     access_routes, contention_routes, documents, feeds, indexes, management_routes, monitoring_routes,
-    range_routes, watch_routes,
+    queue_routes, range_routes, watch_routes,
 };
 use crate::idempotency;
 
@@ -46,6 +46,7 @@ pub(crate) enum Endpoint {
     RenewLease,
     ReleaseLease,
     WaitForKey,
+    Queue(queue_routes::QueueEndpoint),
     Cluster,
     Nodes,
     Shards,
@@ -309,6 +310,7 @@ pub(crate) fn routes() -> impl Iterator<Item = &'static Route> {
         .chain(monitoring_routes::ROUTES)
         .chain(access_routes::ROUTES)
         .chain(expiry_routes::ROUTES)
+        .chain(queue_routes::ROUTES)
         .chain(feeds::ROUTES)
         .chain(indexes::ROUTES)
 }

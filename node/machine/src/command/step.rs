@@ -10,7 +10,7 @@
 //!               40 to 45: see `index`; 60 and 61: see `patch`; since feature version 15: 70 to 80: see `transfer`;
 //!               90 and 91: see `receipt`; since feature version 16: 21 = checkpoint leases; 82: see `transfer`;
 //!               since feature version 17: 50 to 53: see `tags`; 62: see `parts`;
-//!               since feature version 18: 140 to 148: see `unique`; 150 and 151: see `transfer`
+//!               since feature version 18: 140 to 148: see `unique`; 150 and 151: see `transfer`; 110 = move jobs
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
 //!  prepare, commit, abort, decide, settle, freeze, prepare with ranges:
@@ -75,6 +75,7 @@ const ADVANCE_CLOCK: u8 = 12;
 const REFUSE_ADD: u8 = 13;
 const EXPIRE: u8 = 20;
 const CHECKPOINT_LEASES: u8 = 21;
+const QUEUE: u8 = 110;
 
 const VERSION_BYTES: usize = 8;
 
@@ -279,6 +280,9 @@ pub enum Step {
     Receipt(ReceiptStep),
     /// Turns on hash tags. Belongs to no transaction.
     Tags(TagStep),
+    /// Applies the command's operations like a plain write. The step marks them as those of a queue's leader, which
+    /// moves jobs between their states. Belongs to no transaction.
+    Queue,
 }
 
 impl Step {
@@ -303,6 +307,7 @@ impl Step {
             | Self::Transfer(_)
             | Self::Receipt(_)
             | Self::Tags(_)
+            | Self::Queue
             | Self::PrepareRanges { .. } => 0,
         }
     }
@@ -337,7 +342,7 @@ impl Step {
     pub(super) fn encoded_bytes(&self) -> usize {
         let version_bytes = if self.version() == 0 { 0 } else { VERSION_BYTES };
         let fields_bytes = match self {
-            Self::AdvanceClock(_) => 0,
+            Self::AdvanceClock(_) | Self::Queue => 0,
             Self::Patch(step) => step.fields_bytes(),
             Self::Parts(parts) => parts.fields_bytes(),
             Self::Receipt(step) => step.fields_bytes(),
@@ -379,6 +384,7 @@ impl Step {
             Self::Parts(parts) => parts.encode(out),
             Self::Receipt(step) => step.encode(out),
             Self::Tags(step) => step.encode(out),
+            Self::Queue => out.put_u8(QUEUE),
             Self::Transfer(step) => step.encode(out),
             Self::AdvanceClock(version) => put_versioned(out, ADVANCE_CLOCK, *version),
             Self::Finish { transaction, decision } => {
@@ -444,6 +450,7 @@ impl Step {
         };
         Ok(match step {
             ADVANCE_CLOCK => Self::AdvanceClock(version),
+            QUEUE => Self::Queue,
             EXPIRE => Self::Expire(Sweep::decode(reader)?),
             CHECKPOINT_LEASES => Self::CheckpointLeases {
                 after: reader.u64("number of checkpoints")?,

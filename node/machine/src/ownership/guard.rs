@@ -87,7 +87,7 @@ impl Machine {
                 | Step::Tags(_),
             ) => owns_scope,
             // The positions of claims are checked when the step is applied.
-            Some(Step::Unique(_)) => owns_all(),
+            Some(Step::Unique(_) | Step::Queue) => owns_all(),
             // Each part is checked when it is applied.
             Some(Step::Parts(_)) => true,
             // These steps need no check: a locked range cannot move, and decisions stay with their coordinator.

@@ -182,6 +182,10 @@ impl Fixture {
         });
     }
 
+    pub(crate) fn disk_space(&self) -> Rc<crate::replication::disk_space::DiskSpaceMonitor<SimRuntime>> {
+        self.replication.disk_space.clone()
+    }
+
     /// Lets simulated time pass.
     pub(crate) async fn pass(&self, milliseconds: u64) {
         self.context.runtime.sleep(Duration::from_millis(milliseconds)).await;

@@ -1,5 +1,6 @@
 //! The bodies of `/v1/batch`: the operations, and one result for each.
 
+use std::borrow::Cow;
 use std::fmt;
 
 use bytes::Bytes;
@@ -21,6 +22,7 @@ use super::kv::Version;
 use super::locks::LockToken;
 use super::object::Object;
 use super::patch::{BatchPatch, json_text};
+use super::queues::{BatchAck, BatchExtend, BatchNack, BatchSend};
 use super::rules;
 use super::scan::CheckedRange;
 use crate::rest::durations;
@@ -89,6 +91,10 @@ enum OperationBody {
     Add(BatchAdd),
     Touch(BatchTouch),
     Patch(BatchPatch),
+    Send(BatchSend),
+    Ack(BatchAck),
+    Nack(BatchNack),
+    Extend(BatchExtend),
 }
 
 #[derive(Deserialize, JsonSchema, Debug)]
@@ -162,6 +168,10 @@ impl OperationBody {
             Self::CheckRange(range) => Kind::CheckRange(range.into_wire()?),
             Self::Add(add) => Kind::Add(add.into_wire(nulls)?),
             Self::Touch(touch) => Kind::Touch(touch.into_wire(nulls)?),
+            Self::Send(send) => send.into_wire()?,
+            Self::Ack(ack) => ack.into_wire(),
+            Self::Nack(nack) => nack.into_wire()?,
+            Self::Extend(extend) => extend.into_wire()?,
             Self::Patch(patch) => patch.into_wire(nulls)?.into_operation(),
         };
         Ok(v1::Operation { operation: Some(operation) })
@@ -178,6 +188,10 @@ impl OperationBody {
             "add" => fields.parse().map(Self::Add),
             "touch" => fields.parse().map(Self::Touch),
             "patch" => fields.parse().map(Self::Patch),
+            "send" => fields.parse().map(Self::Send),
+            "ack" => fields.parse().map(Self::Ack),
+            "nack" => fields.parse().map(Self::Nack),
+            "extend" => fields.parse().map(Self::Extend),
             _ => return None,
         })
     }
@@ -187,15 +201,7 @@ impl BatchPut {
     fn into_wire(self, nulls: Nulls) -> Result<Kind, RestError> {
         let Self { if_absent, if_version, if_value, if_value_base64, .. } = self;
         let key = encoding::decode("key", self.key, self.key_base64)?;
-        let has_value = self.value.is_some() || self.value_base64.is_some();
-        let value = match (has_value, json_text(self.json)) {
-            (false, Some(json)) => json,
-            // Generated clients send null for the fields that are not set.
-            (true, Some(json)) if json != "null" => {
-                return Err(RestError::invalid("json cannot be combined with value or value_base64"));
-            }
-            (_, Some(_) | None) => encoding::decode("value", self.value, self.value_base64)?,
-        };
+        let value = encoding::value_or_json(self.value, self.value_base64, json_text(self.json))?;
         let condition = Conditions { if_absent, if_version, if_value, if_value_base64 }.into_wire(nulls)?;
         Ok(match durations::expiry(self.ttl.map(Ttl::into_ms).transpose()?, self.keep_ttl)? {
             None => Kind::Put(v1::OperationPut { key, value, condition }),
@@ -247,8 +253,8 @@ impl<'de> Deserialize<'de> for OperationBody {
 
 struct OperationVisitor;
 
-const NO_OPERATION: &str = "an operation must have one of the fields put, delete, add, touch, patch, get, check or \
-                            check_range, or an op field with one of these names";
+const NO_OPERATION: &str = "an operation must have one of the fields put, delete, add, touch, patch, get, check, \
+                            check_range, send, ack, nack or extend, or an op field with one of these names";
 
 impl<'de> Visitor<'de> for OperationVisitor {
     type Value = OperationBody;
@@ -307,6 +313,8 @@ fn visit_flat_form<'de, A: MapAccess<'de>>(first: String, mut map: A) -> Result<
         (patch.json, patch.increment) = (json, increments_text);
     } else if let OperationBody::Put(put) = &mut operation {
         put.json = json;
+    } else if let OperationBody::Send(send) = &mut operation {
+        send.json = json;
     }
     Ok(operation)
 }
@@ -389,6 +397,11 @@ pub(crate) enum OperationResult<'a> {
     Put {
         shard: Shard,
         version: Version,
+    },
+    // A send in an atomic batch.
+    Sent {
+        shard: Shard,
+        job_id: Cow<'a, str>,
     },
     // A write or a check in an atomic batch.
     Committed {

@@ -125,3 +125,19 @@ pub(super) fn decode_or_empty(
         _ => decode(name, text, base64),
     }
 }
+
+/// Decodes the request fields `value`, `value_base64` and `json`, of which exactly one must be set.
+pub(super) fn value_or_json(
+    text: Option<String>,
+    base64: Option<Base64<String>>,
+    json: Option<Bytes>,
+) -> Result<Bytes, RestError> {
+    match (text.is_some() || base64.is_some(), json) {
+        (false, Some(json)) => Ok(json),
+        // Generated clients send null for the fields that are not set.
+        (true, Some(json)) if json != "null" => {
+            Err(RestError::invalid("json cannot be combined with value or value_base64"))
+        }
+        (_, Some(_) | None) => decode("value", text, base64),
+    }
+}

@@ -35,6 +35,7 @@ mod object;
 pub(super) mod overview;
 mod patch;
 pub(super) mod query;
+pub(super) mod queues;
 mod rules;
 pub(super) mod scan;
 pub(super) mod snapshots;

@@ -1,0 +1,225 @@
+//! Translates the operations on jobs into conditional operations on keys, when a transaction is decoded. The rest of
+//! the transaction's path does not know about queues.
+//!
+//! The translation is a pure function of the request, so every retry has the same keys and the same digest. The
+//! operations that stand for one job are consecutive and share its position, and the one with a condition on a version
+//! is the first.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
+use krita_proto::placement::KeyPlacement;
+use krita_proto::queue::{Receipt, check_visibility, partition_of};
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Kind;
+use prost::Message as _;
+
+use crate::queue::layout::{Area, Layout, label, parse};
+use crate::queue::{invalid, require_hash_tags};
+use crate::request::transaction::Transaction;
+use crate::request::{Action, Condition, KeyOperation};
+
+/// The condition on a claim's timer, which holds until the visibility timeout.
+pub const EXISTS: Condition = Condition::NotVersion(0);
+
+/// Translates the operations on jobs of one request. Each comes with its position, and so does each result.
+pub fn translate(
+    jobs: &[(usize, v1::Operation)],
+    placement: KeyPlacement,
+) -> Result<Vec<(usize, KeyOperation)>, Failure> {
+    require_hash_tags(placement)?;
+    let (mut translator, mut translated) = (Translator::default(), Vec::new());
+    for (position, job) in jobs {
+        let at_position = |failure| Failure { operation: *position as u32, ..failure };
+        let operations = translator.translate(job).map_err(at_position)?;
+        translated.extend(operations.into_iter().map(|operation| (*position, operation)));
+    }
+    Ok(translated)
+}
+
+impl Transaction {
+    /// Whether the request has an operation on a job.
+    pub fn has_jobs(&self) -> bool {
+        (0..self.operations.len()).any(|index| self.is_part_of_next(index))
+    }
+
+    /// Whether the operation at this index of `operations` stands for the same job as the next one.
+    pub fn is_part_of_next(&self, index: usize) -> bool {
+        matches!(self.operations.get(index..index + 2), Some([(one, _), (other, _)]) if one == other)
+    }
+
+    /// Turns the failed condition of an operation on a job into that operation's own error.
+    pub fn describe_job_failure(&self, failure: Failure) -> Failure {
+        let first = self.operations.iter().position(|(position, _)| *position == failure.operation as usize);
+        let Some(first) =
+            first.filter(|index| failure.code == ErrorCode::ConditionFailed && self.is_part_of_next(*index))
+        else {
+            return failure;
+        };
+        let is_send = parse(&self.operations[first].1.key).is_some_and(|key| key.area == Area::Full);
+        let full = "cannot send the job: the queue has reached its maximum depth; nothing was applied";
+        let described = if is_send { Failure::new(ErrorCode::QueueFull, full) } else { job_lost() };
+        Failure { operation: failure.operation, ..described }
+    }
+}
+
+/// The failure of an ack, a nack or an extension whose claim has ended.
+pub fn job_lost() -> Failure {
+    Failure::new(
+        ErrorCode::JobLost,
+        "the receipt is no longer valid: the job's visibility timeout has passed, or the job was already acknowledged, \
+         given up or purged; nothing was applied",
+    )
+}
+
+/// Remembers what the earlier operations of a request have used, because no key may occur twice.
+#[derive(Default)]
+struct Translator {
+    keys: BTreeSet<Bytes>,
+    /// The id of the last job of each group, by the group's key in [`Area::Order`].
+    last_ids: BTreeMap<Bytes, String>,
+}
+
+impl Translator {
+    fn translate(&mut self, job: &v1::Operation) -> Result<Vec<KeyOperation>, Failure> {
+        let (queue, partition) = partition_of(job).expect("the operation is on a job").map_err(invalid)?;
+        let layout = Layout::new(queue, partition);
+        let (receipt, update) = match &job.operation {
+            Some(Kind::Send(send)) => return self.send(&layout, send),
+            Some(Kind::Ack(ack)) => (&ack.receipt, Update::End(None)),
+            Some(Kind::Nack(nack)) => (&nack.receipt, Update::End(Some(nack))),
+            Some(Kind::Extend(extend)) => {
+                (&extend.receipt, Update::Extend(check_visibility(extend.visibility_ms).map_err(invalid)?))
+            }
+            _ => unreachable!("`partition_of` accepts only operations on jobs"),
+        };
+        let receipt = Receipt::parse(receipt).map_err(invalid)?;
+        let key = |area| layout.key(area, &receipt.claim);
+        if !self.keys.insert(key(Area::Claimed)) {
+            return Err(Failure::invalid("a request must not use the same receipt twice"));
+        }
+        let claimed =
+            |action| operation(key(Area::Claimed), action, Some(Condition::Version(receipt.version)));
+        let timer = |action| operation(key(Area::Timer), action, Some(EXISTS));
+        Ok(match update {
+            Update::Extend(visibility_ms) => {
+                vec![claimed(Action::Check), timer(Action::Touch { ttl_ms: Some(visibility_ms.into()) })]
+            }
+            Update::End(None) if !receipt.has_group() => vec![claimed(Action::Delete), timer(Action::Delete)],
+            // The leader must move the job or release the next one of its group, so the job stays until it does.
+            Update::End(nack) => {
+                let nack = nack.map(|nack| v1::OperationNack {
+                    queue: Bytes::new(),
+                    receipt: String::new(),
+                    ..nack.clone()
+                });
+                let result = Action::Put(v1::QueueResult { nack }.encode_to_vec().into());
+                vec![
+                    claimed(Action::Check),
+                    timer(Action::Delete),
+                    operation(key(Area::Result), result, None),
+                ]
+            }
+        })
+    }
+
+    fn send(&mut self, layout: &Layout, send: &v1::OperationSend) -> Result<Vec<KeyOperation>, Failure> {
+        let (full, new) = (layout.key(Area::Full, ""), layout.key(Area::New, &send.id));
+        if !self.keys.insert(new.clone()) {
+            return Err(Failure::invalid("each job of a request must have its own id"));
+        }
+        let mut operations = Vec::new();
+        if self.keys.insert(full.clone()) {
+            operations.push(operation(full, Action::Check, Some(Condition::Version(0))));
+        }
+        let job = v1::QueueJob {
+            id: send.id.clone(),
+            body: send.body.clone(),
+            group: send.group.clone(),
+            deduplication_id: send.deduplication_id.clone(),
+            // The leader adds the time of the commit.
+            ready_at_ms: send.delay_ms,
+            ..Default::default()
+        };
+        operations.push(operation(new, Action::Put(job.encode_to_vec().into()), None));
+        if !send.group.is_empty() {
+            let order = layout.key(Area::Order, &label(&send.group));
+            match self.last_ids.insert(order.clone(), send.id.clone()) {
+                None => operations.push(operation(order, Action::Delete, None)),
+                Some(last) if last < send.id => {}
+                Some(_) => {
+                    return Err(Failure::invalid("the ids of a group's jobs must ascend within a request"));
+                }
+            }
+        }
+        Ok(operations)
+    }
+}
+
+/// What a worker does with its claim.
+enum Update<'a> {
+    /// An ack, or this nack.
+    End(Option<&'a v1::OperationNack>),
+    /// A new visibility timeout, in milliseconds.
+    Extend(u32),
+}
+
+fn operation(key: Bytes, action: Action, condition: Option<Condition>) -> KeyOperation {
+    KeyOperation { key, action, condition }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::ClientRequest;
+
+    fn send(id: u8, group: &str) -> Kind {
+        let (id, group) = (format!("{id:032x}"), group.to_owned());
+        Kind::Send(v1::OperationSend { queue: "q".into(), id, group, ..Default::default() })
+    }
+
+    fn ack() -> Kind {
+        Kind::Ack(v1::OperationAck { queue: "q".into(), receipt: format!("3-{:018x}-7", 1) })
+    }
+
+    fn transaction(jobs: Vec<Kind>, placement: KeyPlacement) -> Result<Transaction, Failure> {
+        let jobs: Vec<_> =
+            jobs.into_iter().map(|job| v1::Operation { operation: Some(job) }).enumerate().collect();
+        let operations = translate(&jobs, placement)?;
+        let (ranges, request) = (Vec::new(), ClientRequest::default());
+        Ok(Transaction { operations, ranges, request, position: 0, lock_owner: None, recorded: None })
+    }
+
+    #[test]
+    fn failed_conditions_become_the_errors_of_their_jobs() {
+        let mut transaction =
+            transaction(vec![send(1, "g"), send(2, "g"), ack()], KeyPlacement::HashTag).unwrap();
+        let own = Layout::new("q", 0).key(Area::Full, "");
+        transaction.operations.push((3, operation(own, Action::Check, Some(Condition::Version(0)))));
+        let code_at = |operation| {
+            let failure = Failure { operation, ..Failure::new(ErrorCode::ConditionFailed, "") };
+            transaction.describe_job_failure(failure).code
+        };
+        assert!(transaction.has_jobs());
+        assert_eq!(
+            [0, 2, 3].map(code_at),
+            [ErrorCode::QueueFull, ErrorCode::JobLost, ErrorCode::ConditionFailed]
+        );
+    }
+
+    #[test]
+    fn repeated_receipts_and_ids_and_descending_ids_are_rejected() {
+        for jobs in [vec![ack(), ack()], vec![send(1, ""), send(1, "")], vec![send(2, "g"), send(1, "g")]] {
+            let failure = transaction(jobs, KeyPlacement::HashTag).unwrap_err();
+            assert_eq!((failure.code, failure.operation), (ErrorCode::InvalidArgument, 1));
+        }
+    }
+
+    #[test]
+    fn cluster_without_hash_tags_names_the_command_that_turns_them_on() {
+        let failure = transaction(vec![ack()], KeyPlacement::WholeKey).unwrap_err();
+        assert!(failure.message.contains("kritactl cluster set hash_tags on"));
+    }
+}

@@ -1,0 +1,253 @@
+//! Validates the requests for queues that are not part of a transaction, on the core that receives them.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_node_base::failure::Failure;
+use krita_node_meta::Rights;
+use krita_node_meta::permissions::Permissions;
+use krita_proto::frame::FrameKind;
+use krita_proto::queue::{
+    JOBS_MAX, PARTITIONS, check_id, check_name, check_visibility, partition_prefix, queue_prefix,
+};
+use krita_proto::routing::TIMEOUT_MS_MAX;
+use krita_proto::sharding::ShardRing;
+use krita_proto::v1;
+use krita_proto::v1::change_queue::Change;
+use krita_proto::v1::queue_partition::Action;
+use prost::Message as _;
+
+use crate::access::{Authorizer, Caller};
+use crate::operation::{KeyAccess, OperationKind};
+use crate::queue::{invalid, require_hash_tags};
+use crate::request::{Checked, Decoded, Route, ShardOperation, malformed};
+
+/// The number of queues or jobs in a page whose request sets no limit.
+const PAGE_DEFAULT: usize = 100;
+
+/// An authorized request that lists, inspects or changes queues.
+pub struct QueueRequest {
+    pub command: QueueCommand,
+    pub timeout: Duration,
+}
+
+/// What a [`QueueRequest`] does. Every name is valid.
+pub enum QueueCommand {
+    /// Lists the queues after the one named `after`, if that is not empty.
+    List {
+        after: String,
+        queues_max: usize,
+        visibility: Visibility,
+    },
+    Inspect {
+        queue: String,
+    },
+    Peek {
+        queue: String,
+        state: v1::QueueJobState,
+        jobs_max: usize,
+        cursor: String,
+    },
+    Change {
+        queue: String,
+        change: Change,
+    },
+}
+
+/// Which queues a caller may see.
+pub struct Visibility(Option<Rc<Permissions>>);
+
+impl Visibility {
+    pub fn includes(&self, queue: &str) -> bool {
+        self.0.as_ref().is_none_or(|permissions| permissions.may(Rights::READ, &queue_prefix(queue)))
+    }
+}
+
+impl QueueRequest {
+    /// Decodes, validates and authorizes an encoded `ListQueues`, `PeekJobs` or `ChangeQueue`.
+    pub fn authorize(
+        authorizer: &Authorizer,
+        caller: &Caller,
+        kind: FrameKind,
+        body: &Bytes,
+        timeout_default: Duration,
+    ) -> Result<Self, Failure> {
+        let authorized = |kind, name: &[u8]| -> Result<String, Failure> {
+            let queue = check_name(name).map_err(invalid)?;
+            let prefix = queue_prefix(queue);
+            authorizer.authorize_access(
+                caller,
+                KeyAccess { reveals_value: true, ..KeyAccess::key(kind, &prefix) },
+            )?;
+            Ok(queue.to_owned())
+        };
+        let (command, timeout_ms) = match kind {
+            FrameKind::ListQueues => {
+                let list = v1::ListQueues::decode(body.clone()).map_err(malformed)?;
+                let command = match list.queue.is_empty() {
+                    true => QueueCommand::List {
+                        after: list.cursor,
+                        queues_max: page_size(list.queues_max),
+                        visibility: Visibility(authorizer.permissions(caller)?),
+                    },
+                    false => {
+                        QueueCommand::Inspect { queue: authorized(OperationKind::ListQueues, &list.queue)? }
+                    }
+                };
+                (command, list.timeout_ms)
+            }
+            FrameKind::PeekJobs => {
+                let peek = v1::PeekJobs::decode(body.clone()).map_err(malformed)?;
+                let state = v1::QueueJobState::try_from(peek.state).map_err(|_| unsupported("state"))?;
+                let (queue, jobs_max) =
+                    (authorized(OperationKind::PeekJobs, &peek.queue)?, page_size(peek.jobs_max));
+                (QueueCommand::Peek { queue, state, jobs_max, cursor: peek.cursor }, peek.timeout_ms)
+            }
+            FrameKind::ChangeQueue => {
+                let request = v1::ChangeQueue::decode(body.clone()).map_err(malformed)?;
+                let change = request.change.ok_or_else(|| unsupported("change"))?;
+                match &change {
+                    Change::Configure(settings) => settings.check().map_err(invalid)?,
+                    Change::Redrive(redrive) => check_redrive(redrive)?,
+                    Change::Purge(purge) => check_purge(purge)?,
+                }
+                let queue = authorized(OperationKind::ChangeQueue, &request.queue)?;
+                (QueueCommand::Change { queue, change }, request.timeout_ms)
+            }
+            other => return Err(Failure::invalid(format!("{other} is not a request for a queue"))),
+        };
+        let timeout = match timeout_ms {
+            0 => timeout_default,
+            milliseconds => Duration::from_millis(milliseconds.min(TIMEOUT_MS_MAX).into()),
+        };
+        Ok(Self { command, timeout })
+    }
+
+    /// Whether a lost response leaves the outcome unknown.
+    pub fn changes_data(&self) -> bool {
+        matches!(self.command, QueueCommand::Change { .. })
+    }
+}
+
+/// Decodes a `ReceiveJobs`, and fills in its defaults. Also returns the prefix on which it needs permission.
+pub(crate) fn decode_receive(body: &[u8]) -> Result<(v1::ReceiveJobs, Bytes), Failure> {
+    let mut receive = v1::ReceiveJobs::decode(body).map_err(malformed)?;
+    receive.visibility_ms = check_visibility(receive.visibility_ms).map_err(invalid)?;
+    receive.jobs_max = receive.jobs_max.clamp(1, JOBS_MAX as u32);
+    let prefix = queue_prefix(check_name(&receive.queue).map_err(invalid)?);
+    Ok((receive, prefix))
+}
+
+/// Decodes a node's `QueuePartition`, and routes it to the owner of its partition.
+pub(crate) fn decode_partition(body: &Bytes, ring: &ShardRing) -> Decoded {
+    let mut request = v1::QueuePartition::decode(body.clone()).map_err(malformed)?;
+    check_name(request.queue.as_bytes()).map_err(invalid)?;
+    // Only a node that has seen hash tags turned on sends this, so this node's map is about to follow.
+    require_hash_tags(ring.placement()).map_err(|failure| Failure::not_ready(failure.message))?;
+    match request.action.as_mut().filter(|_| request.partition < PARTITIONS) {
+        Some(Action::Claim(claim)) => {
+            claim.visibility_ms = check_visibility(claim.visibility_ms).map_err(invalid)?
+        }
+        Some(Action::Redrive(redrive)) => check_redrive(redrive)?,
+        Some(Action::Purge(purge)) => check_purge(purge)?,
+        Some(Action::WatchMs(_) | Action::Report(_)) => {}
+        None => return Err(unsupported("request for a partition")),
+    }
+    let route = Route::of_key(ring, &partition_prefix(&request.queue, request.partition));
+    let timeout_ms = request.timeout_ms;
+    Ok(Checked::new(route, ShardOperation::Queue(Box::new(request)), timeout_ms))
+}
+
+fn check_redrive(redrive: &v1::QueueRedrive) -> Result<(), Failure> {
+    if redrive.ids.len() > JOBS_MAX {
+        return Err(Failure::invalid(format!("a redrive must name at most {JOBS_MAX} jobs")));
+    }
+    redrive.ids.iter().try_for_each(|id| check_id(id).map_err(invalid))
+}
+
+fn check_purge(purge: &v1::QueuePurge) -> Result<(), Failure> {
+    if purge.scope() == v1::PurgeScope::Unspecified { Err(unsupported("scope of the purge")) } else { Ok(()) }
+}
+
+fn page_size(requested: u32) -> usize {
+    if requested == 0 { PAGE_DEFAULT } else { JOBS_MAX.min(requested as usize) }
+}
+
+fn unsupported(what: &str) -> Failure {
+    Failure::invalid(format!("the {what} is missing or not supported by this node"))
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_node_base::auth::TokenDigest;
+    use krita_proto::error::ErrorCode;
+    use krita_proto::frame::FrameMessage;
+    use krita_proto::placement::KeyPlacement;
+
+    use super::*;
+    use crate::access::testing::{encode, state_with_tokens};
+    use crate::request::ShardRequest;
+    use crate::request::long_poll::LongPoll;
+
+    fn authorizer() -> Authorizer {
+        let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || 0);
+        authorizer.follow(&state_with_tokens(&[
+            ("reader", "mail/", Rights::READ),
+            ("writer", "mail/", Rights::WRITE),
+        ]));
+        authorizer
+    }
+
+    fn authorize<M: FrameMessage>(token: &str, request: &M) -> Result<QueueCommand, ErrorCode> {
+        let authorizer = authorizer();
+        let caller = authorizer.authenticate(token).unwrap();
+        let authorized =
+            QueueRequest::authorize(&authorizer, &caller, M::KIND, &encode(request), Duration::ZERO);
+        authorized.map(|request| request.command).map_err(|failure| failure.code)
+    }
+
+    #[test]
+    fn readers_see_only_their_queues_and_change_none() {
+        let peek = |queue: &'static str| v1::PeekJobs { queue: queue.into(), ..Default::default() };
+        assert!(authorize("reader", &peek("mail")).is_ok());
+        assert_eq!(authorize("reader", &peek("mailbox")).err(), Some(ErrorCode::PermissionDenied));
+        let Ok(QueueCommand::List { visibility, .. }) = authorize("reader", &v1::ListQueues::default())
+        else {
+            panic!("every token may list")
+        };
+        assert_eq!(
+            ["mail", "mail/eu", "mailbox"].map(|queue| visibility.includes(queue)),
+            [true, true, false]
+        );
+        let change = Some(Change::Redrive(v1::QueueRedrive::default()));
+        let redrive = v1::ChangeQueue { queue: "mail".into(), change, timeout_ms: 0 };
+        for token in ["reader", "writer"] {
+            assert_eq!(authorize(token, &redrive).err(), Some(ErrorCode::PermissionDenied));
+        }
+    }
+
+    #[test]
+    fn write_permission_allows_sending_but_not_receiving() {
+        let (authorizer, ring) = (authorizer(), ShardRing::plain(1).with_placement(KeyPlacement::HashTag));
+        let may_send = |token, queue: &'static str| {
+            let send = v1::OperationSend { queue: queue.into(), id: "0".repeat(32), ..Default::default() };
+            let operations = vec![v1::Operation { operation: Some(v1::operation::Operation::Send(send)) }];
+            let body = encode(&v1::Transact { shard: 1, operations, ..Default::default() });
+            let request = ShardRequest::decode(FrameKind::Transact, &body, false, &ring, Duration::ZERO);
+            authorizer
+                .authorize(&authorizer.authenticate(token).unwrap(), &mut request.unwrap().unwrap())
+                .is_ok()
+        };
+        assert!(may_send("writer", "mail") && !may_send("writer", "other") && !may_send("reader", "mail"));
+        let body = encode(&v1::ReceiveJobs { queue: "mail".into(), ..Default::default() });
+        let receive = LongPoll::decode(FrameKind::ReceiveJobs, &body, Duration::ZERO).unwrap();
+        for token in ["reader", "writer"] {
+            assert!(
+                authorizer
+                    .authorize_access(&authorizer.authenticate(token).unwrap(), receive.access())
+                    .is_err()
+            );
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! Does for REST and gRPC clients what native clients do themselves: assigns the ids of jobs, and divides a bulk update
+//! by partition.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use krita_node_api::access::{Caller, Idempotency};
+use krita_node_api::queue::invalid;
+use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
+use krita_proto::queue::{JOBS_MAX, JobIds, PARTITIONS, partition_of};
+use krita_proto::v1;
+use krita_proto::v1::key_outcome::Outcome;
+use krita_proto::v1::operation::Operation as Kind;
+use krita_runtime::Runtime;
+use twox_hash::XxHash3_64;
+
+use crate::deadline::Deadline;
+use crate::gateway::Gateway;
+use crate::{batching, idempotency};
+
+/// Gives an id to each send that has none. The ids of a request that can be retried follow from its identity, so that
+/// every retry is the same transaction.
+pub(super) fn assign_ids<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    request_id: Option<&v1::RequestId>,
+    operations: &mut [v1::Operation],
+) {
+    let derived = |identity: &[u8]| {
+        JobIds::new(
+            XxHash3_64::oneshot_with_seed(1, identity) >> 16,
+            XxHash3_64::oneshot_with_seed(2, identity),
+        )
+    };
+    let first = || match (caller.idempotency(), request_id) {
+        (Some(Idempotency::Key(id, _)), _) => derived(&id.0),
+        (Some(Idempotency::Claimed(receipt)), _) => derived(&receipt.id.0),
+        (None, Some(id)) => derived(&[id.session.to_le_bytes(), id.sequence.to_le_bytes()].concat()),
+        (None, None) => JobIds::new(gateway.management().log_time_ms(), gateway.runtime().random_u64()),
+    };
+    let mut ids = None;
+    for operation in operations {
+        if let Some(Kind::Send(send)) = &mut operation.operation
+            && send.id.is_empty()
+        {
+            send.id = ids.get_or_insert_with(first).next_id();
+        }
+    }
+}
+
+/// The result of an operation in a committed atomic batch. Only a send has one: its job's id.
+pub(super) fn committed_result(operation: &v1::Operation) -> v1::OperationResult {
+    match &operation.operation {
+        Some(Kind::Send(send)) => v1::OperationResult { value: send.id.clone().into(), ..Default::default() },
+        _ => v1::OperationResult::default(),
+    }
+}
+
+/// Sends jobs in one transaction.
+pub(super) async fn send<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    request: v1::SendJobs,
+    limit: Option<Duration>,
+) -> Result<v1::SendJobsReply, Failure> {
+    check_count(request.jobs.len())?;
+    let operations = request.jobs.into_iter().map(|job| v1::Operation { operation: Some(Kind::Send(job)) });
+    let outcomes = commit(gateway, caller, operations.collect(), request.timeout_ms, limit).await?.outcomes;
+    let ids = outcomes.into_iter().filter_map(|outcome| match outcome.outcome? {
+        Outcome::Result(result) => Some(String::from_utf8_lossy(&result.value).into_owned()),
+        Outcome::Error(_) => None,
+    });
+    Ok(v1::SendJobsReply { ids: ids.collect() })
+}
+
+/// Applies acks, nacks and extensions, with one transaction for each partition.
+pub(super) async fn update<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    request: v1::UpdateJobs,
+    limit: Option<Duration>,
+) -> Result<v1::UpdateJobsReply, Failure> {
+    check_count(request.operations.len())?;
+    let mut parts: BTreeMap<u32, Vec<(u32, v1::Operation)>> = BTreeMap::new();
+    for (position, operation) in (0..).zip(request.operations) {
+        let of_receipt =
+            partition_of(&operation).filter(|_| !matches!(operation.operation, Some(Kind::Send(_))));
+        let found =
+            of_receipt.ok_or_else(|| Failure::invalid("an update must be an ack, a nack or an extension"));
+        let partition = found.and_then(|found| found.map(|(_, partition)| partition).map_err(invalid));
+        let partition = partition.map_err(|failure| Failure { operation: position, ..failure })?;
+        parts.entry(partition).or_default().push((position, operation));
+    }
+    let deadline = gateway.deadline(request.timeout_ms, limit);
+    let updates =
+        parts.into_iter().map(|(partition, part)| update_part(gateway, caller, partition, part, deadline));
+    let mut lost = Vec::new();
+    for result in join_all(updates).await {
+        lost.extend(result?);
+    }
+    lost.sort_unstable();
+    Ok(v1::UpdateJobsReply { lost })
+}
+
+/// Repeats a transaction without each job that it reports as lost. Returns the positions of those jobs.
+async fn update_part<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    partition: u32,
+    mut part: Vec<(u32, v1::Operation)>,
+    deadline: Deadline,
+) -> Result<Vec<u32>, Failure> {
+    let mut lost = Vec::new();
+    while !part.is_empty() {
+        // Every outcome is recorded, so a retry of the request goes through the same rounds.
+        let caller = idempotency::for_round(caller, lost.len() as u32 * PARTITIONS + partition);
+        let operations = part.iter().map(|(_, operation)| operation.clone()).collect();
+        match commit(gateway, &caller, operations, 0, Some(deadline.left(gateway.runtime())?)).await {
+            Ok(_) => break,
+            Err(failure)
+                if failure.code == ErrorCode::JobLost && (failure.operation as usize) < part.len() =>
+            {
+                lost.push(part.remove(failure.operation as usize).0);
+            }
+            Err(failure) => {
+                let operation = part.get(failure.operation as usize).map_or(0, |(position, _)| *position);
+                return Err(Failure { operation, ..failure });
+            }
+        }
+    }
+    Ok(lost)
+}
+
+async fn commit<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    operations: Vec<v1::Operation>,
+    timeout_ms: u32,
+    limit: Option<Duration>,
+) -> Result<v1::KeyBatchReply, Failure> {
+    let batch = v1::KeyBatch { operations, timeout_ms, atomic: true, ..Default::default() };
+    Box::pin(batching::batch(gateway, caller, batch, limit)).await
+}
+
+fn check_count(count: usize) -> Result<(), Failure> {
+    match (1..=JOBS_MAX).contains(&count) {
+        true => Ok(()),
+        false => Err(Failure::invalid(format!("a request must have 1 to {JOBS_MAX} jobs, not {count}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_proto::placement::KeyPlacement;
+    use krita_proto::sharding::ShardRing;
+
+    use super::*;
+    use crate::testing::{SHARD_COUNT, TestServer, run};
+
+    fn use_hash_tags(server: &TestServer) {
+        server.backend.set_ring(Some(ShardRing::plain(SHARD_COUNT).with_placement(KeyPlacement::HashTag)));
+    }
+
+    #[test]
+    fn retry_of_a_batch_sends_the_same_jobs_and_returns_their_ids() {
+        run("", async |server| {
+            use_hash_tags(&server);
+            let send = Kind::Send(v1::OperationSend { queue: "q".into(), ..Default::default() });
+            let mut replies = Vec::new();
+            for sequence in [1, 1, 2] {
+                server.backend.respond(&v1::TransactReply::default());
+                let batch = v1::KeyBatch {
+                    operations: vec![v1::Operation { operation: Some(send.clone()) }; 2],
+                    request_id: Some(v1::RequestId { session: 7, sequence, ..Default::default() }),
+                    atomic: true,
+                    ..Default::default()
+                };
+                replies.push(batching::batch(&server.gateway(), &server.admin(), batch, None).await.unwrap());
+            }
+            let sent = server.backend.messages::<v1::Transact>();
+            assert!(sent[0] == sent[1] && replies[0] == replies[1] && replies[1] != replies[2]);
+            let id = committed_result(&sent[0].operations[1]);
+            assert_eq!(
+                (id.value.len(), &replies[0].outcomes[1].outcome),
+                (32, &Some(Outcome::Result(id.clone())))
+            );
+        });
+    }
+
+    #[test]
+    fn bulk_ack_continues_without_a_lost_job() {
+        run("", async |server| {
+            use_hash_tags(&server);
+            let ack = |claim: u8| {
+                let ack = v1::OperationAck { queue: "q".into(), receipt: format!("2-{claim:018x}-7") };
+                v1::Operation { operation: Some(Kind::Ack(ack)) }
+            };
+            server
+                .backend
+                .respond(&Failure { operation: 1, ..Failure::new(ErrorCode::JobLost, "") }.to_wire());
+            server.backend.respond(&v1::TransactReply::default());
+            let request = v1::UpdateJobs { operations: vec![ack(0), ack(1), ack(2)], timeout_ms: 0 };
+            assert_eq!(update(&server.gateway(), &server.admin(), request, None).await.unwrap().lost, [1]);
+            assert_eq!(server.backend.messages::<v1::Transact>()[1].operations, [ack(0), ack(2)]);
+        });
+    }
+}

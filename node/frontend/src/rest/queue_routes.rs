@@ -1,0 +1,226 @@
+//! The rows of the route table for queues.
+
+use krita_proto::queue::{JOBS_MAX, QUEUE_NAME_BYTES_MAX};
+
+use super::bodies::queues::{
+    Queue, QueueAckBody, QueueChanged, QueueExtendBody, QueueJobPage, QueueJobsReceived, QueueJobsSent,
+    QueueJobsUpdated, QueueNackBody, QueuePage, QueueRedriveBody, QueueSendBody, QueueSettings,
+    QueueSettingsBody,
+};
+use super::durations::DURATION_PATTERN;
+use super::routes::{
+    Access, Content, Endpoint, IDEMPOTENCY_KEY, Kind, Location, Operation, Parameter, READ_ERRORS,
+    ResponseSpec, Route, TIMEOUT,
+};
+use super::watch_routes::query;
+
+/// Selects the handler of an operation on queues.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum QueueEndpoint {
+    List,
+    Show,
+    Configure,
+    Delete,
+    Send,
+    Peek,
+    Purge,
+    Receive,
+    Ack,
+    Nack,
+    Extend,
+    Redrive,
+}
+
+pub(super) const ROUTES: &[Route] = &[
+    Route { path: "/v1/queues", allow: "GET, HEAD", operations: &[LIST] },
+    Route {
+        path: "/v1/queues/{queue}",
+        allow: "GET, HEAD, PATCH, DELETE",
+        operations: &[SHOW, CONFIGURE, DELETE],
+    },
+    Route {
+        path: "/v1/queues/{queue}/jobs",
+        allow: "GET, HEAD, POST, DELETE",
+        operations: &[PEEK, SEND, PURGE],
+    },
+    Route { path: "/v1/queues/{queue}/receive", allow: "POST", operations: &[RECEIVE] },
+    Route { path: "/v1/queues/{queue}/ack", allow: "POST", operations: &[ACK] },
+    Route { path: "/v1/queues/{queue}/nack", allow: "POST", operations: &[NACK] },
+    Route { path: "/v1/queues/{queue}/extend", allow: "POST", operations: &[EXTEND] },
+    Route { path: "/v1/queues/{queue}/redrive", allow: "POST", operations: &[REDRIVE] },
+];
+
+const NAME: Parameter = Parameter {
+    name: "queue",
+    location: Location::Path,
+    is_required: true,
+    kind: Kind::Text { min: 1, max: QUEUE_NAME_BYTES_MAX },
+    description: "The queue's name, percent-encoded, including any slash. Permissions are those on the name followed by \
+                  a slash.",
+};
+const PAGE: Kind = Kind::Number { min: 1, max: JOBS_MAX as u32 };
+const DURATION: Kind = Kind::Pattern(DURATION_PATTERN, 1);
+const CURSOR: Parameter =
+    query("cursor", Kind::Text { min: 0, max: 8 * 1024 }, "The cursor from the previous response.");
+
+const CHANGE_ERRORS: &[u16] = &[400, 401, 403, 408, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
+const UPDATE_ERRORS: &[u16] = &[400, 401, 403, 408, 409, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
+const ERRORS_WITHOUT_BODY: &[u16] = &[400, 401, 403, 421, 429, 431, 500, 503, 504, 507, 520];
+
+const fn ok(description: &'static str, content: &'static [Content]) -> ResponseSpec {
+    ResponseSpec { status: 200, description, content, has_etag: false }
+}
+
+const LIST: Operation = Operation {
+    endpoint: Endpoint::Queue(QueueEndpoint::List),
+    method: "GET",
+    id: "listQueues",
+    summary: "List queues",
+    description: "Returns the queues that the caller may read, with their settings and counts. A queue is listed from \
+                  shortly after its first use until it is deleted.",
+    access: Access::Token,
+    parameters: &[query("limit", PAGE, "Maximum number of queues. Default: 100."), CURSOR, TIMEOUT],
+    body: &[],
+    responses: &[ok("A page of queues.", &[Content::json::<QueuePage<'_>>()])],
+    errors: READ_ERRORS,
+};
+
+const SHOW: Operation = Operation {
+    endpoint: Endpoint::Queue(QueueEndpoint::Show),
+    id: "getQueue",
+    summary: "Show a queue",
+    description: "Returns the settings and counts. A queue that was never used is empty. Requires read permission.",
+    parameters: &[NAME, TIMEOUT],
+    responses: &[ok("The queue.", &[Content::json::<Queue<'_>>()])],
+    ..LIST
+};
+
+const PEEK: Operation = Operation {
+    endpoint: Endpoint::Queue(QueueEndpoint::Peek),
+    id: "peekJobs",
+    summary: "Read jobs without claiming them",
+    description: "Returns one page of the jobs in one state, roughly the oldest first. Requires read permission.",
+    parameters: &[
+        NAME,
+        query("state", Kind::OneOf(&["ready", "delayed", "blocked", "in_flight", "dead"]), "Default: ready."),
+        query("limit", PAGE, "Maximum number of jobs. Default: 100."),
+        CURSOR,
+        TIMEOUT,
+    ],
+    responses: &[ok("A page of jobs.", &[Content::json::<QueueJobPage<'_>>()])],
+    ..LIST
+};
+
+const CONFIGURE: Operation = Operation {
+    endpoint: Endpoint::Queue(QueueEndpoint::Configure),
+    method: "PATCH",
+    id: "configureQueue",
+    summary: "Change the settings of a queue",
+    description: "Changes the settings that the body names. Requires read and write permission.",
+    body: &[Content::json::<QueueSettingsBody>()],
+    responses: &[ok("The new settings.", &[Content::json::<QueueSettings>()])],
+    errors: CHANGE_ERRORS,
+    ..SHOW
+};
+
+const DELETE: Operation = Operation {
+    endpoint: Endpoint::Queue(QueueEndpoint::Delete),
+    method: "DELETE",
+    id: "deleteQueue",
+    summary: "Delete a queue",
+    description: "Deletes the jobs, the dead letters and the settings, not atomically. Repeat the request while more is \
+                  true. Requires read and write permission.",
+    responses: &[ok("The number of jobs that were changed.", &[Content::json::<QueueChanged>()])],
+    errors: ERRORS_WITHOUT_BODY,
+    ..SHOW
+};
+
+const PURGE: Operation = Operation {
+    endpoint: Endpoint::Queue(QueueEndpoint::Purge),
+    id: "purgeQueue",
+    summary: "Delete the jobs of a queue",
+    description: "Deletes all jobs except dead letters, not atomically. Repeat the request while more is true. Requires \
+                  read and write permission.",
+    parameters: &[NAME, query("dead", Kind::Switch, "Delete only the dead letters instead."), TIMEOUT],
+    ..DELETE
+};
+
+const REDRIVE: Operation = Operation {
+    endpoint: Endpoint::Queue(QueueEndpoint::Redrive),
+    method: "POST",
+    id: "redriveJobs",
+    summary: "Redrive dead letters",
+    description: "Makes dead letters ready again, with no attempts counted. Repeat the request while more is true. \
+                  Requires read and write permission.",
+    body: &[Content::json::<QueueRedriveBody>()],
+    errors: CHANGE_ERRORS,
+    ..DELETE
+};
+
+const SEND: Operation = Operation {
+    endpoint: Endpoint::Queue(QueueEndpoint::Send),
+    method: "POST",
+    id: "sendJobs",
+    summary: "Send jobs",
+    description: "Adds all of the jobs or none. A queue needs no creation step. To send jobs together with other writes, \
+                  use an atomic batch. Requires write permission.",
+    parameters: &[NAME, TIMEOUT, IDEMPOTENCY_KEY],
+    body: &[Content::json::<QueueSendBody>()],
+    responses: &[ok("The jobs are stored.", &[Content::json::<QueueJobsSent>()])],
+    errors: CHANGE_ERRORS,
+    ..LIST
+};
+
+const RECEIVE: Operation = Operation {
+    endpoint: Endpoint::Queue(QueueEndpoint::Receive),
+    method: "POST",
+    id: "receiveJobs",
+    summary: "Receive jobs",
+    description: "Claims jobs, and waits if none is ready. A job that is not acknowledged within its visibility timeout \
+                  is delivered again. Requires read and write permission.",
+    parameters: &[
+        NAME,
+        query("limit", PAGE, "Maximum number of jobs. Default: 1."),
+        query(
+            "visibility",
+            DURATION,
+            "How long the jobs are hidden from other receivers. Default: 30 seconds.",
+        ),
+        query("wait", DURATION, "How long to wait for a job: at most 60 seconds. Default: 0."),
+        TIMEOUT,
+    ],
+    responses: &[ok("The claimed jobs.", &[Content::json::<QueueJobsReceived<'_>>()])],
+    errors: ERRORS_WITHOUT_BODY,
+    ..LIST
+};
+
+const ACK: Operation = Operation {
+    endpoint: Endpoint::Queue(QueueEndpoint::Ack),
+    id: "ackJobs",
+    summary: "Acknowledge jobs",
+    description: "Completes received jobs. If the request has one receipt and that is no longer valid, the response is \
+                  409 JOB_LOST. To acknowledge a job together with its effects, use an atomic batch. Requires write \
+                  permission.",
+    body: &[Content::json::<QueueAckBody>()],
+    responses: &[ok("All jobs were updated, except those in lost.", &[Content::json::<QueueJobsUpdated>()])],
+    errors: UPDATE_ERRORS,
+    ..SEND
+};
+
+const NACK: Operation = Operation {
+    endpoint: Endpoint::Queue(QueueEndpoint::Nack),
+    id: "nackJobs",
+    summary: "Give up jobs",
+    description: "Returns received jobs to the queue, or makes them dead letters. Errors are as for an ack.",
+    body: &[Content::json::<QueueNackBody>()],
+    ..ACK
+};
+
+const EXTEND: Operation = Operation {
+    endpoint: Endpoint::Queue(QueueEndpoint::Extend),
+    id: "extendJobs",
+    summary: "Extend the visibility timeout of jobs",
+    description: "Restarts the visibility timeouts. The receipts stay the same. Errors are as for an ack.",
+    body: &[Content::json::<QueueExtendBody>()],
+    ..ACK
+};

@@ -1,0 +1,151 @@
+//! `/v1/queues`: sends, receives and updates jobs, and inspects and changes queues.
+
+use bytes::Bytes;
+use krita_net::http::{Done, IncomingBody, OutgoingBody, Response, StatusCode};
+use krita_node_api::queue::operations::job_lost;
+use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
+use krita_proto::queue::JOBS_MAX;
+use krita_proto::v1;
+use krita_proto::v1::change_queue::Change;
+use krita_proto::v1::operation::Operation as Kind;
+use krita_runtime::Runtime;
+use serde::Serialize;
+
+use super::bodies::queues::{
+    Queue, QueueAckBody, QueueChanged, QueueExtendBody, QueueJob, QueueJobPage, QueueJobsReceived,
+    QueueJobsSent, QueueJobsUpdated, QueueNackBody, QueuePage, QueueRedriveBody, QueueSendBody,
+    QueueSettings, QueueSettingsBody, unless_empty, visibility_ms,
+};
+use super::error::RestError;
+use super::kv::{JSON_BODY_BYTES_MAX, parse_json};
+use super::queue_routes::QueueEndpoint;
+use super::{Call, response};
+use crate::gateway::Gateway;
+use crate::queues;
+
+/// The largest body of any request but a send.
+const BODY_BYTES_MAX: usize = 256 * 1024;
+
+type RestResult = Result<Response<OutgoingBody>, RestError>;
+
+pub(super) async fn serve<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    endpoint: QueueEndpoint,
+    body: &mut Option<IncomingBody>,
+) -> RestResult {
+    let (queue, timeout_ms) = (Bytes::from(call.named()?), call.query.timeout_ms()?);
+    let purge = |scope: v1::PurgeScope| Change::Purge(v1::QueuePurge { scope: scope as i32 });
+    let change = match endpoint {
+        QueueEndpoint::List | QueueEndpoint::Show => return list(gateway, call, queue).await,
+        QueueEndpoint::Peek => return peek(gateway, call, queue).await,
+        QueueEndpoint::Receive => return receive(gateway, call, queue).await,
+        QueueEndpoint::Send => {
+            let jobs =
+                parse_json::<QueueSendBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire(&queue)?;
+            let reply = queues::send(gateway, &call.caller, v1::SendJobs { jobs, timeout_ms }, None).await?;
+            return Ok(done(&QueueJobsSent { ids: reply.ids }));
+        }
+        QueueEndpoint::Ack => {
+            let acks = parse_json::<QueueAckBody>(call, body, BODY_BYTES_MAX).await?.into_wire(&queue);
+            return update(gateway, call, acks).await;
+        }
+        QueueEndpoint::Nack => {
+            let nacks = parse_json::<QueueNackBody>(call, body, BODY_BYTES_MAX).await?.into_wire(&queue)?;
+            return update(gateway, call, nacks).await;
+        }
+        QueueEndpoint::Extend => {
+            let extensions =
+                parse_json::<QueueExtendBody>(call, body, BODY_BYTES_MAX).await?.into_wire(&queue)?;
+            return update(gateway, call, extensions).await;
+        }
+        QueueEndpoint::Configure => {
+            Change::Configure(parse_json::<QueueSettingsBody>(call, body, BODY_BYTES_MAX).await?.into_wire())
+        }
+        QueueEndpoint::Redrive => {
+            Change::Redrive(parse_json::<QueueRedriveBody>(call, body, BODY_BYTES_MAX).await?.into_wire()?)
+        }
+        QueueEndpoint::Purge if call.query.switch("dead")? => purge(v1::PurgeScope::DeadLetters),
+        QueueEndpoint::Purge => purge(v1::PurgeScope::Jobs),
+        QueueEndpoint::Delete => purge(v1::PurgeScope::Queue),
+    };
+    let reply =
+        gateway.execute(&call.caller, &v1::ChangeQueue { queue, change: Some(change), timeout_ms }).await?;
+    Ok(match endpoint == QueueEndpoint::Configure {
+        true => done(&QueueSettings::from_wire(reply.settings)),
+        false => done(&QueueChanged { jobs: reply.jobs, more: reply.more }),
+    })
+}
+
+/// Lists all queues if `queue` is empty, and otherwise shows that one.
+async fn list<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, queue: Bytes) -> RestResult {
+    let (queues_max, cursor, timeout_ms) = (limit(call)?, cursor(call)?, call.query.timeout_ms()?);
+    let request = v1::ListQueues { queue, queues_max, cursor, timeout_ms };
+    let reply = gateway.execute(&call.caller, &request).await?;
+    let mut queues = reply.queues.iter().map(Queue::from_wire);
+    if request.queue.is_empty() {
+        let page = QueuePage { queues: queues.collect(), cursor: unless_empty(&reply.cursor) };
+        return Ok(response::json(StatusCode::OK, &page));
+    }
+    let queue = queues.next().ok_or_else(|| Failure::new(ErrorCode::Internal, "the reply has no queue"))?;
+    Ok(response::json(StatusCode::OK, &queue))
+}
+
+async fn peek<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, queue: Bytes) -> RestResult {
+    let state = match call.query.text("state")? {
+        None | Some("ready") => v1::QueueJobState::Ready,
+        Some("delayed") => v1::QueueJobState::Delayed,
+        Some("blocked") => v1::QueueJobState::Blocked,
+        Some("in_flight") => v1::QueueJobState::InFlight,
+        Some("dead") => v1::QueueJobState::Dead,
+        Some(other) => {
+            let message = format!("state must be ready, delayed, blocked, in_flight or dead, not {other:?}");
+            return Err(RestError::invalid(message));
+        }
+    };
+    let (jobs_max, cursor, timeout_ms) = (limit(call)?, cursor(call)?, call.query.timeout_ms()?);
+    let request = v1::PeekJobs { queue, state: state as i32, jobs_max, cursor, timeout_ms };
+    let reply = gateway.execute(&call.caller, &request).await?;
+    let jobs = reply.jobs.iter().map(QueueJob::from_wire).collect();
+    Ok(response::json(StatusCode::OK, &QueueJobPage { jobs, cursor: unless_empty(&reply.cursor) }))
+}
+
+async fn receive<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, queue: Bytes) -> RestResult {
+    let request = v1::ReceiveJobs {
+        queue,
+        jobs_max: limit(call)?,
+        visibility_ms: visibility_ms(call.query.text("visibility")?)?,
+        wait_ms: call.query.wait_ms()?.unwrap_or(0),
+        timeout_ms: call.query.timeout_ms()?,
+    };
+    let reply = gateway.execute(&call.caller, &request).await?;
+    Ok(response::json(
+        StatusCode::OK,
+        &QueueJobsReceived { jobs: reply.jobs.iter().map(QueueJob::from_wire).collect() },
+    ))
+}
+
+async fn update<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, updates: Vec<Kind>) -> RestResult {
+    let is_single = updates.len() == 1;
+    let operations = updates.into_iter().map(|update| v1::Operation { operation: Some(update) }).collect();
+    let request = v1::UpdateJobs { operations, timeout_ms: call.query.timeout_ms()? };
+    let lost = queues::update(gateway, &call.caller, request, None).await?.lost;
+    // Respond with an error status, so that a script that checks only the status does not proceed.
+    if is_single && !lost.is_empty() { Err(job_lost().into()) } else { Ok(done(&QueueJobsUpdated { lost })) }
+}
+
+fn limit(call: &Call<'_>) -> Result<u32, RestError> {
+    Ok(call.query.number("limit", 1, JOBS_MAX as u32)?.unwrap_or(0))
+}
+
+fn cursor(call: &Call<'_>) -> Result<String, RestError> {
+    Ok(call.query.text("cursor")?.unwrap_or_default().to_owned())
+}
+
+/// The response to a request that has changed data.
+fn done(body: &impl Serialize) -> Response<OutgoingBody> {
+    let mut response = response::json(StatusCode::OK, body);
+    response.extensions_mut().insert(Done);
+    response
+}

@@ -1,0 +1,433 @@
+//! Requests that concern all partitions of a queue: listing, inspecting, peeking, changing, and enforcing the maximum
+//! depth. Any core executes them, by requests to the partitions' shards.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use krita_node_api::metrics::queues::Backlog;
+use krita_node_api::queue::invalid;
+use krita_node_api::queue::layout::{Area, Layout, REGISTRY};
+use krita_node_api::queue::request::{QueueCommand, Visibility};
+use krita_node_api::request::long_poll::to_milliseconds;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::RequestMessage;
+use krita_proto::keys::successor;
+use krita_proto::queue::{PARTITIONS, check_name, for_routing};
+use krita_proto::ring::HashRange;
+use krita_proto::v1;
+use krita_proto::v1::change_queue::Change;
+use krita_proto::v1::operation::Operation as Kind;
+use krita_proto::v1::queue_partition::Action;
+use krita_runtime::{Instant, Runtime};
+use prost::Message as _;
+
+use crate::context::LogClock;
+use crate::queues::Requests;
+use crate::queues::store::decode_job;
+
+/// How long, and at what interval, a request is retried while its shard has no leader.
+const RETRY_DURATION_MAX: Duration = Duration::from_millis(1_500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The timeout of one check of a queue's depth.
+const DEPTH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The number of queues that a listing inspects at a time.
+const QUEUES_AT_ONCE: usize = 16;
+
+type PartitionResult = Result<v1::QueuePartitionReply, Failure>;
+
+pub(crate) struct Administrator<R: Runtime, Q> {
+    runtime: R,
+    clock: Rc<LogClock<R>>,
+    requests: Q,
+}
+
+impl<R: Runtime, Q: Requests> Administrator<R, Q> {
+    pub(super) fn new(runtime: R, clock: Rc<LogClock<R>>, requests: Q) -> Self {
+        Self { runtime, clock, requests }
+    }
+
+    /// Executes an authorized command within `timeout`, and responds.
+    pub(crate) async fn serve(&self, command: &QueueCommand, timeout: Duration, responder: Responder) {
+        let deadline = self.runtime.now() + timeout;
+        match command {
+            QueueCommand::List { after, queues_max, visibility } => {
+                responder.result(self.list(after, *queues_max, visibility, deadline).await);
+            }
+            QueueCommand::Inspect { queue } => {
+                let info = self.inspect(queue, v1::QueueReport::Exact, deadline).await;
+                responder.result(
+                    info.map(|info| v1::ListQueuesReply { queues: vec![info], cursor: String::new() }),
+                );
+            }
+            QueueCommand::Peek { queue, state, jobs_max, cursor } => {
+                responder.result(self.peek(queue, *state, *jobs_max, cursor, deadline).await);
+            }
+            QueueCommand::Change { queue, change } => {
+                responder.result(self.change(queue, change, deadline).await)
+            }
+        }
+    }
+
+    /// Sends one request to a partition.
+    pub(super) async fn request_once(
+        &self,
+        queue: &str,
+        partition: u32,
+        action: Action,
+        limit: Duration,
+    ) -> PartitionResult {
+        let (queue, action, timeout_ms) = (queue.to_owned(), Some(action), to_milliseconds(limit).max(1));
+        self.requests.execute(v1::QueuePartition { queue, partition, action, timeout_ms }).await
+    }
+
+    /// Sends a request to a partition, and repeats it briefly during an election or a transfer.
+    pub(super) async fn request(
+        &self,
+        queue: &str,
+        partition: u32,
+        action: Action,
+        deadline: Instant,
+    ) -> PartitionResult {
+        self.retry(deadline, |timeout_ms| {
+            Ok(v1::QueuePartition {
+                queue: queue.to_owned(),
+                partition,
+                action: Some(action.clone()),
+                timeout_ms,
+            })
+        })
+        .await
+    }
+
+    /// Commits a transaction of the node itself.
+    pub(super) async fn transact(&self, operations: Vec<Kind>, deadline: Instant) -> Result<(), Failure> {
+        let operations: Vec<_> =
+            operations.into_iter().map(|kind| v1::Operation { operation: Some(kind) }).collect();
+        let anchor = for_routing(&operations).map_err(invalid)?.iter().find_map(v1::Operation::key).cloned();
+        let Some(anchor) = anchor else { return Ok(()) };
+        let transact = |timeout_ms| {
+            let ring = self.requests.ring()?;
+            let (shard, position) = (ring.slice_of(&anchor).0, Some(ring.position(&anchor)));
+            Ok(v1::Transact {
+                shard,
+                position,
+                operations: operations.clone(),
+                timeout_ms,
+                ..Default::default()
+            })
+        };
+        self.retry(deadline, transact).await.map(drop)
+    }
+
+    /// Makes all partitions reject sends if the queue has `depth_max` jobs, and accept them otherwise. A failure needs
+    /// no handling, because the partition that has asked for this asks again.
+    pub(super) async fn enforce_depth(&self, queue: &str, depth_max: u64) {
+        let deadline = self.runtime.now() + DEPTH_TIMEOUT;
+        let reports = self.reports(queue, v1::QueueReport::Estimate, deadline).await;
+        let depths = reports.iter().flatten().map(|report| report.counts.unwrap_or_default().depth());
+        let is_full = depth_max != 0 && depths.fold(0, u64::saturating_add) >= depth_max;
+        let changes = Layout::all(queue).zip(&reports).filter_map(|(layout, report)| {
+            let key = layout.key(Area::Full, "");
+            (report.as_ref().ok()?.full != is_full).then(|| match is_full {
+                true => Kind::Put(v1::OperationPut { key, ..Default::default() }),
+                false => Kind::Delete(v1::OperationDelete { key, condition: None }),
+            })
+        });
+        join_all(changes.map(|change| self.transact(vec![change], deadline))).await;
+    }
+
+    pub(super) async fn inspect(
+        &self,
+        queue: &str,
+        report: v1::QueueReport,
+        deadline: Instant,
+    ) -> Result<v1::QueueInfo, Failure> {
+        let reports = self.reports(queue, report, deadline).await;
+        let Some(first) = reports.iter().flatten().next() else {
+            return Err(reports
+                .iter()
+                .find_map(|report| report.clone().err())
+                .expect("a queue has partitions"));
+        };
+        let mut backlog = Backlog::default();
+        for report in reports.iter().flatten() {
+            let (counts, oldest_ready_at_ms) = (report.counts.unwrap_or_default(), report.oldest_ready_at_ms);
+            backlog.include(Backlog { counts, oldest_ready_at_ms });
+        }
+        Ok(v1::QueueInfo {
+            name: queue.to_owned(),
+            settings: Some(first.settings.unwrap_or_default().or(v1::QueueSettings::DEFAULTS)),
+            counts: Some(backlog.counts),
+            oldest_ready_age_ms: backlog.age_ms(self.clock.now_ms()),
+            full: reports.iter().flatten().any(|report| report.full),
+            unavailable_partitions: reports.iter().filter(|report| report.is_err()).count() as u32,
+        })
+    }
+
+    pub(super) async fn change(
+        &self,
+        queue: &str,
+        change: &Change,
+        deadline: Instant,
+    ) -> Result<v1::ChangeQueueReply, Failure> {
+        let action = &match change {
+            Change::Configure(settings) => {
+                let settings =
+                    self.configure(queue, *settings, deadline).await?.or(v1::QueueSettings::DEFAULTS);
+                return Ok(v1::ChangeQueueReply { settings: Some(settings), ..Default::default() });
+            }
+            Change::Redrive(redrive) => Action::Redrive(redrive.clone()),
+            Change::Purge(purge) => Action::Purge(*purge),
+        };
+        let stop_at = self.runtime.now() + deadline.since(self.runtime.now()) / 2;
+        let partitions = (0..PARTITIONS).map(|partition| async move {
+            // Include the sends and nacks that were acknowledged before this request.
+            self.request(queue, partition, Action::Report(v1::QueueReport::Exact as i32), deadline).await?;
+            let mut jobs = 0;
+            loop {
+                let reply = self.request(queue, partition, action.clone(), deadline).await?;
+                jobs += reply.changed;
+                if !reply.more || self.runtime.now() >= stop_at {
+                    return Ok::<_, Failure>((jobs, reply.more));
+                }
+            }
+        });
+        let mut reply = v1::ChangeQueueReply::default();
+        for result in join_all(partitions).await {
+            let (jobs, more) = result.map_err(|failure| Failure {
+                message: format!(
+                    "the queue may be partly changed, so repeat the request: {}",
+                    failure.message
+                ),
+                ..failure
+            })?;
+            (reply.jobs, reply.more) = (reply.jobs + jobs, reply.more || more);
+        }
+        Ok(reply)
+    }
+
+    /// Merges `changed` into the stored settings, and writes the result to all partitions atomically.
+    async fn configure(
+        &self,
+        queue: &str,
+        changed: v1::QueueSettings,
+        deadline: Instant,
+    ) -> Result<v1::QueueSettings, Failure> {
+        let keys: Vec<Bytes> = Layout::all(queue).map(|layout| layout.key(Area::Settings, "")).collect();
+        while self.runtime.now() < deadline {
+            let get = |timeout_ms| Ok(v1::Get { key: keys[0].clone(), timeout_ms, ..Default::default() });
+            let stored = self.retry(deadline, get).await?;
+            let before = v1::QueueSettings::decode(stored.value).ok().filter(|before| before.check().is_ok());
+            let settings = changed.or(before.unwrap_or_default());
+            let unchanged =
+                v1::Condition { condition: Some(v1::condition::Condition::IfVersion(stored.version)) };
+            let (value, mut condition) = (Bytes::from(settings.encode_to_vec()), Some(unchanged));
+            let puts = keys.iter().map(|key| {
+                Kind::Put(v1::OperationPut {
+                    key: key.clone(),
+                    value: value.clone(),
+                    condition: condition.take(),
+                })
+            });
+            match self.transact(puts.collect(), deadline).await {
+                Err(failure) if failure.code == ErrorCode::ConditionFailed => {}
+                result => return result.map(|()| settings),
+            }
+        }
+        Err(Failure::deadline())
+    }
+
+    async fn list(
+        &self,
+        after: &str,
+        queues_max: usize,
+        visibility: &Visibility,
+        deadline: Instant,
+    ) -> Result<v1::ListQueuesReply, Failure> {
+        let stop_at = self.runtime.now() + deadline.since(self.runtime.now()) / 2;
+        let names = self.names(after, queues_max + 1, visibility, deadline).await?;
+        let mut queues: Vec<v1::QueueInfo> = Vec::new();
+        for chunk in names[..names.len().min(queues_max)].chunks(QUEUES_AT_ONCE) {
+            let infos = chunk.iter().map(|name| self.inspect(name, v1::QueueReport::Estimate, deadline));
+            for info in join_all(infos).await {
+                queues.push(info?);
+            }
+            if self.runtime.now() >= stop_at {
+                break;
+            }
+        }
+        let last = queues.last().filter(|_| queues.len() < names.len());
+        Ok(v1::ListQueuesReply { cursor: last.map(|info| info.name.clone()).unwrap_or_default(), queues })
+    }
+
+    /// Reads the registry until it has found at least `wanted` visible queues, or to its end.
+    async fn names(
+        &self,
+        after: &str,
+        wanted: usize,
+        visibility: &Visibility,
+        deadline: Instant,
+    ) -> Result<Vec<String>, Failure> {
+        let prefix = Bytes::from_static(REGISTRY);
+        let mut query = v1::Query { prefix, output: v1::QueryOutput::Keys as i32, ..Default::default() };
+        if !after.is_empty() {
+            let after = check_name(after.as_bytes()).map_err(|_| invalid_cursor())?;
+            query.start = successor(&Layout::new(after, PARTITIONS - 1).registration());
+        }
+        let mut names: Vec<String> = Vec::new();
+        loop {
+            let page =
+                self.retry(deadline, |timeout_ms| Ok(v1::Query { timeout_ms, ..query.clone() })).await?;
+            let layouts = page.items.iter().filter_map(|item| Layout::of_registration(&item.key));
+            names.extend(
+                layouts.map(|layout| layout.queue().to_owned()).filter(|name| visibility.includes(name)),
+            );
+            names.dedup();
+            if page.cursor.is_empty() || names.len() >= wanted {
+                return Ok(names);
+            }
+            query.cursor = page.cursor;
+        }
+    }
+
+    /// Merges one page of an area from each partition. A job's order is its key within the area, then its partition.
+    async fn peek(
+        &self,
+        queue: &str,
+        state: v1::QueueJobState,
+        jobs_max: usize,
+        cursor: &str,
+        deadline: Instant,
+    ) -> Result<v1::PeekJobsReply, Failure> {
+        let after =
+            &(!cursor.is_empty()).then(|| decode_cursor(cursor).ok_or_else(invalid_cursor)).transpose()?;
+        let area = match state {
+            v1::QueueJobState::Ready => Area::Ready,
+            v1::QueueJobState::Delayed => Area::Delayed,
+            v1::QueueJobState::Blocked => Area::Blocked,
+            v1::QueueJobState::InFlight => Area::Claimed,
+            v1::QueueJobState::Dead => Area::Dead,
+        };
+        let pages = Layout::all(queue).map(|layout| async move {
+            let (partition, range) = (layout.partition(), layout.range(area, ""));
+            self.request(queue, partition, Action::Report(v1::QueueReport::Exact as i32), deadline).await?;
+            let start = after.as_ref().map_or_else(
+                || range.start.clone(),
+                |(tail, last)| {
+                    let key = [&range.start[..], &tail[..]].concat();
+                    if partition <= *last { successor(&key) } else { key.into() }
+                },
+            );
+            let scan = |timeout_ms| {
+                let ring = self.requests.ring()?;
+                Ok(v1::Scan {
+                    shard: ring.slice_of(&range.start).0,
+                    hash_range: Some(HashRange::at(ring.position(&range.start)).to_wire()),
+                    start: start.clone(),
+                    end: range.end.clone(),
+                    items_max: jobs_max as u32,
+                    timeout_ms,
+                    ..Default::default()
+                })
+            };
+            let page = self.retry(deadline, scan).await?;
+            let items = page.items.into_iter().map(|item| {
+                let tail = item.key.slice(range.start.len().min(item.key.len())..);
+                ((tail, partition), layout.item(&item.key).and_then(|_| decode_job(item.value.clone())))
+            });
+            Ok::<_, Failure>((items.collect::<Vec<_>>(), page.more))
+        });
+        Ok(merge_pages(join_all(pages).await.into_iter().collect::<Result<_, _>>()?, jobs_max))
+    }
+
+    async fn reports(&self, queue: &str, report: v1::QueueReport, deadline: Instant) -> Vec<PartitionResult> {
+        // Leave time to report the partitions that have responded.
+        let deadline = self.runtime.now() + deadline.since(self.runtime.now()) / 2;
+        let request = |partition| self.request(queue, partition, Action::Report(report as i32), deadline);
+        join_all((0..PARTITIONS).map(request)).await
+    }
+
+    /// Executes the request that `build` returns for a timeout, again after each error that an election or a transfer
+    /// causes.
+    async fn retry<M: RequestMessage>(
+        &self,
+        deadline: Instant,
+        build: impl Fn(u32) -> Result<M, Failure>,
+    ) -> Result<M::Reply, Failure> {
+        let retry_until = deadline.min(self.runtime.now() + RETRY_DURATION_MAX);
+        loop {
+            let left = deadline.since(self.runtime.now());
+            if left.is_zero() {
+                return Err(Failure::deadline());
+            }
+            match self.requests.execute(build(to_milliseconds(left))?).await {
+                Err(failure) if failure.is_transient() || failure.code == ErrorCode::RangeMoved => {
+                    if self.runtime.now() + RETRY_INTERVAL >= retry_until {
+                        return Err(Failure::unavailable(failure.message));
+                    }
+                }
+                result => return result,
+            }
+            self.runtime.sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+/// The position of a key in a peek: the part after its area's prefix, and its partition.
+type Order = (Bytes, u32);
+
+/// One partition's keys, each with its job unless it is malformed, and whether more keys follow.
+type Page = (Vec<(Order, Option<v1::QueueJob>)>, bool);
+
+fn merge_pages(pages: Vec<Page>, jobs_max: usize) -> v1::PeekJobsReply {
+    // A later key of another partition could skip the keys that follow an unfinished page.
+    let unfinished = pages.iter().filter(|(_, has_more)| *has_more);
+    let bound = unfinished.filter_map(|(items, _)| items.last()).map(|(order, _)| order.clone()).min();
+    let mut items: Vec<_> = pages.into_iter().flat_map(|(items, _)| items).collect();
+    items.sort_by(|(one, _), (other, _)| one.cmp(other));
+    let known = items.partition_point(|(order, _)| bound.as_ref().is_none_or(|bound| order <= bound));
+    let has_more = bound.is_some() || known > jobs_max;
+    items.truncate(known.min(jobs_max));
+    let last = items.last().filter(|_| has_more);
+    let cursor = last.map(|((tail, partition), _)| format!("{partition}{}", URL_SAFE_NO_PAD.encode(tail)));
+    let jobs = items.into_iter().filter_map(|(_, job)| job).collect();
+    v1::PeekJobsReply { jobs, cursor: cursor.unwrap_or_default() }
+}
+
+fn decode_cursor(cursor: &str) -> Option<Order> {
+    let (partition, tail) = cursor.split_at_checked(1)?;
+    Some((URL_SAFE_NO_PAD.decode(tail).ok()?.into(), partition.parse().ok()?))
+}
+
+fn invalid_cursor() -> Failure {
+    Failure::invalid("the cursor must be empty, or from the previous reply to the same request")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peek_ends_where_an_unfinished_page_ends() {
+        let page = |partition, tails: &[&'static str], has_more| -> Page {
+            let job = |tail: &str| Some(v1::QueueJob { id: tail.to_owned(), ..Default::default() });
+            (tails.iter().map(|tail| ((Bytes::from(*tail), partition), job(tail))).collect(), has_more)
+        };
+        let merged = |has_more, jobs_max| {
+            let reply =
+                merge_pages(vec![page(0, &["a", "d"], false), page(1, &["b", "c"], has_more)], jobs_max);
+            (reply.jobs.into_iter().map(|job| job.id).collect::<String>(), decode_cursor(&reply.cursor))
+        };
+        assert_eq!(merged(false, 4), ("abcd".to_owned(), None));
+        assert_eq!(merged(true, 4), ("abc".to_owned(), Some(("c".into(), 1))));
+        assert_eq!(merged(false, 1), ("a".to_owned(), Some(("a".into(), 0))));
+    }
+}

@@ -1,0 +1,116 @@
+//! Redrives and purges one partition. Each takes many steps, during which the partition does nothing else, so it stops
+//! after a while and is then requested again. Every step leaves the partition consistent.
+
+use krita_node_api::queue::layout::{Area, label};
+use krita_node_api::request::Action;
+use krita_node_base::failure::Failure;
+use krita_proto::v1;
+use krita_runtime::{Instant, Runtime};
+
+use crate::queues::partition::{MOVES_MAX, PAGE_ITEMS, Partition};
+use crate::queues::plan::{Allowance, Plan};
+use crate::queues::store::{Cursor, Item, Store};
+
+/// The areas that a purge of jobs empties. The blocked jobs go first, so that deleting a group's first job ends that
+/// group.
+const JOB_AREAS: [Area; 6] =
+    [Area::Blocked, Area::New, Area::Ready, Area::Delayed, Area::Claimed, Area::Group];
+
+/// How far a redrive or a purge has come.
+#[derive(Default)]
+pub(super) struct Progress {
+    pub(super) jobs: u64,
+    pub(super) has_more: bool,
+}
+
+/// Admits dead letters again, in the order of their ids, until the time `until`.
+pub(super) async fn redrive<R: Runtime>(
+    partition: &mut Partition<'_, R>,
+    request: &v1::QueueRedrive,
+    until: Instant,
+) -> Result<Progress, Failure> {
+    let (store, mut progress) = (partition.store, Progress::default());
+    let mut ids: Vec<&str> = request.ids.iter().map(String::as_str).collect();
+    ids.sort_unstable();
+    ids.dedup();
+    // Every item starts with the empty id.
+    ids.extend(request.ids.is_empty().then_some(""));
+    let (mut plan, mut allowance) = (Plan::new(store, partition.counts)?, Allowance::new(MOVES_MAX));
+    for id in ids {
+        let mut dead = Cursor::new(store.layout.range(Area::Dead, id), PAGE_ITEMS);
+        while let Some(item) = dead.take(store).await? {
+            if !allowance.is_left() {
+                partition.commit(plan).await?;
+                if store.runtime().now() >= until && progress.jobs > 0 {
+                    return Ok(Progress { has_more: true, ..progress });
+                }
+                (plan, allowance) = (Plan::new(store, partition.counts)?, Allowance::new(MOVES_MAX));
+            }
+            let job = plan.remove(Area::Dead, &item).await?;
+            allowance.spend(job.as_ref());
+            if let Some(job) = job {
+                plan.admit(v1::QueueJob { attempts: 0, ready_at_ms: plan.now_ms, ..job }).await?;
+                progress.jobs += 1;
+            }
+        }
+    }
+    partition.commit(plan).await?;
+    Ok(progress)
+}
+
+/// Deletes keys until the time `until`. The partition must be loaded again afterwards.
+pub(super) async fn purge<R: Runtime>(
+    partition: &mut Partition<'_, R>,
+    scope: v1::PurgeScope,
+    until: Instant,
+) -> Result<Progress, Failure> {
+    let (store, mut progress) = (partition.store, Progress::default());
+    let areas = match scope {
+        v1::PurgeScope::Unspecified => Vec::new(),
+        v1::PurgeScope::Jobs => JOB_AREAS.to_vec(),
+        v1::PurgeScope::DeadLetters => vec![Area::Dead],
+        v1::PurgeScope::Queue => {
+            [&JOB_AREAS[..], &[Area::Dead, Area::Deduplication, Area::Settings, Area::Full]].concat()
+        }
+    };
+    for area in areas {
+        let mut cursor = Cursor::new(store.layout.range(area, ""), PAGE_ITEMS);
+        while cursor.peek(store).await?.is_some() {
+            let mut plan = Plan::new(store, partition.counts)?;
+            for _ in 0..PAGE_ITEMS {
+                let Some(item) = cursor.take(store).await? else { break };
+                progress.jobs += u64::from(delete(&mut plan, store, area, item).await?);
+            }
+            partition.commit(plan).await?;
+            if store.runtime().now() >= until {
+                return Ok(Progress { has_more: true, ..progress });
+            }
+        }
+    }
+    if scope == v1::PurgeScope::Queue {
+        let mut plan = Plan::new(store, v1::QueueCounts::default())?;
+        plan.write(store.layout.registration(), Action::Delete, None);
+        partition.commit(plan).await?;
+    }
+    Ok(progress)
+}
+
+/// Deletes a key and those that depend on it. Returns whether its area holds jobs.
+async fn delete<R: Runtime>(
+    plan: &mut Plan<'_, R>,
+    store: &Store<R>,
+    area: Area,
+    item: Item,
+) -> Result<bool, Failure> {
+    let is_first_of_group = matches!(area, Area::Ready | Area::Delayed | Area::Claimed);
+    if is_first_of_group && let Some(job) = store.job(&item).await?.filter(|job| !job.group.is_empty()) {
+        plan.write(store.layout.key(Area::Group, &label(&job.group)), Action::Delete, None);
+    }
+    if let (Area::Claimed, Some(claim)) = (area, store.layout.item(&item.key)) {
+        plan.write(store.layout.key(Area::Timer, claim), Action::Delete, None);
+        plan.write(store.layout.key(Area::Result, claim), Action::Delete, None);
+    }
+    plan.write(item.key, Action::Delete, None);
+    plan.uncount(area);
+    Ok(is_first_of_group || matches!(area, Area::Blocked | Area::New | Area::Dead))
+}

@@ -1,0 +1,502 @@
+//! What the leader knows about one partition, and the step that moves its jobs. The state in memory is only a cache: it
+//! is dropped after any failure, and loaded again from the keys.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use krita_node_api::metrics::queues::{JobEvent, QueueMetrics};
+use krita_node_api::queue::layout::{Area, TIME_DIGITS, label};
+use krita_node_api::request::Action;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::Expiry;
+use krita_node_machine::versions::VERSIONS_PER_MS;
+use krita_proto::queue::{ERROR_BYTES_MAX, JOBS_MAX, Receipt};
+use krita_proto::v1;
+use krita_runtime::Runtime;
+use prost::Message as _;
+
+use crate::queues::mailbox::{Mailbox, NewJobs};
+use crate::queues::plan::{Allowance, COUNTED, Plan, count_of};
+use crate::queues::store::{Cursor, Store};
+
+/// The most jobs of one partition that are in flight.
+const CLAIMS_MAX: usize = 16 * 1024;
+
+/// The most jobs that one step moves for one reason, other than claims.
+pub(super) const MOVES_MAX: usize = 256;
+
+/// The number of keys that are read at a time: from the front of a waiting line, and when a whole area is read.
+const FRONT_ITEMS: usize = 64;
+pub(super) const PAGE_ITEMS: usize = 512;
+
+/// How long new jobs stay where they were sent. One that is claimed in that time is moved once instead of twice.
+const LINGER_MS: u64 = 20;
+
+/// How long the end of a claim is postponed while a transaction has locked it.
+const LOCKED_PAUSE_MS: u64 = 20;
+
+/// The claims in flight, each with the log time at which it needs the leader.
+#[derive(Default)]
+struct Claims {
+    by_name: BTreeMap<String, u64>,
+    by_time: BTreeSet<(u64, String)>,
+}
+
+impl Claims {
+    /// `None` removes the claim.
+    fn set(&mut self, claim: String, due_ms: Option<u64>) {
+        if let Some((name, before_ms)) = self.by_name.remove_entry(&claim) {
+            self.by_time.remove(&(before_ms, name));
+        }
+        if let Some(due_ms) = due_ms {
+            self.by_name.insert(claim.clone(), due_ms);
+            self.by_time.insert((due_ms, claim));
+        }
+    }
+}
+
+/// Distributes the jobs of one step among the requests for claims, in their order.
+struct Grants<'a> {
+    requests: &'a [v1::QueueClaim],
+    /// The jobs of each request, each with the name of its claim.
+    granted: Vec<Vec<(String, v1::QueueJob)>>,
+    /// The first request that may want more.
+    current: usize,
+    /// Never more jobs than the requests still want.
+    allowance: Allowance,
+}
+
+impl Grants<'_> {
+    /// The allowance must not be used up.
+    fn grant<R: Runtime>(&mut self, plan: &mut Plan<'_, R>, mut job: v1::QueueJob) {
+        while self.granted[self.current].len() >= self.requests[self.current].jobs_max as usize {
+            self.current += 1;
+        }
+        self.allowance.spend(Some(&job));
+        let claim = plan.claim(&mut job, self.requests[self.current].visibility_ms);
+        self.granted[self.current].push((claim, job));
+    }
+}
+
+/// Whether the counts that a partition has stored can be trusted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StoredCounts {
+    Trusted,
+    Suspect,
+}
+
+pub(super) struct Partition<'a, R: Runtime> {
+    pub(super) store: &'a Store<R>,
+    mailbox: &'a Mailbox,
+    metrics: &'a QueueMetrics,
+    /// The settings that differ from the defaults; `None` if the queue was never configured.
+    settings: Option<v1::QueueSettings>,
+    is_full: bool,
+    is_registered: bool,
+    /// The numbers of jobs in the [`COUNTED`] areas, and the numbers that [`Area::Counts`] has.
+    pub(super) counts: v1::QueueCounts,
+    stored_counts: v1::QueueCounts,
+    ready: Cursor,
+    delayed: Cursor,
+    claims: Claims,
+    /// When the first job in `ready` became ready, and when the first in `delayed` will.
+    first_ready_ms: Option<u64>,
+    first_delayed_ms: Option<u64>,
+    /// Since when there have been new jobs.
+    new_since_ms: Option<u64>,
+}
+
+impl<'a, R: Runtime> Partition<'a, R> {
+    /// Reads the new jobs, the claims, and the fronts of the ready and the delayed jobs.
+    pub(super) async fn load(
+        store: &'a Store<R>,
+        mailbox: &'a Mailbox,
+        metrics: &'a QueueMetrics,
+        stored: StoredCounts,
+    ) -> Result<Self, Failure> {
+        store.clocks()?;
+        store.await_proposals().await?;
+        // The scans find everything that was applied before this point, and the mailbox has everything after it.
+        mailbox.claim_changes.take();
+        mailbox.is_reconfigured.set(true);
+        let layout = &store.layout;
+        let stored_counts = store.message(layout.key(Area::Counts, "")).await?.unwrap_or_default();
+        let mut partition = Self {
+            store,
+            mailbox,
+            metrics,
+            settings: None,
+            is_full: false,
+            is_registered: store.get(layout.registration()).await?.is_some(),
+            counts: v1::QueueCounts { in_flight: 0, ..stored_counts },
+            stored_counts,
+            ready: Cursor::new(layout.range(Area::Ready, ""), FRONT_ITEMS),
+            delayed: Cursor::new(layout.range(Area::Delayed, ""), FRONT_ITEMS),
+            claims: Claims::default(),
+            first_ready_ms: None,
+            first_delayed_ms: None,
+            new_since_ms: None,
+        };
+        partition.scan_new_jobs().await?;
+        partition.scan_claims().await?;
+        if stored == StoredCounts::Suspect {
+            partition.recount().await?;
+        }
+        partition.inspect_fronts().await?;
+        Ok(partition)
+    }
+
+    /// Takes over the changes in the mailbox. Returns the log time.
+    pub(super) async fn refresh(&mut self) -> Result<u64, Failure> {
+        let (store, mailbox) = (self.store, self.mailbox);
+        if mailbox.is_reconfigured.take() {
+            let settings: Option<v1::QueueSettings> =
+                store.message(store.layout.key(Area::Settings, "")).await?;
+            self.settings = settings.filter(|settings| settings.check().is_ok());
+            self.is_full = store.get(store.layout.key(Area::Full, "")).await?.is_some();
+        }
+        if mailbox.new_jobs.borrow().needs_scan() {
+            self.scan_new_jobs().await?;
+        }
+        for (claim, due_ms) in mailbox.claim_changes.take() {
+            if self.claims.by_name.contains_key(&claim) {
+                self.claims.set(claim, due_ms);
+            }
+        }
+        let (now_ms, _) = store.clocks()?;
+        let has_new_jobs = mailbox.new_jobs.borrow().count() > 0;
+        self.new_since_ms = has_new_jobs.then_some(self.new_since_ms.unwrap_or(now_ms));
+        Ok(now_ms)
+    }
+
+    /// The log time at which a step has work to do, even without a request.
+    pub(super) fn due_ms(&self) -> Option<u64> {
+        let is_outdated = self.needs_registration() || self.counts != self.stored_counts;
+        let of_claims = self.claims.by_time.first().map(|(due_ms, _)| *due_ms);
+        [is_outdated.then_some(0), self.new_jobs_due_ms(), self.first_delayed_ms, of_claims]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// The state as a reply reports it.
+    pub(super) fn report(&self) -> v1::QueuePartitionReply {
+        let (new_jobs, in_flight) = (self.mailbox.new_jobs.borrow(), self.claims.by_name.len());
+        let ready = self.counts.ready.saturating_add(new_jobs.count() as u64);
+        let first_new_ms = new_jobs.first_version().map(|version| version / VERSIONS_PER_MS);
+        v1::QueuePartitionReply {
+            counts: Some(v1::QueueCounts { ready, in_flight: in_flight as u64, ..self.counts }),
+            claimable: ready.min(CLAIMS_MAX.saturating_sub(in_flight) as u64),
+            oldest_ready_at_ms: self.first_ready_ms.or(first_new_ms).unwrap_or(0),
+            settings: self.settings,
+            full: self.is_full,
+            ..Default::default()
+        }
+    }
+
+    pub(super) fn settings(&self) -> v1::QueueSettings {
+        self.settings.unwrap_or_default().or(v1::QueueSettings::DEFAULTS)
+    }
+
+    /// Does the work that is due and serves the requests, with at most one log entry. Returns each request's jobs.
+    /// New jobs with a version up to `flush_through` are moved although they may not have lingered yet.
+    pub(super) async fn step(
+        &mut self,
+        requests: &[v1::QueueClaim],
+        flush_through: u64,
+    ) -> Result<Vec<Vec<v1::QueueJob>>, Failure> {
+        let mut plan = Plan::new(self.store, self.counts)?;
+        let wanted = requests.iter().map(|request| request.jobs_max as usize).fold(0, usize::saturating_add);
+        let allowance =
+            Allowance::new(wanted.min(JOBS_MAX).min(CLAIMS_MAX.saturating_sub(self.claims.by_name.len())));
+        let mut grants =
+            Grants { requests, granted: vec![Vec::new(); requests.len()], current: 0, allowance };
+        if self.needs_registration() {
+            plan.write(self.store.layout.registration(), Action::Put(Bytes::new()), None);
+            self.is_registered = true;
+        }
+        while grants.allowance.is_left()
+            && let Some(item) = self.ready.take(self.store).await?
+        {
+            if let Some(job) = plan.remove(Area::Ready, &item).await? {
+                grants.grant(&mut plan, job);
+            }
+        }
+        self.end_claims(&mut plan).await?;
+        self.promote_delayed(&mut plan).await?;
+        let demand = if grants.allowance.is_left() { grants.allowance.jobs } else { 0 };
+        self.admit_new_jobs(&mut plan, demand, flush_through).await?;
+        while grants.allowance.is_left()
+            && let Some(job) = plan.arrivals.pop_front()
+        {
+            grants.grant(&mut plan, job);
+        }
+        let version = self.commit(plan).await?;
+        // The timers started before this time, so no claim is ended early.
+        let (now_ms, _) = self.store.clocks()?;
+        let mut delivered = Vec::with_capacity(requests.len());
+        for (request, granted) in requests.iter().zip(grants.granted) {
+            let jobs = granted.into_iter().map(|(claim, job)| {
+                self.metrics.count(JobEvent::Delivered);
+                self.claims.set(claim.clone(), Some(now_ms + u64::from(request.visibility_ms)));
+                let receipt = Receipt { partition: self.store.layout.partition(), claim, version };
+                v1::QueueJob { receipt: receipt.to_string(), ..job }
+            });
+            delivered.push(jobs.collect());
+        }
+        Ok(delivered)
+    }
+
+    /// Commits a plan, and returns its version; 0 if it was empty.
+    pub(super) async fn commit(&mut self, plan: Plan<'_, R>) -> Result<u64, Failure> {
+        let mut version = 0;
+        if let Some(committed) = plan.commit(self.stored_counts).await? {
+            (version, self.counts, self.stored_counts) =
+                (committed.version, committed.counts, committed.counts);
+            for (area, item) in committed.inserted {
+                let cursor = if area == Area::Ready { &mut self.ready } else { &mut self.delayed };
+                cursor.insert(item);
+            }
+        }
+        self.inspect_fronts().await?;
+        Ok(version)
+    }
+
+    fn needs_registration(&self) -> bool {
+        let has_jobs = self.new_since_ms.is_some() || self.counts != v1::QueueCounts::default();
+        !self.is_registered && (has_jobs || !self.claims.by_name.is_empty() || self.settings.is_some())
+    }
+
+    fn new_jobs_due_ms(&self) -> Option<u64> {
+        let is_many = self.mailbox.new_jobs.borrow().count() >= MOVES_MAX / 2;
+        self.new_since_ms.map(|since_ms| if is_many { 0 } else { since_ms + LINGER_MS })
+    }
+
+    /// Moves new jobs to their states: all if they are due, and otherwise only until `demand` jobs have arrived.
+    async fn admit_new_jobs(
+        &mut self,
+        plan: &mut Plan<'_, R>,
+        demand: usize,
+        flush_through: u64,
+    ) -> Result<(), Failure> {
+        let is_due = self.new_jobs_due_ms().is_some_and(|due_ms| due_ms <= plan.now_ms);
+        let mut allowance = Allowance::new(MOVES_MAX.max(demand));
+        while allowance.is_left() {
+            let first_version = self.mailbox.new_jobs.borrow().first_version();
+            let is_wanted = |version| is_due || version <= flush_through || plan.arrivals.len() < demand;
+            let item = first_version.is_some_and(is_wanted).then(|| self.mailbox.new_jobs.borrow_mut().pop());
+            let Some(item) = item.flatten() else { break };
+            let job = plan.remove(Area::New, &item).await?;
+            allowance.spend(job.as_ref());
+            let Some(mut job) = job else { continue };
+            if self.is_duplicate(plan, &job).await? {
+                self.metrics.count(JobEvent::Deduplicated);
+                continue;
+            }
+            // A version tells the time of its commit, unless the version clock is ahead.
+            job.sent_at_ms = (item.version / VERSIONS_PER_MS).min(plan.now_ms);
+            job.ready_at_ms = job.sent_at_ms.saturating_add(job.ready_at_ms);
+            self.metrics.count(JobEvent::Sent);
+            plan.admit(job).await?;
+        }
+        if self.mailbox.new_jobs.borrow().count() == 0 {
+            self.new_since_ms = None;
+        }
+        Ok(())
+    }
+
+    /// Checks the job's deduplication id, and records it if it is new.
+    async fn is_duplicate(&self, plan: &mut Plan<'_, R>, job: &v1::QueueJob) -> Result<bool, Failure> {
+        let ttl_ms = self.settings().deduplication_window_ms();
+        if job.deduplication_id.is_empty() || ttl_ms == 0 {
+            return Ok(false);
+        }
+        let item = format!("{}-{}", label(&job.group), label(&job.deduplication_id));
+        let key = self.store.layout.key(Area::Deduplication, &item);
+        if plan.writes(&key)
+            || self.store.get(key.clone()).await?.is_some_and(|seen| seen.deadline_ms > plan.now_ms)
+        {
+            return Ok(true);
+        }
+        plan.write(key, Action::PutExpiring(Bytes::new(), Expiry::After { ttl_ms }), None);
+        Ok(false)
+    }
+
+    async fn promote_delayed(&mut self, plan: &mut Plan<'_, R>) -> Result<(), Failure> {
+        let mut allowance = Allowance::new(MOVES_MAX);
+        while allowance.is_left()
+            && self.next_delayed_ms().await?.is_some_and(|due_ms| due_ms <= plan.now_ms)
+            && let Some(item) = self.delayed.take(self.store).await?
+        {
+            let job = plan.remove(Area::Delayed, &item).await?;
+            allowance.spend(job.as_ref());
+            plan.arrivals.extend(job);
+        }
+        Ok(())
+    }
+
+    /// Ends the claims that have a result or have timed out.
+    async fn end_claims(&mut self, plan: &mut Plan<'_, R>) -> Result<(), Failure> {
+        let mut allowance = Allowance::new(MOVES_MAX);
+        while allowance.is_left()
+            && let Some((_, claim)) =
+                self.claims.by_time.first().filter(|(due_ms, _)| *due_ms <= plan.now_ms).cloned()
+        {
+            let due_ms = self.end_claim(plan, &claim, &mut allowance).await?;
+            self.claims.set(claim, due_ms);
+        }
+        Ok(())
+    }
+
+    /// Ends one claim. If it turns out to be alive, returns when to check it again.
+    async fn end_claim(
+        &self,
+        plan: &mut Plan<'_, R>,
+        claim: &str,
+        allowance: &mut Allowance,
+    ) -> Result<Option<u64>, Failure> {
+        let (store, key) = (self.store, |area| self.store.layout.key(area, claim));
+        let timer = store.get(key(Area::Timer)).await?;
+        if let Some(timer) = timer.as_ref().filter(|timer| timer.deadline_ms > plan.now_ms) {
+            return Ok(Some(timer.deadline_ms));
+        }
+        if store.is_locked(&key(Area::Timer)) {
+            return Ok(Some(plan.now_ms + LOCKED_PAUSE_MS));
+        }
+        let job = match store.get(key(Area::Claimed)).await? {
+            Some(claimed) => plan.remove(Area::Claimed, &claimed).await?,
+            None => None,
+        };
+        allowance.spend(job.as_ref());
+        let Some(job) = job else { return Ok(None) };
+        // These conditions fail the step if an extension, an ack or a nack commits first. An expired key is absent.
+        let live_version = timer.filter(|timer| timer.deadline_ms == 0).map_or(0, |timer| timer.version);
+        plan.write(key(Area::Timer), Action::Delete, Some(live_version));
+        let result = store.get(key(Area::Result)).await?;
+        let result_version =
+            result.as_ref().map_or(Some(0), |item| (item.deadline_ms == 0).then_some(item.version));
+        plan.write(key(Area::Result), Action::Delete, result_version);
+        let result = result.and_then(|item| v1::QueueResult::decode(item.value?).ok());
+        let group = job.group.clone();
+        if self.apply_result(plan, job, result) == Fate::Left
+            && !group.is_empty()
+            && let Some(next) = plan.advance(&group).await?
+        {
+            allowance.spend(Some(&next));
+            plan.schedule(next);
+        }
+        Ok(None)
+    }
+
+    /// Decides what becomes of a job whose claim has ended. Without a result, it has timed out.
+    fn apply_result(
+        &self,
+        plan: &mut Plan<'_, R>,
+        mut job: v1::QueueJob,
+        result: Option<v1::QueueResult>,
+    ) -> Fate {
+        let settings = self.settings();
+        let (event, nack) = match result {
+            Some(v1::QueueResult { nack: None }) => return Fate::Left,
+            Some(v1::QueueResult { nack: Some(nack) }) => (JobEvent::Nacked, nack),
+            None => {
+                let error = "the visibility timeout passed".to_owned();
+                (JobEvent::TimedOut, v1::OperationNack { delay_ms: Some(0), error, ..Default::default() })
+            }
+        };
+        self.metrics.count(event);
+        let is_last_attempt = settings.max_attempts() != 0 && job.attempts >= settings.max_attempts();
+        if nack.action() != v1::NackAction::Release && nack.error.len() <= ERROR_BYTES_MAX {
+            job.last_error.clone_from(&nack.error);
+        }
+        let delay_ms = match nack.action() {
+            v1::NackAction::Release => {
+                job.attempts = job.attempts.saturating_sub(1);
+                nack.delay_ms()
+            }
+            v1::NackAction::Retry if !is_last_attempt => {
+                nack.delay_ms.unwrap_or_else(|| backoff_ms(&settings, job.attempts))
+            }
+            v1::NackAction::Retry | v1::NackAction::DeadLetter => {
+                self.metrics.count(JobEvent::DeadLettered);
+                plan.bury(job);
+                return Fate::Left;
+            }
+        };
+        plan.schedule(v1::QueueJob { ready_at_ms: plan.now_ms.saturating_add(delay_ms), ..job });
+        Fate::Stays
+    }
+
+    /// Finds the first ready and the first delayed job, and corrects a count that contradicts them.
+    async fn inspect_fronts(&mut self) -> Result<(), Failure> {
+        self.first_ready_ms = None;
+        while self.first_ready_ms.is_none()
+            && let Some(item) = self.ready.peek(self.store).await?
+        {
+            self.first_ready_ms = self.store.job(item).await?.map(|job| job.ready_at_ms);
+            if self.first_ready_ms.is_none() {
+                self.ready.take(self.store).await?;
+            }
+        }
+        self.first_delayed_ms = self.next_delayed_ms().await?;
+        let corrected = |count: u64, first_ms: Option<u64>| first_ms.map_or(0, |_| count.max(1));
+        self.counts.ready = corrected(self.counts.ready, self.first_ready_ms);
+        self.counts.delayed = corrected(self.counts.delayed, self.first_delayed_ms);
+        Ok(())
+    }
+
+    async fn next_delayed_ms(&mut self) -> Result<Option<u64>, Failure> {
+        let store = self.store;
+        let item = self.delayed.peek(store).await?.and_then(|first| store.layout.item(&first.key));
+        Ok(item.and_then(|item| u64::from_str_radix(item.get(..TIME_DIGITS)?, 16).ok()))
+    }
+
+    async fn scan_new_jobs(&self) -> Result<(), Failure> {
+        self.mailbox.new_jobs.replace(NewJobs::default());
+        let mut cursor = Cursor::new(self.store.layout.range(Area::New, ""), PAGE_ITEMS);
+        while let Some(item) = cursor.take(self.store).await? {
+            // A malformed key stays forever, and must not take the place of a job.
+            if self.store.job(&item).await?.is_some() {
+                self.mailbox.new_jobs.borrow_mut().insert(item.version, &item.key, item.value.as_deref());
+            }
+        }
+        Ok(())
+    }
+
+    async fn scan_claims(&mut self) -> Result<(), Failure> {
+        let store = self.store;
+        let mut claimed = Cursor::new(store.layout.range(Area::Claimed, ""), PAGE_ITEMS);
+        while self.claims.by_name.len() < 2 * CLAIMS_MAX
+            && let Some(item) = claimed.take(store).await?
+        {
+            let claim = store.layout.item(&item.key).expect("a cursor returns only the partition's keys");
+            let timer = store.get(store.layout.key(Area::Timer, claim)).await?;
+            self.claims.set(claim.to_owned(), Some(timer.map_or(0, |timer| timer.deadline_ms)));
+        }
+        Ok(())
+    }
+
+    async fn recount(&mut self) -> Result<(), Failure> {
+        for area in COUNTED {
+            let (mut cursor, mut keys) = (Cursor::new(self.store.layout.range(area, ""), PAGE_ITEMS), 0);
+            while cursor.take(self.store).await?.is_some() {
+                keys += 1;
+            }
+            *count_of(&mut self.counts, area).expect("the area is counted") = keys;
+        }
+        Ok(())
+    }
+}
+
+/// Whether a job still holds up its group after its claim has ended.
+#[derive(PartialEq, Eq)]
+enum Fate {
+    Stays,
+    Left,
+}
+
+/// The delay after a job's attempt with this number has failed.
+fn backoff_ms(settings: &v1::QueueSettings, attempts: u32) -> u64 {
+    let factor = 2_u64.saturating_pow(attempts.saturating_sub(1));
+    settings.backoff_ms().saturating_mul(factor).min(settings.max_backoff_ms())
+}

@@ -1,0 +1,321 @@
+//! Serves `ReceiveJobs` on the core that has the client's connection.
+//!
+//! All receivers of a queue on this core share one hint per partition. A partition whose hint shows no job is always
+//! being *watched*, by one long poll to its leader, however many receivers there are. A receiver *claims* from the
+//! partitions whose hints show the oldest jobs. A watch changes nothing and a claim never waits, so a job is claimed
+//! only for a client that has just been found present.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::{join_all, select};
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_base::quota::{Quota, QuotaLimits, QuotaSlot};
+use krita_node_base::tenant::Tenant;
+use krita_proto::queue::PARTITIONS;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Kind;
+use krita_proto::v1::queue_partition::Action;
+use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
+
+use crate::queues::Requests;
+use crate::queues::admin::Administrator;
+
+/// How many queues the clients of one core may receive from at a time.
+const QUEUE_LIMITS: QuotaLimits = QuotaLimits { per_token: 1024, total: 2 * 1024 };
+
+/// The longest wait of one watch.
+const WATCH_MS: u32 = 5_000;
+
+/// The timeout of a claim or a probe, and of a watch in addition to its wait.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The pause after a watch has failed.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Hints that no receiver has used for this long are outdated.
+const HINT_TTL: Duration = Duration::from_secs(10);
+
+/// How long a receiver waits for all partitions to renew outdated hints, before it uses those that it has.
+const FIRST_PROBE_WAIT: Duration = Duration::from_millis(50);
+
+/// A receive that waits for less than this probes every partition before it reports that there is no job.
+const SHORT_WAIT_MS: u32 = 1_000;
+
+pub(crate) struct Receivers<R: Runtime, Q> {
+    runtime: R,
+    admin: Rc<Administrator<R, Q>>,
+    quota: Quota,
+    queues: RefCell<BTreeMap<String, Rc<Queue>>>,
+}
+
+/// What this core knows about one queue.
+struct Queue {
+    name: String,
+    hints: RefCell<[Hint; PARTITIONS as usize]>,
+    /// The receivers that wait for a hint, by the number of their arrival.
+    parked: RefCell<BTreeMap<u64, Notify>>,
+    arrivals: Cell<u64>,
+    receivers: Cell<usize>,
+    /// When a receiver last left.
+    used_at: Cell<Option<Instant>>,
+    _slot: QuotaSlot,
+}
+
+/// The last reply of one partition.
+#[derive(Default)]
+struct Hint {
+    claimable: u64,
+    oldest_ready_at_ms: u64,
+    failure: Option<Failure>,
+    /// The number of jobs that this core's claims in flight are requesting.
+    reserved: u64,
+    is_watched: bool,
+}
+
+impl Hint {
+    fn unreserved(&self) -> u64 {
+        self.claimable.saturating_sub(self.reserved)
+    }
+}
+
+impl Queue {
+    /// Chooses the partitions for one receive, oldest job first. Returns each with the number of jobs to request.
+    fn reserve(&self, jobs_max: u32) -> Vec<(u32, u32)> {
+        let (mut hints, mut shares, mut left) = (self.hints.borrow_mut(), Vec::new(), jobs_max);
+        while left > 0 {
+            let available = (0..).zip(hints.iter_mut()).filter(|(_, hint)| hint.unreserved() > 0);
+            let Some((partition, hint)) = available.min_by_key(|(_, hint)| hint.oldest_ready_at_ms) else {
+                break;
+            };
+            let jobs = hint.unreserved().min(left.into()) as u32;
+            hint.reserved += u64::from(jobs);
+            shares.push((partition, jobs));
+            left -= jobs;
+        }
+        // More jobs may have arrived since the hints.
+        if let Some((partition, jobs)) = shares.first_mut() {
+            *jobs += left;
+            hints[*partition as usize].reserved += u64::from(left);
+        }
+        shares
+    }
+
+    fn record(&self, partition: u32, result: &Result<v1::QueuePartitionReply, Failure>) {
+        let mut hints = self.hints.borrow_mut();
+        let hint = &mut hints[partition as usize];
+        (hint.claimable, hint.oldest_ready_at_ms) =
+            result.as_ref().map_or((0, 0), |reply| (reply.claimable, reply.oldest_ready_at_ms));
+        hint.failure = result.as_ref().err().cloned();
+    }
+
+    /// Wakes the first parked receiver if there is a job for it. That receiver then calls this in turn.
+    fn wake_next(&self) {
+        if self.hints.borrow().iter().any(|hint| hint.unreserved() > 0)
+            && let Some((_, wake)) = self.parked.borrow_mut().pop_first()
+        {
+            wake.notify();
+        }
+    }
+
+    /// The last failure, if no partition responds.
+    fn outage(&self) -> Option<Failure> {
+        let hints = self.hints.borrow();
+        hints[0].failure.clone().filter(|_| hints.iter().all(|hint| hint.failure.is_some()))
+    }
+}
+
+impl<R: Runtime, Q: Requests> Receivers<R, Q> {
+    pub(super) fn new(runtime: R, admin: Rc<Administrator<R, Q>>) -> Self {
+        Self { runtime, admin, quota: Quota::new(QUEUE_LIMITS), queues: RefCell::default() }
+    }
+
+    /// Serves a valid, authorized request whose defaults are filled in.
+    pub(crate) async fn receive(
+        self: Rc<Self>,
+        request: v1::ReceiveJobs,
+        tenant: Tenant,
+        responder: Responder,
+    ) {
+        let queue = match self.queue(&String::from_utf8_lossy(&request.queue), tenant) {
+            Ok(queue) => queue,
+            Err(failure) => return responder.fail(&failure),
+        };
+        let is_outdated = queue.receivers.get() == 0
+            && queue.used_at.get().is_none_or(|used_at| self.runtime.now().since(used_at) > HINT_TTL);
+        queue.receivers.update(|receivers| receivers + 1);
+        let result = self.claim_when_ready(&queue, &request, is_outdated, &responder).await;
+        queue.receivers.update(|receivers| receivers - 1);
+        queue.used_at.set(Some(self.runtime.now()));
+        queue.wake_next();
+        match result {
+            Ok(jobs) if !jobs.is_empty() && !responder.is_wanted() => {
+                responder.fail(&abandoned());
+                Box::pin(self.release(&request, jobs)).await;
+            }
+            result => responder.result(result.map(|jobs| v1::ReceiveJobsReply { jobs })),
+        }
+    }
+
+    fn queue(&self, name: &str, tenant: Tenant) -> Result<Rc<Queue>, Failure> {
+        let mut queues = self.queues.borrow_mut();
+        if let Some(queue) = queues.get(name) {
+            return Ok(queue.clone());
+        }
+        let slot = self.quota.take(tenant).or_else(|_| {
+            // Receivers and watches hold the other references.
+            queues.retain(|_, queue| Rc::strong_count(queue) > 1);
+            self.quota.take(tenant)
+        });
+        let slot = slot.map_err(|_| {
+            let message =
+                "cannot receive: this core's clients wait on too many queues; spread them over more nodes";
+            Failure { retry_after_ms: 1_000, ..Failure::overloaded(message) }
+        })?;
+        let queue = Rc::new(Queue {
+            name: name.to_owned(),
+            hints: RefCell::default(),
+            parked: RefCell::default(),
+            arrivals: Cell::new(0),
+            receivers: Cell::new(0),
+            used_at: Cell::new(None),
+            _slot: slot,
+        });
+        queues.insert(name.to_owned(), queue.clone());
+        Ok(queue)
+    }
+
+    async fn claim_when_ready(
+        self: &Rc<Self>,
+        queue: &Rc<Queue>,
+        request: &v1::ReceiveJobs,
+        is_outdated: bool,
+        client: &Responder,
+    ) -> Result<Vec<v1::QueueJob>, Failure> {
+        let until = self.runtime.now() + Duration::from_millis(request.wait_ms.into());
+        let grace = Duration::from_millis(request.timeout_ms.into());
+        let limit = grace.min(ROUND_TIMEOUT);
+        queue.arrivals.update(|arrivals| arrivals + 1);
+        let (arrival, wake) = (queue.arrivals.get(), Notify::new());
+        if is_outdated {
+            // The watches find whatever this misses.
+            let _ = timeout(&self.runtime, FIRST_PROBE_WAIT, Box::pin(self.probe(queue, limit))).await;
+        }
+        // The last failure since the final probe began, if it has.
+        let mut probed: Option<Option<Failure>> = None;
+        while client.is_wanted() {
+            let (now, shares) = (self.runtime.now(), queue.reserve(request.jobs_max));
+            self.start_watches(queue);
+            queue.wake_next();
+            if !shares.is_empty() {
+                let (jobs, failure) = self.claim(queue, shares, request.visibility_ms, limit).await;
+                if !jobs.is_empty() || self.runtime.now() >= until + grace / 2 {
+                    return failure.filter(|_| jobs.is_empty()).map_or(Ok(jobs), Err);
+                }
+                probed = probed.map(|earlier| failure.or(earlier));
+            } else if now < until {
+                queue.parked.borrow_mut().insert(arrival, wake.clone());
+                let (woken, abandoned) = (pin!(wake.notified()), pin!(client.abandoned()));
+                // The next round finds out which of the three has happened.
+                let _ = timeout(&self.runtime, until.since(now), select(woken, abandoned)).await;
+                queue.parked.borrow_mut().remove(&arrival);
+            } else if request.wait_ms < SHORT_WAIT_MS && probed.is_none() {
+                probed = Some(Box::pin(self.probe(queue, limit)).await);
+            } else {
+                return probed.unwrap_or_else(|| queue.outage()).map_or(Ok(Vec::new()), Err);
+            }
+        }
+        Err(abandoned())
+    }
+
+    /// Claims the reserved shares. Returns the jobs, and one of the failures.
+    async fn claim(
+        self: &Rc<Self>,
+        queue: &Rc<Queue>,
+        shares: Vec<(u32, u32)>,
+        visibility_ms: u32,
+        limit: Duration,
+    ) -> (Vec<v1::QueueJob>, Option<Failure>) {
+        let claims = shares.into_iter().map(|(partition, jobs_max)| async move {
+            let action = Action::Claim(v1::QueueClaim { jobs_max, visibility_ms });
+            let result = self.admin.request_once(&queue.name, partition, action, limit).await;
+            queue.hints.borrow_mut()[partition as usize].reserved -= u64::from(jobs_max);
+            queue.record(partition, &result);
+            self.start_watches(queue);
+            result
+        });
+        let (mut jobs, mut failure) = (Vec::new(), None);
+        for result in join_all(claims).await {
+            match result {
+                Ok(reply) => jobs.extend(reply.jobs),
+                Err(failed) => failure = Some(failed),
+            }
+        }
+        jobs.sort_by_key(|job| job.ready_at_ms);
+        (jobs, failure)
+    }
+
+    /// Renews all hints by linearizable reads. Returns one of the failures.
+    async fn probe(&self, queue: &Queue, limit: Duration) -> Option<Failure> {
+        let deadline = self.runtime.now() + limit;
+        let probes = (0..PARTITIONS).map(|partition| async move {
+            let action = Action::Report(v1::QueueReport::Confirmed as i32);
+            let result = self.admin.request(&queue.name, partition, action, deadline).await;
+            queue.record(partition, &result);
+            queue.wake_next();
+            result.err()
+        });
+        join_all(probes).await.into_iter().flatten().next()
+    }
+
+    fn start_watches(self: &Rc<Self>, queue: &Rc<Queue>) {
+        for (partition, hint) in (0..).zip(queue.hints.borrow_mut().iter_mut()) {
+            if hint.claimable == 0 && !std::mem::replace(&mut hint.is_watched, true) {
+                self.runtime.spawn(
+                    TaskClass::Foreground,
+                    "watch-queue",
+                    self.clone().watch(queue.clone(), partition),
+                );
+            }
+        }
+    }
+
+    /// Watches a partition until it has a job, or until the queue has no receiver on this core.
+    async fn watch(self: Rc<Self>, queue: Rc<Queue>, partition: u32) {
+        let limit = Duration::from_millis(WATCH_MS.into()) + ROUND_TIMEOUT;
+        loop {
+            let result =
+                self.admin.request_once(&queue.name, partition, Action::WatchMs(WATCH_MS), limit).await;
+            queue.record(partition, &result);
+            queue.wake_next();
+            if result.is_err() {
+                self.runtime.sleep(RETRY_INTERVAL).await;
+            }
+            let mut hints = queue.hints.borrow_mut();
+            let hint = &mut hints[partition as usize];
+            if hint.claimable > 0 || queue.receivers.get() == 0 {
+                hint.is_watched = false;
+                return;
+            }
+        }
+    }
+
+    /// Returns the jobs that were claimed for a client that has gone, without counting the attempt.
+    async fn release(&self, request: &v1::ReceiveJobs, jobs: Vec<v1::QueueJob>) {
+        let nacks = jobs.into_iter().map(|job| {
+            let (queue, action) = (request.queue.clone(), v1::NackAction::Release as i32);
+            Kind::Nack(v1::OperationNack { queue, receipt: job.receipt, action, ..Default::default() })
+        });
+        if let Err(failure) = self.admin.transact(nacks.collect(), self.runtime.now() + ROUND_TIMEOUT).await {
+            tracing::debug!(reason = failure.message, "cannot release jobs; they are left to time out");
+        }
+    }
+}
+
+fn abandoned() -> Failure {
+    Failure::unavailable("the client is no longer waiting for the response")
+}

@@ -1,0 +1,276 @@
+//! Runs the partitions of the shards that this core leads. A partition's worker starts when a request or a change
+//! arrives for it, or when a new leader finds it in the registry.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use krita_node_api::context::MetaView;
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_api::metrics::queues::Backlog;
+use krita_node_api::queue::layout::{self, Layout, REGISTRY, with_prefix};
+use krita_node_base::failure::Failure;
+use krita_proto::feature::Feature;
+use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
+use krita_proto::v1;
+use krita_proto::v1::queue_partition::Action;
+use krita_runtime::{Instant, Runtime, TaskClass, timeout};
+
+use crate::context::leader_handle::deposed;
+use crate::context::{Handles, LeaderHandle, LogClock, ReplicaSet};
+use crate::queues::Requests;
+use crate::queues::admin::Administrator;
+use crate::queues::mailbox::{Mailbox, Request};
+use crate::queues::partition::PAGE_ITEMS;
+use crate::queues::store::{Leadership, Store};
+use crate::queues::worker::Worker;
+use crate::replica::Replica;
+use crate::replica::queues::KeyChange;
+use crate::replication::disk_space::DiskSpaceMonitor;
+
+/// The most partitions that one core serves at a time.
+const PARTITIONS_MAX: usize = 32 * 1024;
+
+/// How often new leaderships are noticed, and the metrics are updated.
+const TICK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The pause before the registry is read again after an error.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) struct QueueService<R: Runtime, Q> {
+    runtime: R,
+    replicas: Rc<ReplicaSet<R>>,
+    leader: LeaderHandle<R>,
+    clock: Rc<LogClock<R>>,
+    meta: Rc<MetaView>,
+    metrics: Rc<CoreMetrics>,
+    disk_space: Rc<DiskSpaceMonitor<R>>,
+    admin: Rc<Administrator<R, Q>>,
+    shards: RefCell<BTreeMap<ShardNumber, Rc<LedShard<R>>>>,
+    workers: Rc<Cell<usize>>,
+    next_tick: Cell<Instant>,
+}
+
+/// A shard that this core leads, with the partitions that have a worker.
+struct LedShard<R: Runtime> {
+    leadership: Rc<Leadership<R>>,
+    range: Option<HashRange>,
+    /// By prefix. A worker removes its own entry when it ends.
+    mailboxes: RefCell<BTreeMap<Bytes, Rc<Mailbox>>>,
+}
+
+/// A replica's reference to its [`LedShard`]. Dropping it ends the shard's workers.
+struct Subscriber<R: Runtime>(Weak<LedShard<R>>);
+
+impl<R: Runtime> Subscriber<R> {
+    fn shard(&self) -> Option<Rc<LedShard<R>>> {
+        self.0.upgrade()
+    }
+}
+
+impl<R: Runtime> Drop for Subscriber<R> {
+    fn drop(&mut self) {
+        if let Some(shard) = self.shard() {
+            shard.leadership.has_ended.set(true);
+            shard.mailboxes.borrow().values().for_each(|mailbox| mailbox.wake.notify());
+        }
+    }
+}
+
+impl<R: Runtime, Q: Requests> QueueService<R, Q> {
+    /// Returns a function that builds the service once the administrator exists.
+    pub(super) fn prepare(
+        handles: &Handles<'_, R>,
+        disk_space: Rc<DiskSpaceMonitor<R>>,
+    ) -> impl FnOnce(Rc<Administrator<R, Q>>) -> Self + use<R, Q> {
+        let (runtime, replicas, leader) =
+            (handles.runtime.clone(), handles.replicas.clone(), LeaderHandle::new(handles));
+        let (clock, meta, metrics) = (handles.clock.clone(), handles.meta.clone(), handles.metrics.clone());
+        move |admin| Self {
+            next_tick: Cell::new(runtime.now()),
+            runtime,
+            replicas,
+            leader,
+            clock,
+            meta,
+            metrics,
+            disk_space,
+            admin,
+            shards: RefCell::default(),
+            workers: Rc::default(),
+        }
+    }
+
+    /// Follows changes of leadership and of hash ranges, and updates the metrics.
+    pub(crate) fn tick(self: &Rc<Self>, now: Instant) {
+        if now < self.next_tick.get() || self.meta.feature() < Feature::Queues.version() {
+            return;
+        }
+        self.next_tick.set(now + TICK_INTERVAL);
+        self.shards.borrow_mut().retain(|_, shard| !shard.leadership.has_ended.get());
+        let led: Vec<ShardNumber> = {
+            let serving = self.replicas.serving();
+            let replicas = serving.iter().flat_map(|serving| serving.replicas.values());
+            replicas.filter(|replica| replica.is_leader()).map(Replica::shard).collect()
+        };
+        let mut mailboxes = Vec::new();
+        for shard in led.into_iter().filter_map(|shard| self.led_shard(shard)) {
+            mailboxes.extend(shard.mailboxes.borrow().values().cloned());
+        }
+        let mut backlogs: BTreeMap<&str, Backlog> = BTreeMap::new();
+        for mailbox in &mailboxes {
+            backlogs.entry(mailbox.layout.queue()).or_default().include(mailbox.backlog.get());
+        }
+        self.metrics.queues.set_backlogs(backlogs, self.clock.now_ms());
+    }
+
+    /// Serves a validated request on the leader of `shard`.
+    pub(crate) async fn serve(
+        self: Rc<Self>,
+        shard: ShardNumber,
+        request: v1::QueuePartition,
+        deadline: Instant,
+    ) -> Result<v1::QueuePartitionReply, Failure> {
+        if self.meta.feature() < Feature::Queues.version() {
+            return Err(Failure::not_ready(
+                "this node does not know yet that the cluster supports queues; retry",
+            ));
+        }
+        let layout = Layout::new(&request.queue, request.partition);
+        let action = request.action.expect("the request has been validated");
+        if matches!(action, Action::Report(report) if report != v1::QueueReport::Estimate as i32) {
+            self.await_commits(shard, &layout, deadline).await?;
+        }
+        let led = match self.led_shard(shard) {
+            Some(led) => led,
+            None => {
+                // A new leader must first apply what its predecessor has committed.
+                self.replicas.barrier(shard, self.runtime.now(), deadline).await?;
+                self.led_shard(shard).ok_or_else(deposed)?
+            }
+        };
+        let (_, version) = Store::new(led.leadership.clone(), layout.clone()).clocks()?;
+        let mailbox = self.open(&led, layout).ok_or_else(|| {
+            Failure::overloaded("this core serves too many queues: delete some, or add shards and cores")
+        })?;
+        let watch =
+            if let Action::WatchMs(ms) = action { Some(Duration::from_millis(ms.into())) } else { None };
+        let (reply, replied) = oneshot::channel();
+        mailbox.requests.borrow_mut().push(Request { action, version, is_stepped: false, reply });
+        mailbox.wake.notify();
+        let left = deadline.since(self.runtime.now());
+        match timeout(&self.runtime, watch.map_or(left, |watch| watch.min(left)), replied).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) => Err(Failure::unavailable("the queue's partition was interrupted; retry")),
+            // A leader that was deposed without noticing must not keep its watchers.
+            Err(_) if watch.is_some() => {
+                self.replicas.barrier(shard, self.runtime.now(), deadline).await.map(|_| Default::default())
+            }
+            Err(_) => Err(Failure::unavailable("the queue's partition did not respond in time; retry")),
+        }
+    }
+
+    /// Waits until every acknowledged write to the partition is applied, also that of a cross-shard transaction.
+    async fn await_commits(
+        &self,
+        shard: ShardNumber,
+        layout: &Layout,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let (now, range) = (self.runtime.now(), with_prefix(layout.prefix().clone()));
+        let view = self.replicas.with_replica(shard, |replica| replica.pin_confirmed(now, range, deadline));
+        view.ok_or_else(deposed)?.await.map_err(|_| deposed())?.map(drop)
+    }
+
+    /// Returns the shard if this core leads it and is current. Starts again if its term or its hash range has changed.
+    fn led_shard(self: &Rc<Self>, number: ShardNumber) -> Option<Rc<LedShard<R>>> {
+        let range =
+            self.replicas.inspect(number, |replica| Some(replica.led_machine()?.ownership().range()))??;
+        let previous = self.shards.borrow().get(&number).cloned();
+        if let Some(shard) =
+            previous.as_ref().filter(|shard| !shard.leadership.has_ended.get() && shard.range == range)
+        {
+            return Some(shard.clone());
+        }
+        let (shard, early_keys) = self.replicas.with_replica(number, |replica| {
+            let leadership = Rc::new(Leadership {
+                term: self.leader.term_of(replica),
+                source: replica.source().clone(),
+                disk_space: self.disk_space.clone(),
+                has_ended: Cell::new(false),
+            });
+            let shard = Rc::new(LedShard { leadership, range, mailboxes: RefCell::default() });
+            let (service, subscriber) = (Rc::downgrade(self), Subscriber(Rc::downgrade(&shard)));
+            let early_keys = replica.role_mut()?.queues.listen(Box::new(move |change: KeyChange<'_>| {
+                if let (Some(service), Some(shard)) = (service.upgrade(), subscriber.shard()) {
+                    service.on_change(&shard, &change);
+                }
+            }));
+            Some((shard, early_keys))
+        })??;
+        self.shards.borrow_mut().insert(number, shard.clone());
+        // These partitions may not be in the registry yet.
+        let mut layouts: Vec<Layout> =
+            early_keys.iter().filter_map(|key| Layout::of_prefix(layout::parse(key)?.prefix)).collect();
+        if let Some(previous) = previous {
+            layouts.extend(previous.mailboxes.borrow().values().map(|mailbox| mailbox.layout.clone()));
+        }
+        layouts.into_iter().for_each(|layout| drop(self.open(&shard, layout)));
+        self.runtime.spawn(TaskClass::Background, "find-queues", self.clone().open_registered(shard.clone()));
+        Some(shard)
+    }
+
+    async fn open_registered(self: Rc<Self>, shard: Rc<LedShard<R>>) {
+        let mut range = with_prefix(Bytes::from_static(REGISTRY));
+        while !shard.leadership.has_ended.get() {
+            let Ok((items, next)) = shard.leadership.scan(&range, PAGE_ITEMS).await else {
+                self.runtime.sleep(RETRY_INTERVAL).await;
+                continue;
+            };
+            for layout in items.iter().filter_map(|item| Layout::of_registration(&item.key)) {
+                self.open(&shard, layout);
+                self.runtime.pause().await;
+            }
+            let Some(next) = next else { return };
+            range.start = next;
+        }
+    }
+
+    fn on_change(&self, shard: &Rc<LedShard<R>>, change: &KeyChange<'_>) {
+        let Some(key) = layout::parse(change.key) else { return };
+        let known = shard.mailboxes.borrow().get(key.prefix).cloned();
+        // A partition without a worker is empty, so deletes do not concern it.
+        let open =
+            || self.open(shard, Layout::of_prefix(key.prefix).filter(|_| change.deadline_ms.is_some())?);
+        if let Some(mailbox) = known.or_else(open) {
+            mailbox.record(key, change);
+        }
+    }
+
+    /// Returns the partition's mailbox, and starts its worker if it has none. Returns `None` at the core's limit. A
+    /// worker whose shard does not own the partition ends at once.
+    fn open(&self, shard: &Rc<LedShard<R>>, layout: Layout) -> Option<Rc<Mailbox>> {
+        if let Some(mailbox) = shard.mailboxes.borrow().get(layout.prefix()) {
+            return Some(mailbox.clone());
+        }
+        if self.workers.get() >= PARTITIONS_MAX {
+            return None;
+        }
+        self.workers.update(|workers| workers + 1);
+        let (prefix, mailbox) = (layout.prefix().clone(), Rc::new(Mailbox::new(layout.clone())));
+        shard.mailboxes.borrow_mut().insert(prefix.clone(), mailbox.clone());
+        let store = Store::new(shard.leadership.clone(), layout);
+        let worker = Worker::new(store, mailbox.clone(), self.metrics.clone(), self.admin.clone());
+        let (shard, workers) = (shard.clone(), self.workers.clone());
+        self.runtime.spawn(TaskClass::Foreground, "queue-partition", async move {
+            worker.run().await;
+            shard.mailboxes.borrow_mut().remove(&prefix);
+            workers.update(|workers| workers - 1);
+        });
+        Some(mailbox)
+    }
+}

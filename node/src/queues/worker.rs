@@ -1,0 +1,289 @@
+//! The task of one partition. It has at most one step in flight, so all requests that arrive meanwhile share the next.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_api::metrics::queues::Backlog;
+use krita_node_base::failure::Failure;
+use krita_proto::queue::PARTITIONS;
+use krita_proto::v1;
+use krita_proto::v1::queue_partition::Action;
+use krita_runtime::{Backoff, Instant, Runtime, TaskClass, timeout};
+
+use crate::queues::Requests;
+use crate::queues::admin::Administrator;
+use crate::queues::mailbox::{Mailbox, Request};
+use crate::queues::maintenance::{self, Progress};
+use crate::queues::partition::{Partition, StoredCounts};
+use crate::queues::store::Store;
+
+/// The pause before a partition is loaded again after a failure.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(1));
+
+/// A partition waits until no client has disturbed it for this long, so that it does not act on half of a restore.
+const QUIET: Duration = Duration::from_secs(1);
+
+/// An empty partition's task ends after this long without work. It is also the longest sleep.
+const IDLE: Duration = Duration::from_secs(20);
+
+/// How long one redrive or purge may keep the partition from other work.
+const MAINTENANCE_SLICE: Duration = Duration::from_millis(250);
+
+/// How long the watchers that were told about jobs have to claim them, before all others are told too.
+const OFFER: Duration = Duration::from_millis(5);
+
+/// The interval between checks of the queue's depth, if this partition's depth has changed and if it has not.
+const DEPTH_CHECK_CHANGED: Duration = Duration::from_millis(50);
+const DEPTH_CHECK_UNCHANGED: Duration = Duration::from_secs(1);
+
+/// The interval between checks of a full disk.
+const SPACE_CHECK: Duration = Duration::from_secs(1);
+
+/// Why a loaded partition is dropped, other than a failure.
+enum Exit {
+    Idle,
+    Outdated,
+}
+
+pub(super) struct Worker<R: Runtime, Q> {
+    store: Store<R>,
+    mailbox: Rc<Mailbox>,
+    metrics: Rc<CoreMetrics>,
+    admin: Rc<Administrator<R, Q>>,
+    stored_counts: Cell<StoredCounts>,
+    /// The number of failures since the last step that succeeded.
+    failures: Cell<u32>,
+    /// The number of watchers that are expected to claim, and until when.
+    offers: Cell<Option<(u64, Instant)>>,
+    /// When the last check of the queue's depth began, and this partition's depth at that time.
+    depth_check: Cell<Option<(Instant, u64)>>,
+    is_checking_depth: Rc<Cell<bool>>,
+}
+
+impl<R: Runtime, Q: Requests> Worker<R, Q> {
+    pub(super) fn new(
+        store: Store<R>,
+        mailbox: Rc<Mailbox>,
+        metrics: Rc<CoreMetrics>,
+        admin: Rc<Administrator<R, Q>>,
+    ) -> Self {
+        Self {
+            store,
+            mailbox,
+            metrics,
+            admin,
+            stored_counts: Cell::new(StoredCounts::Trusted),
+            failures: Cell::new(0),
+            offers: Cell::new(None),
+            depth_check: Cell::new(None),
+            is_checking_depth: Rc::default(),
+        }
+    }
+
+    /// Serves the partition until it is idle, or until this replica no longer serves it. No request is left waiting.
+    pub(super) async fn run(self) {
+        loop {
+            while self.store.clocks().is_ok() && self.mailbox.is_disturbed.take() {
+                self.stored_counts.set(StoredCounts::Suspect);
+                self.store.runtime().sleep(QUIET).await;
+            }
+            match self.serve().await {
+                Ok(Exit::Idle) => return,
+                Ok(Exit::Outdated) => {}
+                Err(failure) => {
+                    let queue = self.store.layout.queue();
+                    tracing::debug!(queue, reason = failure.message, "a step of a queue has failed");
+                    self.fail(|_| true, &failure);
+                    if self.store.clocks().is_err() {
+                        return;
+                    }
+                    self.failures.update(|failures| failures.saturating_add(1));
+                    self.store.runtime().sleep(BACKOFF.delay(self.failures.get())).await;
+                }
+            }
+        }
+    }
+
+    async fn serve(&self) -> Result<Exit, Failure> {
+        let (runtime, mailbox) = (self.store.runtime(), &*self.mailbox);
+        let mut partition =
+            Partition::load(&self.store, mailbox, &self.metrics.queues, self.stored_counts.get()).await?;
+        let mut has_idled = false;
+        while !mailbox.is_disturbed.get() {
+            let now_ms = partition.refresh().await?;
+            let lack_of_space = self.store.lack_of_space();
+            match &lack_of_space {
+                Some(failure) => {
+                    self.fail(
+                        |request| !matches!(request.action, Action::Report(_) | Action::Purge(_)),
+                        failure,
+                    );
+                }
+                None => self.step(&mut partition, now_ms).await?,
+            }
+            if self.maintain(&mut partition).await? {
+                return Ok(Exit::Outdated);
+            }
+            let now_ms = partition.refresh().await?;
+            let report = partition.report();
+            let counts = report.counts.unwrap_or_default();
+            mailbox.backlog.set(Backlog { counts, oldest_ready_at_ms: report.oldest_ready_at_ms });
+            self.answer_reports(&report, lack_of_space.is_some());
+            let until_due = match lack_of_space {
+                Some(_) => Some(SPACE_CHECK),
+                None => partition.due_ms().map(|due_ms| Duration::from_millis(due_ms.saturating_sub(now_ms))),
+            };
+            let pauses =
+                [until_due, self.answer_watches(&report), self.check_depth(&report, &partition.settings())];
+            let (has_work, has_requests) = {
+                let requests = mailbox.requests.borrow();
+                (
+                    requests.iter().any(|request| !matches!(request.action, Action::WatchMs(_))),
+                    !requests.is_empty(),
+                )
+            };
+            let pause = pauses.into_iter().flatten().min();
+            if has_idled && pause.is_none() && !has_requests && counts == v1::QueueCounts::default() {
+                return Ok(Exit::Idle);
+            }
+            has_idled = false;
+            match pause.unwrap_or(IDLE).min(IDLE) {
+                pause if has_work || pause.is_zero() => runtime.pause().await,
+                pause => {
+                    has_idled =
+                        timeout(runtime, pause, mailbox.wake.notified()).await.is_err() && pause == IDLE
+                }
+            }
+        }
+        Ok(Exit::Outdated)
+    }
+
+    /// Takes a step if anything needs one, and answers the claims.
+    async fn step(&self, partition: &mut Partition<'_, R>, now_ms: u64) -> Result<(), Failure> {
+        let requests = self.mailbox.take_requests(|request| matches!(request.action, Action::Claim(_)));
+        let claims: Vec<v1::QueueClaim> = requests.iter().filter_map(claim_of).collect();
+        let flush_through = self.mailbox.requests.borrow().iter().filter_map(exact_version).max();
+        if claims.is_empty()
+            && flush_through.is_none()
+            && partition.due_ms().is_none_or(|due_ms| due_ms > now_ms)
+        {
+            return Ok(());
+        }
+        self.mailbox.requests.borrow_mut().iter_mut().for_each(|request| request.is_stepped = true);
+        // After a failure, the requests are dropped, which fails them too.
+        let delivered = partition.step(&claims, flush_through.unwrap_or(0)).await?;
+        self.failures.set(0);
+        self.stored_counts.set(StoredCounts::Trusted);
+        self.offers
+            .update(|offers| offers.map(|(open, until)| (open.saturating_sub(claims.len() as u64), until)));
+        let report = partition.report();
+        for (request, jobs) in requests.into_iter().zip(delivered) {
+            request.respond(Ok(v1::QueuePartitionReply { jobs, ..report.clone() }));
+        }
+        Ok(())
+    }
+
+    /// Serves one redrive or purge. Returns whether the partition must be loaded again.
+    async fn maintain(&self, partition: &mut Partition<'_, R>) -> Result<bool, Failure> {
+        let mut is_first = true;
+        let requests = self.mailbox.take_requests(|request| {
+            matches!(request.action, Action::Redrive(_) | Action::Purge(_)) && std::mem::take(&mut is_first)
+        });
+        let Some(request) = requests.into_iter().next() else { return Ok(false) };
+        let until = self.store.runtime().now() + MAINTENANCE_SLICE;
+        // Boxed, so that the task of every partition does not carry these futures.
+        let (Progress { jobs, has_more }, is_outdated) = match &request.action {
+            Action::Redrive(redrive) => {
+                (Box::pin(maintenance::redrive(partition, redrive, until)).await?, false)
+            }
+            Action::Purge(purge) => {
+                (Box::pin(maintenance::purge(partition, purge.scope(), until)).await?, true)
+            }
+            Action::WatchMs(_) | Action::Claim(_) | Action::Report(_) => unreachable!("they were not taken"),
+        };
+        request.respond(Ok(v1::QueuePartitionReply { changed: jobs, more: has_more, ..Default::default() }));
+        Ok(is_outdated)
+    }
+
+    /// An exact report waits for a step, and until the jobs that were new at its arrival have moved, unless none can.
+    fn answer_reports(&self, report: &v1::QueuePartitionReply, is_stuck: bool) {
+        let first_new = self.mailbox.new_jobs.borrow().first_version().unwrap_or(u64::MAX);
+        let is_ready = |request: &Request| {
+            matches!(request.action, Action::Report(_))
+                && exact_version(request)
+                    .is_none_or(|version| is_stuck || (request.is_stepped && version < first_new))
+        };
+        self.mailbox
+            .take_requests(is_ready)
+            .into_iter()
+            .for_each(|request| request.respond(Ok(report.clone())));
+    }
+
+    /// Tells one watcher about each claimable job, so that the cores do not all race for it. Returns how soon the
+    /// others must be told.
+    fn answer_watches(&self, report: &v1::QueuePartitionReply) -> Option<Duration> {
+        let now = self.store.runtime().now();
+        let (mut open, until, limit) = match self.offers.take().filter(|(open, _)| *open > 0) {
+            _ if report.claimable == 0 => return None,
+            Some((_, until)) if now >= until => (0, now + OFFER, u64::MAX),
+            Some((open, until)) => (open, until, report.claimable),
+            None => (0, now + OFFER, report.claimable),
+        };
+        let is_told = |request: &Request| {
+            let is_told = matches!(request.action, Action::WatchMs(_)) && open < limit;
+            open += u64::from(is_told);
+            is_told
+        };
+        self.mailbox
+            .take_requests(is_told)
+            .into_iter()
+            .for_each(|request| request.respond(Ok(report.clone())));
+        self.offers.set(Some((open, until)));
+        (open > 0).then(|| until.since(now))
+    }
+
+    /// Has the whole queue checked against its maximum depth while this partition holds at least its share of that, or
+    /// rejects sends. Returns how soon to call this again.
+    fn check_depth(
+        &self,
+        report: &v1::QueuePartitionReply,
+        settings: &v1::QueueSettings,
+    ) -> Option<Duration> {
+        let (depth, depth_max) = (report.counts.unwrap_or_default().depth(), settings.max_depth());
+        if !report.full && (depth_max == 0 || depth.saturating_mul(PARTITIONS.into()) < depth_max) {
+            return None;
+        }
+        let (runtime, now) = (self.store.runtime(), self.store.runtime().now());
+        let due = self.depth_check.get().map_or(now, |(at, before)| {
+            at + if before == depth { DEPTH_CHECK_UNCHANGED } else { DEPTH_CHECK_CHANGED }
+        });
+        if now >= due && !self.is_checking_depth.replace(true) {
+            self.depth_check.set(Some((now, depth)));
+            let (admin, is_checking) = (self.admin.clone(), self.is_checking_depth.clone());
+            let queue = self.store.layout.queue().to_owned();
+            runtime.spawn(TaskClass::Foreground, "queue-depth", async move {
+                admin.enforce_depth(&queue, depth_max).await;
+                is_checking.set(false);
+            });
+        }
+        Some(if now >= due { DEPTH_CHECK_CHANGED } else { due.since(now) })
+    }
+
+    fn fail(&self, is_affected: impl FnMut(&Request) -> bool, failure: &Failure) {
+        self.mailbox
+            .take_requests(is_affected)
+            .into_iter()
+            .for_each(|request| request.respond(Err(failure.clone())));
+    }
+}
+
+fn claim_of(request: &Request) -> Option<v1::QueueClaim> {
+    if let Action::Claim(claim) = request.action { Some(claim) } else { None }
+}
+
+/// If the request is for an exact report, returns the version up to which it must reflect new jobs.
+fn exact_version(request: &Request) -> Option<u64> {
+    (request.action == Action::Report(v1::QueueReport::Exact as i32)).then_some(request.version)
+}

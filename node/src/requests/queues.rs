@@ -1,0 +1,51 @@
+//! Passes the requests for queues to this core's queue components, each in a task of its own.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_node_api::queue::request::QueueRequest;
+use krita_node_api::queue::require_hash_tags;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_proto::feature::Feature;
+use krita_proto::v1;
+use krita_runtime::{Runtime, TaskClass};
+
+use crate::core::Core;
+
+pub(super) fn receive<R: Runtime>(
+    core: &Core<R>,
+    request: v1::ReceiveJobs,
+    tenant: Tenant,
+    responder: Responder,
+) {
+    if let Err(failure) = check_support(core) {
+        return responder.fail(&failure);
+    }
+    let receive = core.queues.receivers.clone().receive(request, tenant, responder);
+    core.runtime.spawn(TaskClass::Foreground, "receive-jobs", receive);
+}
+
+pub(super) fn serve<R: Runtime>(
+    core: &Core<R>,
+    request: Rc<QueueRequest>,
+    timeout: Duration,
+    responder: Responder,
+) {
+    if let Err(failure) = check_support(core) {
+        return responder.fail(&failure);
+    }
+    let admin = core.queues.admin.clone();
+    core.runtime.spawn(TaskClass::Foreground, "queue-request", async move {
+        admin.serve(&request.command, timeout, responder).await;
+    });
+}
+
+fn check_support<R: Runtime>(core: &Core<R>) -> Result<(), Failure> {
+    let cluster = core.replicas.cluster().ok_or_else(|| core.replicas.not_serving())?;
+    if core.meta.feature() < Feature::Queues.version() {
+        return Err(Failure::needs_upgrade("queues"));
+    }
+    require_hash_tags(cluster.ring().placement())
+}
