@@ -1,0 +1,107 @@
+// Tokens, shards and the cluster's status. Reports have the fields of the REST API.
+
+import type { CallOptions } from './call.js';
+import type { Cluster, Request } from './cluster.js';
+import { type Data, checked, inBody, milliseconds, natural, segment } from './data.js';
+import { Inconclusive, OutcomeUnknown } from './errors.js';
+import type { Wire } from './transport.js';
+
+export interface TokenOptions extends CallOptions {
+  /** Roles whose permissions the token inherits. */
+  roles?: readonly string[];
+  /** Key prefixes that the token may read. An empty prefix matches all keys. */
+  read?: readonly Data[];
+  /** Key prefixes that the token may write and delete. */
+  write?: readonly Data[];
+  /** Key prefixes that the token may read and write, and within which it may manage tokens and indexes. */
+  admin?: readonly Data[];
+  /** Whether the token may read the cluster's status. */
+  monitor?: boolean;
+  /** The seconds for which the token is valid. Default: until it is revoked. */
+  lifetime?: number;
+}
+
+export type Member = Wire['Member'];
+export type Shard = Wire['Shards']['shards'][number];
+export type LockList = Wire['Locks'];
+
+/** Administers the cluster. */
+export class Admin {
+  readonly #cluster: Cluster;
+
+  /** @internal */
+  constructor(cluster: Cluster) {
+    this.#cluster = cluster;
+  }
+
+  /** Creates a token with exactly these permissions, and returns its secret, which cannot be retrieved later. */
+  async createToken(name: string, options: TokenOptions = {}): Promise<string> {
+    const grants: Wire['Grant'][] = (['read', 'write', 'admin'] as const).flatMap((right) =>
+      (options[right] ?? []).map((prefix) => ({ ...inBody('prefix', checked(prefix, 'a prefix')), rights: [right] })),
+    );
+    if (options.monitor) grants.push({ prefix: '', rights: ['monitor'] });
+    const lifetime = options.lifetime === undefined ? undefined : milliseconds(options.lifetime, 'lifetime');
+    const body: Wire['TokenBody'] = { grants, roles: options.roles?.slice(), lifetime_ms: lifetime };
+    return (await this.#change<Wire['Secret']>(options, `/v1/tokens/${segment(name)}`, body)).secret;
+  }
+
+  /** Replaces a token's secret and returns the new one. The old secret stays valid for `keep` seconds. */
+  async rotateToken(name: string, options: CallOptions & { keep?: number } = {}): Promise<string> {
+    const body: Wire['RotationBody'] = { keep_ms: milliseconds(options.keep ?? 0, 'keep') };
+    return (await this.#change<Wire['Secret']>(options, `/v1/tokens/${segment(name)}/rotate`, body)).secret;
+  }
+
+  /** Revokes a token. All nodes reject it within seconds. */
+  async revokeToken(name: string, options: CallOptions = {}): Promise<void> {
+    await this.#cluster.fetch(options, { method: 'DELETE', path: `/v1/tokens/${segment(name)}`, untimed: true });
+  }
+
+  /** Returns the health of every member, including those that do not respond. */
+  async health(options: CallOptions = {}): Promise<Member[]> {
+    return (await this.#cluster.fetch<Wire['Nodes']>(options, { method: 'GET', path: '/v1/nodes', untimed: true }))
+      .nodes;
+  }
+
+  /** Returns the oldest locks of transactions. */
+  listLocks(options: CallOptions & { limit?: number } = {}): Promise<LockList> {
+    return this.#cluster.fetch(options, { method: 'GET', path: '/v1/locks', query: { limit: options.limit } });
+  }
+
+  /** Returns the shards that own keys. */
+  async shards(options: CallOptions = {}): Promise<Shard[]> {
+    return (await this.#cluster.fetch<Wire['Shards']>(options, { method: 'GET', path: '/v1/shards', untimed: true }))
+      .shards;
+  }
+
+  /** Starts a job that splits a shard, and returns its number. `position` is the new shard's first ring position. */
+  async splitShard(shard: number, options: CallOptions & { position?: bigint } = {}): Promise<number | undefined> {
+    const body: Wire['SplitBody'] = { at: options.position?.toString(16).padStart(16, '0') };
+    return this.#startJob(options, `/v1/shards/${natural(shard, 'shard')}/split`, body);
+  }
+
+  /** Starts a job that merges a shard into an adjacent one, and returns its number. */
+  async mergeShard(shard: number, options: CallOptions & { into?: number } = {}): Promise<number | undefined> {
+    const body: Wire['MergeBody'] = { into: options.into };
+    return this.#startJob(options, `/v1/shards/${natural(shard, 'shard')}/merge`, body);
+  }
+
+  async #startJob(options: CallOptions, path: string, body: object): Promise<number | undefined> {
+    return (await this.#change<{ job: number | null }>(options, path, body)).job ?? undefined;
+  }
+
+  /** Sends a request that has no request ID, and repeats it only while it is certainly not applied. */
+  #change<T>(options: CallOptions, path: string, body: object): Promise<T> {
+    const request: Request = { method: 'POST', path, json: JSON.stringify(body), untimed: true, attemptMs: Infinity };
+    return this.#cluster.run(options, async (call) => {
+      await this.#cluster.ready(call);
+      for (;;) {
+        try {
+          return (await this.#cluster.attempt(call, request)).json<T>();
+        } catch (cause) {
+          if (!(cause instanceof Inconclusive)) await call.backOff(cause);
+          else throw new OutcomeUnknown(`the change may have been applied: ${cause.message}`, { cause });
+        }
+      }
+    });
+  }
+}

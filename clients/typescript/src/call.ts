@@ -1,0 +1,113 @@
+// One call of the API: its deadline, its cancellation, and the backoff between its attempts.
+
+import { KritaError } from './errors.js';
+
+/** The options of every call. */
+export interface CallOptions {
+  /** The time limit in seconds, including retries. Default: the client's `timeout`. */
+  timeout?: number;
+  /** Cancels the call, which rejects with the signal's reason. A write in flight rejects with `OutcomeUnknown`. */
+  signal?: AbortSignal;
+}
+
+const BACKOFF_MS_MIN = 20;
+const BACKOFF_MS_MAX = 500;
+
+/** `setTimeout` fires at once if its delay is greater. */
+const TIMER_MS_MAX = 2 ** 31 - 1;
+
+type Listener = (reason: unknown) => void;
+
+/** Many calls share one signal, and Node.js warns about more than ten listeners, so each signal gets only one. */
+const listeners = new WeakMap<AbortSignal, Set<Listener>>();
+
+/** @internal Calls `listener` when `signal` aborts later. Returns the function that removes it. */
+export function onAbort(signal: AbortSignal, listener: Listener): () => void {
+  const set = listeners.get(signal) ?? new Set();
+  if (!listeners.has(signal)) {
+    listeners.set(signal, set);
+    signal.addEventListener('abort', () => set.forEach((notify) => notify(signal.reason)), { once: true });
+  }
+  set.add(listener);
+  return () => set.delete(listener);
+}
+
+/** @internal Whether another attempt may succeed soon. A full disk is reported at once. */
+export function isTransient(error: unknown): error is KritaError {
+  if (!(error instanceof KritaError) || !error.retryable) return false;
+  return error.code !== 'RESOURCE_EXHAUSTED' || Boolean(error.retryAfter);
+}
+
+/** @internal */
+export class Call {
+  readonly #deadline: number;
+  #failures = 0;
+
+  /** `timeoutMs` may be infinite. Any of `signals` cancels the call. */
+  constructor(
+    readonly timeoutMs: number,
+    readonly signals: readonly AbortSignal[],
+  ) {
+    this.#deadline = performance.now() + timeoutMs;
+  }
+
+  get remainingMs(): number {
+    return Math.max(0, this.#deadline - performance.now());
+  }
+
+  /** Returns a call with the same limits and a deadline of its own, for one of many requests. */
+  renewed(): Call {
+    return new Call(this.timeoutMs, this.signals);
+  }
+
+  /** The attempts that have failed so far. */
+  get failures(): number {
+    return this.#failures;
+  }
+
+  get isCanceled(): boolean {
+    return this.signals.some((signal) => signal.aborted);
+  }
+
+  throwIfCanceled(): void {
+    for (const signal of this.signals) signal.throwIfAborted();
+  }
+
+  /** Waits for `promise`. Rejects if the call is canceled, or with `expired()` after `limit.ms`. */
+  race<T>(promise: Promise<T>, limit?: { ms: number; expired: () => unknown }): Promise<T> {
+    return new Promise<T>((resolve, reject) => {
+      const end =
+        <V>(settle: (value: V) => void) =>
+        (value: V) => {
+          clearTimeout(timer);
+          for (const remove of removals) remove();
+          settle(value);
+        };
+      const fail = end(reject);
+      const isLimited = limit && limit.ms <= TIMER_MS_MAX;
+      const timer = isLimited ? setTimeout(() => fail(limit.expired()), limit.ms) : undefined;
+      const removals = this.signals.map((signal) => onAbort(signal, fail));
+      promise.then(end(resolve), fail);
+      const aborted = this.signals.find((signal) => signal.aborted);
+      if (aborted) fail(aborted.reason);
+    });
+  }
+
+  async sleep(ms: number): Promise<void> {
+    let timer: ReturnType<typeof setTimeout> | undefined;
+    try {
+      await this.race(new Promise((resolve) => (timer = setTimeout(resolve, Math.min(ms, TIMER_MS_MAX)))));
+    } finally {
+      clearTimeout(timer);
+    }
+  }
+
+  /** Waits before the next attempt. Throws `error` if it is permanent or if no time is left. */
+  async backOff(error: unknown): Promise<void> {
+    if (!isTransient(error)) throw error;
+    const ceilingMs = Math.min(BACKOFF_MS_MAX, BACKOFF_MS_MIN * 2 ** this.#failures++);
+    const delayMs = Math.max((error.retryAfter ?? 0) * 1000, ceilingMs * (0.5 + Math.random() / 2));
+    if (delayMs + BACKOFF_MS_MIN > this.remainingMs) throw error;
+    await this.sleep(delayMs);
+  }
+}

@@ -1,0 +1,410 @@
+// The client's methods. The entry points for Node.js and for browsers add how it connects.
+
+import './dispose.js';
+
+import { Admin } from './admin.js';
+import type { Call, CallOptions } from './call.js';
+import { Cluster, type Settings } from './cluster.js';
+import { Coalescer, SHARED_VALUE_BYTES_MAX } from './coalescing.js';
+import {
+  type Data,
+  type KeyRange,
+  checked,
+  checkedKey,
+  checkedKeys,
+  checkedRange,
+  identity,
+  inUrl,
+  natural,
+  rangeInUrl,
+} from './data.js';
+import { type Entry, entryOfResult } from './entry.js';
+import { KritaError, NotApplied, type OutcomeUnknown, RequestError, allOrThrow } from './errors.js';
+import { Indexes } from './indexes.js';
+import { stringifyJson } from './json.js';
+import { type Lock, type LockOptions, acquire } from './lock.js';
+import {
+  type AddOptions,
+  type Condition,
+  type Encoded,
+  type Expiry,
+  type ExpiryFields,
+  type Operation,
+  type Result,
+  type Success,
+  conditionOf,
+  encode,
+  encodeGet,
+  encodePut,
+  expiryOf,
+  isConditional,
+  resultOf,
+  successOf,
+} from './operations.js';
+import { type ReadOptions, Reader } from './reader.js';
+import { Snapshot, type SnapshotOptions, openSnapshot } from './snapshot.js';
+import { type Read, Source, readOf } from './source.js';
+import type { Transaction } from './transaction.js';
+import { type TransactOptions, Transactor } from './transactor.js';
+import type { Fetch, Wire } from './transport.js';
+import { Typed, type TypedOptions } from './typed.js';
+import { Watch, type WatchOptions } from './watch.js';
+import { Writer, canceled } from './writer.js';
+
+/** How to reach a cluster. On Node.js, the environment and the profile supply what is missing. */
+export interface ClientOptions {
+  /** Nodes as `host:port` or as URLs. One is enough if the others can be discovered. */
+  nodes?: string | readonly string[];
+  /** One node's host, instead of `nodes`. */
+  host?: string;
+  /** The port of a node that has none. Default: 8080. */
+  port?: number;
+  token?: string;
+  /** Reject any cluster with another name. */
+  clusterName?: string;
+  /** Connect without TLS. */
+  insecure?: boolean;
+  /** The time limit of each call in seconds, including retries. Default: 10. */
+  timeout?: number;
+  /** Also use the addresses that the nodes advertise. Default: true on Node.js, false in browsers. */
+  discover?: boolean;
+  /** Send concurrent gets, and concurrent puts without conditions, in shared requests. Default: true. */
+  coalesce?: boolean;
+  /** Send requests with this function. It must trust the cluster's CA by itself. */
+  fetch?: Fetch;
+  /** Node.js only: the path of `ca.crt`, its directory, or PEM text. */
+  ca?: string;
+  /** Node.js only: the directory of `kritad demo` or `kritad init`, or a profile's name. Default: the current one. */
+  profile?: string;
+}
+
+export type PutOptions = Condition & Expiry & CallOptions;
+
+const CHUNK_OPERATIONS_MAX = 1000;
+const CHUNK_CHARACTERS_MAX = 256 * 1024;
+const CHUNKS_AT_ONCE = 4;
+
+/**
+ * A client of a Krita cluster. Share one in the whole program. It connects on its first call, fails over between nodes,
+ * and retries without applying a write twice. All durations are in seconds.
+ */
+export abstract class Client extends Reader implements AsyncDisposable {
+  readonly indexes: Indexes;
+  readonly admin: Admin;
+  readonly #cluster: Cluster;
+  readonly #writer: Writer;
+  readonly #transactor: Transactor;
+  readonly #shared: { gets: Coalescer; puts: Coalescer } | undefined;
+
+  /** @internal */
+  constructor(settings: Settings) {
+    const cluster = new Cluster(settings);
+    super(cluster);
+    const writer = new Writer(cluster);
+    this.#cluster = cluster;
+    this.#writer = writer;
+    this.#transactor = new Transactor(cluster, writer);
+    this.indexes = new Indexes(cluster);
+    this.admin = new Admin(cluster);
+    if (settings.coalesce ?? true) {
+      this.#shared = { gets: new Coalescer(cluster, writer), puts: new Coalescer(cluster, writer) };
+    }
+  }
+
+  /** Waits until a node responds. It is optional, and reports a wrong configuration early. */
+  async connect(options: CallOptions = {}): Promise<this> {
+    await this.#cluster.run(options, (call) => this.#cluster.ready(call));
+    return this;
+  }
+
+  override async get(key: Data, options: ReadOptions = {}): Promise<Entry | undefined> {
+    return (await this.read(key, options)).entry;
+  }
+
+  /** Like `get`, but also reports whether the absence of a key may be stale. */
+  async read(key: Data, options: ReadOptions = {}): Promise<Read> {
+    const [valid, { consistency }] = [checkedKey(key), options];
+    return this.#cluster.run(options, async (call) => {
+      const shared = consistency === undefined ? await this.#shared?.gets.submit(call, encodeGet(valid)) : undefined;
+      if (shared) return { entry: entryOfResult(valid, shared), stale: 'stale' in shared };
+      return new Source(this.#cluster, { consistency }).get(call, valid);
+    });
+  }
+
+  /** Reads keys atomically, across shards. */
+  async getTogether(keys: Iterable<Data>, options: CallOptions = {}): Promise<(Entry | undefined)[]> {
+    const valid = checkedKeys(keys);
+    return this.#cluster.run(options, (call) => new Source(this.#cluster).getTogether(call, valid));
+  }
+
+  /**
+   * Sets a key's value and returns its new version. On return, the write is durable on a majority of replicas.
+   * @throws ConditionFailed if the condition did not hold.
+   * @throws OutcomeUnknown if the write may have been applied, or may still be; see `resolve`.
+   */
+  async put(key: Data, value: Data, options: PutOptions = {}): Promise<number> {
+    const [validKey, validValue] = [checkedKey(key), checked(value, 'a value')];
+    const [condition, expiry] = [conditionOf(options), expiryOf(options)];
+    return this.#cluster.run(options, async (call) => {
+      if (!isConditional(condition) && validValue.length <= SHARED_VALUE_BYTES_MAX) {
+        const shared = await this.#shared?.puts.submit(call, encodePut(validKey, validValue, condition, expiry));
+        if (shared) return versionOf(shared);
+      }
+      return this.#putAlone(call, validKey, validValue, condition, expiry);
+    });
+  }
+
+  /** Like `put`, but stores the value as JSON. A `bigint` and a `Decimal` are stored exactly, as numbers. */
+  async putJson(key: Data, value: unknown, options: PutOptions = {}): Promise<number> {
+    return this.put(key, stringifyJson(value), options);
+  }
+
+  /**
+   * Writes many keys in few round trips, not atomically, and returns their versions. Keys must be unique. `timeout`
+   * applies to each chunk of keys.
+   * @throws ManyFailed if some of the writes failed.
+   */
+  async putMany(
+    pairs: Iterable<readonly [Data, Data]> | Readonly<Record<string, Data>>,
+    options: Expiry & CallOptions = {},
+  ): Promise<number[]> {
+    const expiry = expiryOf(options);
+    const listed = Symbol.iterator in pairs ? [...pairs] : Object.entries(pairs);
+    const puts = listed.map(([key, value]) => ({ key: checkedKey(key), value: checked(value, 'a value') }));
+    if (new Set(puts.map(({ key }) => identity(key))).size < puts.length) {
+      throw new RequestError('putMany must not contain the same key twice');
+    }
+    const results = new Array<number | KritaError>(puts.length);
+    const chunks = chunksOf(puts);
+    const work = async (parent: Call) => {
+      for (const { at, chunk } of chunks) {
+        const outcomes = await this.#putChunk(parent.renewed(), chunk, expiry);
+        outcomes.forEach((outcome, index) => (results[at + index] = outcome));
+      }
+    };
+    await this.#cluster.run(options, async (call) => {
+      await Promise.all(Array.from({ length: CHUNKS_AT_ONCE }, () => work(call)));
+      if (results.every((result) => result instanceof NotApplied)) call.throwIfCanceled();
+    });
+    return allOrThrow(results);
+  }
+
+  /**
+   * Changes some fields of a JSON value atomically, and returns its new version. `patch` is a merge patch (RFC 7396):
+   * nested objects are merged, `null` removes a field, and any other value replaces it. A missing key is created.
+   */
+  async patch(key: Data, patch: object, options: Condition & CallOptions = {}): Promise<number> {
+    return (await this.#one({ ...options, op: 'patch', key, patch }, options)).version as number;
+  }
+
+  /** Deletes a key and returns whether it existed. */
+  async delete(key: Data, options: Condition & CallOptions = {}): Promise<boolean> {
+    return (await this.#one({ ...options, op: 'delete', key }, options)).existed as boolean;
+  }
+
+  /**
+   * Adds to a signed 64-bit integer, exactly once, and returns the sum. A missing key counts as 0. Concurrent adds do
+   * not conflict.
+   * @throws AddFailed if a bound is violated, the sum overflows, or the value is not an integer.
+   */
+  async add(key: Data, delta: number | bigint = 1, options: AddOptions & CallOptions = {}): Promise<bigint> {
+    return (await this.#one({ ...options, op: 'add', key, delta }, options)).sum as bigint;
+  }
+
+  /** Makes a key expire `ttl` seconds from now. Returns `false` if it does not exist. */
+  async touch(key: Data, ttl: number, options: CallOptions = {}): Promise<boolean> {
+    return (await this.#one({ op: 'touch', key, ttl }, options)).existed as boolean;
+  }
+
+  /** Removes a key's deadline. Returns `false` if it does not exist. */
+  async persist(key: Data, options: CallOptions = {}): Promise<boolean> {
+    return (await this.#one({ op: 'persist', key }, options)).existed as boolean;
+  }
+
+  /**
+   * Deletes the keys of a range, not atomically, and returns their number. The range must have a bound. After an error,
+   * call it again. `timeout` applies to each of its requests.
+   */
+  async deleteRange(range: KeyRange, options: CallOptions = {}): Promise<number> {
+    const bounds = checkedRange(range);
+    if (Object.values(bounds).every((bound) => bound.length === 0)) {
+      throw new RequestError('deleteRange needs a prefix or a bound that is not empty');
+    }
+    let [total, cursor]: [number, string | undefined] = [0, undefined];
+    do {
+      const query: Record<string, string | undefined> = { ...rangeInUrl(bounds), cursor };
+      const page = await this.#cluster.fetch<Wire['RangeDeleted']>(options, {
+        method: 'DELETE',
+        path: '/v1/range',
+        query,
+      });
+      total += page.deleted;
+      cursor = page.cursor ?? undefined;
+    } while (cursor !== undefined);
+    return total;
+  }
+
+  /**
+   * Runs operations on different keys in one round trip, and returns one result for each. By default they are grouped
+   * by their keys' hashes, and each group succeeds or fails alone: check `ok`. With `atomic`, all are applied or the
+   * call throws; the batch then has either only gets, or only writes and checks.
+   */
+  batch(operations: Iterable<Operation>, options: CallOptions & { atomic: true }): Promise<Success[]>;
+  batch(operations: Iterable<Operation>, options?: CallOptions & { atomic?: boolean }): Promise<Result[]>;
+  async batch(operations: Iterable<Operation>, options: CallOptions & { atomic?: boolean } = {}): Promise<Result[]> {
+    const encoded = Array.from(operations, (operation) => encode(operation, options.atomic));
+    return this.#cluster.run(options, async (call) => {
+      if (encoded.length === 0) return [];
+      const outcomes = options.atomic
+        ? (await this.#transactor.commit(call, encoded)).results
+        : await this.#writer.batch(call, encoded);
+      return outcomes.map((outcome, index) => resultOf((encoded[index] as Encoded).key, outcome));
+    });
+  }
+
+  /**
+   * Runs `body` as a strictly serializable transaction, and returns its result after the commit. To abort, throw.
+   * After a conflict `body` runs again, so it must have no other effects.
+   */
+  async transact<T>(body: (transaction: Transaction) => T | PromiseLike<T>, options: TransactOptions = {}): Promise<T> {
+    return this.#cluster.run(options, (call) => this.#transactor.run(call, body, options.fence));
+  }
+
+  /**
+   * Returns whether the write of an `OutcomeUnknown` was applied. If it was not, it never will be. Call it within 30 s
+   * of the write.
+   * @throws OutcomeUnknown if the cluster still cannot tell. Resolve that error to try again.
+   */
+  async resolve(error: OutcomeUnknown, options: CallOptions = {}): Promise<boolean> {
+    return (await this.#cluster.run(options, (call) => this.#writer.resolve(call, error))).applied;
+  }
+
+  /** Takes a consistent, read-only snapshot of a range. Close it, or declare it with `await using`. */
+  async snapshot(range: KeyRange = '', options: SnapshotOptions = {}): Promise<Snapshot> {
+    const [cluster, bounds] = [this.#cluster, checkedRange(range)];
+    return cluster.run(
+      options,
+      async (call) => new Snapshot(cluster, await openSnapshot(cluster, call, bounds, options.complete)),
+    );
+  }
+
+  /** Watches a prefix, a range, or one key as `{ key }`. `T` is the type that `json()` of its values returns. */
+  watch<T = unknown>(range: KeyRange | { key: Data } = '', options: WatchOptions = {}): Watch<T> {
+    return new Watch(this.#cluster, range, options);
+  }
+
+  /**
+   * Waits until a key's version differs from `afterVersion`, by default until the key exists. Returns the key's entry
+   * then, or after `timeout`. Without a `timeout`, it waits through any outage. It may skip versions.
+   */
+  async wait(key: Data, options: CallOptions & { afterVersion?: number } = {}): Promise<Entry | undefined> {
+    const [valid, version] = [checkedKey(key), natural(options.afterVersion ?? 0, 'afterVersion')];
+    const [path, query] = [`/v1/wait/${inUrl(valid)}`, { key_encoding: 'base64url', after_version: version }];
+    return this.#cluster.runWait(options, async (call, waitUntil) => {
+      for (;;) {
+        const reply = await this.#cluster.send(call, {
+          method: 'GET',
+          path,
+          query,
+          waitUntil,
+          accept: [304, 404],
+          unqueued: true,
+        });
+        const isOver = performance.now() >= waitUntil;
+        if (reply.head.status !== 304) {
+          const { entry } = readOf(valid, reply);
+          if (entry || version !== 0 || isOver) return entry;
+        } else if (isOver) return (await new Source(this.#cluster).get(call, valid)).entry;
+      }
+    });
+  }
+
+  /**
+   * Waits for a distributed lock. Release it, or declare it with `await using`.
+   * @throws LockTimeout if another client held the lock until `timeout`.
+   */
+  lock(key: Data, options: LockOptions): Promise<Lock> {
+    return acquire(this.#cluster, this.#writer, key, options, false);
+  }
+
+  /** Runs `body` while it holds a lock, and then releases the lock. */
+  async withLock<T>(key: Data, options: LockOptions, body: (lock: Lock) => T | PromiseLike<T>): Promise<T> {
+    const lock = await acquire(this.#cluster, this.#writer, key, options, true);
+    try {
+      return await body(lock);
+    } finally {
+      await lock[Symbol.asyncDispose]();
+    }
+  }
+
+  /** Returns a view of the JSON values under a prefix, with the type `T`. */
+  typed<T>(prefix: string, options: TypedOptions<T> = {}): Typed<T> {
+    return new Typed(this, prefix, options);
+  }
+
+  /**
+   * Ends the client's watches and waits, and releases its locks and snapshots. Other calls in flight get 2 s to finish.
+   * Later calls throw `ClientClosed`.
+   */
+  close(): Promise<void> {
+    return this.#cluster.close();
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
+  async #one(operation: Operation, options: CallOptions): Promise<Success> {
+    const encoded = encode(operation);
+    return successOf(encoded.key, await this.#cluster.run(options, (call) => this.#writer.one(call, encoded)));
+  }
+
+  async #putAlone(call: Call, key: Data, value: Data, condition: Condition, expiry: ExpiryFields): Promise<number> {
+    const { ifVersion, ifValue } = condition;
+    if (ifValue !== undefined) return versionOf(await this.#writer.one(call, encodePut(key, value, condition, expiry)));
+    const headers: Record<string, string> = {};
+    if (ifVersion === 0) headers['if-none-match'] = '*';
+    else if (ifVersion !== undefined) headers['if-match'] = `"${ifVersion}"`;
+    const [path, query] = [`/v1/kv/${inUrl(key)}`, { key_encoding: 'base64url', ...expiry }];
+    return (await this.#writer.send<Wire['Written']>(call, { method: 'PUT', path, query, headers, body: value }, key))
+      .version;
+  }
+
+  async #putChunk(call: Call, chunk: Pair[], expiry: ExpiryFields): Promise<(number | KritaError)[]> {
+    try {
+      const [first] = chunk;
+      if (first && chunk.length === 1) return [await this.#putAlone(call, first.key, first.value, {}, expiry)];
+      const outcomes = await this.#writer.batch(
+        call,
+        chunk.map(({ key, value }) => encodePut(key, value, {}, expiry)),
+      );
+      return outcomes.map((outcome) => (outcome instanceof KritaError ? outcome : versionOf(outcome)));
+    } catch (cause) {
+      const error = cause instanceof KritaError ? cause : canceled(cause);
+      return chunk.map(() => error);
+    }
+  }
+}
+
+interface Pair {
+  key: Data;
+  value: Data;
+}
+
+/** Divides puts into the requests of `putMany`. A large value is alone in its chunk. */
+function* chunksOf(puts: Pair[]): Generator<{ at: number; chunk: Pair[] }> {
+  let [at, size] = [0, 0];
+  for (const [index, { key, value }] of puts.entries()) {
+    size += key.length + value.length;
+    if (index > at && (size > CHUNK_CHARACTERS_MAX || index - at === CHUNK_OPERATIONS_MAX)) {
+      const chunk = { at, chunk: puts.slice(at, index) };
+      [at, size] = [index, key.length + value.length];
+      yield chunk;
+    }
+  }
+  if (at < puts.length) yield { at, chunk: puts.slice(at) };
+}
+
+function versionOf(result: Wire['Result']): number {
+  return (result as Wire['Written']).version;
+}

@@ -1,0 +1,360 @@
+// Sends requests to the cluster: discovery, failover, time limits, the retries of reads, and closing. Every feature
+// of the client is built on this class and on the Writer.
+
+import { Call, type CallOptions } from './call.js';
+import { milliseconds } from './data.js';
+import {
+  ClientClosed,
+  ConfigurationError,
+  DeadlineExceeded,
+  Inconclusive,
+  UnavailableError,
+  errorOf,
+} from './errors.js';
+import { Nodes } from './nodes.js';
+import type { Exchange, HttpResponse, Transport, Wire } from './transport.js';
+
+/** @internal */
+export interface Settings {
+  /** Base URLs. */
+  nodes: string[];
+  transport: Transport;
+  token?: string;
+  clusterName?: string;
+  timeout?: number;
+  discover: boolean;
+  coalesce?: boolean;
+}
+
+/** @internal */
+export interface Request {
+  method: 'GET' | 'POST' | 'PUT' | 'DELETE';
+  path: string;
+  query?: Record<string, string | number | boolean | undefined>;
+  headers?: Record<string, string>;
+  /** A raw value. */
+  body?: string | Uint8Array;
+  /** The text of a JSON body. */
+  json?: string;
+  /** Statuses from 300 on that are results, not errors. */
+  accept?: number[];
+  /** The route has no `timeout_ms`. */
+  untimed?: boolean;
+  /** The time limit of one attempt, if the default does not fit. */
+  attemptMs?: number;
+  /** Makes the request a long poll, which waits at most until this time of `performance.now()`. */
+  waitUntil?: number;
+  /** Do not queue behind other requests: this one waits for long, or others wait for it. */
+  unqueued?: boolean;
+}
+
+/** @internal A complete response. */
+export class Reply {
+  constructor(
+    readonly node: string,
+    readonly head: HttpResponse,
+    readonly body: Uint8Array,
+  ) {}
+
+  /** Parses the body. The client asks for values as text, so no number in it is rounded except a `sum`. */
+  json<T>(): T {
+    try {
+      return JSON.parse(decoder.decode(this.body)) as T;
+    } catch (cause) {
+      throw new Inconclusive(`the response of ${this.node} is not JSON`, { cause });
+    }
+  }
+}
+
+/** @internal Something that ends with its client. */
+export interface Resource {
+  clientClosed(): Promise<unknown>;
+}
+
+const decoder = new TextDecoder();
+const DEFAULT_TIMEOUT = 10;
+const ATTEMPT_MS_MIN = 2000;
+const FIRST_ATTEMPT_MS_MAX = 3000;
+const ATTEMPT_MS_MAX = 600_000;
+
+/** How long after its own time limit a node may respond. A late error is better than an unknown outcome. */
+const GRACE_MS = 400;
+const DISCOVERY_INTERVAL_MS = 60_000;
+
+/** The longest wait of one long poll. It bounds the time to notice a node that hangs. */
+const POLL_MS_MAX = 5000;
+const CLOSE_MS = 2000;
+const REQUESTS_AT_ONCE = 128;
+
+/** @internal */
+export class Cluster {
+  readonly timeoutMs: number;
+  readonly transport: Transport;
+  readonly resources = new Set<Resource>();
+  readonly #nodes: Nodes;
+  readonly #discovers: boolean;
+  readonly #headers: Record<string, string> = {};
+  readonly #closing = new AbortController();
+  readonly #closed = new AbortController();
+  #close: Promise<void> | undefined;
+  /** The calls in flight and the background tasks, for which `close` waits. */
+  #active = 0;
+  #onIdle: (() => void) | undefined;
+  #greeting: Promise<void> | undefined;
+  #greetedAt: number | undefined;
+  /** The cluster's log time minus `performance.now()`. */
+  #clockOffsetMs = 0;
+  #freeSlots = REQUESTS_AT_ONCE;
+  readonly #waitingForSlot = new Set<() => void>();
+
+  constructor({ nodes, transport, token, clusterName, timeout = DEFAULT_TIMEOUT, discover }: Settings) {
+    this.timeoutMs = milliseconds(timeout, 'timeout');
+    this.transport = transport;
+    this.#nodes = new Nodes(nodes);
+    this.#discovers = discover;
+    if (token && /[^!-~]/.test(token)) throw new ConfigurationError('a token must be ASCII text without spaces');
+    if (token) this.#headers.authorization = `Bearer ${token}`;
+    if (clusterName) this.#headers['krita-cluster'] = clusterName;
+  }
+
+  /** Aborts when `close` is called. It ends waits; other calls get time to finish. */
+  get closing(): AbortSignal {
+    return this.#closing.signal;
+  }
+
+  get logTimeMs(): number {
+    return Math.floor(performance.now() + this.#clockOffsetMs);
+  }
+
+  set logTimeMs(reported: number) {
+    this.#clockOffsetMs = reported - performance.now();
+  }
+
+  /** Runs a call of the API. `signals` cancel it in addition to the caller's. */
+  async run<T>(options: CallOptions, body: (call: Call) => Promise<T>, ...signals: AbortSignal[]): Promise<T> {
+    this.closing.throwIfAborted();
+    const timeoutMs = options.timeout === undefined ? this.timeoutMs : milliseconds(options.timeout, 'timeout');
+    const call = new Call(timeoutMs, [...(options.signal ? [options.signal] : []), ...signals, this.#closed.signal]);
+    call.throwIfCanceled();
+    return this.#track(body(call));
+  }
+
+  /**
+   * Runs a call that waits for an event, through any outage unless it has a timeout. `until` is the end of the wait;
+   * the call lasts a little longer, so that even the shortest wait reaches the cluster.
+   */
+  async runWait<T>({ timeout = Infinity, signal }: CallOptions, body: (call: Call, until: number) => Promise<T>) {
+    const until = performance.now() + milliseconds(timeout, 'timeout');
+    return this.run({ timeout: Math.max(1.5, timeout + 0.3), signal }, (call) => body(call, until), this.closing);
+  }
+
+  /** Waits until a node has responded once. An attempt that is `unqueued` then starts without any delay. */
+  async ready(call: Call): Promise<void> {
+    while (!this.#isGreeted()) await this.#greet(call).catch((error: unknown) => call.backOff(error));
+  }
+
+  /** Runs a release. It also works after `close`, for a lock whose holder was still running. */
+  cleanUp<T>(body: (call: Call) => Promise<T>, { timeout, signal }: CallOptions = {}): Promise<T> {
+    const timeoutMs = timeout === undefined ? this.timeoutMs : milliseconds(timeout, 'timeout');
+    const signals = signal ? [signal] : [];
+    if (this.#closed.signal.aborted) return body(new Call(Math.min(timeoutMs, CLOSE_MS), signals));
+    return this.#track(body(new Call(timeoutMs, [...signals, this.#closed.signal])));
+  }
+
+  /** Runs a release whose failure is harmless, because what it releases also expires. */
+  inBackground(body: (call: Call) => Promise<unknown>): void {
+    this.cleanUp(body).catch(() => undefined);
+  }
+
+  /** Sends a request that is safe to repeat, until it succeeds or the call ends. */
+  async send(call: Call, request: Request): Promise<Reply> {
+    for (;;) {
+      try {
+        return await this.attempt(call, request);
+      } catch (error) {
+        await call.backOff(error);
+      }
+    }
+  }
+
+  /** Runs a call that consists of one request that is safe to repeat, and returns its parsed response. */
+  fetch<T>(options: CallOptions, request: Request): Promise<T> {
+    return this.run(options, async (call) => (await this.send(call, request)).json<T>());
+  }
+
+  /** Makes one attempt. `stamp` is called just before the request leaves, and returns further headers. */
+  async attempt(call: Call, request: Request, stamp?: () => Record<string, string>): Promise<Reply> {
+    if (!this.#isGreeted()) await this.#greet(call);
+    if (!request.unqueued) {
+      if (this.#freeSlots > 0) this.#freeSlots--;
+      else await this.#awaitSlot(call);
+    }
+    try {
+      call.throwIfCanceled();
+      return await this.#exchange(call, request, stamp?.());
+    } finally {
+      if (!request.unqueued) this.#freeSlot();
+    }
+  }
+
+  /** Makes one attempt to open a stream. The result reads a part of the body, and fails after `silenceMs`. */
+  async stream(call: Call, request: Request, silenceMs: number) {
+    if (!this.#isGreeted()) await this.#greet(call);
+    const { node, exchange, limitMs } = this.#start(call, request);
+    const head = await this.#await(call, node, exchange, exchange.response, limitMs);
+    if (head.status !== 200) {
+      throw this.#rejection(new Reply(node, head, await this.#await(call, node, exchange, head.bytes(), limitMs)));
+    }
+    const chunk = (reading: Call) =>
+      this.#await(reading, node, exchange, head.chunk(), Math.min(silenceMs, reading.remainingMs + GRACE_MS));
+    return { node, chunk, cancel: () => exchange.cancel() };
+  }
+
+  /** Prefers another node if `error` may be the fault of `node`, for example because it is cut off. */
+  blame(node: string, error: unknown): void {
+    if (error instanceof UnavailableError && !error.contended) this.#nodes.leave(node);
+  }
+
+  close(): Promise<void> {
+    return (this.#close ??= this.#shutDown());
+  }
+
+  async #shutDown(): Promise<void> {
+    const reason = new ClientClosed('the client is closed');
+    this.#closing.abort(reason);
+    for (const resource of this.resources) this.inBackground(() => resource.clientClosed());
+    if (this.#active > 0) {
+      let timer: ReturnType<typeof setTimeout> | undefined;
+      await new Promise<void>((resolve) => (timer = setTimeout((this.#onIdle = resolve), CLOSE_MS)));
+      clearTimeout(timer);
+    }
+    this.#closed.abort(reason);
+    this.transport.close();
+  }
+
+  async #track<T>(running: Promise<T>): Promise<T> {
+    this.#active++;
+    try {
+      return await running;
+    } finally {
+      if (--this.#active === 0) this.#onIdle?.();
+    }
+  }
+
+  /** Whether the cluster's time and members are known. Old knowledge is refreshed in the background. */
+  #isGreeted(): boolean {
+    if (this.#greetedAt === undefined) return false;
+    if (performance.now() - this.#greetedAt > DISCOVERY_INTERVAL_MS) {
+      this.#greetedAt = performance.now();
+      this.#discover().catch(() => undefined);
+    }
+    return true;
+  }
+
+  #greet(call: Call): Promise<void> {
+    this.#greeting ??= this.#discover().finally(() => (this.#greeting = undefined));
+    const expired = () => new DeadlineExceeded(`cannot reach ${this.#nodes.current} within the timeout`);
+    return call.race(this.#greeting, { ms: call.remainingMs + GRACE_MS, expired });
+  }
+
+  async #discover(): Promise<void> {
+    const call = new Call(Math.max(ATTEMPT_MS_MIN, this.timeoutMs), [this.#closed.signal]);
+    const reply = await this.#exchange(call, { method: 'GET', path: '/v1/cluster', untimed: true });
+    const { cluster_name: name, log_time_ms: logTimeMs, members } = reply.json<Partial<Wire['Cluster']>>();
+    if (!name || logTimeMs === undefined || !members) throw new ConfigurationError(`${reply.node} is not a Krita node`);
+    // A discovered address may belong to another cluster by the time it is used.
+    this.#headers['krita-cluster'] = name;
+    this.logTimeMs = logTimeMs;
+    if (this.#discovers) this.#nodes.learn(members.map((member) => member.address));
+    this.#greetedAt = performance.now();
+  }
+
+  async #awaitSlot(call: Call): Promise<void> {
+    let grant!: () => void;
+    const granted = new Promise<void>((resolve) => this.#waitingForSlot.add((grant = resolve)));
+    const expired = () => new DeadlineExceeded('the request waited behind other requests until its timeout');
+    try {
+      await call.race(granted, { ms: call.remainingMs, expired });
+    } catch (error) {
+      if (!this.#waitingForSlot.delete(grant)) this.#freeSlot();
+      throw error;
+    }
+  }
+
+  #freeSlot(): void {
+    const [next] = this.#waitingForSlot;
+    if (!next) return void this.#freeSlots++;
+    this.#waitingForSlot.delete(next);
+    next();
+  }
+
+  async #exchange(call: Call, request: Request, headers?: Record<string, string>): Promise<Reply> {
+    const { node, exchange, limitMs } = this.#start(call, request, headers);
+    const complete = exchange.response.then(async (head) => new Reply(node, head, await head.bytes()));
+    const reply = await this.#await(call, node, exchange, complete, limitMs);
+    if (reply.head.status < 300) return reply;
+    // A proxy's 404 must not pass for a missing key.
+    const isFromNode = reply.head.status === 304 || reply.head.header('content-type') === 'application/json';
+    if (isFromNode && request.accept?.includes(reply.head.status)) return reply;
+    throw this.#rejection(reply);
+  }
+
+  #start(call: Call, request: Request, extraHeaders?: Record<string, string>) {
+    // A node that hangs must leave time to try the others. Later attempts may last longer, as a slow link needs.
+    const longestMs = (Number.isFinite(call.timeoutMs) ? call.timeoutMs : DEFAULT_TIMEOUT * 1000) / 3;
+    const shareMs = Math.min(longestMs, FIRST_ATTEMPT_MS_MAX * 2 ** call.failures);
+    const attemptMs = request.attemptMs ?? Math.max(ATTEMPT_MS_MIN, shareMs);
+    const waitMs = Math.ceil(Math.min(POLL_MS_MAX, Math.max(0, (request.waitUntil ?? 0) - performance.now())));
+    const timeoutMs = Math.max(1, Math.floor(Math.min(attemptMs, call.remainingMs - waitMs, ATTEMPT_MS_MAX)));
+    const parameters = Object.entries({
+      ...request.query,
+      wait: request.waitUntil === undefined ? undefined : `${waitMs}ms`,
+      timeout_ms: request.untimed ? undefined : timeoutMs,
+    });
+    const query = parameters.flatMap(([name, value]) =>
+      value === undefined ? [] : `${name}=${encodeURIComponent(value)}`,
+    );
+    const headers = { ...this.#headers, ...request.headers, ...extraHeaders };
+    const body = request.json ?? request.body;
+    if (body !== undefined) headers['content-type'] = `application/${request.json ? 'json' : 'octet-stream'}`;
+    const node = this.#nodes.current;
+    const url = node + request.path + (query.length > 0 ? `?${query.join('&')}` : '');
+    const exchange = this.transport.send(url, { method: request.method, headers, body });
+    return { node, exchange, limitMs: waitMs + timeoutMs + GRACE_MS };
+  }
+
+  /** Waits for a step of an exchange. If that fails, ends the exchange and classifies the error. */
+  async #await<T>(call: Call, node: string, exchange: Exchange, step: Promise<T>, ms: number): Promise<T> {
+    try {
+      return await call.race(step, { ms, expired: () => new DeadlineExceeded('no response in time') });
+    } catch (cause) {
+      const mayBeSent = exchange.mayBeSent();
+      exchange.cancel();
+      call.throwIfCanceled();
+      this.#nodes.markDown(node);
+      if (cause instanceof ConfigurationError && this.#greetedAt === undefined) throw cause;
+      const reason = cause instanceof Error ? cause.message || (cause as { code?: string }).code : cause;
+      const message = `cannot reach ${node}: ${String(reason)}`;
+      throw new (mayBeSent ? Inconclusive : UnavailableError)(message, { cause });
+    }
+  }
+
+  #rejection(reply: Reply): Error {
+    const { node, head } = reply;
+    let detail: Wire['ErrorDetail'] | undefined;
+    try {
+      detail = reply.json<Wire['Error']>().error;
+    } catch {
+      // The response is not from a node.
+    }
+    let error: Error;
+    if (typeof detail?.name === 'string') error = errorOf(detail);
+    else if (head.status >= 500 || head.status === 408 || head.status === 429) {
+      error = new Inconclusive(`a proxy at ${node} responded with status ${head.status}`);
+    } else error = new ConfigurationError(`${node} responded with status ${head.status}, and is not a Krita node`);
+    // Once the cluster has been found, a foreign server at one address is only an outage of that node.
+    if (detail?.name === 'WRONG_CLUSTER' && this.#greetedAt !== undefined) error = new UnavailableError(error.message);
+    this.blame(node, error);
+    return error;
+  }
+}

@@ -1,0 +1,240 @@
+// The errors of the client, typed by what the caller does next. A write is applied if the call returns, not applied
+// if it throws NotApplied, and undecided if it throws OutcomeUnknown.
+
+import type { components } from './wire.js';
+
+/** The fields that all errors can have. */
+export interface ErrorDetails {
+  code?: string;
+  action?: string;
+  key?: string;
+  operation?: number;
+  currentVersion?: number;
+  retryAfter?: number;
+  contended?: boolean;
+  cause?: unknown;
+}
+
+/** The base class of all errors of the client. */
+export class KritaError extends Error {
+  protected static readonly code: string = 'INTERNAL';
+  override readonly name: string = 'KritaError';
+  /** The name of the error code, such as `CONDITION_FAILED`. */
+  readonly code: string;
+  /** The server's advice. */
+  declare readonly action?: string;
+  /** The key of the operation that failed, if it is known and is text. */
+  declare readonly key?: string;
+  /** The position of that operation in its batch. */
+  declare readonly operation?: number;
+  /** After a failed condition, the key's version: 0 if it does not exist. */
+  declare readonly currentVersion?: number;
+  /** The seconds that the server asks the caller to wait before a retry. */
+  declare readonly retryAfter?: number;
+  /** The request failed while it waited for a lock on `key`. */
+  declare readonly contended?: boolean;
+
+  constructor(message: string, { cause, code, ...details }: ErrorDetails = {}) {
+    super(message, cause === undefined ? undefined : { cause });
+    this.code = code ?? new.target.code;
+    Object.assign(this, Object.fromEntries(Object.entries(details).filter(([, value]) => value !== undefined)));
+  }
+
+  /** Whether nothing was applied and the same call may succeed later. */
+  get retryable(): boolean {
+    return this instanceof UnavailableError || this.code === 'CORRUPTION';
+  }
+}
+
+/** The call failed, and its write can never take effect. */
+export class NotApplied extends KritaError {
+  override readonly name: string = 'NotApplied';
+}
+
+/** The write may have been applied, or may still be. Call `resolve` of the client to find out. */
+export class OutcomeUnknown extends KritaError {
+  protected static override readonly code = 'UNKNOWN_OUTCOME';
+  override readonly name = 'OutcomeUnknown';
+}
+
+/** Some operations of `getMany` or `putMany` failed. Others may have succeeded. */
+export class ManyFailed<T = unknown> extends KritaError {
+  override readonly name = 'ManyFailed';
+  /** A result or an error for each key, in order. */
+  readonly results: (T | KritaError)[];
+
+  constructor(results: (T | KritaError)[], first: KritaError) {
+    const failed = results.filter((result) => result instanceof KritaError).length;
+    super(`${failed} of ${results.length} operations failed: ${first.message}`, { code: first.code, cause: first });
+    this.results = results;
+  }
+}
+
+/** A change has no value, because the value is large and the key has changed again. */
+export class ValueOmitted extends KritaError {
+  protected static override readonly code = 'VALUE_OMITTED';
+  override readonly name = 'ValueOmitted';
+}
+
+/** A condition did not hold, or a transaction conflicted until its timeout. */
+export class ConditionFailed extends NotApplied {
+  protected static override readonly code: string = 'CONDITION_FAILED';
+  override readonly name: string = 'ConditionFailed';
+}
+
+/** The condition of a write in a transaction did not hold. */
+export class WriteConditionFailed extends ConditionFailed {
+  override readonly name = 'WriteConditionFailed';
+}
+
+/** An add failed. Do not retry it unchanged. */
+export class AddFailed extends NotApplied {
+  override readonly name: string = 'AddFailed';
+}
+
+/** The sum would violate `atLeast` or `atMost`. */
+export class OutOfBounds extends AddFailed {
+  protected static override readonly code: string = 'OUT_OF_BOUNDS';
+  override readonly name = 'OutOfBounds';
+}
+
+/** The sum does not fit in a signed 64-bit integer. */
+export class IntegerOverflow extends AddFailed {
+  protected static override readonly code: string = 'INTEGER_OVERFLOW';
+  override readonly name = 'IntegerOverflow';
+}
+
+/** The value is not a signed 64-bit integer in decimal text. */
+export class NotAnInteger extends AddFailed {
+  protected static override readonly code: string = 'NOT_AN_INTEGER';
+  override readonly name = 'NotAnInteger';
+}
+
+/** The value is not JSON. */
+export class NotJson extends NotApplied {
+  protected static override readonly code: string = 'NOT_JSON';
+  override readonly name = 'NotJson';
+}
+
+/** A lock has expired, was released, or its key was deleted or overwritten. */
+export class LockLost extends NotApplied {
+  protected static override readonly code: string = 'LOCK_LOST';
+  override readonly name = 'LockLost';
+}
+
+/** Another client held the lock for the whole wait. */
+export class LockTimeout extends NotApplied {
+  protected static override readonly code: string = 'LOCK_TIMEOUT';
+  override readonly name = 'LockTimeout';
+}
+
+/** No leader, no reachable node, overload, a full disk or a timeout. Retry with backoff. */
+export class UnavailableError extends NotApplied {
+  protected static override readonly code: string = 'UNAVAILABLE';
+  override readonly name: string = 'UnavailableError';
+}
+
+/** The timeout has passed. */
+export class DeadlineExceeded extends UnavailableError {
+  protected static override readonly code: string = 'DEADLINE_EXCEEDED';
+  override readonly name = 'DeadlineExceeded';
+}
+
+/** The client was closed. */
+export class ClientClosed extends NotApplied {
+  protected static override readonly code: string = 'CLIENT_CLOSED';
+  override readonly name = 'ClientClosed';
+}
+
+/** The request is invalid or exceeds a limit. */
+export class RequestError extends NotApplied {
+  protected static override readonly code: string = 'INVALID_ARGUMENT';
+  override readonly name = 'RequestError';
+}
+
+/** The address, the cluster name or the CA is wrong. */
+export class ConfigurationError extends NotApplied {
+  protected static override readonly code: string = 'WRONG_CLUSTER';
+  override readonly name = 'ConfigurationError';
+}
+
+/** The token is invalid or lacks a permission. */
+export class AccessError extends NotApplied {
+  protected static override readonly code: string = 'PERMISSION_DENIED';
+  override readonly name = 'AccessError';
+}
+
+/** The snapshot was closed or has expired. */
+export class SnapshotEnded extends NotApplied {
+  protected static override readonly code: string = 'SNAPSHOT_ENDED';
+  override readonly name = 'SnapshotEnded';
+}
+
+/** The changes after a watch's position are not stored. Start again with `initial: true`. */
+export class HistoryGone extends NotApplied {
+  protected static override readonly code: string = 'HISTORY_GONE';
+  override readonly name = 'HistoryGone';
+}
+
+/** Corruption or an internal error. Check the node's log. */
+export class FailedError extends NotApplied {
+  override readonly name = 'FailedError';
+}
+
+const CLASSES: Record<string, typeof NotApplied | undefined> = {
+  INVALID_ARGUMENT: RequestError,
+  WRONG_CLUSTER: ConfigurationError,
+  UNAUTHENTICATED: AccessError,
+  PERMISSION_DENIED: AccessError,
+  CONDITION_FAILED: ConditionFailed,
+  NOT_LEADER: UnavailableError,
+  UNAVAILABLE: UnavailableError,
+  OVERLOADED: UnavailableError,
+  RESOURCE_EXHAUSTED: UnavailableError,
+  NOT_READY: UnavailableError,
+  RANGE_MOVED: UnavailableError,
+  DEADLINE_EXCEEDED: DeadlineExceeded,
+  SNAPSHOT_ENDED: SnapshotEnded,
+  OUT_OF_BOUNDS: OutOfBounds,
+  INTEGER_OVERFLOW: IntegerOverflow,
+  NOT_AN_INTEGER: NotAnInteger,
+  HISTORY_GONE: HistoryGone,
+  NOT_JSON: NotJson,
+};
+
+/** @internal An attempt that ended without a result. If it was a write, the writer decides what the caller sees. */
+export class Inconclusive extends UnavailableError {}
+
+/** @internal The shard rejected the attempt's session, so this attempt was not applied. */
+export class SessionRejected extends UnavailableError {
+  constructor(
+    message: string,
+    readonly logTimeMs: number,
+  ) {
+    super(message);
+  }
+}
+
+/** @internal Returns the error of one attempt. `key` is used if the server names none. */
+export function errorOf(wire: components['schemas']['ErrorDetail'], key?: string): NotApplied {
+  if (wire.name === 'UNKNOWN_OUTCOME') {
+    const { message, log_time_ms: logTimeMs } = wire;
+    return logTimeMs === undefined ? new Inconclusive(message) : new SessionRejected(message, logTimeMs);
+  }
+  return new (CLASSES[wire.name] ?? FailedError)(wire.message, {
+    code: wire.name,
+    action: wire.action,
+    key: wire.key ?? key,
+    operation: wire.operation,
+    currentVersion: wire.current_version,
+    retryAfter: wire.retry_after_ms === undefined ? undefined : wire.retry_after_ms / 1000,
+    contended: wire.contended,
+  });
+}
+
+/** @internal Returns the results, or throws ManyFailed if one of them is an error. */
+export function allOrThrow<T>(results: (T | KritaError)[]): T[] {
+  const first = results.find((result) => result instanceof KritaError);
+  if (first) throw new ManyFailed(results, first);
+  return results as T[];
+}

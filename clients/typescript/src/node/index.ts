@@ -1,0 +1,22 @@
+// The entry point for Node.js. It adds the environment, profiles and private CAs.
+
+import { Client, type ClientOptions } from '../client.js';
+import { fetchTransport } from '../transport.js';
+import { findSettings } from './profile.js';
+import { nodeTransport } from './transport.js';
+
+export * from '../api.js';
+
+/** A client of a Krita cluster. In the directory of `kritad demo` or `kritad init`, it needs no options. */
+export class Krita extends Client {
+  constructor(options: ClientOptions = {}) {
+    const { ca, ...settings } = findSettings(options);
+    super({
+      ...settings,
+      transport: options.fetch ? fetchTransport(options.fetch) : nodeTransport(ca),
+      timeout: options.timeout,
+      discover: options.discover ?? true,
+      coalesce: options.coalesce,
+    });
+  }
+}

@@ -1,0 +1,145 @@
+// Finds the connection settings, by the rules of the command-line tools: options, then KRITA_* variables, then the
+// directory where `kritad init` or `kritad demo` was run.
+
+import { existsSync, readFileSync, statSync } from 'node:fs';
+import { homedir } from 'node:os';
+import { dirname, join, resolve } from 'node:path';
+
+import { parse } from 'yaml';
+
+import type { ClientOptions } from '../client.js';
+import { ConfigurationError } from '../errors.js';
+import { baseUrl } from '../nodes.js';
+
+type Profile = Pick<ClientOptions, 'host' | 'port' | 'clusterName' | 'token' | 'ca' | 'insecure'> & {
+  nodes?: string[];
+};
+
+const DEMO_FOLDER = '.krita-demo';
+const NODE_FILES = ['krita.yaml', 'node1/krita.yaml', `${DEMO_FOLDER}/node1/krita.yaml`];
+
+/** @internal Returns the nodes as base URLs, and the CA as PEM text. */
+export function findSettings(options: ClientOptions) {
+  const nodes = options.nodes === undefined ? undefined : [options.nodes].flat();
+  let settings = merge({ ...options, nodes }, environment());
+  const name = options.profile ?? variable('KRITA_PROFILE');
+  const hasCredentials = settings.token !== undefined && (settings.insecure || settings.ca !== undefined);
+  // A caller with its own credentials, or with a URL, may mean another cluster than the one in this directory.
+  const hasUrls = nodes?.every((node) => node.includes('://')) ?? false;
+  if (name !== undefined || !(hasCredentials || (hasUrls && settings.token !== undefined))) {
+    const found = ofFolder(name === undefined ? '.' : folderOf(name));
+    settings = merge(settings, { ...found, insecure: found.insecure && !namesNodes(settings) });
+  }
+  const { host = 'localhost', port, insecure, ca, token, clusterName } = settings;
+  const urls = (settings.nodes ?? [host]).map((node) => baseUrl(node, insecure, port));
+  if (ca === undefined && !insecure && !hasUrls && !options.fetch) {
+    throw new ConfigurationError(
+      `no certificates found in ${process.cwd()}: run this in the directory where \`init\` or the demo was run, set ` +
+        'KRITA_PROFILE to that directory, pass ca, or disable TLS with insecure',
+    );
+  }
+  return { nodes: urls, token, clusterName, ca: ca === undefined ? undefined : pemOf(ca) };
+}
+
+function namesNodes({ nodes, host, port }: Profile): boolean {
+  return nodes !== undefined || host !== undefined || port !== undefined;
+}
+
+/** Fills the gaps in `above`. A profile without TLS inherits no CA, and one with an address inherits no nodes. */
+function merge(above: Profile, below: Profile): Profile {
+  return {
+    nodes: namesNodes(above) ? above.nodes : below.nodes,
+    host: above.host ?? below.host,
+    port: above.port ?? below.port,
+    clusterName: above.clusterName ?? below.clusterName,
+    token: above.token ?? below.token,
+    ca: above.insecure ? undefined : (above.ca ?? below.ca),
+    insecure: above.insecure ?? (below.insecure && above.ca === undefined ? true : undefined),
+  };
+}
+
+/** An empty variable is unset. */
+function variable(name: string): string | undefined {
+  return process.env[name]?.trim() || undefined;
+}
+
+function environment(): Profile {
+  // Docker and Kubernetes set KRITA_PORT=tcp://... when a service is called krita.
+  const port = variable('KRITA_PORT')?.includes('://') ? undefined : variable('KRITA_PORT');
+  if (port !== undefined && !(/^\d+$/.test(port) && Number(port) <= 65_535)) {
+    throw new ConfigurationError(`KRITA_PORT must be a number up to 65535, not ${JSON.stringify(port)}`);
+  }
+  return {
+    host: variable('KRITA_HOST'),
+    port: port === undefined ? undefined : Number(port),
+    clusterName: variable('KRITA_CLUSTER_NAME'),
+    token: variable('KRITA_TOKEN'),
+    ca: variable('KRITA_TLS_CERT_PATH'),
+  };
+}
+
+function folderOf(name: string): string {
+  const profiles = join(variable('XDG_CONFIG_HOME') ?? join(homedir(), '.config'), 'krita/profiles');
+  const places = [...(name === 'demo' ? [DEMO_FOLDER] : []), name, resolve(profiles, name)];
+  const marks = ['admin.token', 'certs', DEMO_FOLDER, ...NODE_FILES];
+  const found = places.find((place) => marks.some((mark) => existsSync(join(place, mark))));
+  if (found !== undefined) return found;
+  throw new ConfigurationError(
+    `cannot find profile "${name}": specify a directory that contains krita.yaml, admin.token and certs/ ` +
+      `(searched ${places.join(' and ')})`,
+  );
+}
+
+function ofFolder(folder: string): Profile {
+  const find = (names: string[]) => names.map((name) => join(folder, name)).find((path) => existsSync(path));
+  const tokenFile = find(['admin.token', `${DEMO_FOLDER}/admin.token`]);
+  const token = tokenFile && read(tokenFile).trim();
+  const ca = find(['certs/ca.crt', `${DEMO_FOLDER}/certs/ca.crt`]);
+  const nodeFile = find(NODE_FILES);
+  if (nodeFile === undefined) return { token, ca };
+
+  const keys = readYaml(nodeFile);
+  const text = (key: string) => (typeof keys[key] === 'string' && keys[key]) || undefined;
+  const peers = typeof keys.peers === 'string' ? keys.peers.split(',') : [keys.peers].flat();
+  const nodes = peers
+    .map((peer) => (peer as { address?: unknown } | undefined)?.address ?? peer)
+    .flatMap((address) => (typeof address === 'string' && address.trim() ? address.trim() : []));
+  const [advertised, certificates] = [text('advertised_address'), text('tls_cert_path')];
+  const configured = certificates && resolve(dirname(nodeFile), certificates, 'ca.crt');
+  return {
+    nodes: nodes.length > 0 ? nodes : [advertised && advertised !== 'auto' ? advertised : '127.0.0.1'],
+    port: Number(text('port')) || undefined,
+    clusterName: text('cluster_name'),
+    token,
+    ca: ca ?? (configured && existsSync(configured) ? configured : undefined),
+    insecure: text('insecure') === 'true',
+  };
+}
+
+/** Every scalar is read as a string. */
+function readYaml(path: string): Record<string, unknown> {
+  const text = read(path);
+  try {
+    return (parse(text, { schema: 'failsafe' }) ?? {}) as Record<string, unknown>;
+  } catch (cause) {
+    throw new ConfigurationError(`${path} is not valid YAML: ${String(cause)}`, { cause });
+  }
+}
+
+function pemOf(ca: string): string {
+  const isText = ca.includes('-----BEGIN');
+  const isFolder = !isText && statSync(ca, { throwIfNoEntry: false })?.isDirectory();
+  const pem = isText ? ca : read(isFolder ? join(ca, 'ca.crt') : ca);
+  if (pem.includes('CERTIFICATE-----')) return pem.replace(/^[ \t]+/gm, '');
+  throw new ConfigurationError(`${isText ? 'ca' : ca} must contain a certificate in PEM form`);
+}
+
+/** Reads UTF-8, or UTF-16 with a byte-order mark, as PowerShell writes it. */
+function read(path: string): string {
+  try {
+    const bytes = readFileSync(path);
+    return new TextDecoder(bytes[0] === 0xff && bytes[1] === 0xfe ? 'utf-16le' : 'utf-8').decode(bytes);
+  } catch (cause) {
+    throw new ConfigurationError(`cannot read ${path}: ${(cause as Error).message}`, { cause });
+  }
+}

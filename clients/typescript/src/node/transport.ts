@@ -1,0 +1,80 @@
+// HTTP for Node.js. Its `fetch` cannot be given a private CA, does not tell whether a failed request was sent, and
+// costs several times as much CPU as these modules.
+
+import http, { type IncomingMessage } from 'node:http';
+import https from 'node:https';
+import { type PeerCertificate, checkServerIdentity, createSecureContext } from 'node:tls';
+
+import { ConfigurationError } from '../errors.js';
+import type { HttpResponse, Transport } from '../transport.js';
+
+/** A name in every node's certificate. With the cluster's own CA, it identifies a node at any address. */
+const NODE_NAME = 'any.node.krita.internal';
+
+/** A node closes an idle connection after 75 s. Closing it first means that no request races with that. */
+const IDLE_MS = 30_000;
+
+const TLS_FAILURE = /CERT|SIGNATURE|^ERR_SSL_WRONG_VERSION|^EPROTO$/;
+
+/** @internal `ca` is PEM text. Without it, the system's CAs are trusted. */
+export function nodeTransport(ca: string | undefined): Transport {
+  const pooling = { keepAlive: true, timeout: IDLE_MS };
+  const trust = ca === undefined ? {} : { secureContext: createSecureContext({ ca }), checkServerIdentity: checkNode };
+  const agents = { plain: new http.Agent(pooling), secure: new https.Agent({ ...pooling, ...trust }) };
+  return {
+    send(url, { method, headers, body }) {
+      const isSecure = url.startsWith('https:');
+      const request = (isSecure ? https : http).request(url, {
+        method,
+        headers,
+        agent: isSecure ? agents.secure : agents.plain,
+      });
+      let isConnected = false;
+      request.once('socket', (socket) => {
+        if (request.reusedSocket) isConnected = true;
+        else socket.once(isSecure ? 'secureConnect' : 'connect', () => (isConnected = true));
+      });
+      const response = new Promise<HttpResponse>((resolve, reject) => {
+        request.once('response', (message) => resolve(responseOf(message)));
+        request.on('error', (error: NodeJS.ErrnoException) => reject(classify(url, error)));
+      });
+      request.end(body);
+      return { response, mayBeSent: () => isConnected, cancel: () => request.destroy() };
+    },
+    defer: (task) => setImmediate(task),
+    close() {
+      agents.plain.destroy();
+      agents.secure.destroy();
+    },
+  };
+}
+
+function checkNode(host: string, certificate: PeerCertificate): Error | undefined {
+  return checkServerIdentity(NODE_NAME, certificate) && checkServerIdentity(host, certificate);
+}
+
+function classify(url: string, cause: NodeJS.ErrnoException): Error {
+  const code = cause.code ?? '';
+  if (!TLS_FAILURE.test(code) && code !== 'HPE_INVALID_CONSTANT') return cause;
+  const message = `cannot connect to ${new URL(url).origin}: ${cause.message.trim()}; check ca and insecure`;
+  return new ConfigurationError(message, { cause });
+}
+
+function responseOf(message: IncomingMessage): HttpResponse {
+  let chunks: AsyncIterator<Uint8Array, undefined> | undefined;
+  return {
+    status: message.statusCode ?? 0,
+    header: (name) => message.headers[name]?.toString(),
+    bytes: () =>
+      new Promise((resolve, reject) => {
+        const parts: Buffer[] = [];
+        message.on('data', (part: Buffer) => parts.push(part)).on('error', reject);
+        // The copy is a plain array that shares no memory with other buffers.
+        message.on('end', () => resolve(new Uint8Array(Buffer.concat(parts))));
+      }),
+    async chunk() {
+      chunks ??= message[Symbol.asyncIterator]() as AsyncIterator<Uint8Array, undefined>;
+      return (await chunks.next()).value;
+    },
+  };
+}

@@ -1,0 +1,107 @@
+// Scans and queries as async iterables. A cursor is all their state, so each page is a call of its own.
+
+import type { Entry } from './entry.js';
+
+/** Consecutive items. There may be none, because the work for one page is bounded. */
+export interface Page<T> {
+  items: T[];
+  /** Pass it to the same scan or query as `cursor` to continue after this page. `undefined` at the end. */
+  cursor: string | undefined;
+}
+
+/** How the cluster has executed a query. */
+export interface Explanation {
+  /** The index that was used, if any. */
+  index: string | undefined;
+  /** The number of keys and index entries that the shards examined. */
+  examined: number;
+  /** The most shards that read a page key by key, without an index. */
+  shardsScanned: number;
+  /** No quorum confirmed the read of some shard. */
+  stale: boolean;
+}
+
+export interface PagingOptions {
+  /** The most items to return. */
+  limit?: number;
+  /** The most items in one page. Default: 1,000. */
+  pageItems?: number;
+  /** Continue after the page that returned this cursor. */
+  cursor?: string;
+}
+
+/** @internal Reads the page after `cursor`. */
+export type ReadPage<P> = (cursor: string | undefined, limit: number) => Promise<P>;
+
+const PAGE_ITEMS_DEFAULT = 1000;
+const PAGE_ITEMS_MAX = 10_000;
+
+/** The items of a scan or a query. Pages are fetched on demand, and each iteration starts from the beginning. */
+export class Results<T, P extends Page<T> = Page<T>> implements AsyncIterable<T> {
+  readonly #read: ReadPage<P>;
+  readonly #options: PagingOptions;
+
+  /** @internal */
+  constructor(read: ReadPage<P>, options: PagingOptions) {
+    this.#read = read;
+    this.#options = options;
+  }
+
+  async *[Symbol.asyncIterator](): AsyncGenerator<T, void> {
+    for await (const page of this.pages()) yield* page.items;
+  }
+
+  /** Iterates over the pages as the cluster returns them. */
+  async *pages(): AsyncGenerator<P, void> {
+    const pageItems = Math.min(this.#options.pageItems || PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX);
+    let { limit: remaining = Infinity, cursor } = this.#options;
+    while (remaining > 0) {
+      const page = await this.#read(cursor, Math.min(remaining, pageItems));
+      remaining -= page.items.length;
+      cursor = page.cursor;
+      yield page;
+      if (cursor === undefined) return;
+    }
+  }
+
+  /** Reads all items, up to `limit`. */
+  async toArray(): Promise<T[]> {
+    return (await this.toPage()).items;
+  }
+
+  /** Reads all items up to `limit`, and the cursor that continues after them. */
+  async toPage(): Promise<Page<T>> {
+    const all: Page<T> = { items: [], cursor: this.#options.cursor };
+    for await (const { items, cursor } of this.pages()) {
+      all.items.push(...items);
+      all.cursor = cursor;
+    }
+    return all;
+  }
+}
+
+export interface ScanPage<T = unknown> extends Page<Entry<T>> {
+  /** The state that was read in each part of the hash ring, and whether the scan has switched to a `newer` one. */
+  versions: { slice: number; appliedIndex: number; newer: boolean; stale: boolean }[];
+}
+
+export interface QueryPage<T = unknown> extends Page<Entry<T>> {
+  explanation: Explanation;
+}
+
+export type Scan<T = unknown> = Results<Entry<T>, ScanPage<T>>;
+
+/** The matches of a query. */
+export class Query<T = unknown> extends Results<Entry<T>, QueryPage<T>> {
+  /** Runs the query, and returns the index that it used and the work that it did. */
+  async explain(): Promise<Explanation> {
+    const total: Explanation = { index: undefined, examined: 0, shardsScanned: 0, stale: false };
+    for await (const { explanation } of this.pages()) {
+      total.index ??= explanation.index;
+      total.examined += explanation.examined;
+      total.shardsScanned = Math.max(total.shardsScanned, explanation.shardsScanned);
+      total.stale ||= explanation.stale;
+    }
+    return total;
+  }
+}

@@ -1,0 +1,183 @@
+// The read methods that a client and a snapshot have in common.
+
+import type { Call, CallOptions } from './call.js';
+import type { Cluster, Request } from './cluster.js';
+import {
+  type Bounds,
+  type Data,
+  type KeyRange,
+  checkedKey,
+  checkedKeys,
+  checkedRange,
+  inBody,
+  natural,
+  rangeInUrl,
+} from './data.js';
+import { type Entry, entryOfItem } from './entry.js';
+import { allOrThrow } from './errors.js';
+import { type FieldName, type Where, fieldOf, whereOf } from './filter.js';
+import { type JsonOptions, stringifyJson } from './json.js';
+import { type PagingOptions, Query, Results, type Scan } from './paging.js';
+import { type Consistency, Source } from './source.js';
+import type { Wire } from './transport.js';
+
+export interface ReadOptions extends CallOptions {
+  /** Default: `linearizable`. */
+  consistency?: Consistency;
+}
+
+/** `timeout` applies to each page. */
+export interface ScanOptions extends ReadOptions, PagingOptions {
+  /** Do not fetch the values. */
+  keysOnly?: boolean;
+  /** Iterate in descending order. */
+  reverse?: boolean;
+}
+
+export interface QueryOptions<T = unknown> extends ScanOptions {
+  where?: Where<T>;
+  /** Return only these fields of each value. */
+  select?: readonly FieldName<T>[];
+  /** Sort by this indexed field instead of by key. */
+  orderBy?: FieldName<T>;
+  /** `false` examines every key of the range. */
+  useIndex?: boolean;
+}
+
+/** Reads keys and ranges. A range is a prefix, or an object with `start` and `end`. */
+export abstract class Reader {
+  readonly #cluster: Cluster;
+  readonly #snapshot: { token: string; ended: AbortSignal } | undefined;
+
+  /** @internal */
+  constructor(cluster: Cluster, snapshot?: { token: string; ended: AbortSignal }) {
+    this.#cluster = cluster;
+    this.#snapshot = snapshot;
+  }
+
+  /** Returns a key's entry, or `undefined` if the key does not exist. */
+  async get(key: Data, options: ReadOptions = {}): Promise<Entry | undefined> {
+    const valid = checkedKey(key);
+    return (await this.#run(options, (call, source) => source.get(call, valid))).entry;
+  }
+
+  /** Returns a key's value parsed as JSON, or `undefined` if the key does not exist. `T` is not checked. */
+  async getJson<T = unknown>(key: Data, options: ReadOptions & JsonOptions = {}): Promise<T | undefined> {
+    return (await this.get(key, options))?.json<T>(options);
+  }
+
+  /**
+   * Reads many keys in few round trips, not atomically. `timeout` applies to each chunk of keys.
+   * @throws ManyFailed if some of the reads failed.
+   */
+  async getMany(keys: Iterable<Data>, options: ReadOptions = {}): Promise<(Entry | undefined)[]> {
+    const valid = checkedKeys(keys);
+    return allOrThrow(await this.#run(options, (call, source) => source.getMany(() => call.renewed(), valid)));
+  }
+
+  /** Iterates over a range in key order, in bounded memory. Only a snapshot reads all shards at one time. */
+  scan<T = unknown>(range: KeyRange = '', options: ScanOptions = {}): Scan<T> {
+    const bounds = checkedRange(range);
+    const flags = { keys_only: options.keysOnly, reverse: options.reverse };
+    const read = async (cursor: string | undefined, limit: number) => {
+      const page = await this.#run(options, (call, source) => source.scan(call, bounds, { ...flags, cursor, limit }));
+      const isStale = page.stale ?? page.versions.some((version) => version.stale);
+      return {
+        items: page.items.map((item) => entryOfItem<T>(item, isStale)),
+        cursor: page.cursor ?? undefined,
+        versions: page.versions.map(({ shard, applied_index, newer, stale }) => ({
+          slice: shard,
+          appliedIndex: applied_index,
+          newer,
+          stale,
+        })),
+      };
+    };
+    return new Results(read, pagingOf(options));
+  }
+
+  /** Iterates over the keys of a range as text. For binary keys, use `scan` with `keysOnly`. */
+  keys(range: KeyRange = '', options: Omit<ScanOptions, 'keysOnly'> = {}): Results<string> {
+    const bounds = checkedRange(range);
+    const read = async (cursor: string | undefined, limit: number) => {
+      const request = { keys_only: true, reverse: options.reverse, cursor, limit };
+      const page = await this.#run(options, (call, source) => source.scan(call, bounds, request));
+      return { items: page.items.map((item) => entryOfItem(item, false).key), cursor: page.cursor ?? undefined };
+    };
+    return new Results(read, pagingOf(options));
+  }
+
+  /** Filters the JSON values of a range on the servers. `T` types the fields of the filter and `json()`. */
+  query<T = unknown>(range: KeyRange = '', options: QueryOptions<T> = {}): Query<T> {
+    const body = {
+      ...selectionOf(checkedRange(range), options.where),
+      select: options.select?.map((name) => fieldOf(name)),
+      order_by: options.orderBy === undefined ? undefined : fieldOf(options.orderBy),
+      reverse: options.reverse,
+      keys_only: options.keysOnly,
+      without_index: options.useIndex === false || undefined,
+      // Embedded values would be parsed with the response, which rounds their numbers.
+      value_format: 'bytes',
+    };
+    const read = async (cursor: string | undefined, limit: number) => {
+      const page = await this.#queryPage(options, { ...body, cursor, limit });
+      const { index, examined, shards_scanned: shardsScanned } = page.explain;
+      return {
+        items: page.items.map((item) => entryOfItem<T>(item, page.stale)),
+        cursor: page.cursor ?? undefined,
+        explanation: { index: index ?? undefined, examined, shardsScanned, stale: page.stale },
+      };
+    };
+    return new Query(read, pagingOf(options));
+  }
+
+  /** Counts the keys of a range, or those that match `where`. `timeout` applies to each of its requests. */
+  async count<T = unknown>(range: KeyRange = '', options: ReadOptions & { where?: Where<T> } = {}): Promise<number> {
+    const bounds = checkedRange(range);
+    const selection = selectionOf(bounds, options.where);
+    let [total, cursor]: [number, string | undefined] = [0, undefined];
+    do {
+      const page: Wire['Count'] =
+        selection.where === undefined
+          ? await this.#fetch(options, { method: 'GET', path: '/v1/count', query: { ...rangeInUrl(bounds), cursor } })
+          : await this.#queryPage(options, { ...selection, count: true, cursor });
+      total += page.count;
+      cursor = page.cursor ?? undefined;
+    } while (cursor !== undefined);
+    return total;
+  }
+
+  #queryPage(options: ReadOptions, body: { [K in keyof Wire['QueryBody']]?: unknown }): Promise<Wire['QueryPage']> {
+    return this.#fetch(options, { method: 'POST', path: '/v1/query', json: stringifyJson(body) });
+  }
+
+  #fetch<T>(options: ReadOptions, request: Request): Promise<T> {
+    return this.#run(options, async (call, source) => {
+      const query = { ...source.parameters, ...request.query };
+      return (await this.#cluster.send(call, { ...request, query })).json<T>();
+    });
+  }
+
+  async #run<T>(options: ReadOptions, body: (call: Call, source: Source) => Promise<T>): Promise<T> {
+    const snapshot = this.#snapshot;
+    snapshot?.ended.throwIfAborted();
+    const source = new Source(
+      this.#cluster,
+      snapshot ? { snapshot: snapshot.token } : { consistency: options.consistency },
+    );
+    return this.#cluster.run(options, (call) => body(call, source), ...(snapshot ? [snapshot.ended] : []));
+  }
+}
+
+/** Returns the fields of a query that select its values. */
+function selectionOf<T>({ prefix, start, end }: Bounds, where: Where<T> | undefined) {
+  return { ...inBody('prefix', prefix), ...inBody('start', start), ...inBody('end', end), where: whereOf(where) };
+}
+
+function pagingOf({ limit, pageItems, cursor }: PagingOptions): PagingOptions {
+  return {
+    limit: limit === undefined ? undefined : natural(limit, 'limit'),
+    pageItems: pageItems === undefined ? undefined : natural(pageItems, 'pageItems'),
+    cursor,
+  };
+}

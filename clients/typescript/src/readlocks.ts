@@ -1,0 +1,105 @@
+// The locks of one attempt of a transaction: its reads for update. They are advisory, because the commit validates
+// versions regardless, so a lost lock costs only another attempt.
+
+import type { Call } from './call.js';
+import type { Cluster } from './cluster.js';
+import { type Data, identity, inBody } from './data.js';
+import type { Entry } from './entry.js';
+import { entriesOf } from './source.js';
+import type { Wire } from './transport.js';
+
+/** @internal A range without a prefix. An empty `end` is open. */
+export interface Span {
+  start: Data;
+  end: Data;
+}
+
+/** @internal */
+export interface KeyLock {
+  key: Data;
+  shared: boolean;
+}
+
+const LEASE_MS_FIRST = 1000;
+const LEASE_MS_MAX = 6000;
+
+/** @internal */
+export class ReadLocks {
+  readonly #cluster: Cluster;
+  readonly #leaseMs: number;
+  /** The token of an earlier attempt, whose priority this one inherits. */
+  readonly #previous: string | undefined;
+  readonly #keys = new Map<string, KeyLock>();
+  readonly #spans: Span[] = [];
+  #token: string | undefined;
+  /** Requests run one at a time, so that all of them use the token of the first. */
+  #last: Promise<unknown> = Promise.resolve();
+
+  constructor(cluster: Cluster, attempt: number, previous: string | undefined) {
+    this.#cluster = cluster;
+    this.#leaseMs = Math.min(LEASE_MS_MAX, LEASE_MS_FIRST * 2 ** attempt);
+    this.#previous = previous;
+  }
+
+  get token(): string | undefined {
+    return this.#token;
+  }
+
+  holdsExclusively(key: Data): boolean {
+    return this.#keys.get(identity(key))?.shared === false;
+  }
+
+  /** Waits for the locks, and returns the entries of `keys`. */
+  acquire(call: Call, keys: KeyLock[], spans: Span[]): Promise<(Entry | undefined)[]> {
+    const acquired = this.#last.then(() => this.#acquire(call, keys, spans));
+    this.#last = acquired.catch(() => undefined);
+    return acquired;
+  }
+
+  /** Releases the locks in the background, unless a commit with operations on `committed` has released them. */
+  release(committed: Data[] = []): void {
+    const released = new Set(committed.map(identity));
+    void this.#last.then(() => {
+      const keys = [...this.#keys].flatMap(([id, lock]) => (released.has(id) ? [] : lock));
+      if (!this.#token || keys.length + this.#spans.length === 0) return;
+      const json = JSON.stringify({ ...subjects(keys, this.#spans), lock_token: this.#token });
+      this.#cluster.inBackground((call) =>
+        this.#cluster.attempt(call, { method: 'POST', path: '/v1/locks/release', json, unqueued: true }),
+      );
+    });
+  }
+
+  async #acquire(call: Call, keys: KeyLock[], spans: Span[]): Promise<(Entry | undefined)[]> {
+    for (;;) {
+      const owner = this.#token ? { lock_token: this.#token } : { previous_lock_token: this.#previous };
+      const body: Wire['LockBody'] = { ...subjects(keys, spans), ...owner, lease_ms: this.#leaseMs };
+      // An attempt outlasts the longest lease, because a new request would lose its place in the queue.
+      const limits = { attemptMs: LEASE_MS_MAX + 500, unqueued: true };
+      try {
+        const reply = await this.#cluster.attempt(call, {
+          method: 'POST',
+          path: '/v1/locks',
+          json: JSON.stringify(body),
+          ...limits,
+        });
+        const { lock_token: token, results } = reply.json<Wire['Locked']>();
+        this.#token = token ?? this.#token;
+        for (const lock of keys) this.#keys.set(identity(lock.key), lock);
+        this.#spans.push(...spans.filter((span) => !this.#spans.includes(span)));
+        return entriesOf(
+          keys.map(({ key }) => key),
+          results,
+        );
+      } catch (error) {
+        await call.backOff(error);
+      }
+    }
+  }
+}
+
+function subjects(keys: KeyLock[], spans: Span[]) {
+  return {
+    keys: keys.map(({ key, shared }) => ({ ...inBody('key', key), shared })),
+    ranges: spans.map(({ start, end }) => ({ ...inBody('start', start), ...inBody('end', end) })),
+  };
+}

@@ -1,0 +1,67 @@
+// A consistent, read-only view of the keys.
+
+import './dispose.js';
+
+import type { Call, CallOptions } from './call.js';
+import type { Cluster, Resource } from './cluster.js';
+import { type Bounds, rangeInUrl } from './data.js';
+import { SnapshotEnded } from './errors.js';
+import { Reader } from './reader.js';
+import type { Wire } from './transport.js';
+
+export interface SnapshotOptions extends CallOptions {
+  /** Wait for an unavailable shard and fail at the timeout, instead of omitting the shard. */
+  complete?: boolean;
+}
+
+/** A node waits 3 s for an unavailable shard before it omits that shard. */
+const OPEN_MS = 5000;
+
+/** The keys at one point in time. Close it soon, because the nodes retain overwritten data for it. */
+export class Snapshot extends Reader implements AsyncDisposable {
+  /** A write is in the snapshot if and only if its version is at most this. */
+  readonly version: number;
+  /** The shards that were unavailable. A read that needs one of them throws `SnapshotEnded`. */
+  readonly missingShards: readonly number[];
+  readonly #cluster: Cluster;
+  readonly #token: string;
+  readonly #ended: AbortController;
+  readonly #resource: Resource = { clientClosed: () => this.close() };
+
+  /** @internal */
+  constructor(cluster: Cluster, opened: Wire['OpenedSnapshot']) {
+    const ended = new AbortController();
+    super(cluster, { token: opened.snapshot, ended: ended.signal });
+    this.version = opened.version;
+    this.missingShards = opened.missing_shards;
+    this.#cluster = cluster;
+    this.#token = opened.snapshot;
+    this.#ended = ended;
+    cluster.resources.add(this.#resource);
+    if (cluster.closing.aborted) void this.close();
+  }
+
+  /** Releases the snapshot. It never fails: a snapshot that cannot be released expires. */
+  async close(): Promise<void> {
+    if (!this.#cluster.resources.delete(this.#resource)) return;
+    this.#ended.abort(new SnapshotEnded('the snapshot is closed'));
+    const release = (call: Call) => closeSnapshot(this.#cluster, call, this.#token);
+    await this.#cluster.cleanUp(release, { timeout: 2 }).catch(() => undefined);
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+}
+
+/** @internal */
+export async function openSnapshot(cluster: Cluster, call: Call, bounds: Bounds, complete?: boolean) {
+  const query = { ...rangeInUrl(bounds), complete };
+  const reply = await cluster.send(call, { method: 'POST', path: '/v1/snapshots', query, attemptMs: OPEN_MS });
+  return reply.json<Wire['OpenedSnapshot']>();
+}
+
+/** @internal */
+export function closeSnapshot(cluster: Cluster, call: Call, snapshot: string): Promise<unknown> {
+  return cluster.send(call, { method: 'DELETE', path: '/v1/snapshots', query: { snapshot } });
+}

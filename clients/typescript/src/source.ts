@@ -1,0 +1,128 @@
+// The requests that read keys, from the current state or from a snapshot. Readers and transactions share them.
+
+import type { Call } from './call.js';
+import type { Cluster, Reply } from './cluster.js';
+import { type Bounds, type Data, identity, inUrl, rangeInUrl, textOf } from './data.js';
+import { Entry, entryOfResult } from './entry.js';
+import { KritaError, RequestError, errorOf } from './errors.js';
+import { batchBody, encodeGet } from './operations.js';
+import type { Wire } from './transport.js';
+
+/**
+ * `linearizable` sees every write that completed before the call. `any` reads from any replica and may be stale.
+ * `available` is linearizable if possible, and falls back to `any`.
+ */
+export type Consistency = 'linearizable' | 'available' | 'any';
+
+/** The result of `read`. */
+export interface Read {
+  entry: Entry | undefined;
+  /** No quorum confirmed the read. */
+  stale: boolean;
+}
+
+const KEYS_PER_REQUEST = 1000;
+
+/** @internal */
+export class Source {
+  constructor(
+    readonly cluster: Cluster,
+    readonly parameters: { consistency?: Consistency; snapshot?: string } = {},
+  ) {}
+
+  async get(call: Call, key: Data): Promise<Read> {
+    const query = { ...this.parameters, key_encoding: 'base64url' };
+    const path = `/v1/kv/${inUrl(key)}`;
+    return readOf(key, await this.cluster.send(call, { method: 'GET', path, query, accept: [404] }));
+  }
+
+  /** Returns an entry or an error for each key. `callOf` supplies the call for each chunk of keys. */
+  async getMany(callOf: () => Call, keys: Data[]): Promise<(Entry | undefined | KritaError)[]> {
+    const found = new Map<string, Entry | undefined | KritaError>();
+    const unique = distinct(keys);
+    for (let at = 0; at < unique.length; at += KEYS_PER_REQUEST) {
+      const [call, chunk] = [callOf(), unique.slice(at, at + KEYS_PER_REQUEST)];
+      const results =
+        chunk.length === 1
+          ? []
+          : await this.#batch(call, chunk, {}).catch((error: unknown) => {
+              // The values may be too large for one response.
+              if (error instanceof RequestError) return [];
+              throw error;
+            });
+      // A key that has failed is read alone, which retries it.
+      const reads = chunk.map(async (key, index) => {
+        const result = results[index];
+        if (result && 'found' in result) return found.set(identity(key), entryOfResult(key, result));
+        try {
+          return found.set(identity(key), (await this.get(call, key)).entry);
+        } catch (error) {
+          if (call.isCanceled || !(error instanceof KritaError)) throw error;
+          return found.set(identity(key), error);
+        }
+      });
+      await Promise.all(reads);
+    }
+    return keys.map((key) => found.get(identity(key)));
+  }
+
+  /** Reads keys atomically. */
+  async getTogether(call: Call, keys: Data[]): Promise<(Entry | undefined)[]> {
+    const unique = distinct(keys);
+    const results = unique.length === 0 ? [] : await this.#batch(call, unique, { atomic: true });
+    const entries = entriesOf(unique, results);
+    const found = new Map(unique.map((key, index) => [identity(key), entries[index]]));
+    return keys.map((key) => found.get(identity(key)));
+  }
+
+  async scan(
+    call: Call,
+    bounds: Bounds,
+    options: { limit: number; cursor?: string; keys_only?: boolean; reverse?: boolean },
+  ) {
+    const query = { ...this.parameters, ...rangeInUrl(bounds), ...options };
+    return (await this.cluster.send(call, { method: 'GET', path: '/v1/scan', query })).json<Wire['Page']>();
+  }
+
+  async #batch(call: Call, keys: Data[], fields: { atomic?: boolean }): Promise<Wire['Result'][]> {
+    const json = batchBody(keys.map(encodeGet), fields);
+    const reply = await this.cluster.send(call, { method: 'POST', path: '/v1/batch', query: this.parameters, json });
+    return reply.json<Wire['BatchResults']>().results;
+  }
+}
+
+/** @internal Converts the response to a get or a wait. */
+export function readOf(key: Data, reply: Reply): Read {
+  const { head, body } = reply;
+  const stale = head.header('krita-stale') === 'true';
+  if (head.status === 404) {
+    const { error } = reply.json<Wire['Error']>();
+    if (error.name !== 'NOT_FOUND') throw errorOf(error);
+    return { entry: undefined, stale };
+  }
+  const number = (name: string) => {
+    const digits = head.header(name)?.match(/\d+/);
+    return digits ? Number(digits[0]) : undefined;
+  };
+  const version = number('etag');
+  if (version === undefined) throw new RequestError(`the response of ${reply.node} has no ETag: check the proxy`);
+  const deadline = { at_ms: number('krita-expires-at-ms'), remaining_ms: number('krita-expires-in-ms') };
+  return { entry: new Entry(key, body, version, deadline, stale), stale };
+}
+
+/** @internal Converts the results of gets, and throws the first error among them. */
+export function entriesOf(keys: Data[], results: Wire['Result'][]): (Entry | undefined)[] {
+  for (const [index, result] of results.entries()) {
+    if ('error' in result) throw errorOf(result.error, textOf(keys[index] ?? ''));
+  }
+  return keys.map((key, index) => {
+    const result = results[index];
+    if (!result) throw new KritaError('the response has too few results');
+    return entryOfResult(key, result);
+  });
+}
+
+/** @internal */
+export function distinct(keys: Data[]): Data[] {
+  return [...new Map(keys.map((key) => [identity(key), key])).values()];
+}

@@ -1,0 +1,157 @@
+// The object that a transaction's function receives. It validates arguments, and rejects uses that would silently lose
+// writes.
+
+import type { Attempt, TransactionScanOptions } from './attempt.js';
+import {
+  type Data,
+  type KeyRange,
+  checked,
+  checkedKey,
+  checkedKeys,
+  checkedRange,
+  natural,
+  withoutPrefix,
+} from './data.js';
+import type { Entry } from './entry.js';
+import { type JsonOptions, mergePatch, parseJson, stringifyJson } from './json.js';
+import {
+  type AddOptions,
+  type Condition,
+  type Expiry,
+  type ExpiryFields,
+  additionOf,
+  checkedPatch,
+  conditionOf,
+  expiryOf,
+  ttlOf,
+} from './operations.js';
+
+export interface GetForUpdate {
+  /** First wait for an exclusive lock, so that other writers queue behind this attempt instead of conflicting. */
+  forUpdate?: boolean;
+}
+
+/**
+ * One attempt of `transact`. Reads see its own writes, which are buffered until the commit. Conditions refer to a key
+ * as it was before the transaction. It is valid only while the transaction's function runs.
+ */
+export class Transaction {
+  readonly #attempt: Attempt;
+  #hasEnded = false;
+  /** The calls that read a key and have yet to write it. */
+  #updating = 0;
+
+  /** @internal */
+  constructor(attempt: Attempt) {
+    this.#attempt = attempt;
+  }
+
+  async get(key: Data, options: GetForUpdate = {}): Promise<Entry | undefined> {
+    return (await this.getMany([key], options))[0];
+  }
+
+  async getJson<T = unknown>(key: Data, options: GetForUpdate & JsonOptions = {}): Promise<T | undefined> {
+    return (await this.get(key, options))?.json<T>(options);
+  }
+
+  /** Reads many keys in few round trips. */
+  async getMany(keys: Iterable<Data>, { forUpdate = false }: GetForUpdate = {}): Promise<(Entry | undefined)[]> {
+    return this.#read((attempt) => attempt.get(checkedKeys(keys), forUpdate));
+  }
+
+  /** Returns a range, of at most 100,000 keys. The transaction runs again if the range changes before the commit. */
+  async scan<T = unknown>(range: KeyRange, options: TransactionScanOptions = {}): Promise<Entry<T>[]> {
+    if (options.limit !== undefined) natural(options.limit, 'limit');
+    return this.#read((attempt) => attempt.scan(withoutPrefix(checkedRange(range)), options));
+  }
+
+  put(key: Data, value: Data, options: Condition & Expiry = {}): void {
+    this.#replace(key, checked(value, 'a value'), expiryOf(options), conditionOf(options));
+  }
+
+  putJson(key: Data, value: unknown, options: Condition & Expiry = {}): void {
+    this.put(key, stringifyJson(value), options);
+  }
+
+  delete(key: Data, options: Condition = {}): void {
+    this.#replace(key, undefined, {}, conditionOf(options));
+  }
+
+  /** Adds to a counter. Adds do not conflict with each other, unless the transaction also reads the key. */
+  add(key: Data, delta: number | bigint = 1, options: AddOptions = {}): void {
+    const addition = additionOf(delta, options);
+    this.#use().bufferOf(checkedKey(key)).push(addition);
+  }
+
+  /** Reads a key and writes it back with a merge patch applied. */
+  async patch(key: Data, patch: object): Promise<void> {
+    const changes = parseJson(stringifyJson(checkedPatch(patch)), { decimals: true });
+    await this.#update(key, (entry, valid) => {
+      const value = stringifyJson(mergePatch(entry?.json({ decimals: true }), changes));
+      this.#replace(valid, value, { keep_ttl: true });
+    });
+  }
+
+  /** Reads a key and writes it back with a new TTL in seconds. Returns `false` if it does not exist. */
+  async touch(key: Data, ttl: number): Promise<boolean> {
+    return this.#rewrite(key, { ttl: ttlOf(ttl) });
+  }
+
+  /** Like `touch`, but removes the key's deadline. */
+  async persist(key: Data): Promise<boolean> {
+    return this.#rewrite(key, {});
+  }
+
+  /** @internal Runs the transaction's function. */
+  async run<T>(body: (transaction: Transaction) => T | PromiseLike<T>): Promise<T> {
+    try {
+      const result = await body(this);
+      if (this.#updating > 0) {
+        throw new TypeError(
+          'the function passed to transact() must await patch, touch and persist; nothing was written',
+        );
+      }
+      if (/Generator]$/.test(Object.prototype.toString.call(result))) {
+        throw new TypeError('the function passed to transact() must not be a generator; nothing was written');
+      }
+      return result;
+    } finally {
+      this.#hasEnded = true;
+    }
+  }
+
+  #rewrite(key: Data, expiry: ExpiryFields): Promise<boolean> {
+    return this.#update(key, (entry, valid) => {
+      if (entry) this.#replace(valid, entry.bytes(), expiry);
+      return entry !== undefined;
+    });
+  }
+
+  /** Reads a key and calls `write` without a pause, so that concurrent updates of one key see each other. */
+  async #update<T>(key: Data, write: (entry: Entry | undefined, key: Data) => T): Promise<T> {
+    const valid = checkedKey(key);
+    this.#updating++;
+    try {
+      await this.get(valid);
+      return write(this.#attempt.current(valid), valid);
+    } finally {
+      this.#updating--;
+    }
+  }
+
+  #replace(key: Data, value: Data | undefined, expiry: ExpiryFields, condition: Condition = {}): void {
+    this.#use().bufferOf(checkedKey(key)).push({ value, expiry, condition });
+  }
+
+  async #read<T>(read: (attempt: Attempt) => Promise<T>): Promise<T> {
+    const result = await read(this.#use());
+    // A read that was still in flight when the function returned is not validated, so its result must not be used.
+    this.#use();
+    return result;
+  }
+
+  #use(): Attempt {
+    if (!this.#hasEnded) return this.#attempt;
+    throw new TypeError('cannot use a transaction after its function has returned: await all its reads inside it');
+  }
+}

@@ -1,0 +1,191 @@
+// Runs a transaction's function until an attempt commits. The first attempt is optimistic; later ones avoid the
+// conflict:
+//
+// | The attempt that conflicted                       | The next attempt                       |
+// |---------------------------------------------------|----------------------------------------|
+// | wrote                                             | queues for locks on what it reads      |
+// | only read keys                                    | reads them in one atomic request       |
+// | only read, and scanned or keeps reading new keys  | reads from a snapshot                  |
+//
+// An attempt's reads may be mutually inconsistent, so the function may fail on a state that never existed. Its error is
+// therefore thrown only after its reads have been validated. The same holds for a failed bound or condition.
+
+import { Attempt, type Strategy } from './attempt.js';
+import { conditionFailed } from './buffer.js';
+import type { Call, CallOptions } from './call.js';
+import type { Cluster, Request } from './cluster.js';
+import { type Data, describe, identity, inBody, textOf } from './data.js';
+import { AddFailed, ConditionFailed, DeadlineExceeded, SnapshotEnded, UnavailableError } from './errors.js';
+import type { Lock } from './lock.js';
+import { type Encoded, batchBody, encodeConditional } from './operations.js';
+import { ReadLocks } from './readlocks.js';
+import { Transaction } from './transaction.js';
+import type { Wire } from './transport.js';
+import type { Writer } from './writer.js';
+
+/** `timeout` covers all attempts. */
+export interface TransactOptions extends CallOptions {
+  /** Commit only if this lock is still held, and otherwise throw `LockLost`. */
+  fence?: Lock;
+}
+
+/** For this long after a conflict on a key, transactions lock it from their first attempt. */
+const HOT_MS = 2000;
+const HOT_KEYS_MAX = 1024;
+
+/** The attempt must run again. `key` is the key, or the start of the range, that has changed. */
+class Conflict {
+  constructor(readonly key: Data | undefined) {}
+}
+
+/** @internal */
+export class Transactor {
+  readonly #cluster: Cluster;
+  readonly #writer: Writer;
+  /** When each contended key stops being hot, oldest first. */
+  readonly #hotUntil = new Map<string, number>();
+
+  constructor(cluster: Cluster, writer: Writer) {
+    this.#cluster = cluster;
+    this.#writer = writer;
+  }
+
+  async run<T>(call: Call, body: (transaction: Transaction) => T | PromiseLike<T>, fence?: Lock): Promise<T> {
+    let strategy: Strategy = { kind: 'optimistic' };
+    let [denials, token, conflict]: [number, string?, Conflict?] = [0];
+    for (let number = 0; ; number++) {
+      if (fence?.held === false) throw fence.lost();
+      const locks: ReadLocks = new ReadLocks(this.#cluster, number, token);
+      const attempt = new Attempt(this.#cluster, call, locks, (key) => this.#isHot(key));
+      let outcome;
+      try {
+        outcome = await this.#runAttempt(call, attempt, strategy, locks, body, fence);
+      } catch (error) {
+        const ranOut = error instanceof UnavailableError && (error.contended || error instanceof DeadlineExceeded);
+        throw conflict && ranOut ? contended(conflict, number, error) : error;
+      }
+      if (!(outcome instanceof Conflict)) return outcome.result;
+      conflict = outcome;
+      token = locks.token ?? token;
+      denials += Number(attempt.wasDenied);
+      if (conflict.key !== undefined && attempt.writes.has(identity(conflict.key))) this.#markHot(conflict.key);
+      strategy = nextStrategy(attempt, number, denials);
+      // Locks order the attempts. Without them, only a random delay separates the transactions.
+      if (denials > 0) await call.sleep(Math.min(call.remainingMs, Math.random() * Math.min(200, 2 ** number)));
+      if (call.remainingMs === 0) throw contended(conflict, number + 1);
+    }
+  }
+
+  /** Sends an atomic batch, exactly once if it writes. */
+  async commit(call: Call, operations: Encoded[], lockToken?: string): Promise<Wire['BatchResults']> {
+    const writes = operations.filter(({ isWrite }) => isWrite);
+    // The coordinator's keys are not locked during the commit, so it should have the busiest one.
+    const hot = writes.find(({ key }) => this.#isHot(key));
+    const json = batchBody(operations, { atomic: true, lock_token: lockToken, ...inBody('coordinator_key', hot?.key) });
+    const request: Request = { method: 'POST', path: '/v1/batch', json, unqueued: lockToken !== undefined };
+    const [first] = writes;
+    if (first) return this.#writer.send(call, request, (hot ?? first).key, true);
+    return (await this.#cluster.send(call, request)).json();
+  }
+
+  async #runAttempt<T>(
+    call: Call,
+    attempt: Attempt,
+    strategy: Strategy,
+    locks: ReadLocks,
+    body: (transaction: Transaction) => T | PromiseLike<T>,
+    fence: Lock | undefined,
+  ): Promise<{ result: T } | Conflict> {
+    let committed: Data[] | undefined;
+    try {
+      await attempt.begin(strategy);
+      let result: T;
+      let writes: Encoded[];
+      try {
+        result = await call.race(new Transaction(attempt).run(body));
+        if (fence && attempt.writes.has(identity(fence.key))) await attempt.fetch([fence.key]);
+        writes = await attempt.writeOperations();
+      } catch (error) {
+        call.throwIfCanceled();
+        if (!attempt.readErrors.has(error)) return await this.#failed(call, attempt, error);
+        if (error instanceof SnapshotEnded) return new Conflict(undefined);
+        throw error;
+      }
+      if (writes.length === 0 && !fence && attempt.isConsistent) return { result };
+      if (!attempt.isCheckable && writes.length > 0) return new Conflict(undefined);
+      if (call.remainingMs === 0) throw new DeadlineExceeded('the transaction reached its timeout before its commit');
+
+      const checks =
+        writes.length === 0 && strategy.kind === 'snapshot' && attempt.isConsistent
+          ? []
+          : attempt.checks(attempt.writes);
+      const operations = [...writes, ...checks, ...fenceChecks(attempt, fence, checks.length + writes.length > 0)];
+      try {
+        await this.commit(call, operations, locks.token);
+      } catch (error) {
+        if (error instanceof AddFailed) return await this.#failed(call, attempt, error);
+        if (!(error instanceof ConditionFailed)) throw error;
+        const failed = operations[error.operation ?? -1];
+        const id = failed && !failed.isRange && identity(failed.key);
+        if (fence && id === identity(fence.key) && error.currentVersion !== fence.fencingNumber) throw fence.lost();
+        if (!failed?.isWrite || attempt.reads.has(identity(failed.key))) return new Conflict(failed?.key);
+        return await this.#failed(call, attempt, conditionFailed(failed.key, error.currentVersion));
+      }
+      committed = operations.map(({ key }) => key);
+      if (fence && attempt.writes.get(identity(fence.key))?.endsWithDelete) fence.deleted();
+      return { result };
+    } finally {
+      attempt.end(committed);
+    }
+  }
+
+  /** Throws `error` if the attempt's reads were consistent. */
+  async #failed(call: Call, attempt: Attempt, error: unknown): Promise<Conflict> {
+    const checks = attempt.checks();
+    try {
+      if (!attempt.isConsistent && checks.length > 0) await this.commit(call, checks);
+    } catch (failure) {
+      if (failure instanceof ConditionFailed) return new Conflict(checks[failure.operation ?? -1]?.key);
+      throw failure;
+    }
+    throw error;
+  }
+
+  #isHot(key: Data): boolean {
+    return (this.#hotUntil.get(identity(key)) ?? 0) > performance.now();
+  }
+
+  #markHot(key: Data): void {
+    const id = identity(key);
+    this.#hotUntil.delete(id);
+    this.#hotUntil.set(id, performance.now() + HOT_MS);
+    const [oldest = id] = this.#hotUntil.keys();
+    if (this.#hotUntil.size > HOT_KEYS_MAX) this.#hotUntil.delete(oldest);
+  }
+}
+
+/** Returns the check of the lock, unless the commit already checks the version of its key as a read. */
+function fenceChecks(attempt: Attempt, fence: Lock | undefined, checksReads: boolean): Encoded[] {
+  if (!fence) return [];
+  const read = attempt.reads.get(identity(fence.key));
+  if (!fence.held || (read && read.entry?.version !== fence.fencingNumber)) throw fence.lost();
+  return read && checksReads ? [] : [encodeConditional('check', fence.key, { ifVersion: fence.fencingNumber })];
+}
+
+/** `denials` counts the attempts whose token lacked a permission for their strategy. */
+function nextStrategy(attempt: Attempt, number: number, denials: number): Strategy {
+  const { reads, writes, spans } = attempt;
+  if (writes.size > 0) {
+    const keys = [...reads].map(([id, { key }]) => ({ key, shared: !writes.has(id) }));
+    if (denials === 0) return { kind: 'lock', keys, spans, locksAll: true };
+    return { kind: 'lock', keys: keys.filter(({ shared }) => !shared), spans: [], locksAll: false };
+  }
+  if (denials === 0 && (spans.length > 0 || number >= 2)) return { kind: 'snapshot' };
+  return { kind: 'together', keys: [...reads.values()].map(({ key }) => key) };
+}
+
+function contended({ key }: Conflict, attempts: number, cause?: unknown): ConditionFailed {
+  const where = key === undefined ? '' : ` at ${describe(key)}`;
+  const message = `the transaction conflicted${where} until its timeout, in ${attempts} attempts`;
+  return new ConditionFailed(message, { key: key === undefined ? undefined : textOf(key), contended: true, cause });
+}

@@ -1,0 +1,66 @@
+// The boundary between the client and HTTP, and its implementation over fetch. node/transport.ts has the other one.
+
+import type { components } from './wire.js';
+
+/** The bodies of the REST API. */
+export type Wire = components['schemas'];
+
+/** @internal */
+export interface HttpRequest {
+  method: string;
+  headers: Record<string, string>;
+  body?: string | Uint8Array;
+}
+
+/** @internal A response whose body has not been read. */
+export interface HttpResponse {
+  status: number;
+  header(name: string): string | undefined;
+  bytes(): Promise<Uint8Array>;
+  /** Reads the next part of the body, or `undefined` at its end. The server is held back between calls. */
+  chunk(): Promise<Uint8Array | undefined>;
+}
+
+/** @internal One request and its response. */
+export interface Exchange {
+  /** Rejects with a ConfigurationError if the node's certificate or protocol is wrong. */
+  response: Promise<HttpResponse>;
+  /** False only if the request has certainly not left this machine. */
+  mayBeSent(): boolean;
+  cancel(): void;
+}
+
+/** @internal */
+export interface Transport {
+  send(url: string, request: HttpRequest): Exchange;
+  /** Runs `task` after the code that is ready to run, so that its calls can share a request. */
+  defer(task: () => void): void;
+  close(): void;
+}
+
+/** The part of `fetch` that the client uses. */
+export type Fetch = (url: string, init: RequestInit) => Promise<Response>;
+
+/** @internal */
+export function fetchTransport(fetch: Fetch): Transport {
+  async function request(url: string, init: HttpRequest, signal: AbortSignal): Promise<HttpResponse> {
+    const response = await fetch(url, { ...(init as RequestInit), signal, redirect: 'error' });
+    let reader: ReadableStreamDefaultReader<Uint8Array> | undefined;
+    return {
+      status: response.status,
+      header: (name) => response.headers.get(name) ?? undefined,
+      bytes: async () => new Uint8Array(await response.arrayBuffer()),
+      chunk: async () => (await (reader ??= response.body?.getReader())?.read())?.value,
+    };
+  }
+  return {
+    send(url, init) {
+      const controller = new AbortController();
+      const response = request(url, init, controller.signal);
+      return { response, mayBeSent: () => true, cancel: () => controller.abort() };
+    },
+    // Browsers delay timers in background tabs by a second or more.
+    defer: (task) => queueMicrotask(task),
+    close() {},
+  };
+}

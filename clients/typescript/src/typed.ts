@@ -1,0 +1,119 @@
+// A view of the JSON values under a prefix, with one type.
+
+import type { CallOptions } from './call.js';
+import type { Client } from './client.js';
+import type { Entry } from './entry.js';
+import type { Where } from './filter.js';
+import type { Decimal, JsonOptions } from './json.js';
+import type { Condition, Expiry } from './operations.js';
+import type { QueryOptions, ReadOptions, ScanOptions } from './reader.js';
+import type { GetForUpdate, Transaction } from './transaction.js';
+
+export interface TypedOptions<T> extends JsonOptions {
+  /** Validates or converts each value that is read, like the `parse` of a schema library. Default: no check. */
+  parse?: (json: unknown) => T;
+}
+
+/** A merge patch of `T`: nested objects are merged, and `null` removes a field. */
+export type Patch<T> = T extends Date | Decimal | readonly unknown[]
+  ? T
+  : T extends object
+    ? { [K in keyof T]?: Patch<T[K]> | null }
+    : T;
+
+/** A value of a typed view. */
+export interface TypedEntry<T> {
+  /** The key without the view's prefix. */
+  id: string;
+  value: T;
+  version: number;
+  expiresAt: Date | undefined;
+}
+
+/** The JSON values whose keys are a prefix followed by an ID. The methods work like those of the client. */
+export class Typed<T> {
+  readonly prefix: string;
+  readonly #client: Client;
+  readonly #options: TypedOptions<T>;
+
+  /** @internal */
+  constructor(client: Client, prefix: string, options: TypedOptions<T>) {
+    this.prefix = prefix;
+    this.#client = client;
+    this.#options = options;
+  }
+
+  async get(id: string, options?: ReadOptions): Promise<T | undefined> {
+    return (await this.getEntry(id, options))?.value;
+  }
+
+  /** Like `get`, but also returns the version and the deadline. */
+  async getEntry(id: string, options?: ReadOptions): Promise<TypedEntry<T> | undefined> {
+    const entry = await this.#client.get(this.#key(id), options);
+    return entry && this.#convert(entry);
+  }
+
+  async getMany(ids: readonly string[], options?: ReadOptions): Promise<(T | undefined)[]> {
+    const entries = await this.#client.getMany(
+      ids.map((id) => this.#key(id)),
+      options,
+    );
+    return entries.map((entry) => entry && this.#convert(entry).value);
+  }
+
+  async put(id: string, value: T, options?: Condition & Expiry & CallOptions): Promise<number> {
+    return this.#client.putJson(this.#key(id), value, options);
+  }
+
+  async patch(id: string, patch: Patch<T> & object, options?: Condition & CallOptions): Promise<number> {
+    return this.#client.patch(this.#key(id), patch, options);
+  }
+
+  async delete(id: string, options?: Condition & CallOptions): Promise<boolean> {
+    return this.#client.delete(this.#key(id), options);
+  }
+
+  async *scan(options?: Omit<ScanOptions, 'keysOnly'>): AsyncGenerator<TypedEntry<T>, void> {
+    for await (const entry of this.#client.scan(this.prefix, options)) yield this.#convert(entry);
+  }
+
+  async *query(options: Omit<QueryOptions<T>, 'keysOnly' | 'select'>): AsyncGenerator<TypedEntry<T>, void> {
+    for await (const entry of this.#client.query(this.prefix, options)) yield this.#convert(entry);
+  }
+
+  count(options?: ReadOptions & { where?: Where<T> }): Promise<number> {
+    return this.#client.count(this.prefix, options);
+  }
+
+  /** Returns the same view inside a transaction. */
+  within(transaction: Transaction): TypedTransaction<T> {
+    return {
+      get: async (id, options) => {
+        const entry = await transaction.get(this.#key(id), options);
+        return entry && this.#convert(entry).value;
+      },
+      put: (id, value, options) => transaction.putJson(this.#key(id), value, options),
+      patch: (id, patch) => transaction.patch(this.#key(id), patch),
+      delete: (id, options) => transaction.delete(this.#key(id), options),
+    };
+  }
+
+  #key(id: string): string {
+    if (typeof id !== 'string') throw new TypeError(`an ID must be a string, not ${typeof id}`);
+    return this.prefix + id;
+  }
+
+  #convert(entry: Entry): TypedEntry<T> {
+    const json = entry.json(this.#options);
+    const value = this.#options.parse ? this.#options.parse(json) : (json as T);
+    return { id: entry.key.slice(this.prefix.length), value, version: entry.version, expiresAt: entry.expiresAt };
+  }
+}
+
+/** A typed view inside a transaction. */
+export interface TypedTransaction<T> {
+  get(id: string, options?: GetForUpdate): Promise<T | undefined>;
+  put(id: string, value: T, options?: Condition & Expiry): void;
+  patch(id: string, patch: Patch<T> & object): Promise<void>;
+  delete(id: string, options?: Condition): void;
+}

@@ -1,0 +1,836 @@
+// The bodies of the REST API. `npm run generate` writes this file from the OpenAPI document.
+
+export type paths = Record<string, never>;
+export type webhooks = Record<string, never>;
+export interface components {
+    schemas: {
+        Activity: {
+            hot_keys: {
+                key: string | null;
+                key_base64: string;
+                per_second: number;
+                shard: number | null;
+            }[];
+            keys_hidden: boolean;
+            missing_nodes: string[];
+            slow_requests: {
+                ago_ms: number;
+                error: string | null;
+                key?: string | null;
+                key_base64?: string;
+                node_id: string;
+                operation: string;
+                stages: {
+                    stage: string;
+                    took_us: number;
+                }[];
+                took_us: number;
+            }[];
+        };
+        AddBody: {
+            at_least?: number | null;
+            at_most?: number | null;
+            delta: number;
+            return_value?: boolean | null;
+        };
+        AddFields: {
+            at_least?: number | null;
+            at_most?: number | null;
+            delta: number;
+            key?: string | null;
+            key_base64?: string | null;
+            return_value?: boolean;
+            ttl?: (number | string) | null;
+        };
+        AddOperation: {
+            at_least?: number | null;
+            at_most?: number | null;
+            delta: number;
+            key?: string | null;
+            key_base64?: string | null;
+            op: "add";
+            return_value?: boolean;
+            ttl?: (number | string) | null;
+        };
+        Added: {
+            sum?: number;
+            sum_text?: string;
+            version: number;
+        };
+        Anything: {
+            [key: string]: unknown;
+        };
+        BatchBody: {
+            atomic?: boolean;
+            coordinator_key?: string | null;
+            coordinator_key_base64?: string | null;
+            lock_token?: string | null;
+            operations: components["schemas"]["Operation"][];
+        };
+        BatchResults: {
+            complete: boolean;
+            results: components["schemas"]["Result"][];
+        };
+        Change: {
+            cursor: string;
+            ends_transaction: boolean;
+            expires_at_ms?: number;
+            initial: boolean;
+            key: string | null;
+            key_base64: string;
+            kind: components["schemas"]["ChangeKind"];
+            lease?: boolean;
+            transaction: string;
+            value?: string | null;
+            value_base64?: string;
+            value_omitted?: boolean;
+            version: number;
+        };
+        Change2: {
+            changed: boolean;
+            dry_run?: boolean;
+            job: number | null;
+            pending?: string;
+            steps?: string[];
+            warnings?: string[];
+        };
+        ChangeKind: "put" | "delete" | "expire";
+        CheckFields: {
+            if_absent?: boolean;
+            if_value?: string | null;
+            if_value_base64?: string | null;
+            if_version?: number | null;
+            key?: string | null;
+            key_base64?: string | null;
+        };
+        CheckOperation: {
+            if_absent?: boolean;
+            if_value?: string | null;
+            if_value_base64?: string | null;
+            if_version?: number | null;
+            key?: string | null;
+            key_base64?: string | null;
+            op: "check";
+        };
+        CheckRangeFields: {
+            digest: string;
+            end?: string | null;
+            end_base64?: string | null;
+            keys: number;
+            start?: string | null;
+            start_base64?: string | null;
+        };
+        CheckRangeOperation: {
+            digest: string;
+            end?: string | null;
+            end_base64?: string | null;
+            keys: number;
+            op: "check_range";
+            start?: string | null;
+            start_base64?: string | null;
+        };
+        CheckedRange: {
+            digest: string;
+            end?: string | null;
+            end_base64?: string | null;
+            keys: number;
+            start?: string | null;
+            start_base64?: string | null;
+        };
+        Cluster: {
+            cluster_id: string;
+            cluster_name: string;
+            epoch: number;
+            log_time_ms: number;
+            members: {
+                address: string;
+                node_id: string;
+                node_number: number;
+            }[];
+            shards: number;
+            slices: number;
+        };
+        ClusterOverview: {
+            cluster_name: string;
+            continuous_backup: boolean;
+            feature_version: number | null;
+            health: components["schemas"]["Diagnosis"];
+            jobs: components["schemas"]["Job"][];
+            last_backup_ms: number | null;
+            members: {
+                address: string;
+                capacity: number;
+                down_for_ms: number | null;
+                healthy: boolean;
+                liveness: "up" | "unreachable" | "unknown";
+                membership: "joining" | "active" | "draining" | "decommissioning" | "retired";
+                node_id: string;
+                node_number: number;
+                problems: string[];
+                replicas: number;
+                status: {
+                    age_ms: number;
+                    certificate_expires_ms: number | null;
+                    config: {
+                        error: string | null;
+                        restart_keys: string[];
+                        state: "current" | "restart_needed" | "rejected";
+                    } | null;
+                    cores: number;
+                    disk_full: boolean;
+                    free_bytes: number | null;
+                    shards_led: number;
+                    state: string;
+                    stored_bytes: number;
+                    uptime_ms: number;
+                } | null;
+                version: string | null;
+                zone: string;
+            }[];
+            metadata: {
+                age_ms: number | null;
+                current: boolean;
+            };
+            node_id: string;
+            recovery_point_ms: number | null;
+            shards: {
+                total: number;
+                under_replicated: number;
+                without_leader: number;
+            };
+            time_ms: number;
+        };
+        Compaction: {
+            log_bytes_after: number;
+            log_bytes_before: number;
+            node: string;
+            problems: string[];
+            run_bytes_after: number;
+            run_bytes_before: number;
+            shards_done: number;
+            shards_total: number;
+            state: "not_started" | "running" | "done" | "failed";
+        };
+        Comparison: {
+            field: components["schemas"]["Field"];
+            value: string | number | boolean | null;
+        };
+        Count: {
+            count: number;
+            cursor: string | null;
+            stale: boolean;
+        };
+        Deadline: {
+            at_ms: number;
+            lease: boolean;
+            remaining_ms: number;
+        };
+        DeleteFields: {
+            if_absent?: boolean;
+            if_value?: string | null;
+            if_value_base64?: string | null;
+            if_version?: number | null;
+            key?: string | null;
+            key_base64?: string | null;
+        };
+        DeleteOperation: {
+            if_absent?: boolean;
+            if_value?: string | null;
+            if_value_base64?: string | null;
+            if_version?: number | null;
+            key?: string | null;
+            key_base64?: string | null;
+            op: "delete";
+        };
+        Deleted: {
+            existed: boolean;
+            version: number;
+        };
+        Diagnosis: {
+            findings: {
+                advice: string;
+                command: string | null;
+                kind: "not_formed" | "no_quorum" | "shards_without_leader" | "node_unreachable" | "node_not_serving" | "disk_full" | "node_problem" | "under_replicated" | "node_unknown" | "certificate_expiring" | "restart_needed" | "mixed_versions" | "single_replica";
+                message: string;
+                nodes: string[];
+                severity: "healthy" | "warning" | "degraded" | "unavailable";
+            }[];
+            status: "healthy" | "warning" | "degraded" | "unavailable";
+            summary: string;
+        };
+        Error: {
+            error: components["schemas"]["ErrorDetail"];
+        };
+        ErrorDetail: {
+            action: string;
+            applied_index?: number;
+            code: number;
+            column?: number;
+            contended?: boolean;
+            current_version?: number;
+            idempotency_key_reused?: boolean;
+            key?: string | null;
+            key_base64?: string;
+            leader_node?: number;
+            log_time_ms?: number;
+            message: string;
+            name: string;
+            operation?: number;
+            retry_after_ms?: number;
+            stale?: boolean;
+        };
+        Explanation: {
+            examined: number;
+            index: string | null;
+            shards_scanned: number;
+        };
+        Feed: {
+            prefix: string | null;
+            prefix_base64: string;
+            retain_ms: number;
+        };
+        FeedBody: {
+            retain_ms: number;
+        };
+        Feeds: {
+            feeds: components["schemas"]["Feed"][];
+        };
+        Field: string | string[];
+        Filter: {
+            and?: components["schemas"]["Filter"][] | null;
+            eq?: components["schemas"]["Comparison"] | null;
+            exists?: {
+                field: components["schemas"]["Field"];
+            } | null;
+            ge?: components["schemas"]["Comparison"] | null;
+            gt?: components["schemas"]["Comparison"] | null;
+            in?: {
+                field: components["schemas"]["Field"];
+                values: (string | number | boolean | null)[];
+            } | null;
+            le?: components["schemas"]["Comparison"] | null;
+            lt?: components["schemas"]["Comparison"] | null;
+            ne?: components["schemas"]["Comparison"] | null;
+            not?: components["schemas"]["Filter"] | null;
+            or?: components["schemas"]["Filter"][] | null;
+            starts_with?: {
+                field: components["schemas"]["Field"];
+                prefix: string;
+            } | null;
+        };
+        GetFields: {
+            key?: string | null;
+            key_base64?: string | null;
+        };
+        GetOperation: {
+            key?: string | null;
+            key_base64?: string | null;
+            op: "get";
+        };
+        Grant: {
+            prefix?: string | null;
+            prefix_base64?: string | null;
+            rights: ("read" | "write" | "admin" | "monitor")[];
+        };
+        Granted: {
+            prefix: string | null;
+            prefix_base64: string;
+            rights: ("read" | "write" | "admin" | "monitor")[];
+        };
+        Health: {
+            checks?: {
+                detail: string;
+                name: string;
+                ok: boolean;
+            }[];
+            healthy: boolean;
+            members?: components["schemas"]["Member"][];
+            node_id?: string;
+            problems?: string[];
+            reason?: string;
+            shards?: {
+                led: number;
+                under_replicated: number;
+            };
+            state?: string;
+            uptime_ms?: number;
+            version?: string;
+        };
+        Identity: {
+            cluster_name: string | null;
+            expires_ms: number | null;
+            grants: components["schemas"]["Granted"][];
+            kind: "admin" | "anyone" | "token" | "anonymous";
+            may_administer: boolean;
+            may_monitor: boolean;
+            name: string | null;
+            node_id: string | null;
+        };
+        Index: {
+            field: string;
+            keys_built: number;
+            name: string;
+            prefix: string | null;
+            prefix_base64: string;
+            progress_per_mille: number;
+            ready: boolean;
+            shards_ready: number;
+            shards_total: number;
+            unreachable_shards: number[];
+        };
+        IndexBody: {
+            field: components["schemas"]["Field"];
+            name: string;
+            prefix?: string | null;
+            prefix_base64?: string | null;
+        };
+        Indexes: {
+            indexes: components["schemas"]["Index"][];
+        };
+        Item: {
+            deadline?: components["schemas"]["Deadline"];
+            key: string | null;
+            key_base64: string;
+            value?: string | null;
+            value_base64?: string;
+            version: number;
+        };
+        Job: {
+            done: number;
+            failure: string;
+            from?: string | null;
+            job: number;
+            kind: "move" | "drain" | "decommission" | "transfer" | "unknown";
+            node?: string;
+            reason?: string;
+            shard?: number;
+            state: "running" | "cancelling" | "done" | "cancelled" | "failed" | "unknown";
+            to?: string | null;
+            total: number;
+            transfer?: {
+                hash_range: {
+                    first: string;
+                    last: string;
+                    share: number;
+                };
+                kind: "split" | "merge" | "shift";
+                phase: string | null;
+                reason: string;
+                source: number;
+                target: number;
+            };
+        };
+        Jobs: {
+            jobs: components["schemas"]["Job"][];
+        };
+        KeyToLock: {
+            key?: string | null;
+            key_base64?: string | null;
+            shared?: boolean;
+        };
+        LeaseBusy: {
+            acquired: false;
+            ticket: number;
+        };
+        LeaseGranted: {
+            acquired: true;
+            version: number;
+        };
+        Lock: {
+            age_ms: number;
+            coordinator_shard: number | null;
+            key?: string | null;
+            key_base64?: string;
+            keys: number;
+            kind: "write" | "read" | "range" | "snapshot" | "for_update" | "committed" | "unknown";
+            participants: number[];
+            shard: number;
+            transaction: string;
+            waiters: number;
+        };
+        LockBody: {
+            keys?: components["schemas"]["KeyToLock"][];
+            lease_ms?: number | null;
+            lock_token?: string | null;
+            previous_lock_token?: string | null;
+            ranges?: components["schemas"]["RangeToLock"][];
+        };
+        Locked: {
+            complete: boolean;
+            lock_token: string | null;
+            results: components["schemas"]["Result"][];
+        };
+        Locks: {
+            locks: components["schemas"]["Lock"][];
+            truncated: boolean;
+            unreachable_shards: number[];
+        };
+        Member: {
+            address?: string;
+            cores?: number;
+            gossip: {
+                capacity?: number;
+                feature_version?: number;
+                for_ms: number;
+                health?: "well" | "impaired" | "failing" | "";
+                incarnation?: string;
+                load_per_mille?: number;
+                settings_epoch?: number;
+                shard_map_epoch?: number;
+                state: "alive" | "suspect" | "dead" | "left" | "unknown";
+                stored_bytes?: number;
+                unreached_ms?: number;
+                version?: string;
+                zone?: string;
+            } | null;
+            healthy?: boolean;
+            node_id: string;
+            node_number?: number;
+            problems?: string[];
+            reachable: boolean;
+            shards_led?: number;
+            shards_total?: number;
+            shards_with_leader?: number;
+            state: string;
+            storage?: {
+                damages: number;
+                divergences: number;
+                free_bytes: number | null;
+                full: boolean;
+                logs_scrubbing: number;
+                scrub_passes: number;
+                shards_suspect: number;
+                stored_bytes: number;
+                values_repaired: number;
+            } | null;
+            uptime_ms?: number;
+            version?: string;
+        };
+        MergeBody: {
+            into?: number | null;
+        };
+        MoveBody: {
+            from?: string | null;
+            to?: string | null;
+        };
+        Nodes: {
+            nodes: components["schemas"]["Member"][];
+        };
+        OpenedSnapshot: {
+            missing_shards: number[];
+            snapshot: string;
+            ttl_ms: number;
+            version: number;
+        };
+        Operation: {
+            put: components["schemas"]["PutFields"];
+        } | {
+            delete: components["schemas"]["DeleteFields"];
+        } | {
+            get: components["schemas"]["GetFields"];
+        } | {
+            check: components["schemas"]["CheckFields"];
+        } | {
+            check_range: components["schemas"]["CheckRangeFields"];
+        } | {
+            add: components["schemas"]["AddFields"];
+        } | {
+            touch: components["schemas"]["TouchFields"];
+        } | {
+            patch: components["schemas"]["PatchFields"];
+        } | components["schemas"]["PutOperation"] | components["schemas"]["DeleteOperation"] | components["schemas"]["GetOperation"] | components["schemas"]["CheckOperation"] | components["schemas"]["CheckRangeOperation"] | components["schemas"]["AddOperation"] | components["schemas"]["TouchOperation"] | components["schemas"]["PatchOperation"];
+        Page: {
+            check_range?: components["schemas"]["CheckedRange"];
+            cursor: string | null;
+            items: components["schemas"]["Item"][];
+            stale?: boolean;
+            versions: components["schemas"]["ShardVersion"][];
+        };
+        PatchFields: {
+            if_absent?: boolean;
+            if_value?: string | null;
+            if_value_base64?: string | null;
+            if_version?: number | null;
+            json: unknown;
+            key?: string | null;
+            key_base64?: string | null;
+        };
+        PatchOperation: {
+            if_absent?: boolean;
+            if_value?: string | null;
+            if_value_base64?: string | null;
+            if_version?: number | null;
+            json: unknown;
+            key?: string | null;
+            key_base64?: string | null;
+            op: "patch";
+        };
+        Plan: {
+            dry_run: boolean;
+            findings: string[];
+            job: number | null;
+            steps: string[];
+        };
+        PutBody: {
+            if_value?: string | null;
+            if_value_base64?: string | null;
+            if_version?: number | null;
+            value?: string | null;
+            value_base64?: string | null;
+        };
+        PutFields: {
+            if_absent?: boolean;
+            if_value?: string | null;
+            if_value_base64?: string | null;
+            if_version?: number | null;
+            keep_ttl?: boolean | null;
+            key?: string | null;
+            key_base64?: string | null;
+            ttl?: (number | string) | null;
+            value?: string | null;
+            value_base64?: string | null;
+        };
+        PutOperation: {
+            if_absent?: boolean;
+            if_value?: string | null;
+            if_value_base64?: string | null;
+            if_version?: number | null;
+            keep_ttl?: boolean | null;
+            key?: string | null;
+            key_base64?: string | null;
+            op: "put";
+            ttl?: (number | string) | null;
+            value?: string | null;
+            value_base64?: string | null;
+        };
+        QueryBody: {
+            count?: boolean | null;
+            cursor?: string | null;
+            end?: string | null;
+            end_base64?: string | null;
+            keys_only?: boolean | null;
+            limit?: number | null;
+            order_by?: components["schemas"]["Field"] | null;
+            prefix?: string | null;
+            prefix_base64?: string | null;
+            reverse?: boolean | null;
+            select?: components["schemas"]["Field"][] | null;
+            start?: string | null;
+            start_base64?: string | null;
+            value_format?: "json" | "bytes" | null;
+            where?: (string | components["schemas"]["Filter"]) | null;
+            without_index?: boolean | null;
+        };
+        QueryItem: {
+            deadline?: components["schemas"]["Deadline"];
+            json?: unknown;
+            key: string | null;
+            key_base64: string;
+            value?: string | null;
+            value_base64?: string;
+            version: number;
+        };
+        QueryPage: {
+            count: number;
+            cursor: string | null;
+            explain: components["schemas"]["Explanation"];
+            items: components["schemas"]["QueryItem"][];
+            stale: boolean;
+        };
+        RangeDeleted: {
+            cursor: string | null;
+            deleted: number;
+        };
+        RangeToLock: {
+            end?: string | null;
+            end_base64?: string | null;
+            start?: string | null;
+            start_base64?: string | null;
+        };
+        RecentMetrics: {
+            at_ms: number[];
+            cpu_percent: number[];
+            errors_per_second: number[];
+            flush_p50_us: (number | null)[];
+            flush_p99_us: (number | null)[];
+            free_bytes: (number | null)[];
+            interval_ms: number;
+            missing_nodes: string[];
+            nodes: number[];
+            read_p50_us: (number | null)[];
+            read_p99_us: (number | null)[];
+            reads_per_second: number[];
+            stored_bytes: number[];
+            time_ms: number;
+            write_p50_us: (number | null)[];
+            write_p99_us: (number | null)[];
+            writes_per_second: number[];
+        };
+        ReleaseBody: {
+            keys?: components["schemas"]["KeyToLock"][];
+            lock_token: string;
+            ranges?: components["schemas"]["RangeToLock"][];
+        };
+        Released: {
+            complete: boolean;
+        };
+        Result: {
+            error: components["schemas"]["ErrorDetail"];
+            shard: number;
+        } | {
+            applied_index?: number;
+            deadline?: components["schemas"]["Deadline"];
+            found: true;
+            shard: number;
+            stale?: true;
+            value: string | null;
+            value_base64: string;
+            version: number;
+        } | {
+            applied_index?: number;
+            found: false;
+            shard: number;
+            stale?: true;
+            version: number;
+        } | {
+            shard: number;
+            sum: number;
+            sum_text?: string;
+            version: number;
+        } | {
+            existed: boolean;
+            shard: number;
+            version: number;
+        } | {
+            existed: boolean;
+            shard: number;
+        } | {
+            shard: number;
+            version: number;
+        } | {
+            shard: number;
+        };
+        RoleBody: {
+            grants: components["schemas"]["Grant"][];
+        };
+        Roles: {
+            roles: {
+                grants: components["schemas"]["Granted"][];
+                role: string;
+            }[];
+        };
+        RotationBody: {
+            keep_ms?: number;
+        };
+        Secret: {
+            secret: string;
+        };
+        SettingBody: {
+            value: number | string;
+        };
+        Settings: {
+            settings: {
+                default: number;
+                description: string;
+                least: number;
+                most: number;
+                name: string;
+                value: number;
+            }[];
+        };
+        Settled: {
+            applied: boolean;
+            version: number | null;
+        };
+        ShardReports: {
+            missing_nodes: string[];
+            shards: {
+                bytes: number | null;
+                copies: number | null;
+                copies_wanted: number | null;
+                hash_range: {
+                    first: string;
+                    last: string;
+                    share: number;
+                } | null;
+                keys: number | null;
+                leader_node: number | null;
+                nodes: number[];
+                reads_per_second: number;
+                shard: number;
+                writes_per_second: number;
+            }[];
+        };
+        ShardVersion: {
+            applied_index: number;
+            newer: boolean;
+            shard: number;
+            stale: boolean;
+        };
+        Shards: {
+            epoch: number;
+            shards: {
+                leader_core: number | null;
+                leader_node: number | null;
+                nodes: number[];
+                shard: number;
+            }[];
+        };
+        SplitBody: {
+            at?: string | null;
+        };
+        TokenBody: {
+            grants?: components["schemas"]["Grant"][];
+            lifetime_ms?: number;
+            roles?: string[];
+        };
+        Tokens: {
+            tokens: {
+                created_ms: number | null;
+                expires_ms: number | null;
+                grants: components["schemas"]["Granted"][];
+                last_used_ms: number | null;
+                roles: string[];
+                token: string;
+            }[];
+        };
+        TouchFields: {
+            if_value?: string | null;
+            if_value_base64?: string | null;
+            if_version?: number | null;
+            key?: string | null;
+            key_base64?: string | null;
+            persist?: boolean;
+            ttl?: (number | string) | null;
+        };
+        TouchOperation: {
+            if_value?: string | null;
+            if_value_base64?: string | null;
+            if_version?: number | null;
+            key?: string | null;
+            key_base64?: string | null;
+            op: "touch";
+            persist?: boolean;
+            ttl?: (number | string) | null;
+        };
+        TransferLeaderBody: {
+            to: string;
+        };
+        WatchEvent: components["schemas"]["Change"] | components["schemas"]["WatchProgress"] | components["schemas"]["Error"];
+        WatchProgress: {
+            cursor: string;
+            resolved_version: number;
+            unavailable_shards: number[];
+        };
+        Written: {
+            version: number;
+        };
+    };
+    responses: never;
+    parameters: never;
+    requestBodies: never;
+    headers: never;
+    pathItems: never;
+}
+export type $defs = Record<string, never>;
+export type operations = Record<string, never>;

@@ -1,0 +1,63 @@
+// A cluster of three nodes that hang and die.
+
+import assert from 'node:assert/strict';
+import { readFileSync } from 'node:fs';
+import { test } from 'node:test';
+
+import * as krita from 'kritaclient';
+
+import { LONG, range, rejection, startNode, until } from './support.js';
+
+const cluster = await startNode({ nodes: 3 });
+const second = (await cluster.client().admin.health()).find((member) => member.node_id === 'node2');
+const signal = (node, name) =>
+  process.kill(Number(readFileSync(`${cluster.environment.KRITA_PROFILE}/node${node}/kritad.pid`, 'utf8')), name);
+
+/** Runs transfers, puts, a watch and a lock through node 1, and calls `fault` in the middle. */
+async function survive(prefix, fault) {
+  const db = cluster.client({ timeout: 30 });
+  const [watch, lock] = await Promise.all([db.watch(`${prefix}sum`).start(), db.lock(`${prefix}lock`, { ttl: 30 })]);
+  const work = async (worker) => {
+    for (const round of range(10)) {
+      if (worker === 0 && round === 3) fault();
+      await db.transact((t) => (t.add(`${prefix}sum`), t.add(`${prefix}debt/${worker}`, -1)), { fence: lock });
+      await Promise.all(range(4).map((index) => db.put(`${prefix}put/${worker}/${round}/${index}`, '')));
+    }
+  };
+  await Promise.all(range(4).map(work));
+  assert.deepEqual([await db.add(`${prefix}sum`, 0), await db.count(`${prefix}put/`)], [40n, 160]);
+  for (const sum of range(40)) assert.equal((await watch.poll()).value.number(), sum + 1);
+  assert.equal(await lock.release(), true);
+  await db.close();
+}
+
+test('work continues when its node hangs', LONG, async () => {
+  await survive('hung/', () => signal(1, 'SIGSTOP')).finally(() => signal(1, 'SIGCONT'));
+  const db = cluster.client();
+  await until(async () => (await db.admin.health()).every((member) => member.state === 'serving'));
+});
+
+test('work continues when its node is killed', () => survive('killed/', () => signal(1, 'SIGKILL')));
+
+test('every call ends at its time limit in an outage', async () => {
+  const hanging = await cluster.client({ nodes: second.address, discover: false }).connect();
+  const refused = cluster.client();
+  signal(2, 'SIGSTOP');
+  try {
+    const options = { timeout: 0.3 };
+    // The first request uses the open connection, so it reaches the node.
+    await rejection(hanging.put('a', '', options), krita.OutcomeUnknown);
+    const reads = (db) => [
+      db.get('a', options),
+      db.wait('a', options),
+      db.lock('a', { ttl: 5, ...options }),
+      db.watch('a', options).start(),
+      db.snapshot('', options),
+      db.transact((t) => t.get('a'), options),
+    ];
+    const calls = [...reads(hanging), ...reads(refused), refused.put('a', '', options)];
+    await Promise.all(calls.map((call) => rejection(call, krita.UnavailableError)));
+  } finally {
+    signal(2, 'SIGCONT');
+  }
+});

@@ -1,0 +1,32 @@
+// Compiles the examples of the TypeScript guide with strict types, and runs them in order on one node.
+
+import assert from 'node:assert/strict';
+import { mkdirSync, rmSync, writeFileSync } from 'node:fs';
+import { test } from 'node:test';
+
+import { CLEAN_ENVIRONMENT, PACKAGE, announced, blocks, run, startNode } from './support.js';
+
+test("the guide's examples print the documented output", async () => {
+  const examples = blocks('../../docs/develop/typescript.md', 'ts');
+  const folder = `${PACKAGE}/build/guide`;
+  rmSync(folder, { recursive: true, force: true });
+  mkdirSync(folder, { recursive: true });
+  examples.forEach((code, index) => writeFileSync(`${folder}/${index}.ts`, code));
+  // The package's declarations are checked too, and must not need the types of Node.js.
+  const compilerOptions = {
+    strict: true,
+    target: 'es2022',
+    module: 'nodenext',
+    types: [],
+    skipDefaultLibCheck: true,
+    rootDir: '.',
+  };
+  writeFileSync(`${folder}/tsconfig.json`, JSON.stringify({ compilerOptions }));
+  await run(`${PACKAGE}/node_modules/.bin/tsc`, ['-p', folder]).catch(({ stdout }) => assert.fail(stdout));
+
+  const env = { ...CLEAN_ENVIRONMENT, ...(await startNode()).environment };
+  for (const [index, code] of examples.entries()) {
+    const { stdout } = await run(process.execPath, [`${folder}/${index}.js`], { env, timeout: 60_000 });
+    assert.equal(stdout, announced(code), code);
+  }
+});

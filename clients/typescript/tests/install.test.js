@@ -1,0 +1,38 @@
+// Installs the package outside the checkout, and runs the transfer of its README.
+
+import assert from 'node:assert/strict';
+import { cpSync, mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { tmpdir } from 'node:os';
+import { test } from 'node:test';
+
+import { CLEAN_ENVIRONMENT, LONG, PACKAGE, announced, blocks, run, startNode } from './support.js';
+
+const node = await startNode();
+
+/** Runs a script in a new project, and then the README's example. */
+async function installAndTransfer(t, script) {
+  const root = mkdtempSync(`${tmpdir()}/krita-typescript-`);
+  t.after(() => rmSync(root, { recursive: true, force: true }));
+  const cwd = `${root}/project`;
+  mkdirSync(cwd);
+  writeFileSync(`${cwd}/package.json`, '{}');
+  const env = { ...CLEAN_ENVIRONMENT, npm_config_audit: 'false', npm_config_prefer_offline: 'true' };
+  await run('bash', ['-ec', script(root)], { cwd, env });
+  const [example] = blocks('README.md', 'js');
+  writeFileSync(`${cwd}/transfer.mjs`, example);
+  const { stdout } = await run(process.execPath, ['transfer.mjs'], { cwd, env: { ...env, ...node.environment } });
+  assert.equal(stdout, announced(example));
+}
+
+// The package is already built, and other tests are reading it.
+test('from the tarball', (t) =>
+  installAndTransfer(t, () => `npm install "./$(npm pack --silent --ignore-scripts '${PACKAGE}')"`));
+
+test("from a git URL, by the README's instructions", LONG, (t) =>
+  installAndTransfer(t, (root) => {
+    const filter = (path) => !/^\/?(node_modules|dist|build)$/.test(path.slice(PACKAGE.length));
+    cpSync(PACKAGE, `${root}/origin/clients/typescript`, { recursive: true, filter });
+    const commit = 'git init -q && git add . && git -c user.name=test -c user.email=test@localhost commit -qm test';
+    return `(cd ../origin && ${commit})\n${blocks('README.md', 'sh')[0].replace('URL', `file://${root}/origin`)}`;
+  }),
+);

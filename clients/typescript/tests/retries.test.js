@@ -1,0 +1,163 @@
+// Exactly-once writes, unknown outcomes and shared requests, with requests and responses that get lost.
+
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+
+import * as krita from 'kritaclient';
+
+import { fetchOf, intercepted, isWrite, loseResponse, range, rejection, startNode, until } from './support.js';
+
+const node = await startNode();
+const db = node.client();
+
+test('a write whose responses are lost is applied once', async () => {
+  let writes = 0;
+  const flaky = intercepted(node, (_, init, send) => (isWrite(init) && ++writes % 3 ? loseResponse(send) : send()));
+  assert.equal(await flaky.add('once', 1), 1n);
+  await flaky.transact((t) => (t.add('once'), t.add('other')));
+  const results = await flaky.batch(['once', 'other'].map((key) => ({ op: 'add', key, delta: 1 })));
+  assert.deepEqual(
+    results.map(({ sum }) => sum),
+    [3n, 2n],
+  );
+  assert.equal(await flaky.put('fresh', '', { ifVersion: 0 }), (await db.get('fresh')).version);
+  assert.equal(await flaky.delete('fresh'), true);
+  assert.equal(writes, 15);
+});
+
+test('a shared batch that is repeated does not overwrite later writes', async () => {
+  let isLost = false;
+  const flaky = intercepted(node, async (_, init, send) => {
+    if (!isWrite(init) || isLost) return send();
+    isLost = true;
+    await loseResponse(send).finally(() => db.put('shared/0', 'later'));
+  });
+  await Promise.all(range(20).map((index) => flaky.put(`shared/${index}`, 'first')));
+  assert.equal((await db.get('shared/0')).text(), 'later');
+});
+
+test('resolve reports an unknown outcome, and blocks a late copy', async () => {
+  for (const arrives of [true, false]) {
+    const late = [];
+    const flaky = intercepted(node, (url, init, send) => {
+      if (!isWrite(init) || url.includes('/settle')) return send();
+      late.push(send);
+      return arrives ? loseResponse(send) : Promise.reject(new Error('the request was delayed'));
+    });
+    await flaky.connect();
+    const [key, options] = [`unknown/${arrives}`, { timeout: 1 }];
+    const calls = [flaky.add(key, 1, options), flaky.transact((t) => t.add(`${key}/t`), options)];
+    for (const error of await Promise.all(calls.map((call) => rejection(call, krita.OutcomeUnknown)))) {
+      assert.ok(!(error instanceof krita.NotApplied));
+      assert.equal(await flaky.resolve(error), arrives);
+      await rejection(db.resolve(error), krita.RequestError);
+    }
+    for (const send of late) await (await send({ signal: undefined })).arrayBuffer();
+    const expected = arrives ? '1' : undefined;
+    assert.deepEqual(
+      (await db.getMany([key, `${key}/t`])).map((entry) => entry?.text()),
+      [expected, expected],
+    );
+  }
+});
+
+test('an error after a lost attempt is not reported as not applied', async () => {
+  let writes = 0;
+  const denial = () => Response.json({ error: { name: 'PERMISSION_DENIED', message: 'denied' } }, { status: 403 });
+  const flaky = intercepted(node, (_, init, send) =>
+    !isWrite(init) ? send() : writes++ ? denial() : loseResponse(send),
+  );
+  await rejection(flaky.add('denied later'), krita.OutcomeUnknown);
+});
+
+test('a write gets a new session if the client has the wrong time', async () => {
+  const skewed = intercepted(node, async (url, _, send) => {
+    const response = await send();
+    return url.endsWith('/v1/cluster') ? Response.json({ ...(await response.json()), log_time_ms: 1 }) : response;
+  });
+  assert.equal(await skewed.add('skewed'), 1n);
+});
+
+test('concurrent calls share requests, and keep their own results', async () => {
+  const token = await db.admin.createToken('sharer', { read: ['ours/'], write: ['ours/'] });
+  let requests = 0;
+  const client = await intercepted(node, (_url, _init, send) => (requests++, send()), { token }).connect();
+  const versions = await Promise.all(range(100).map((index) => client.put(`ours/${index}`, `${index}`)));
+  const entries = await Promise.all(range(100).map((index) => client.get(`ours/${index}`)));
+  assert.deepEqual(
+    entries.map((entry) => [entry.number(), entry.version]),
+    versions.map((version, index) => [index, version]),
+  );
+  assert.ok(requests < 20, `${requests} requests`);
+
+  const outcomes = await Promise.allSettled([
+    client.put('ours/a', '1'),
+    client.put('ours/a', '2'),
+    client.put('theirs/a', ''),
+    client.put('ours/b', '', { ttl: 1e10 }),
+    client.get('ours/1'),
+    client.get('theirs/a'),
+  ]);
+  const errors = [undefined, undefined, 'AccessError', 'RequestError', undefined, 'AccessError'];
+  assert.deepEqual(
+    outcomes.map(({ reason }) => reason?.name),
+    errors,
+  );
+});
+
+/** Aborts the last of 200 puts while their batch is lost, and resolves it. */
+async function abortOneOfMany(cluster, prefix, arrives) {
+  const controller = new AbortController();
+  const client = intercepted(cluster, async (url, init, send) => {
+    if (!isWrite(init) || controller.signal.aborted) return send();
+    if (arrives) await (await send()).arrayBuffer();
+    controller.abort();
+    await resolved;
+    throw new Error('lost');
+  });
+  await client.connect();
+  const others = range(199).map((index) => client.put(`${prefix}${index}`, ''));
+  const aborted = client.put(`${prefix}last`, '', controller);
+  const resolved = rejection(aborted, krita.OutcomeUnknown).then((error) => client.resolve(error));
+  assert.equal(await resolved, arrives);
+  await Promise.all(others);
+  assert.equal(await client.count(prefix), arrives ? 200 : 199);
+}
+
+test('an abort affects only its own caller in a shared batch', async () => {
+  await abortOneOfMany(node, 'arrived/', true);
+  await abortOneOfMany(node, 'lost/', false);
+});
+
+test('an abort before a write is sent rejects with the reason', async () => {
+  const controller = new AbortController();
+  const put = db.put('never', '', controller);
+  controller.abort(new RangeError());
+  await rejection(put, RangeError);
+  await rejection(db.add('never', 1, controller), RangeError);
+  assert.equal(await db.get('never'), undefined);
+});
+
+test('a shared write is resolved on a slice that a shard boundary divides', async () => {
+  const headers = { authorization: `Bearer ${node.environment.KRITA_TOKEN}`, 'content-type': 'application/json' };
+  const rest = async (method, path, body) =>
+    (await fetchOf(node)(`https://${node.address}${path}`, { method, headers, body: JSON.stringify(body) })).json();
+  const candidates = range(200).map((index) => `divided/${index}`);
+  const { results } = await rest('POST', '/v1/batch', { operations: candidates.map((key) => ({ get: { key } })) });
+  const keys = candidates.filter((_, index) => results[index].shard === 1);
+  await rest('PUT', '/v1/cluster/settings/balance_cores', { value: 1 });
+  const { slices } = await rest('GET', '/v1/cluster');
+  const job = await db.admin.splitShard(1, { position: 2n ** 63n / BigInt(slices) });
+  await until(async () => (await rest('GET', `/v1/jobs/${job}`)).state === 'done');
+
+  const controller = new AbortController();
+  const client = intercepted(node, async (url, init, send) => {
+    const response = await send();
+    if (isWrite(init) && (await response.clone().json()).complete) controller.abort();
+    return response;
+  });
+  await client.connect();
+  const errors = await Promise.all(keys.map((key) => rejection(client.put(key, '', controller), krita.OutcomeUnknown)));
+  assert.equal(await db.count('divided/'), keys.length);
+  for (const error of errors.reverse()) assert.equal(await client.resolve(error), true);
+});

@@ -1,0 +1,166 @@
+// Transactions: isolation, retries and misuse.
+
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+
+import * as krita from 'kritaclient';
+
+import { range, rejection, startNode } from './support.js';
+
+const node = await startNode();
+const db = node.client();
+const texts = async (...keys) => (await db.getTogether(keys)).map((entry) => entry?.text());
+
+test('contended transfers all finish, and readers see a constant total', async () => {
+  const accounts = ['acct/a', 'acct/b', 'acct/c'];
+  await db.putMany(accounts.map((key) => [key, '100']));
+  const transfer = (client, from, to) =>
+    client.transact(
+      async (t) => {
+        const [source, target] = await Promise.all([t.get(from), t.get(to)]);
+        t.put(from, `${source.number() - 1}`);
+        t.put(to, `${target.number() + 1}`);
+      },
+      { timeout: 60 },
+    );
+  const audit = (read) =>
+    db.transact(
+      async (t) =>
+        assert.equal(
+          (await read(t)).reduce((sum, entry) => sum + entry.number(), 0),
+          300,
+        ),
+      { timeout: 60 },
+    );
+  const clients = [db, node.client()];
+  await Promise.all([
+    ...range(30).map((index) => transfer(clients[index % 2], accounts[index % 3], accounts[(index + 1) % 3])),
+    ...range(3).map(() => audit((t) => t.scan('acct/'))),
+    ...range(3).map(() => audit(async (t) => [await t.get('acct/a'), await t.get('acct/b'), await t.get('acct/c')])),
+  ]);
+  assert.deepEqual(await texts(...accounts), ['100', '100', '100']);
+});
+
+test('a scan prevents phantoms', async () => {
+  const join = (name) =>
+    db.transact(
+      async (t) => {
+        if ((await t.scan('game/', { limit: 4 })).length === 4) return false;
+        t.put(`game/${name}`, '');
+        return true;
+      },
+      { timeout: 60 },
+    );
+  assert.equal((await Promise.all(range(8).map(join))).filter(Boolean).length, 4);
+  assert.equal(await db.count('game/'), 4);
+});
+
+test("reads and scans see the transaction's own writes", async () => {
+  await db.putMany({ 'own/a': '1', 'own/b': '2', 'own/c': '3', 'own/d': '4', 'own/e': '5', 'own/f': '6' });
+  await db.putJson('doc', { id: 2n ** 60n + 1n, a: { b: 1 } }, { ttl: 600 });
+  await db.transact(async (t) => {
+    t.delete('own/a');
+    t.add('own/b', 10);
+    t.put('own/g', '7');
+    t.add('own/g');
+    const scan = async (options) => (await t.scan('own/', options)).map((entry) => entry.text());
+    assert.deepEqual(await scan({ limit: 2 }), ['12', '3']);
+    assert.deepEqual(await scan({ limit: 2, reverse: true }), ['8', '6']);
+    await Promise.all([t.patch('doc', { a: { c: 2 } }), t.patch('doc', { a: { b: null } })]);
+    assert.deepEqual([await t.touch('own/c', 600), await t.persist('own/none')], [true, false]);
+  });
+  assert.deepEqual(await texts('own/a', 'own/b', 'own/g'), [undefined, '12', '8']);
+  assert.deepEqual(await db.getJson('doc'), { id: 2n ** 60n + 1n, a: { c: 2 } });
+  assert.ok((await db.get('doc')).expiresAt && (await db.get('own/c')).expiresAt);
+});
+
+test('every add keeps its bounds, and a failure writes nothing', async () => {
+  await db.put('stock', '3');
+  const steps = [
+    (t) => t.add('stock', -4, { atLeast: 0 }),
+    (t) => (t.add('stock', -4, { atLeast: 0 }), t.add('stock', 10)),
+    (t) => (t.add('stock', 4, { atMost: 6 }), t.add('stock', -4, { atMost: 100 })),
+    (t) => (t.add('stock', -4, { atLeast: 0 }), t.put('stock', '9')),
+    async (t) => (await t.get('stock'), t.add('stock', -4, { atLeast: 0 })),
+  ];
+  for (const step of steps) {
+    const error = await rejection(
+      db.transact(async (t) => (t.put('sold', ''), step(t))),
+      krita.OutOfBounds,
+    );
+    assert.equal(error.key, 'stock');
+  }
+  assert.deepEqual(await texts('stock', 'sold'), ['3', undefined]);
+});
+
+test('a failed condition is not retried', async () => {
+  const version = await db.put('receipt', 'paid');
+  for (const reads of [false, true]) {
+    let runs = 0;
+    const body = async (t) => (runs++, reads && (await t.get('receipt')), t.put('receipt', '', { ifVersion: 0 }));
+    const error = await rejection(db.transact(body), krita.WriteConditionFailed);
+    assert.deepEqual([error.key, error.currentVersion, runs], ['receipt', version, 1]);
+  }
+});
+
+test('an error that comes from inconsistent reads never reaches the caller', async () => {
+  await db.putMany({ left: '0', right: '0' });
+  let runs = 0;
+  await db.transact(async (t) => {
+    const left = await t.get('left');
+    if (runs++ === 0) await db.transact((other) => (other.add('left'), other.add('right')));
+    assert.equal((await t.get('right')).text(), left.text());
+  });
+  assert.equal(runs, 2);
+  await rejection(
+    db.transact((t) => (t.put('left', 'x'), Promise.reject(new RangeError()))),
+    RangeError,
+  );
+  assert.deepEqual(await texts('left'), ['1']);
+});
+
+test('reads for update queue instead of conflicting, and an abort releases them', async () => {
+  const increment = async (t) => t.put('hot', `${((await t.get('hot', { forUpdate: true }))?.number() ?? 0) + 1}`);
+  await Promise.all(range(10).map(() => db.transact(increment, { timeout: 60 })));
+  await rejection(
+    db.transact(async (t) => (await increment(t), Promise.reject(new RangeError()))),
+    RangeError,
+  );
+  assert.equal(await db.add('hot', 0), 10n);
+});
+
+test('a token that may not lock what it reads still commits', async () => {
+  const token = await db.admin.createToken('narrow', { read: ['rate', 'mine'], write: ['mine'] });
+  let runs = 0;
+  await node.client({ token }).transact(async (t) => {
+    await t.getMany(['rate', 'mine']);
+    if (runs++ < 2) await db.add('rate');
+    t.put('mine', 'done');
+  });
+  assert.deepEqual([runs, await texts('mine')], [3, ['done']]);
+});
+
+test('conflicts until the timeout name the key', async () => {
+  const token = await db.admin.createToken('starved', { read: ['moving'], write: ['result'] });
+  const body = async (t) => (await t.get('moving'), await db.add('moving'), t.put('result', ''));
+  const error = await rejection(node.client({ token }).transact(body, { timeout: 1 }), krita.KritaError);
+  // The timeout can also pass while a commit is in flight.
+  if (!(error instanceof krita.OutcomeUnknown))
+    assert.deepEqual([error.name, error.key], ['ConditionFailed', 'moving']);
+});
+
+test('misuse writes nothing', async () => {
+  const leaked = await db.transact((t) => t);
+  assert.throws(() => leaked.put('late', ''), TypeError);
+  await rejection(
+    db.transact((t) => (t.put('late', ''), void t.patch('doc', {}).catch(() => {}))),
+    TypeError,
+  );
+  const controller = new AbortController();
+  const hanging = db.transact(
+    (t) => (t.put('late', ''), new Promise(() => controller.abort(new RangeError()))),
+    controller,
+  );
+  await rejection(hanging, RangeError);
+  assert.deepEqual(await texts('late'), [undefined]);
+});
