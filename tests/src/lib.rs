@@ -4,7 +4,6 @@
 //! This crate does not depend on the node. The cluster simulation, which is slow to compile, is in `krita_simulation`.
 
 pub mod callgrind;
-pub mod console;
 pub mod data;
 pub mod expiry;
 pub mod history;
@@ -12,6 +11,7 @@ pub mod linearizability;
 pub mod machine;
 pub mod native;
 pub mod network;
+pub mod npm;
 pub mod process;
 pub mod python;
 pub mod release;

@@ -6,7 +6,7 @@
 use std::process::Command;
 use std::{env, fs};
 
-use krita_tests::console::with_tools;
+use krita_tests::npm::with_tools;
 use krita_tests::process::Cluster;
 use krita_tests::source::profile;
 
@@ -17,7 +17,7 @@ fn console_works_end_to_end() {
     if !is_installed("chromium") {
         return println!("SKIP: chromium is not on PATH");
     }
-    let Some(console) = with_tools() else { return };
+    let Some(console) = with_tools("console") else { return };
     // The audit file's path is relative to each node's own directory.
     let mut cluster = Cluster::start_empty_with(3, 3, 8, &[("KRITA_AUDIT_FILE", "audit.log")]);
     let audit_log = cluster.data_directory(1).with_file_name("audit.log");

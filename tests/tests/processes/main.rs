@@ -70,5 +70,6 @@ mod system_calls;
 mod temporary;
 mod transactions;
 mod tunnel;
+mod typescript;
 mod watch_clients;
 mod watches;
