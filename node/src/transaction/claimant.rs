@@ -22,6 +22,9 @@ use crate::transaction::wire::{STEP_TIMEOUT, send};
 /// The most requests that one claimant has in flight.
 const REQUESTS_AT_ONCE: usize = 16;
 
+/// Each swap leaves a claim behind. They are challenged after a write that finds more than this many per moved value.
+const UNCHALLENGED_MAX: usize = 2;
+
 /// Whether a write may have its unique values.
 #[derive(Debug)]
 pub(crate) enum Verdict {
@@ -39,7 +42,7 @@ pub(crate) enum Verdict {
 struct Handled {
     own: Vec<Claim>,
     obsolete: Vec<Claim>,
-    /// Claims that the write need not challenge, but that are so many that they hide others.
+    /// Claims that the write need not challenge, but that would otherwise pile up.
     crowding: Vec<Claim>,
 }
 
@@ -106,7 +109,7 @@ async fn contest(
         demands.wanted().iter().map(|demand| (demand.value, demand)).collect();
     let (earlier, is_truncated) = register(host, demands, &mut handled.own, deadline).await?;
     let (mut same_key, mut replaced, mut oldest, mut others) =
-        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        (Vec::<Claim>::new(), Vec::<Claim>::new(), Vec::new(), Vec::new());
     let mut challenged = BTreeSet::new();
     for claim in earlier {
         match wanted.get(&claim.value) {
@@ -148,10 +151,12 @@ async fn contest(
     }
     // The new claim replaces older ones of its key only if every claimant in between has been fenced. Such a claimant
     // may not have read the older ones yet, and it ignores the new one.
-    if replaced.is_empty() {
-        handled.obsolete.extend(same_key);
+    let moved: BTreeSet<UniqueValue> = replaced.iter().map(|claim| claim.value).collect();
+    handled.obsolete.extend(same_key.extract_if(.., |claim| !moved.contains(&claim.value)));
+    if same_key.len() + replaced.len() > moved.len() * UNCHALLENGED_MAX {
+        handled.crowding = [same_key, replaced].concat();
     }
-    Ok(Verdict::Free { moves_values: !replaced.is_empty() })
+    Ok(Verdict::Free { moves_values: !moved.is_empty() })
 }
 
 /// Registers the claims, and adds them to `own`. Returns the earlier claims on their values, oldest first for each

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `writer` | Checks and proposes a plain write |
 //! | `service` | Serves `ClaimStep`: registers and releases claims, and answers challenges |
+//! | `earlier` | Chooses the claims that the reply to a registration lists |
 //! | `verifier` | Starts to enforce a new index, and claims the values of the existing keys |
 //! | `sweeper` | Removes the claims that no key needs any longer |
 //! | `view` | Reads the unique values of keys from a pinned view |
@@ -20,6 +21,7 @@ use crate::replication::disk_space::DiskSpaceMonitor;
 use crate::transaction::Host;
 use crate::writes::patch::Patcher;
 
+mod earlier;
 mod service;
 mod sweeper;
 mod verifier;

@@ -18,6 +18,7 @@ use krita_node_machine::command::step::Step;
 use krita_node_machine::command::unique::UniqueStep;
 use krita_node_machine::indexes::Definition;
 use krita_node_machine::unique::Claim;
+use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, ClaimStanding};
@@ -27,10 +28,11 @@ use crate::context::leader_handle::LeaderTerm;
 use crate::context::{Handles, LeaderHandle, ReplicaSet};
 use crate::replication::disk_space::DiskSpaceMonitor;
 use crate::transaction::part_moved;
+use crate::unique::earlier::EarlierClaims;
 use crate::unique::view::{KeyState, KeyView, led_machine, pin, read_claims, shard_left};
 
-/// The most earlier claims in one reply.
-const EARLIER_MAX: usize = 1024;
+/// The most claims that are read at a time.
+const PAGE_CLAIMS_MAX: usize = 256;
 
 /// How long a challenge waits for locks, before jitter. Two transactions can wait for each other's keys, and the jitter
 /// lets one of them abort first.
@@ -117,18 +119,18 @@ impl<R: Runtime> ClaimService<R> {
             let owns_all = values.iter().all(|value| ownership.owns(HashRange::at(value.position)));
             if owns_all { pin(replica) } else { Err(part_moved()) }
         })??;
-        let mut reply = v1::ClaimStepReply { version, ..Default::default() };
+        let mut earlier = EarlierClaims::default();
         for value in values {
-            let (start, end) = (value.claims_from(0), value.claims_from(version));
-            let earlier =
-                read_claims(&view, &start, Some(&end[..]), EARLIER_MAX - reply.earlier.len()).await?;
-            reply.earlier.extend(earlier.iter().map(Claim::encode));
-            if reply.earlier.len() >= EARLIER_MAX {
-                reply.truncated = true;
-                break;
+            let (mut start, end) = (Bytes::from(value.claims_from(0)), value.claims_from(version));
+            while !earlier.is_truncated() {
+                let page = read_claims(&view, &start, Some(&end[..]), PAGE_CLAIMS_MAX).await?;
+                page.iter().for_each(|claim| earlier.add(claim));
+                let Some(last) = page.get(PAGE_CLAIMS_MAX - 1) else { break };
+                start = successor(&last.encode());
+                self.runtime.pause().await;
             }
         }
-        Ok(reply)
+        Ok(earlier.into_reply(version))
     }
 
     /// Finds out whether the key of each claim has the claimed value, and fences the keys that do not.
