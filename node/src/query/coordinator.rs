@@ -141,7 +141,6 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
         let cluster = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?;
         let state = self.meta.state().clone().filter(|state| state.feature().0 >= Feature::Queries.version());
         let state = state.ok_or_else(|| Failure::needs_upgrade("queries"))?;
-        request.query.check_filter_feature(state.feature().0)?;
         request.check_features(state.feature().0)?;
         let parts = match &request.snapshot {
             None => plan::of_ring(&self.host.ring(), &request.query.range),

@@ -172,8 +172,12 @@ impl ClientQuery {
         })
     }
 
-    /// Fails if the request aggregates or belongs to a transaction, and the cluster's version lacks that feature.
+    /// Fails if the request uses a feature that the cluster's version lacks.
     pub fn check_features(&self, feature_version: u32) -> Result<(), Failure> {
+        let filter_feature = self.query.filter.as_ref().and_then(Filter::required_feature);
+        if filter_feature.is_some_and(|needed| feature_version < needed.version()) {
+            return Err(Failure::needs_upgrade("filters on array elements and times"));
+        }
         if self.query.aggregation.is_some() && feature_version < Feature::Aggregates.version() {
             return Err(Failure::needs_upgrade("aggregates"));
         }

@@ -13,7 +13,6 @@ use crate::error::{Error, Result};
 use crate::expiry::{Expiry, Record};
 use crate::query::{Direction, Query};
 use crate::types::{Add, BatchOperation, Condition, Patch, ScanOptions, ScannedRange};
-use crate::v1;
 
 /// Where the result of a read came from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
