@@ -9,6 +9,7 @@ use kritaclient::{Error, Expiry, Operation, OperationOutcome};
 
 use crate::connection::OnTimeout;
 use crate::data::write::OutcomeResolver;
+use crate::output::shown;
 
 /// A chunk has at most `CHUNK_KEYS` keys, and exceeds `CHUNK_BYTES` by at most one pair.
 pub(crate) const CHUNK_KEYS: usize = 4_096;
@@ -35,7 +36,15 @@ pub(crate) fn put(
         |pairs| client.put_many_expiring(pairs).into_iter().map(|result| result.map(|_| true)).collect();
     write(pairs, on_timeout, send, |errors| settle(client, errors), || settles(client))
         .left
-        .map_or(Ok(()), Err)
+        .map_or(Ok(()), |error| Err(with_duplicate_key(error)))
+}
+
+/// Adds the rejected key to the message of a unique violation, for a command that writes many keys.
+pub(crate) fn with_duplicate_key(mut error: Error) -> Error {
+    if let Error::UniqueViolation { key, detail, .. } = &mut error {
+        detail.message = format!("{}: {}", shown(key), detail.message);
+    }
+    error
 }
 
 /// Deletes the keys, and counts those that existed. If a delete's outcome is unknown at first and later resolves to

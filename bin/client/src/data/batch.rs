@@ -153,7 +153,9 @@ pub(super) fn run(
 /// Adds the key to the message of a failed condition. The error's index counts the operations first, and then the
 /// checks.
 fn with_failed_key(error: Error, operations: &[BatchOperation], checks: &[(Bytes, u64)]) -> Error {
-    let Error::ConditionFailed { current_version, operation, mut detail } = error else { return error };
+    let Error::ConditionFailed { current_version, operation, mut detail } = error else {
+        return crate::chunks::with_duplicate_key(error);
+    };
     let changed: BTreeSet<&Bytes> = operations.iter().map(BatchOperation::key).collect();
     let left: BTreeSet<&Bytes> = checks.iter().map(|(key, _)| key).collect();
     let mut keys = operations.iter().map(BatchOperation::key).chain(left.difference(&changed).copied());

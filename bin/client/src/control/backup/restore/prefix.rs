@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::super::part::Record;
 use super::super::with_outcome;
-use super::reconcile::{Cluster, Counts, Policy, Step, apply, compare};
+use super::reconcile::{Cluster, Counts, Policy, Postponed, Step, apply, compare};
 use super::sorter::{Sorted, Sorter};
 use super::source::Source;
 use super::{Mode, NOTHING_RESTORED, RestoreArguments, note_expired};
@@ -208,12 +208,15 @@ impl PrefixRestore<'_> {
 
     fn write(&self, wanted: &mut Sorted, total: u64) -> Result<Counts, Failure> {
         let (progress, mut counts) = (Progress::of_keys("restoring", total), Counts::default());
+        let mut postponed = Postponed::default();
         let write = |steps: Vec<Step>, counts: &mut Counts| {
-            apply(self.client, steps, self.on_timeout, counts)?;
+            apply(self.client, steps, self.on_timeout, counts, &mut postponed)?;
             progress.at(counts.total());
             Ok(())
         };
-        compare(wanted.read()?, self.scan(), self.policy(), &mut counts, write).map_err(|failure| {
+        let compared = compare(wanted.read()?, self.scan(), self.policy(), &mut counts, write);
+        let finish = |()| postponed.finish(self.client, self.on_timeout, &mut counts).map_err(Failure::from);
+        compared.and_then(finish).map_err(|failure| {
             let (done, flags) = (counts.writes(), self.flags_to_repeat());
             with_outcome(failure, &format!("{done} keys were changed; run the command again with {flags}"))
         })?;

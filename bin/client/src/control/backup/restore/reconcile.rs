@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::super::part::Record;
 use super::sorter::Records;
-use crate::chunks::{CHUNK_KEYS, expiry_at};
+use crate::chunks::{CHUNK_KEYS, expiry_at, with_duplicate_key};
 use crate::connection::OnTimeout;
 use crate::failure::Failure;
 
@@ -21,6 +21,9 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// How many attempts in a row may complete no write of a batch. Each attempt gets the full timeout.
 const ATTEMPTS: u32 = 5;
+
+/// The most bytes of writes that wait for the end of the restore.
+const POSTPONED_BYTES_MAX: usize = 256 << 20;
 
 /// What happens to the keys that the cluster already has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,6 +60,14 @@ pub(super) struct Step {
     version: u64,
 }
 
+/// The writes that a unique index has rejected. A key that is restored later may give up their values.
+#[derive(Default)]
+pub(super) struct Postponed {
+    steps: Vec<Step>,
+    bytes: usize,
+    last_error: Option<Error>,
+}
+
 /// The requests that apply steps. Each returns one result per item, in order.
 pub(super) trait Cluster {
     /// A failed condition may also fail other operations.
@@ -80,6 +91,44 @@ impl Counts {
             (Some(_), 0) => self.created += 1,
             (Some(_), _) => self.overwritten += 1,
         }
+    }
+}
+
+impl Postponed {
+    /// Applies the writes. Fails once a whole round has applied none.
+    pub(super) fn finish(
+        mut self,
+        cluster: &impl Cluster,
+        on_timeout: OnTimeout,
+        counts: &mut Counts,
+    ) -> Result<(), Error> {
+        while let Some(error) = self.last_error.take() {
+            let steps = std::mem::take(&mut self).steps;
+            let (count, mut batch, mut batch_bytes) = (steps.len(), Vec::new(), 0);
+            for step in steps {
+                if batch.len() == CHUNK_KEYS || batch_bytes + step.bytes() > BATCH_BYTES_MAX {
+                    apply(cluster, std::mem::take(&mut batch), on_timeout, counts, &mut self)?;
+                    batch_bytes = 0;
+                }
+                batch_bytes += step.bytes();
+                batch.push(step);
+            }
+            apply(cluster, batch, on_timeout, counts, &mut self)?;
+            if self.steps.len() == count {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, step: Step, error: Error) -> Result<(), Error> {
+        self.bytes += size_of::<Step>() + step.bytes();
+        if self.bytes > POSTPONED_BYTES_MAX {
+            return Err(with_duplicate_key(error));
+        }
+        self.steps.push(step);
+        self.last_error = Some(with_duplicate_key(error));
+        Ok(())
     }
 }
 
@@ -135,6 +184,7 @@ pub(super) fn apply(
     mut steps: Vec<Step>,
     on_timeout: OnTimeout,
     counts: &mut Counts,
+    postponed: &mut Postponed,
 ) -> Result<(), Error> {
     let mut stalled = 0;
     while !steps.is_empty() {
@@ -143,6 +193,8 @@ pub(super) fn apply(
         for (step, result) in steps.drain(..).zip(results) {
             match result {
                 Ok(()) => counts.add(&step),
+                // The other writes that have failed with it are sent again.
+                Err(error) if step.is_duplicate(&error) => postponed.add(step, error)?,
                 Err(error) => {
                     failed.push(step);
                     errors.push(error);
@@ -150,7 +202,7 @@ pub(super) fn apply(
             }
         }
         let may_retry = |error: &Error| match error {
-            Error::ConditionFailed { .. } => true,
+            Error::ConditionFailed { .. } | Error::UniqueViolation { .. } => true,
             Error::Unavailable(_) | Error::UnknownOutcome(_) => on_timeout != OnTimeout::Fail,
             _other => false,
         };
@@ -178,6 +230,14 @@ pub(super) fn apply(
 }
 
 impl Step {
+    fn bytes(&self) -> usize {
+        self.wanted.key.len() + self.wanted.value.as_ref().map_or(0, Bytes::len)
+    }
+
+    fn is_duplicate(&self, error: &Error) -> bool {
+        matches!(error, Error::UniqueViolation { key, .. } if *key == self.wanted.key)
+    }
+
     fn operation(&self) -> BatchOperation {
         let (key, condition) = (self.wanted.key.clone(), Condition::IfVersion(self.version));
         match self.wanted.value.clone() {

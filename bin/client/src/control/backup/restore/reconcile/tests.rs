@@ -13,6 +13,8 @@ struct Fake {
     requests: Cell<u64>,
     /// The error of every write, and whether the write is applied nevertheless.
     fault: Cell<Option<(ErrorCode, bool)>>,
+    /// A put fails if another key had its value before the batch.
+    is_unique: bool,
 }
 
 impl Fake {
@@ -36,8 +38,12 @@ impl Fake {
     fn restore(&self, wanted: &[Record], policy: Policy, meanwhile: impl Fn()) -> Result<Counts, Failure> {
         let (live, mut counts) = (self.keys.borrow().clone().into_iter().map(Ok), Counts::default());
         meanwhile();
-        let write = |steps, counts: &mut Counts| Ok(apply(self, steps, OnTimeout::Retry, counts)?);
-        compare(Box::new(wanted.iter().cloned().map(Ok)), live, policy, &mut counts, write).map(|()| counts)
+        let mut postponed = Postponed::default();
+        let write =
+            |steps, counts: &mut Counts| Ok(apply(self, steps, OnTimeout::Retry, counts, &mut postponed)?);
+        compare(Box::new(wanted.iter().cloned().map(Ok)), live, policy, &mut counts, write)?;
+        postponed.finish(self, OnTimeout::Retry, &mut counts)?;
+        Ok(counts)
     }
 }
 
@@ -48,6 +54,11 @@ impl Cluster for Fake {
         for operation in operations {
             let (condition, replaced) = match operation {
                 BatchOperation::Put(ExpiringPut { key, value, expiry, condition, .. }) => {
+                    if self.is_unique && self.keys.borrow().values().any(|live| live.value == value) {
+                        let detail = Error::new(ErrorCode::UniqueViolation, "taken").detail().clone();
+                        let error = Error::UniqueViolation { index: "i".into(), key, operation: 0, detail };
+                        return vec![Err(error); count];
+                    }
                     let live = Live::new(value, 100 + self.requests.get());
                     let live = if expiry == Expiry::Never { live } else { expiring(live, false) };
                     (condition, keys.insert(key, live))
@@ -164,4 +175,14 @@ fn large_value_gets_a_batch_of_its_own() {
     wanted[1].value = Some(vec![0; BATCH_BYTES_MAX].into());
     let fake = Fake::default();
     assert_eq!((fake.restore(&wanted, Policy::Keep, || ()).unwrap().created, fake.requests.get()), (4, 3));
+}
+
+#[test]
+fn duplicate_is_written_once_a_later_key_has_given_up_its_value() {
+    let fake = Fake { is_unique: true, ..Fake::with(&[("b", "1"), ("c", "2")]) };
+    let wanted = [("a", "1"), ("b", "2")].map(|(key, value)| Record::new(key.into(), 1, value.into()));
+    let error = fake.restore(&wanted, Policy::Merge, || ()).unwrap_err();
+    assert!(matches!(&error, Failure::Krita(error) if error.detail().message == "b: taken"), "{error:?}");
+    let counts = fake.restore(&wanted, Policy::Replace, || ()).unwrap();
+    assert_eq!((counts.writes(), &*fake.text()), (3, "a=1 b=2"));
 }
