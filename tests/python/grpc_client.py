@@ -154,6 +154,24 @@ def test_an_index_is_created_and_dropped():
     await_value(names, [])
 
 
+def test_a_unique_index_rejects_a_duplicate():
+    name = f"by_email_{secrets.token_hex(4)}"
+    prefix, email = f"unique/{name}/".encode(), data_pb2.JsonPath(names=["email"])
+
+    def readiness():
+        return [index.ready for index in STUB.ListIndexes(data_pb2.ListIndexes(name=name), metadata=AUTHORIZED).indexes]
+
+    STUB.CreateIndex(service_pb2.IndexCreate(name=name, prefix=prefix, field=email, unique=True), metadata=AUTHORIZED)
+    try:
+        await_value(readiness, [True])
+        put(STUB, prefix + b"ann", b'{"email": 1}')
+        code, info, krita = refused(lambda: put(STUB, prefix + b"bob", b'{"email": 1.0}'))
+        assert (code, info.metadata["index"], krita.unique_index) == (grpc.StatusCode.ALREADY_EXISTS, name, name)
+    finally:
+        STUB.DropIndex(service_pb2.IndexDrop(name=name), metadata=AUTHORIZED)
+    await_value(readiness, [])
+
+
 def test_conditions_and_details():
     STUB.Delete(data_pb2.Delete(key=b"grpc/condition"), metadata=AUTHORIZED)
     first = put(STUB, b"grpc/condition", b"1", condition=data_pb2.Condition(if_version=0))

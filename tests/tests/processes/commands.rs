@@ -105,6 +105,7 @@ fn cli_scenarios_pass_on_a_three_node_cluster() {
         counters::atomic_batch_applies_all_adds_or_none(&world);
         queries::query_filters_selects_and_pages(&world);
         queries::index_orders_a_query_until_it_is_dropped(&world);
+        queries::import_names_the_key_that_violates_a_unique_index(&world);
         queries::range_is_reversed_counted_and_deleted(&world);
         queries::patch_keeps_other_fields_exact(&world);
         trace_prints_the_timing_of_a_call(&world);

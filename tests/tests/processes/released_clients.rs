@@ -53,6 +53,7 @@ fn released_clients_work_while_shards_split_and_merge() {
     let released = Released { folder: &folder, cluster: &cluster, files: files.path() };
     // Two splits and a merge.
     released.work_during_transfers(3);
+    released.check_unique_index();
     released.check_rejection();
 }
 
@@ -170,6 +171,16 @@ impl Released<'_> {
         });
         println!("{} splits and merges", transfers.into_inner());
         result
+    }
+
+    /// A duplicate is a final error that names the index.
+    fn check_unique_index(&self) {
+        let create = ["index", "create", "by_id", "--prefix", "member/", "--field", "id", "--unique"];
+        self.cluster.control(1, &create).expect(0);
+        self.run(r#"kritaclient put member/ann {"id":1}"#).expect(0);
+        let duplicate = self.run(r#"kritaclient put member/bob {"id":1}"#).expect(1);
+        assert!(duplicate.stderr.contains("by_id"), "{duplicate:?}");
+        self.run(r#"kritaclient put member/bob {"id":2}"#).expect(0);
     }
 
     fn command(&self, program: &Path) -> Command {

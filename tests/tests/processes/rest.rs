@@ -54,6 +54,7 @@ fn rest_data_admin_and_health_routes_work() {
         contention::misplaced_options_are_rejected(&nodes);
         queries::documents_are_patched_queried_and_deleted(&nodes);
         queries::an_index_is_created_used_and_dropped(&nodes);
+        queries::unique_index_rejects_a_duplicate_without_revealing_its_holder(&nodes);
         queries::batch_fails_only_if_the_result_of_its_query_has_changed(&nodes);
         snapshots::snapshot_is_read_on_any_node_until_it_is_closed(&nodes);
         invalid_requests_are_rejected_without_affecting_others(&nodes);

@@ -43,6 +43,21 @@ pub(super) fn index_orders_a_query_until_it_is_dropped(world: &World) {
     world.ctl(&["index", "show", "by_amount"]).expect(FAILED);
 }
 
+pub(super) fn import_names_the_key_that_violates_a_unique_index(world: &World) {
+    world.client(&["put", "member/ann", r#"{"id": 7}"#]).expect(OK);
+    world.ctl(&["index", "create", "by_id", "--prefix", "member/", "--field", "id", "--unique"]).expect(OK);
+    let line = |id: u32| json!({ "key": format!("member/{id}"), "value": json!({ "id": id }).to_string() });
+    let lines: Vec<String> = (0..40).map(|id| line(id).to_string() + "\n").collect();
+    let error = world.client_with_input(&["import", "-"], lines.concat().as_bytes()).expect(FAILED).stderr;
+    assert!(
+        error.contains("member/7: ") && error.contains("by_id") && !error.contains("member/ann"),
+        "{error}"
+    );
+    assert_eq!(world.client(&["scan", "member/", "--count"]).expect(OK).text(), "40");
+    world.ctl(&["index", "drop", "by_id", "--yes"]).expect(OK);
+    world.client(&["delete", "--start", "member/", "--end", "member0", "--yes"]).expect(OK);
+}
+
 pub(super) fn range_is_reversed_counted_and_deleted(world: &World) {
     store_payments(world);
     let last = world.client(&["list-keys", "pay/", "--reverse", "--limit", "2"]).expect(OK);

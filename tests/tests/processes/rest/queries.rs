@@ -50,6 +50,26 @@ pub(crate) fn an_index_is_created_used_and_dropped(nodes: &[Rest]) {
     nodes[0].get("/v1/indexes/by_rank").expect(404);
 }
 
+pub(crate) fn unique_index_rejects_a_duplicate_without_revealing_its_holder(nodes: &[Rest]) {
+    let ann = br#"{"email":"a"}"#;
+    nodes[0].put("/v1/json/member/ann", &JSON, ann).expect(200);
+    let index = json!({ "name": "by_email", "prefix": "member/", "field": "email", "unique": true });
+    post(&nodes[0], "/v1/indexes", &index).expect(200);
+    let ready = wait_until("the index is ready", WAIT_MAX, || {
+        (nodes[1].get("/v1/indexes/by_email").expect(200).json()["ready"] == true).then_some(())
+    });
+    ready.unwrap_or_else(|error| panic!("{error}"));
+    let put = nodes[1].put("/v1/json/member/bob", &JSON, ann);
+    for response in [put, nodes[2].call("PATCH", "/v1/kv/member/bob", &MERGE_PATCH, ann)] {
+        let error = assert_error(&response, 409, "UNIQUE_VIOLATION");
+        assert_eq!(error["index"], "by_email");
+        assert!(!error.to_string().contains("member/ann"), "{error}");
+    }
+    nodes[0].call("DELETE", "/v1/kv/member/ann", &[], b"").expect(200);
+    nodes[1].put("/v1/json/member/bob", &JSON, ann).expect(200);
+    nodes[2].call("DELETE", "/v1/indexes/by_email", &[], b"").expect(200);
+}
+
 pub(crate) fn batch_fails_only_if_the_result_of_its_query_has_changed(nodes: &[Rest]) {
     let read = |target: &str, body: Value| post(&nodes[0], target, &body).expect(200).json();
     nodes[0].put("/v1/json/bill/1", &JSON, br#"{"open":true,"total":2}"#).expect(200);
