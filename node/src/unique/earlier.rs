@@ -1,8 +1,8 @@
 //! Chooses the earlier claims that the reply to a registration lists.
 //!
-//! One challenge of a key answers for all its claims on a value, so the claimant needs only the first. The repeats, which
-//! lost messages leave behind, are listed only so that it can remove them. They must not truncate the reply: while their
-//! key has the value, only a claimant that has seen every other key removes them.
+//! One challenge of a key answers for all its claims on a value, so the claimant needs only the first. The repeats,
+//! which lost messages leave behind, are listed only so that it can remove them. They must not truncate the reply:
+//! while their key has the value, only a claimant that has seen every other key removes them.
 
 use std::collections::BTreeSet;
 

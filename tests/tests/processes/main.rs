@@ -71,5 +71,6 @@ mod temporary;
 mod transactions;
 mod tunnel;
 mod typescript;
+mod unique_claims;
 mod watch_clients;
 mod watches;
