@@ -125,7 +125,7 @@ impl End {
                 cursor: cursor.clone(),
                 ..Default::default()
             };
-            let Ok(Response::Query(page)) = client.read(1, Request::Query(query)).await else {
+            let Ok(Response::Query(page)) = client.read(1, Request::Query(query.into())).await else {
                 client.pause(10, 100).await;
                 continue;
             };
