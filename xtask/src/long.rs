@@ -13,7 +13,7 @@ use crate::{counts, minimum_rust, nextest, package, planted};
 
 /// The seeded simulations: a name, the arguments of `cargo test`, and the number of seeds that take about a minute on
 /// two cores.
-const SIMULATIONS: [(&str, &[&str], u64); 10] = [
+const SIMULATIONS: [(&str, &[&str], u64); 11] = [
     ("clusters", &["-p", "krita-simulation", "cluster::"], 40),
     ("moves", &["-p", "krita-simulation", "moves::replicas_move"], 20),
     ("contention", &["-p", "krita-simulation", "contention::"], 60),
@@ -21,6 +21,7 @@ const SIMULATIONS: [(&str, &[&str], u64); 10] = [
     ("queries", &["-p", "krita-simulation", "queries::"], 150),
     ("sharding", &["-p", "krita-simulation", "sharding::every"], 60),
     ("unique indexes", &["-p", "krita-simulation", "unique::"], 100),
+    ("queues", &["-p", "krita-simulation", "queues::"], 100),
     ("idempotency keys", &["-p", "krita-simulation", "idempotency::"], 100),
     ("groups", &["-p", "krita-raft", "--test", "simulated_group"], 4_000),
     ("storage", &["-p", "krita-engine", "--test", "storage", "model::"], 1_000),

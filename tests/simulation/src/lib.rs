@@ -21,6 +21,7 @@
 //!   watchers; [`queries`], indexes, queries, patches and range deletes.
 //! - [`sharding`]: those workloads while shards split and merge. [`scale`]: automatic sharding as nodes come and go.
 //! - [`unique`]: writers that race for the values of a unique index, while shards split and merge.
+//! - [`queues`]: producers and workers of a queue, while shards split and merge.
 //! - [`hash_tags`]: turning on hash tags, and tags that outgrow a shard. `placement`: the slice of a key.
 //! - [`idempotency`]: REST callers that retry with idempotency keys.
 //! - [`operators`]: operator actions on a set of machines (`site`), checked by an external prober (`probes`).
@@ -83,6 +84,7 @@ pub(crate) mod plan;
 mod probes;
 pub mod process;
 pub mod queries;
+pub mod queues;
 mod rot;
 pub mod scale;
 mod scenario;

@@ -25,6 +25,7 @@ mod moves;
 mod operators;
 mod patches;
 mod queries;
+mod queues;
 mod scale;
 mod sharding;
 mod shutdown;

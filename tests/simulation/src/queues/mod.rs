@@ -1,0 +1,87 @@
+//! Producers and workers share one queue under faults, wrong clocks and operator actions, while shards split and merge.
+//!
+//! - `producers`, `workers`: send, receive and update jobs, and record what they did in the `history`.
+//! - `writes`: sends a transaction, and determines its outcome.
+//! - `admin`: configures the queue and redrives dead letters. At the end, it empties the queue and inspects its keys.
+//! - `rules`: checks the history.
+
+mod admin;
+mod history;
+mod producers;
+mod rules;
+mod workers;
+mod writes;
+
+use std::cell::RefCell;
+use std::ops::ControlFlow;
+use std::rc::Rc;
+
+use crate::scenario::{Harness, Phase, Running};
+use crate::sharding::Resharder;
+use crate::trace::{self, EventLog};
+use crate::{Counts, RECOVERS_WITHIN};
+use history::History;
+
+const QUEUE: &str = "mail";
+
+const PRODUCERS: usize = 2;
+const WORKERS: usize = 4;
+
+/// The queue's settings.
+const ATTEMPTS_MAX: u32 = 3;
+const BACKOFF_MS: u64 = 150;
+
+/// The history, which all clients of a run write to.
+type Board = Rc<RefCell<History>>;
+
+/// Runs one seed. `shown`: the nodes' logs go to standard error, filtered by `RUST_LOG`.
+///
+/// # Errors
+/// The violations, as text.
+pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
+    let (event_log, resharder) = (EventLog::default(), Rc::new(Resharder::draw(seed)));
+    let outcome = trace::listen(&event_log, shown, || {
+        let mut harness = Harness::new(seed, event_log.clone()).resharded_by(resharder.clone());
+        let board = Board::default();
+        let mut violations = Vec::new();
+        if run_phases(&mut harness, &board).is_continue() {
+            harness.check_cluster();
+            violations = rules::check_completion(&board.borrow());
+        }
+        let counts = &harness.world.counts;
+        violations.extend(rules::check(
+            &board.borrow(),
+            &harness.expiry_tolerance(),
+            &mut counts.borrow_mut(),
+        ));
+        for violation in violations {
+            harness.run.scene.violation(violation);
+        }
+        harness.verdict()
+    });
+    let counts = outcome.map_err(|violations| format!("{violations}\nwith {resharder}"))?;
+    Ok([counts, resharder.counts()].into_iter().sum())
+}
+
+/// Runs the phases in order, and stops at the first step that does not finish in time.
+fn run_phases(harness: &mut Harness, board: &Board) -> ControlFlow<()> {
+    let running = Running::default();
+    harness.start();
+    harness.require("the queue cannot be configured", |(), client| admin::configure(client), ())?;
+    harness.spawn(&running, |client| admin::work(board.clone(), client));
+    for _ in 0..PRODUCERS {
+        harness.spawn(&running, |client| producers::work(board.clone(), client));
+    }
+    for _ in 0..WORKERS {
+        harness.spawn(&running, |client| workers::work(board.clone(), client));
+    }
+    harness.run_faults()?;
+
+    harness.world.phase.set(Phase::Quiet);
+    harness.await_end(&running, "a call of a client does not end")?;
+    harness.run.nemesis.settle(RECOVERS_WITHIN);
+    // This merges and splits once more, with the remaining jobs and dead letters.
+    harness.run.finish_resharding();
+    harness.require("the queue does not become empty", admin::empty, board.clone())?;
+    harness.require("the keys cannot be inspected", admin::check_keys, board.clone())
+}

@@ -1,0 +1,44 @@
+//! Queues under faults, splits and merges: see `krita_simulation::queues` for what is checked.
+
+use krita_simulation::{Counts, queues};
+use krita_tests::seeds;
+
+#[test]
+fn no_job_is_lost_or_acknowledged_twice_and_groups_stay_in_order() {
+    let seeds = seeds::chosen(0..4);
+    let runs =
+        seeds::all(&seeds, ("queues::", "KRITA_SEED"), |seed| queues::run(*seed, seeds::one().is_some()));
+    let total: Counts = runs.into_iter().sum();
+    println!("{} seeds: {total}", seeds.len());
+    if seeds.len() >= 4 {
+        for event in [
+            "faults",
+            "splits",
+            "merges",
+            "standalone sends",
+            "bulk sends",
+            "transactional sends",
+            "aborted sends",
+            "delayed jobs",
+            "dropped duplicates",
+            "standalone acks",
+            "transactional acks",
+            "nacks",
+            "extensions",
+            "acks refused after a stall",
+            "acks refused for a used receipt",
+            "crashes of workers",
+            "disconnects while waiting",
+            "redeliveries",
+            "handovers in groups",
+            "jobs that used up their attempts",
+            "jobs redriven by id",
+            "jobs redriven at the end",
+        ] {
+            assert!(total.get(event) > 0, "the seeds had no {event}");
+        }
+    }
+    if seeds.len() >= 50 {
+        assert!(total.get("settled writes") > 0, "the seeds had no settled writes");
+    }
+}
