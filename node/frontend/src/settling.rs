@@ -5,6 +5,9 @@
 //! If the request id has `coordinate_by_key`, a key determines it, but the id does not say which key. The result "not
 //! applied" is then certain only after every slice has confirmed it. Such a batch is anchored at the first position of
 //! its slice, or at its hash tag if it is inside one.
+//!
+//! A plain batch records the writes of a slice at the first key that it writes there. The client may name another, so
+//! "not applied" is certain only after every shard that owns a part of the slice has confirmed it.
 
 use std::time::Duration;
 
@@ -90,8 +93,44 @@ async fn settle_plain<R: Runtime>(
     request: &v1::Settle,
     limit: Option<Duration>,
 ) -> Result<v1::SettleReply, Failure> {
-    let at_anchor = gateway.execute_within(caller, request, limit).await?;
-    Box::pin(follow_marker(gateway, request, at_anchor)).await
+    let deadline = gateway.deadline(request.timeout_ms, limit);
+    let mut at_anchor = gateway.execute_within(caller, request, limit).await;
+    let is_found = is_conclusive(&at_anchor) || at_anchor.as_ref().is_ok_and(|reply| reply.divided);
+    if !is_found && request.position.is_none() {
+        at_anchor = Box::pin(search_slice(gateway, request, at_anchor, deadline)).await;
+    }
+    Box::pin(follow_marker(gateway, request, at_anchor?)).await
+}
+
+/// Looks for the record of a write on every shard of its slice. `outcome` is the response for the request's own key,
+/// which has authorized the client.
+async fn search_slice<R: Runtime>(
+    gateway: &Gateway<R>,
+    request: &v1::Settle,
+    mut outcome: Result<v1::SettleReply, Failure>,
+    deadline: Deadline,
+) -> Result<v1::SettleReply, Failure> {
+    let ring = gateway.ring()?;
+    let slice = if request.shard == 0 { ring.slice_of(&request.key) } else { SliceNumber(request.shard) };
+    let parts: Vec<_> = ring.parts(slice.range(ring.slice_count())).map(|(_, part)| part).collect();
+    for part in parts {
+        // This node's ring may be outdated. A shard's range is contiguous, so it owns a part if it serves both ends.
+        let mut owners = Vec::new();
+        for position in [part.first(), part.last()] {
+            let request = v1::Settle { shard: slice.0, position: Some(position), ..request.clone() };
+            let left = deadline.left(gateway.runtime())?;
+            match gateway.execute_within(&Caller::Node, &request, Some(left)).await {
+                Ok(reply) if reply.applied || reply.divided => return Ok(reply),
+                Ok(reply) => owners.push(reply.served_by.map(|served_by| served_by.shard_number)),
+                Err(failure) if is_unknown(&failure) => outcome = Err(failure),
+                Err(failure) => return Err(failure),
+            }
+        }
+        if matches!(owners[..], [first, last] if first != last) {
+            return Err(Failure::unavailable("a hash range has moved to another shard; retry"));
+        }
+    }
+    outcome
 }
 
 /// Settles an atomic batch. Asks the two likely coordinators first, and all other shards only if neither of them
@@ -149,6 +188,7 @@ fn is_unknown(failure: &Failure) -> bool {
 #[cfg(test)]
 mod tests {
     use krita_proto::ring::slice_of;
+    use krita_proto::sharding::{ShardNumber, ShardRing};
 
     use super::*;
     use crate::testing::{SHARD_COUNT, TestServer, key_on, run};
@@ -178,6 +218,44 @@ mod tests {
         let result = settle(&server.gateway(), &server.admin(), request, Some(true), None).await;
         assert_eq!(server.backend.executed().len(), responses.len());
         result.map(|reply| reply.applied).map_err(|failure| failure.code)
+    }
+
+    /// Settles a plain batch on the first slice, which two shards share. Each response has the shard that serves it and
+    /// whether that applied the batch.
+    async fn settle_divided(
+        server: &TestServer,
+        responses: &[Result<(u32, bool), ErrorCode>],
+    ) -> Result<bool, ErrorCode> {
+        let starts = vec![(0, ShardNumber(1)), (100, ShardNumber(2))];
+        server.backend.set_ring(ShardRing::new(SHARD_COUNT, starts));
+        for response in responses {
+            match *response {
+                Ok((shard, applied)) => {
+                    let served_by = Some(v1::ServedBy { shard_number: shard, ..Default::default() });
+                    server.backend.respond(&v1::SettleReply { applied, served_by, ..Default::default() });
+                }
+                Err(code) => server.backend.respond(&Failure::new(code, "").to_wire()),
+            }
+        }
+        let request = v1::Settle { key: key_on(1), request_id: Some(ID), ..Default::default() };
+        let result = settle(&server.gateway(), &server.admin(), request, Some(false), None).await;
+        assert_eq!(server.backend.executed().len(), responses.len());
+        result.map(|reply| reply.applied).map_err(|failure| failure.code)
+    }
+
+    #[test]
+    fn plain_batch_is_not_applied_only_if_every_shard_of_its_slice_confirms_that() {
+        let (unknown, no) = (ErrorCode::UnknownOutcome, |shard: u32| Ok((shard, false)));
+        let cases = [
+            (vec![no(2), Ok((1, true))], Ok(true)),
+            (vec![Err(unknown), Ok((1, true))], Ok(true)),
+            (vec![no(2), no(1), no(1), no(2), no(2)], Ok(false)),
+            (vec![no(2), Err(unknown), Err(unknown), no(2), no(2)], Err(unknown)),
+            (vec![no(2), no(1), no(3)], Err(ErrorCode::Unavailable)),
+        ];
+        for (responses, expected) in cases {
+            run("", async move |server| assert_eq!(settle_divided(&server, &responses).await, expected));
+        }
     }
 
     #[test]
@@ -236,8 +314,7 @@ mod tests {
     fn batch_inside_a_tag_is_coordinated_and_settled_at_the_position_of_the_tag() {
         run("", async |server| {
             server.load_newest_metadata();
-            let ring =
-                krita_proto::sharding::ShardRing::plain(SHARD_COUNT).with_placement(KeyPlacement::HashTag);
+            let ring = ShardRing::plain(SHARD_COUNT).with_placement(KeyPlacement::HashTag);
             let position = Some(ring.position(b"{ann}"));
             server.backend.set_ring(Some(ring));
             let (gateway, admin) = (server.gateway(), server.admin());
@@ -256,8 +333,7 @@ mod tests {
             assert_eq!(sent.iter().map(|sent| sent.position).collect::<Vec<_>>(), [position, None, None]);
         });
         run("", async |server| {
-            let ring =
-                krita_proto::sharding::ShardRing::plain(SHARD_COUNT).with_placement(KeyPlacement::HashTag);
+            let ring = ShardRing::plain(SHARD_COUNT).with_placement(KeyPlacement::HashTag);
             let position = Some(ring.position(b"{ann}"));
             server.backend.set_ring(Some(ring));
             server.backend.respond(&v1::SettleReply { applied: true, ..Default::default() });
