@@ -12,6 +12,7 @@ use krita_node_api::context::{Lifecycle, MetaView, RunningConfig};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::request::transaction::ScannedRange;
 use krita_node_api::request::{ClientRequest, KeyOperation, KeyOperationExt as _, ShardRequest, Write};
+use krita_node_base::budget::Share;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
@@ -88,6 +89,10 @@ impl<R: Runtime> Host for TransactionHost<R> {
 
     fn runtime(&self) -> &R {
         &self.runtime
+    }
+
+    fn try_reserve_patched(&self, bytes: usize) -> Option<Share> {
+        self.core.upgrade()?.patcher.try_reserve(bytes)
     }
 
     fn snapshot_ttl(&self) -> Duration {

@@ -9,6 +9,7 @@ use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::rejection::refusal_on;
 use krita_node_api::request::transaction::ScannedRange;
 use krita_node_api::request::{ClientRequest, KeyOperation};
+use krita_node_base::budget::Share;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
@@ -81,6 +82,9 @@ pub(crate) trait Host: Clone + 'static {
     /// Whether the shard existed and was removed, which implies that it had no lock and no decision left. Returns false
     /// for a shard that this node does not know yet.
     fn is_removed(&self, shard: ShardNumber) -> bool;
+
+    /// Takes bytes from the core's budget for patched values, if they are free now.
+    fn try_reserve_patched(&self, bytes: usize) -> Option<Share>;
 
     /// The longest that a snapshot lasts.
     fn snapshot_ttl(&self) -> Duration;

@@ -53,6 +53,11 @@ pub(super) async fn run_with_patches<H: Host>(attempt: Attempt<'_, H>) -> Attemp
         transaction.lock_owner.unwrap_or(v1::LockOwner { began_ms: id.began_ms, id: id.number.max(1) });
     let result = async {
         let stored = read_for_update(host, request, ring, owner).await?;
+        // Do not wait for memory: waiters would hold the values that they have read, and locks that others need.
+        let bytes = stored.iter().map(|stored| stored.value.len()).sum();
+        let _memory = host.try_reserve_patched(bytes).ok_or_else(|| {
+            AttemptError::Retry(Failure::overloaded("cannot patch: too many large values are being patched"))
+        })?;
         let operations = resolve(host, transaction, stored, bytes_max(request, ring)).await?;
         let transaction = Transaction { operations, lock_owner: Some(owner), ..transaction.clone() };
         let resolved = Request { shard, transaction, deadline, contended: request.contended.clone() };

@@ -15,6 +15,7 @@ use krita_node_api::request::{
     ClientRequest, KeyOperation, KeyOperationExt as _, ShardOperation, ShardRequest,
 };
 use krita_node_api::responder::{ReplySink, Responder};
+use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::WriteCommand;
@@ -304,6 +305,10 @@ impl Host for FakeHost {
 
     fn metrics(&self) -> &CoreMetrics {
         &self.metrics
+    }
+
+    fn try_reserve_patched(&self, bytes: usize) -> Option<Share> {
+        futures_util::FutureExt::now_or_never(Budget::new(u64::MAX).take(bytes as u64))
     }
 
     fn snapshot_ttl(&self) -> Duration {

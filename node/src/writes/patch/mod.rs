@@ -10,6 +10,7 @@
 
 use std::rc::Rc;
 
+use futures_util::FutureExt as _;
 use krita_node_api::context::MetaView;
 use krita_node_api::metrics::{CoreMetrics, count};
 use krita_node_api::request::{Action, Write};
@@ -126,6 +127,11 @@ impl<R: Runtime> Patcher<R> {
     pub(crate) async fn reserve(&self, patches: usize, deadline: Instant) -> Option<Share> {
         let memory = self.results.take(patches.saturating_mul(PATCH_BYTES_MAX).min(ENTRY_BYTES_MAX) as u64);
         timeout(&self.runtime, deadline.since(self.runtime.now()), memory).await.ok()
+    }
+
+    /// Reserves memory for the patched values of a transaction, if it is free now.
+    pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Share> {
+        self.results.take(bytes as u64).now_or_never()
     }
 
     /// Merges the patches into the current values. The caller holds the keys, and has reserved memory.
