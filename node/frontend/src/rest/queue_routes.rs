@@ -55,8 +55,8 @@ const NAME: Parameter = Parameter {
     location: Location::Path,
     is_required: true,
     kind: Kind::Text { min: 1, max: QUEUE_NAME_BYTES_MAX },
-    description: "The queue's name, percent-encoded, including any slash. Permissions are those on the name followed by \
-                  a slash.",
+    description: "The queue's name, percent-encoded, including any slash. Permissions are those on the name followed \
+                  by a slash.",
 };
 const PAGE: Kind = Kind::Number { min: 1, max: JOBS_MAX as u32 };
 const DURATION: Kind = Kind::Pattern(DURATION_PATTERN, 1);
@@ -128,8 +128,8 @@ const DELETE: Operation = Operation {
     method: "DELETE",
     id: "deleteQueue",
     summary: "Delete a queue",
-    description: "Deletes the jobs, the dead letters and the settings, not atomically. Repeat the request while more is \
-                  true. Requires read and write permission.",
+    description: "Deletes the jobs, the dead letters and the settings, not atomically. Repeat the request while more \
+                  is true. Requires read and write permission.",
     responses: &[ok("The number of jobs that were changed.", &[Content::json::<QueueChanged>()])],
     errors: ERRORS_WITHOUT_BODY,
     ..SHOW
@@ -139,8 +139,8 @@ const PURGE: Operation = Operation {
     endpoint: Endpoint::Queue(QueueEndpoint::Purge),
     id: "purgeQueue",
     summary: "Delete the jobs of a queue",
-    description: "Deletes all jobs except dead letters, not atomically. Repeat the request while more is true. Requires \
-                  read and write permission.",
+    description: "Deletes all jobs except dead letters, not atomically. Repeat the request while more is true. \
+                  Requires read and write permission.",
     parameters: &[NAME, query("dead", Kind::Switch, "Delete only the dead letters instead."), TIMEOUT],
     ..DELETE
 };
@@ -162,8 +162,8 @@ const SEND: Operation = Operation {
     method: "POST",
     id: "sendJobs",
     summary: "Send jobs",
-    description: "Adds all of the jobs or none. A queue needs no creation step. To send jobs together with other writes, \
-                  use an atomic batch. Requires write permission.",
+    description: "Adds all of the jobs or none. A queue needs no creation step. To send jobs together with other \
+                  writes, use an atomic batch. Requires write permission.",
     parameters: &[NAME, TIMEOUT, IDEMPOTENCY_KEY],
     body: &[Content::json::<QueueSendBody>()],
     responses: &[ok("The jobs are stored.", &[Content::json::<QueueJobsSent>()])],
@@ -176,8 +176,8 @@ const RECEIVE: Operation = Operation {
     method: "POST",
     id: "receiveJobs",
     summary: "Receive jobs",
-    description: "Claims jobs, and waits if none is ready. A job that is not acknowledged within its visibility timeout \
-                  is delivered again. Requires read and write permission.",
+    description: "Claims jobs, and waits if none is ready. A job that is not acknowledged within its visibility \
+                  timeout is delivered again. Requires read and write permission.",
     parameters: &[
         NAME,
         query("limit", PAGE, "Maximum number of jobs. Default: 1."),
