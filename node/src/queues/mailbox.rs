@@ -47,7 +47,7 @@ pub(super) struct Mailbox {
     pub(super) new_jobs: RefCell<NewJobs>,
     /// Claims, each with the log time at which it now needs the leader; `None` if it is gone.
     pub(super) claim_changes: RefCell<Vec<(String, Option<u64>)>>,
-    /// The settings have changed, or whether the queue is full.
+    /// The settings have changed, whether the queue is full, or whether the partition is in the registry.
     pub(super) is_reconfigured: Cell<bool>,
     /// A client, such as a restore, has changed a key that only the leader normally writes.
     pub(super) is_disturbed: Cell<bool>,

@@ -127,7 +127,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
             metrics,
             settings: None,
             is_full: false,
-            is_registered: store.get(layout.registration()).await?.is_some(),
+            is_registered: false,
             counts: v1::QueueCounts { in_flight: 0, ..stored_counts },
             stored_counts,
             ready: Cursor::new(layout.range(Area::Ready, ""), FRONT_ITEMS),
@@ -154,6 +154,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
                 store.message(store.layout.key(Area::Settings, "")).await?;
             self.settings = settings.filter(|settings| settings.check().is_ok());
             self.is_full = store.get(store.layout.key(Area::Full, "")).await?.is_some();
+            self.is_registered = store.get(store.layout.registration()).await?.is_some();
         }
         if mailbox.new_jobs.borrow().needs_scan() {
             self.scan_new_jobs().await?;

@@ -241,7 +241,16 @@ impl<R: Runtime, Q: Requests> QueueService<R, Q> {
     }
 
     fn on_change(&self, shard: &Rc<LedShard<R>>, change: &KeyChange<'_>) {
-        let Some(key) = layout::parse(change.key) else { return };
+        let Some(key) = layout::parse(change.key) else {
+            // A client that deletes all keys also deletes the registry.
+            if let Some(layout) = Layout::of_registration(change.key)
+                && let Some(mailbox) = shard.mailboxes.borrow().get(layout.prefix())
+            {
+                mailbox.is_reconfigured.set(true);
+                mailbox.wake.notify();
+            }
+            return;
+        };
         let known = shard.mailboxes.borrow().get(key.prefix).cloned();
         // A partition without a worker is empty, so deletes do not concern it.
         let open =

@@ -230,6 +230,19 @@ fn job_is_delivered_once_and_leaves_only_its_registration() {
 }
 
 #[test]
+fn partition_in_use_registers_again_after_a_client_has_deleted_the_registry() {
+    run(async |test| {
+        test.send([job("a", "")]).await.unwrap();
+        let jobs = test.receive(1, 0).await;
+        let partition = Receipt::parse(&jobs[0].receipt).unwrap().partition;
+        let registration = Layout::new(QUEUE, partition).registration();
+        test.shard.write_all(vec![operation(registration.clone(), Action::Delete)]).await.unwrap();
+        test.shard.pass(200).await;
+        assert!(test.stored_keys().await.contains(&registration));
+    });
+}
+
+#[test]
 fn ack_after_the_timeout_fails_although_no_leader_has_noticed() {
     run(async |test| {
         test.send([job("a", "")]).await.unwrap();

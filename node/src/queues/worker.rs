@@ -130,11 +130,11 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
             let report = partition.report();
             let counts = report.counts.unwrap_or_default();
             mailbox.backlog.set(Backlog { counts, oldest_ready_at_ms: report.oldest_ready_at_ms });
-            self.answer_reports(&report, lack_of_space.is_some());
             let until_due = match lack_of_space {
                 Some(_) => Some(SPACE_CHECK),
                 None => partition.due_ms().map(|due_ms| Duration::from_millis(due_ms.saturating_sub(now_ms))),
             };
+            self.answer_reports(&report, until_due == Some(Duration::ZERO), lack_of_space.is_some());
             let pauses =
                 [until_due, self.answer_watches(&report), self.check_depth(&report, &partition.settings())];
             let (has_work, has_requests) = {
@@ -207,13 +207,16 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
         Ok(is_outdated)
     }
 
-    /// An exact report waits for a step, and until the jobs that were new at its arrival have moved, unless none can.
-    fn answer_reports(&self, report: &v1::QueuePartitionReply, is_stuck: bool) {
+    /// A confirmed report waits for a step that is due, which may free a job after an ack or a nack. An exact report
+    /// waits for a step, and until the jobs that were new at its arrival have moved, unless none can.
+    fn answer_reports(&self, report: &v1::QueuePartitionReply, is_due: bool, is_stuck: bool) {
         let first_new = self.mailbox.new_jobs.borrow().first_version().unwrap_or(u64::MAX);
         let is_ready = |request: &Request| {
-            matches!(request.action, Action::Report(_))
-                && exact_version(request)
-                    .is_none_or(|version| is_stuck || (request.is_stepped && version < first_new))
+            let Action::Report(kind) = request.action else { return false };
+            match exact_version(request) {
+                Some(version) => is_stuck || (request.is_stepped && version < first_new),
+                None => kind == v1::QueueReport::Estimate as i32 || request.is_stepped || !is_due,
+            }
         };
         self.mailbox
             .take_requests(is_ready)

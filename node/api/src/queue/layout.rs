@@ -11,8 +11,8 @@ use krita_proto::queue::{
 /// The end of every key of a partition. A leader tests it for each key that it applies, so that test must be cheap.
 pub const SUFFIX: &[u8; 3] = b".kq";
 
-/// The prefix of the keys that list the partitions in use. Each is followed by a partition's prefix, and so is on that
-/// partition's shard.
+/// The prefix of the keys that list the partitions in use. It is followed by a partition's prefix and by [`SUFFIX`], so
+/// each key is on its partition's shard, whose leader notices a change to it.
 pub const REGISTRY: &[u8] = b"~queues/";
 
 /// The number of hexadecimal digits of a time in a key.
@@ -129,7 +129,7 @@ impl Layout {
 
     /// Returns the layout whose [`Self::registration`] is `key`, if there is one.
     pub fn of_registration(key: &[u8]) -> Option<Self> {
-        Self::of_prefix(key.strip_prefix(REGISTRY)?)
+        Self::of_prefix(key.strip_prefix(REGISTRY)?.strip_suffix(SUFFIX)?)
     }
 
     pub fn queue(&self) -> &str {
@@ -160,7 +160,7 @@ impl Layout {
 
     /// The key that lists the partition in the registry.
     pub fn registration(&self) -> Bytes {
-        [REGISTRY, &self.prefix[..]].concat().into()
+        [REGISTRY, &self.prefix[..], &SUFFIX[..]].concat().into()
     }
 }
 
