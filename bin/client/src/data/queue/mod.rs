@@ -1,6 +1,8 @@
 //! `queue`: sends, receives, inspects and manages the jobs of queues.
 
 mod arguments;
+#[cfg(unix)]
+mod interruption;
 mod report;
 #[cfg(unix)]
 mod worker;

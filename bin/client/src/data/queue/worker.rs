@@ -8,6 +8,7 @@ use kritaclient::blocking::Queue;
 use kritaclient::{Error, Job, Nack};
 
 use super::arguments::ReceiveArguments;
+use super::interruption;
 use crate::data::lock::job::Job as Process;
 use crate::failure::Failure;
 use crate::note;
@@ -17,6 +18,15 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
 /// Processes a job. A failed command, a lost job and an outage only print a note, so that the worker continues.
 pub(super) fn run(queue: &Queue, job: &Job, arguments: &ReceiveArguments) -> Result<(), Failure> {
+    interruption::defer();
+    let result = supervise(queue, job, arguments);
+    match interruption::end() {
+        Some(code) if result.is_ok() => Err(Failure::Exit { code, message: None }),
+        Some(_) | None => result,
+    }
+}
+
+fn supervise(queue: &Queue, job: &Job, arguments: &ReceiveArguments) -> Result<(), Failure> {
     let mut process = start(queue, job, arguments).inspect_err(|_| {
         // The job is not at fault. If the release fails, the job returns after its visibility timeout.
         let _released = queue.nack(&job.receipt, Nack::release());
@@ -25,6 +35,11 @@ pub(super) fn run(queue: &Queue, job: &Job, arguments: &ReceiveArguments) -> Res
     let reported = loop {
         match process.poll()? {
             Some(0) => break queue.ack(&job.receipt),
+            _ if interruption::is_pending() => {
+                // Kill the command first, because another worker may get the job at once.
+                drop(process);
+                break queue.nack(&job.receipt, Nack::release());
+            }
             Some(code) => {
                 let reason = format!("the command exited with {code}");
                 note::say(format_args!("note: job {} failed in attempt {}: {reason}", job.id, job.attempts));
