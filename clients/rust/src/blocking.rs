@@ -403,6 +403,11 @@ impl Client {
         self.runtime.block_on(self.client.commit_batch(checks, ranges, operations))
     }
 
+    /// See [`crate::Client::commit_atomic`].
+    pub fn commit_atomic(&self, batch: crate::AtomicBatch) -> Result<()> {
+        self.runtime.block_on(self.client.commit_atomic(batch))
+    }
+
     /// See [`crate::Client::resolve`].
     pub fn resolve(&self, error: &Error) -> Result<Option<u64>> {
         self.runtime.block_on(self.client.resolve(error))

@@ -116,7 +116,7 @@ pub use snapshot::{Snapshot, SnapshotPage};
 #[cfg(feature = "tokio")]
 pub use trace::{Trace, TraceAttempt};
 #[cfg(feature = "tokio")]
-pub use transaction::{Transaction, TransactionAttempt};
+pub use transaction::{AtomicBatch, Transaction, TransactionAttempt};
 #[cfg(feature = "tokio")]
 pub use typed::{Decoded, Typed, TypedChange, TypedItem};
 pub use types::{

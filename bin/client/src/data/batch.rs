@@ -8,11 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use kritaclient::json::{Increments, validate_patch};
 use kritaclient::{
-    Add, Added, BatchOperation, BatchOutcome, Condition, Error, ExpiringPut, Expiry, Operation,
-    OperationOutcome, Patch, Record, ScannedRange, Touch, Written,
+    Add, Added, AtomicBatch, BatchOperation, BatchOutcome, Condition, Error, ExpiringPut, Expiry, JobUpdate,
+    NewJob, Operation, OperationOutcome, Patch, Record, ScannedRange, Touch, Written, v1,
 };
 use serde_json::{Map, Value, json};
 
+use super::batch_jobs;
 use super::elements::fields;
 use super::expiry::parse_ttl;
 use super::forms::{InputKind, JsonLines, as_lines};
@@ -43,11 +44,7 @@ pub(super) enum Atomicity {
 /// A parsed batch file.
 #[derive(Debug, Default)]
 pub(crate) struct ParsedBatch {
-    operations: Vec<BatchOperation>,
-    /// Keys that must have these versions.
-    checks: Vec<(Bytes, u64)>,
-    /// Scanned ranges that must be unchanged.
-    ranges: Vec<ScannedRange>,
+    contents: AtomicBatch,
     /// Messages for stderr.
     warnings: Vec<String>,
 }
@@ -60,12 +57,14 @@ pub(super) fn run(
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
-    let ParsedBatch { operations, checks, ranges, warnings } = if file == Path::new("-") {
+    let ParsedBatch { contents, warnings } = if file == Path::new("-") {
         read(io::stdin().lock(), "stdin")?
     } else {
         read(BufReader::new(open(file)?), &file.display().to_string())?
     };
     warnings.iter().for_each(note::say);
+    let AtomicBatch { operations, checks, ranges, queries, sends, updates, .. } = &contents;
+    let (checked, jobs) = (checks.len() + ranges.len() + queries.len(), sends.len() + updates.len());
     let mut keys = BTreeSet::new();
     if let Some(twice) = operations.iter().map(BatchOperation::key).find(|key| !keys.insert(*key)) {
         let reason = format!(
@@ -74,12 +73,16 @@ pub(super) fn run(
         );
         return Err(Failure::Refused(reason));
     }
-    if atomicity == Atomicity::Transaction && operations.is_empty() && checks.is_empty() && ranges.is_empty()
-    {
+    if atomicity == Atomicity::Transaction && operations.len() + checked + jobs == 0 {
         return Err(Failure::Refused(format!("{} has no operations", file.display())));
     }
     drop(keys);
-    if atomicity == Atomicity::PerSlice && !(checks.is_empty() && ranges.is_empty()) {
+    if atomicity == Atomicity::PerSlice && jobs > 0 {
+        return Err(Failure::Refused(
+            "an operation on a job requires --atomic; nothing was applied".to_owned(),
+        ));
+    }
+    if atomicity == Atomicity::PerSlice && checked > 0 {
         let reason = "a check requires --atomic, because it must hold across all shards; nothing was applied";
         return Err(Failure::Refused(reason.to_owned()));
     }
@@ -93,8 +96,8 @@ pub(super) fn run(
         note::say("note: the batch has no operations; nothing was applied");
     }
     if dry_run {
-        let writes = operations.iter().filter(|operation| operation.is_write()).count();
-        let gets = operations.len() - writes;
+        let writes = operations.iter().filter(|operation| operation.is_write()).count() + jobs;
+        let gets = operations.len() + jobs - writes;
         if atomicity == Atomicity::Transaction && gets > 0 {
             return Err(Failure::Refused(NO_GETS.to_owned()));
         }
@@ -107,11 +110,11 @@ pub(super) fn run(
     match atomicity {
         Atomicity::PerSlice => {}
         Atomicity::Transaction if operations.iter().all(BatchOperation::is_write) => {
-            let (changed, checked) = (operations.len(), checks.len() + ranges.len());
+            let changed = operations.len() + jobs;
             let client = target.client()?;
-            match client.commit_batch(checks.clone(), ranges, operations.clone()) {
+            match client.commit_atomic(contents.clone()) {
                 Err(error @ Error::UnknownOutcome(_)) => drop(settled(client, error)?),
-                ended => ended.map_err(|error| with_failed_key(error, &operations, &checks))?,
+                ended => ended.map_err(|error| with_failed_key(error, operations, checks))?,
             }
             print.result(
                 |out| writeln!(out, "OK applied {changed} operations at one moment"),
@@ -171,21 +174,32 @@ pub(crate) fn read(from: impl BufRead, name: &str) -> Result<ParsedBatch, Failur
     let from = as_lines(from, InputKind::Operations);
     let from = from.map_err(|error| Failure::Refused(format!("{name}: {error}; nothing was applied")))?;
     let JsonLines { mut lines, is_table, warnings } = from;
-    let mut batch = ParsedBatch::default();
+    let (mut batch, mut count) = (AtomicBatch::default(), 0);
     let refused = |position: String, reason: &str| {
         Failure::Refused(format!("{name}, {position}: {reason}; nothing was applied"))
     };
     loop {
         let line = match lines.next() {
             Ok(Some(line)) => line.to_vec(),
-            Ok(None) => return Ok(ParsedBatch { warnings: warnings.messages(name, &ADVICE), ..batch }),
+            Ok(None) => {
+                return Ok(ParsedBatch { warnings: warnings.messages(name, &ADVICE), contents: batch });
+            }
             Err(error) => return Err(refused(lines.position(), &error.to_string())),
         };
+        // Every cell of a table is a string, which would be stored with its quotes.
+        if is_table && object(&line).is_ok_and(|object| object.contains_key("json")) {
+            return Err(refused(lines.position(), "a table has no column \"json\": name it \"value\""));
+        }
         let line = parse(&line).map_err(|reason| refused(lines.position(), &reason))?;
         match &line {
             Line::Operation(operation) if is_table => warnings.check_key(operation.key(), lines.number),
             Line::Check(key, _) if is_table => warnings.check_key(key, lines.number),
-            Line::Operation(_) | Line::Check(..) | Line::CheckRange(_) => {}
+            Line::Operation(_)
+            | Line::Check(..)
+            | Line::CheckRange(_)
+            | Line::CheckQuery(_)
+            | Line::Send(_)
+            | Line::Update(_) => {}
         }
         if let Line::Operation(BatchOperation::Patch(patch)) = &line
             && patch.replaces_value()
@@ -196,10 +210,12 @@ pub(crate) fn read(from: impl BufRead, name: &str) -> Result<ParsedBatch, Failur
             Line::Operation(operation) => batch.operations.push(operation),
             Line::Check(key, version) => batch.checks.push((key, version)),
             Line::CheckRange(range) => batch.ranges.push(range),
+            Line::CheckQuery(query) => batch.queries.push(query),
+            Line::Send(send) => batch.sends.push(send),
+            Line::Update(update) => batch.updates.push(update),
         }
-        if batch.operations.len() + batch.checks.len() + batch.ranges.len() > OPERATIONS_MAX
-            || lines.offset > BYTES_MAX
-        {
+        count += 1;
+        if count > OPERATIONS_MAX || lines.offset > BYTES_MAX {
             let reason = format!(
                 "a batch is limited to {OPERATIONS_MAX} operations and {} MiB; use import to load more",
                 BYTES_MAX >> 20
@@ -226,18 +242,35 @@ const FIELDS: [&str; 12] = [
 ];
 
 /// A parsed line.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 enum Line {
     Operation(BatchOperation),
     /// The key must have this version.
     Check(Bytes, u64),
     /// The range must be unchanged since it was scanned.
     CheckRange(ScannedRange),
+    /// The result of the query must be unchanged.
+    CheckQuery(v1::OperationCheckRange),
+    Send((String, NewJob)),
+    Update((String, String, JobUpdate)),
 }
 
 /// Converts the REST form `{"put": {...}}` to `{"op": "put", ...}`.
 fn flatten(mut object: Map<String, Value>) -> Map<String, Value> {
-    const NAMES: [&str; 8] = ["put", "patch", "add", "touch", "delete", "get", "check", "check_range"];
+    const NAMES: [&str; 12] = [
+        "put",
+        "patch",
+        "add",
+        "touch",
+        "delete",
+        "get",
+        "check",
+        "check_range",
+        "send",
+        "ack",
+        "nack",
+        "extend",
+    ];
     let op = object.keys().find(|key| NAMES.contains(&key.as_str())).cloned();
     let Some(op) = op.filter(|op| object.len() == 1 && object[op].is_object()) else { return object };
     let Some(Value::Object(mut fields)) = object.remove(&op) else { return object };
@@ -258,11 +291,28 @@ fn reject_duplicate_fields(object: &str) -> Result<(), String> {
     }
 }
 
+/// Returns the exact text of an operation's field `json`, in either form.
+fn json_text(object: &str) -> Result<Option<&str>, String> {
+    match &fields(object)?[..] {
+        [(_, inner)] if inner.starts_with('{') => json_text(inner),
+        fields => Ok(fields.iter().find(|(name, _)| name == "json").map(|(_, text)| *text)),
+    }
+}
+
 fn parse(line: &[u8]) -> Result<Line, String> {
-    let object = flatten(object(line)?);
-    reject_duplicate_fields(&String::from_utf8_lossy(line))?;
-    if object.get("op").is_some_and(|op| op == "check_range") {
-        return range(&object).map(Line::CheckRange);
+    let (mut object, text) = (flatten(object(line)?), String::from_utf8_lossy(line));
+    reject_duplicate_fields(&text)?;
+    if object.remove("json").is_some() {
+        let json = json_text(&text)?.ok_or("an operation with \"json\" needs a key or a queue")?;
+        if object.contains_key("value_base64") || object.insert("value".to_owned(), json.into()).is_some() {
+            return Err("both \"json\" and a value are set: remove one".to_owned());
+        }
+    }
+    match object.get("op").and_then(Value::as_str) {
+        Some("check_range") => return range_check(&object),
+        Some("send") => return batch_jobs::send(&object).map(Line::Send),
+        Some(op @ ("ack" | "nack" | "extend")) => return batch_jobs::update(op, &object).map(Line::Update),
+        Some(_) | None => {}
     }
     if object.get("op").is_some_and(|op| op == "add") {
         return add(&object).map(|add| Line::Operation(add.into()));
@@ -300,7 +350,8 @@ fn parse(line: &[u8]) -> Result<Line, String> {
         (Some("get"), None) => Err("a get takes no condition".to_owned()),
         (Some(op @ ("touch" | "delete" | "get" | "check")), Some(_)) => Err(format!("a {op} takes no value")),
         (Some(_) | None, _) => {
-            Err("\"op\" must be put, patch, add, touch, delete, get, check or check_range".to_owned())
+            let names = "put, patch, add, touch, delete, get, check, check_range, send, ack, nack or extend";
+            Err(format!("\"op\" must be {names}"))
         }
     }
 }
@@ -333,7 +384,7 @@ fn flag(object: &Map<String, Value>, name: &str) -> Result<bool, String> {
         .ok_or_else(|| format!("\"{name}\" must be true or false"))
 }
 
-fn check_fields(object: &Map<String, Value>, valid: &[&str]) -> Result<(), String> {
+pub(super) fn check_fields(object: &Map<String, Value>, valid: &[&str]) -> Result<(), String> {
     let unknown = object.keys().find(|field| !valid.contains(&field.as_str()));
     unknown.map_or(Ok(()), |unknown| {
         Err(format!("unknown field \"{unknown}\" (valid fields: {})", valid.join(", ")))
@@ -386,25 +437,32 @@ fn patch(object: &Map<String, Value>) -> Result<Patch, String> {
     Ok(patch)
 }
 
-/// Parses the range and digest that a REST scan returned with a page.
-fn range(object: &Map<String, Value>) -> Result<ScannedRange, String> {
-    const FIELDS: [&str; 7] = ["op", "start", "start_base64", "end", "end_base64", "keys", "digest"];
+/// Parses the range and digest that a REST scan or query returned with a page.
+fn range_check(object: &Map<String, Value>) -> Result<Line, String> {
+    const FIELDS: [&str; 8] = ["op", "start", "start_base64", "end", "end_base64", "keys", "digest", "query"];
     check_fields(object, &FIELDS)?;
     // REST returns an absent bound as null.
-    let given: Map<String, Value> = object
+    let mut given: Map<String, Value> = object
         .iter()
         .filter(|(_, value)| !value.is_null())
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect();
+    // The query is always in base64.
+    if let Some(query) = given.remove("query") {
+        given.insert("query_base64".to_owned(), query);
+    }
     let digest = given.get("digest").and_then(Value::as_str).filter(|digest| digest.len() == 16);
-    Ok(ScannedRange {
+    let range = ScannedRange {
         start: bytes_of(&given, "start")?.unwrap_or_default(),
         end: bytes_of(&given, "end")?.unwrap_or_default(),
         keys: given.get("keys").and_then(Value::as_u64).ok_or("\"keys\" must be a number")?,
         digest: digest
             .and_then(|digest| u64::from_str_radix(digest, 16).ok())
             .ok_or("\"digest\" must be the 16 hexadecimal digits that the scan returned")?,
-    })
+    };
+    let Some(query) = bytes_of(&given, "query")? else { return Ok(Line::CheckRange(range)) };
+    let ScannedRange { start, end, keys, digest } = range;
+    Ok(Line::CheckQuery(v1::OperationCheckRange { start, end, keys, digest, query }))
 }
 
 fn condition(object: &Map<String, Value>) -> Result<Condition, String> {
@@ -599,6 +657,22 @@ mod tests {
     }
 
     #[test]
+    fn queries_jobs_and_exact_json_are_parsed() {
+        let file = r#"{"check_range":{"start_base64":"YQ==","keys":2,"digest":"00000000000000ff","query":"cQ=="}}
+{"put":{"key":"a","json":{"n":1.10}}}
+{"op":"send","queue":"q","json":[1.10],"delay":"1s","group":"g"}
+{"nack":{"queue":"q","receipt":"r","action":"release"}}
+"#;
+        let batch = read(file.as_bytes(), "f").unwrap().contents;
+        assert_eq!((batch.ranges.len(), &batch.queries[0].query[..]), (0, &b"q"[..]));
+        assert_eq!(batch.operations, [BatchOperation::from(Operation::put("a", r#"{"n":1.10}"#))]);
+        let job = NewJob::new("[1.10]").delay(Duration::from_secs(1)).group("g");
+        assert_eq!(batch.sends, [("q".to_owned(), job)]);
+        let release = JobUpdate::Nack(kritaclient::Nack::release());
+        assert_eq!(batch.updates, [("q".to_owned(), "r".to_owned(), release)]);
+    }
+
+    #[test]
     fn invalid_operations_are_rejected() {
         for (line, reason) in [
             (r#"{"op":"put","key":"a","value":"1","if_verison":1}"#, "unknown"),
@@ -615,7 +689,10 @@ mod tests {
             (r#"{"op":"add","key":"a","delta":1,"if_version":1}"#, "unknown"),
             (r#"{"op":"add","key":"a","delta":1,"at_least":2,"at_most":1}"#, "not be greater"),
             (r#"{"op":"put","key":"a","value":"1","at_most":1}"#, "unknown"),
-            (r#"{"op":"move","key":"a"}"#, "put, patch, add, touch, delete, get, check or check_range"),
+            (r#"{"op":"move","key":"a"}"#, "must be put, patch, add"),
+            (r#"{"op":"put","key":"a","value":"1","json":1}"#, "remove one"),
+            (r#"{"op":"ack","queue":"q"}"#, "missing field \"receipt\""),
+            (r#"{"op":"ack","queue":"q","receipt":"r","delay":1}"#, "unknown"),
             (r#"{"op":"get","key":"a","if_version":1}"#, "no condition"),
             (r#"{"op":"delete","key":"a","value":""}"#, "no value"),
             (r#"{"op":"delete","key":"a","if_version":-1}"#, "a number"),

@@ -3,6 +3,7 @@
 mod aggregate;
 pub mod arguments;
 pub(crate) mod batch;
+mod batch_jobs;
 pub(crate) mod column_types;
 mod converted;
 mod decode;

@@ -1,5 +1,6 @@
 //! The async API for transactions and atomic requests. The state machine is in [`crate::core::transaction`].
 
+mod atomic_batch;
 mod driver;
 
 use std::time::Duration;
@@ -8,12 +9,13 @@ use bytes::Bytes;
 use krita_json::Aggregation;
 use serde::Serialize;
 
+pub use self::atomic_batch::AtomicBatch;
 pub use self::driver::TransactionAttempt;
 use crate::aggregate::Aggregates;
 use crate::client::Client;
 use crate::codec::encode_json;
 use crate::core::message::check_key;
-use crate::core::transaction::{Commit, Exchange, FunctionOutcome, Intent, entries_of};
+use crate::core::transaction::{Exchange, FunctionOutcome, Intent, entries_of};
 use crate::error::Result;
 use crate::expiry::{Expiry, Record};
 use crate::lock::Fence;
@@ -330,10 +332,6 @@ impl Client {
         ranges: Vec<ScannedRange>,
         operations: Vec<BatchOperation>,
     ) -> Result<()> {
-        let cluster = self.cluster();
-        let mut commit = Commit::new(checks, ranges, operations)?;
-        let exchange = cluster.with_context(|context| commit.request(context.hot_keys));
-        let response = cluster.exchange(exchange, self.timeout()).await;
-        cluster.with_context(|context| commit.received(response, context.hot_keys))
+        self.commit_atomic(AtomicBatch { operations, checks, ranges, ..AtomicBatch::default() }).await
     }
 }

@@ -93,7 +93,7 @@ impl Commit {
 
     /// Like [`Commit::new`], and also checks the results of queries and applies operations on jobs. The failure of such
     /// an operation is never a conflict.
-    pub(super) fn with_queries(
+    pub(crate) fn with_queries(
         checks: Vec<(Bytes, u64)>,
         ranges: Vec<ScannedRange>,
         queries: impl IntoIterator<Item = v1::OperationCheckRange>,

@@ -1,0 +1,67 @@
+//! Parses the lines of `batch` that send or update jobs. They have the fields of the REST batch.
+
+use std::time::Duration;
+
+use kritaclient::{JobUpdate, Nack, NewJob};
+use serde_json::{Map, Value};
+
+use super::batch::check_fields;
+use super::expiry::parse_duration;
+use super::lines::bytes_of;
+
+const VISIBILITY_DEFAULT: Duration = Duration::from_secs(30);
+
+/// Returns the queue and the job of a `send`.
+pub(super) fn send(object: &Map<String, Value>) -> Result<(String, NewJob), String> {
+    check_fields(object, &["op", "queue", "value", "value_base64", "delay", "group", "deduplication_id"])?;
+    let body = bytes_of(object, "value")?.ok_or("a send needs \"value\", \"value_base64\" or \"json\"")?;
+    let job = NewJob::new(body)
+        .delay(duration(object, "delay")?.unwrap_or_default())
+        .group(text(object, "group")?.unwrap_or_default())
+        .deduplication_id(text(object, "deduplication_id")?.unwrap_or_default());
+    Ok((required(object, "queue")?, job))
+}
+
+/// Returns the queue, the receipt and the update of an `ack`, a `nack` or an `extend`.
+pub(super) fn update(op: &str, object: &Map<String, Value>) -> Result<(String, String, JobUpdate), String> {
+    let (fields, update): (&[&str], _) = match op {
+        "nack" => (&["action", "delay", "error"], JobUpdate::Nack(nack(object)?)),
+        "extend" => (
+            &["visibility"],
+            JobUpdate::Extend(duration(object, "visibility")?.unwrap_or(VISIBILITY_DEFAULT)),
+        ),
+        _ack => (&[], JobUpdate::Ack),
+    };
+    check_fields(object, &[&["op", "queue", "receipt"][..], fields].concat())?;
+    Ok((required(object, "queue")?, required(object, "receipt")?, update))
+}
+
+fn nack(object: &Map<String, Value>) -> Result<Nack, String> {
+    let nack = match text(object, "action")? {
+        None | Some("retry") => Nack::retry(),
+        Some("release") => Nack::release(),
+        Some("dead_letter") => Nack::dead_letter(),
+        Some(_) => return Err("\"action\" must be retry, release or dead_letter".to_owned()),
+    };
+    let nack = nack.error(text(object, "error")?.unwrap_or_default());
+    Ok(if let Some(delay) = duration(object, "delay")? { nack.delay(delay) } else { nack })
+}
+
+fn text<'a>(object: &'a Map<String, Value>, name: &str) -> Result<Option<&'a str>, String> {
+    object
+        .get(name)
+        .map(|value| value.as_str().ok_or_else(|| format!("\"{name}\" must be a string")))
+        .transpose()
+}
+
+fn required(object: &Map<String, Value>, name: &str) -> Result<String, String> {
+    text(object, name)?.map(str::to_owned).ok_or_else(|| format!("missing field \"{name}\""))
+}
+
+fn duration(object: &Map<String, Value>, name: &str) -> Result<Option<Duration>, String> {
+    let parse = |value: &Value| {
+        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        parse_duration(&text).map_err(|reason| format!("invalid \"{name}\" {value}: {reason}"))
+    };
+    object.get(name).map(parse).transpose()
+}
