@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from decimal import Decimal
 
 import pytest
-
 from kritaclient import (
     ConditionFailed,
     Increment,
@@ -19,6 +18,8 @@ from kritaclient import (
     Transaction,
     WriteConditionFailed,
 )
+from kritaclient._patching import Attempts
+from kritaclient._records import Namespace
 
 
 @dataclass
@@ -71,3 +72,9 @@ def test_typed_patch_increments(client: KritaClient, prefix: str) -> None:
     assert items.get("a") == Item(1)
     with pytest.raises(ConditionFailed):
         items.patch("b", {"stock": Increment()}, if_exists=True)
+
+
+@pytest.mark.parametrize(("delta", "must_read"), [(1, False), (0.5, True)])
+def test_typed_increment_reads_only_if_the_sum_may_not_fit(delta: float, must_read: bool) -> None:
+    attempts = Attempts(Namespace("", Json(Item)), b"a", {"stock": Increment(delta)}, {"if_exists": True})
+    assert attempts.must_read == must_read

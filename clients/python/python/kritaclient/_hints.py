@@ -102,6 +102,16 @@ def has_independent_members(hint: object, patch: object) -> bool:
     return all(has_independent_members(members[name][0], patch[name]) for name in patch.keys() & members.keys())
 
 
+def takes_any_sum(kind: Any, name: str, delta: object) -> bool:  # noqa: ANN401
+    """Whether a top-level member that is valid stays so after an increment, whatever its value is."""
+    if kind is Any:
+        return True
+    if is_pydantic_model(kind) and any(field.metadata for field in kind.model_fields.values()):
+        return False
+    hint, _ = _patched_members(kind, [name]).get(name, (None, False))
+    return hint is Any or (hint is int and isinstance(delta, int)) or hint is Decimal
+
+
 def _may_compare_members(kind: Any, patch: Mapping[str, object]) -> bool:  # noqa: ANN401
     """Whether decoding runs a validator of the class, or checks a constraint on an object that the patch merges."""
     if not is_pydantic_model(kind):

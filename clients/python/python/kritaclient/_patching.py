@@ -1,9 +1,10 @@
 """Typed patches, which check that their codec can decode the result. The servers do not know the codec's type.
 
-A patch is *independent* if the type checks each patched member on its own, and the patch has no increments
-and need not store a null.
+A patch is *independent* if the type checks each patched member on its own, the patch need not store a null, and
+it increments only top-level members that can hold any sum.
 
-- An independent patch that is a valid value by itself keeps every valid value valid. The client just sends it.
+- An independent patch that is a valid value by itself keeps every valid value valid. The client just sends it. It
+  also sends one that has only increments and ``if_exists``.
 - For any other patch, the client reads the key, applies the patch, decodes the result, and writes it on the condition
   that the key is unchanged.
 - On a contended key that could starve. So after a few conflicts, the client sends an independent patch as it is. Only a
@@ -22,10 +23,10 @@ from typing import Any
 
 from . import _hints, _json, _native
 from ._codecs import Json
-from ._increments import split_patch
+from ._increments import Increment, split_patch
 from ._records import BufferedPatchOptions, Namespace, PatchOptions
 from ._values import Data, Value
-from .errors import ConditionFailed, DeadlineExceeded, RequestError, WriteConditionFailed
+from .errors import ConditionFailed, DeadlineExceeded, OutOfBounds, RequestError, WriteConditionFailed
 
 _ATTEMPTS_MAX = 1000
 
@@ -69,9 +70,14 @@ def check_buffered(key: bytes, current: Value | None, options: BufferedPatchOpti
 
 
 def _is_independent(namespace: Namespace[Any], patch: Mapping[str, object]) -> bool:
-    if type(namespace.codec) is not Json or has_increments(patch):
+    if type(namespace.codec) is not Json:
         return False
-    kind, members = namespace.codec._kind, _json.loads(_json.dumps_patch(patch))
+    text, increments = split_patch(patch)
+    kind, members = namespace.codec._kind, _json.loads(text)
+    for (name, *_), *_ in increments:
+        increment = patch[name]
+        if not isinstance(increment, Increment) or not _hints.takes_any_sum(kind, name, increment.delta):
+            return False
     return _hints.has_independent_members(kind, members) and not _hints.mark_nulls(kind, members, "")
 
 
@@ -79,7 +85,7 @@ def _is_complete(namespace: Namespace[Any], key: bytes, patch: Mapping[str, obje
     """Whether the patch makes a valid value of a missing key."""
     try:
         patched(namespace, key, None, patch)
-    except RequestError:
+    except (RequestError, OutOfBounds):
         return False
     return True
 
@@ -98,8 +104,10 @@ class Attempts:
         self._attempt_started = self._started
         self._conflicts = 0
         self._is_independent = _is_independent(namespace, patch)
+        only_increments = has_increments(patch) and all(isinstance(member, Increment) for member in patch.values())
+        stays_valid = only_increments and options.get("if_exists", False)
         #: Whether the next attempt reads and writes conditionally. If not, it sends the patch.
-        self.must_read = not (self._is_independent and _is_complete(namespace, key, patch))
+        self.must_read = not (self._is_independent and (stays_valid or _is_complete(namespace, key, patch)))
 
     def options(self) -> dict[str, Any]:
         """Returns the options for sending the patch."""
