@@ -39,5 +39,5 @@ pub(crate) fn groups(aggregation: &Aggregation, result: Aggregates) -> Reply {
         });
         (key.collect(), group.count, values.collect())
     });
-    Reply::Groups(groups.collect())
+    Reply::Groups(groups.collect(), result.explanation)
 }

@@ -39,7 +39,7 @@ pub(crate) enum Reply {
     /// The items of a query, and the cursor after them.
     Page(Vec<(Bytes, Record)>, Option<String>, Explanation),
     Count(u64),
-    Groups(Vec<GroupFields>),
+    Groups(Vec<GroupFields>, Explanation),
     Indexes(Vec<Index>),
     Health(Vec<MemberHealth>),
     Sum(Option<i64>),
@@ -303,25 +303,14 @@ impl Reply {
                 Ok(parts.into_pyobject(py)?.into_any().unbind())
             }),
             Self::Page(items, cursor, explanation) => {
-                let Explanation {
-                    index,
-                    examined,
-                    shards_scanned,
-                    is_stale,
-                    plan,
-                    suggested_index,
-                    type_mismatch,
-                    ..
-                } = explanation;
-                let page = (
-                    Self::Items(items).into_python(py)?,
-                    cursor,
-                    (index, examined, shards_scanned, is_stale, plan, suggested_index, type_mismatch),
-                );
+                let page =
+                    (Self::Items(items).into_python(py)?, cursor, explanation_fields(py, explanation)?);
                 Ok(page.into_pyobject(py)?.into_any().unbind())
             }
             Self::Count(count) => Ok(count.into_pyobject(py)?.into_any().unbind()),
-            Self::Groups(groups) => Ok(groups.into_pyobject(py)?.into_any().unbind()),
+            Self::Groups(groups, explanation) => {
+                Ok((groups, explanation_fields(py, explanation)?).into_pyobject(py)?.into_any().unbind())
+            }
             Self::Indexes(indexes) => list(py, indexes, |index| index_fields(py, &index)),
             Self::Health(members) => list(py, members, |member| health(py, &member)),
             Self::Sum(sum) => Ok(sum.into_pyobject(py)?.unbind()),
@@ -440,4 +429,12 @@ fn category(error: &Error) -> &'static str {
         // exception classes.
         _new => "New",
     }
+}
+
+fn explanation_fields(py: Python<'_>, explanation: Explanation) -> PyResult<Py<PyAny>> {
+    let Explanation {
+        index, examined, shards_scanned, is_stale, plan, suggested_index, type_mismatch, ..
+    } = explanation;
+    let fields = (index, examined, shards_scanned, is_stale, plan, suggested_index, type_mismatch);
+    Ok(fields.into_pyobject(py)?.into_any().unbind())
 }

@@ -479,7 +479,7 @@ impl Handle {
         self.call(py, |client| async move { client.count(query).await.map(Reply::Count) })
     }
 
-    /// Aggregates the matches of a query. Returns a list of groups.
+    /// Aggregates the matches of a query. Returns `(groups, explanation)`.
     fn aggregate(&self, py: Python<'_>, query: &Query, fields: AggregationArguments<'_>) -> PyResult<Call> {
         let (query, asked) = (query.at(None, None), aggregation(&fields)?);
         self.call(py, |client| async move { Ok(groups(&asked, client.aggregate(query, &asked).await?)) })

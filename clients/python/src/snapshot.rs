@@ -161,7 +161,7 @@ impl Snapshot {
         self.call(None, |pinned| async move { pinned.count(query).await.map(Reply::Count) })
     }
 
-    /// Aggregates the matches of a query. Returns a list of groups.
+    /// Aggregates the matches of a query. Returns `(groups, explanation)`.
     fn aggregate(&self, query: &Query, fields: AggregationArguments<'_>) -> PyResult<Call> {
         let (query, asked) = (query.at(None, None), aggregation(&fields)?);
         self.call(None, |pinned| async move { Ok(groups(&asked, pinned.aggregate(query, &asked).await?)) })

@@ -96,7 +96,7 @@ impl Attempt {
         Ok(Call::new(process, async move { attempt.count(query).await.map(Reply::Count) }))
     }
 
-    /// Aggregates the matches of a query. Returns a list of groups.
+    /// Aggregates the matches of a query. Returns `(groups, explanation)`.
     fn aggregate(&self, query: &Query, fields: AggregationArguments<'_>) -> PyResult<Call> {
         let (query, asked) = (query.at(None, None), aggregation(&fields)?);
         let (process, attempt) = self.running()?;

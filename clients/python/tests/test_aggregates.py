@@ -30,6 +30,7 @@ def test_aggregates_are_exact(client: KritaClient, orders: str) -> None:
     assert (everything.count, str(everything.sum["total"]), everything.sum["lines[].n"]) == (4, "4.30", 8)
     assert (everything.min["at"], everything.rounded) == ("2026-01-01T12:30:00+01:00", ["total"])
     groups = client.aggregate(orders, group_by="status", avg="total")
+    assert groups.explanation.examined >= 4
     averages = [(group.key["status"], group.avg["total"]) for group in groups]
     assert averages == [(None, None), ("open", Decimal("1.65")), ("paid", 1)]
     by_sku = client.aggregate(orders, group_by="lines[].sku", sum="lines[].n")

@@ -14,6 +14,7 @@ from kritaclient import (
     AsyncTransaction,
     Job,
     JobLost,
+    Json,
     KritaClient,
     NewJob,
     Queue,
@@ -35,6 +36,13 @@ def queue(client: KritaClient, prefix: str) -> Iterator[Queue]:
 def one(queue: Queue, visibility: float = LONG) -> Job:
     (job,) = queue.receive_batch(1, visibility=visibility, wait=30)
     return job
+
+
+def test_codec_converts_the_bodies(client: KritaClient, queue: Queue) -> None:
+    typed = client.queue(queue.name, codec=Json(str))
+    client.transact(lambda t: typed.within(t).send("text"))
+    job = one(typed)
+    assert (job.text, job.value) == ('"text"', "text")
 
 
 def test_bodies_are_json_text_or_bytes(queue: Queue) -> None:

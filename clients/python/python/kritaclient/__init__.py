@@ -18,7 +18,7 @@ describes how calls can fail.
 from __future__ import annotations
 
 from . import errors
-from ._aggregates import Group
+from ._aggregates import Group, Groups
 from ._asyncio import AsyncKritaClient, AsyncScan, AsyncSnapshot
 from ._changes import Change, Pause, WatchPage
 from ._client import KritaClient, Scan, Snapshot
@@ -119,6 +119,7 @@ __all__ = [
     "Filter",
     "Get",
     "Group",
+    "Groups",
     "HistoryGone",
     "Increment",
     "Index",

@@ -9,6 +9,7 @@ from typing import Any, Union
 
 from . import _json, _native
 from ._filters import F, Field, path_of
+from ._query import Explanation
 
 #: One field, or a list of fields.
 Fields = Union[str, F, Iterable[Field]]
@@ -39,13 +40,26 @@ class Group:
     rounded: list[str]
 
 
+class Groups(list[Group]):
+    """The result of :meth:`kritaclient.KritaClient.aggregate`: a list of groups, sorted by key."""
+
+    def __init__(self, groups: Iterable[Group], explanation: Explanation) -> None:
+        super().__init__(groups)
+        #: How the cluster has found the matches.
+        self.explanation = explanation
+
+
 def aggregation_of(group_by: Fields, **measures: Fields) -> _native._Aggregation:
     """Returns an aggregation in the native module's format. Each keyword names a function."""
     return _paths_of(group_by), [(name, path) for name, fields in measures.items() for path in _paths_of(fields)]
 
 
-def group_of(fields: _native._Group) -> Group:
-    """Converts a group from the native module's format."""
+def groups_of(result: _native._Groups) -> Groups:
+    """Converts a result from the native module's format."""
+    return Groups(map(_group_of, result[0]), Explanation(*result[1]))
+
+
+def _group_of(fields: _native._Group) -> Group:
     key, count, values = fields
 
     def results(function: str) -> dict[str, Any]:

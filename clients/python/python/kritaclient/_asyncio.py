@@ -8,7 +8,7 @@ import os
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from types import TracebackType
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from . import _calls, _native
 from ._api import ClientMethods, SnapshotMethods
@@ -108,9 +108,9 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         """See :meth:`kritaclient.KritaClient.typed`."""
         return AsyncTyped(self, Namespace(prefix, codec))
 
-    def queue(self, name: str) -> AsyncQueue:
+    def queue(self, name: str, codec: Codec[Any] | None = None) -> AsyncQueue:
         """See :meth:`kritaclient.KritaClient.queue`."""
-        return AsyncQueue(self, self._handle, name, self._resolver)
+        return AsyncQueue(self, self._handle, name, self._resolver, codec)
 
     def lock(
         self, key: Bytes, ttl: Duration, *, timeout: Duration | None = None, value: Bytes = b""

@@ -6,7 +6,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from types import TracebackType
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from . import _calls, _native
 from ._api import BaseClient, BaseSnapshot, ClientMethods, SnapshotMethods
@@ -159,7 +159,7 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
         """
         return Typed(self, Namespace(prefix, codec))
 
-    def queue(self, name: str) -> Queue:
+    def queue(self, name: str, codec: Codec[Any] | None = None) -> Queue:
         """Returns a queue of jobs, which needs no creation. A job and a change of data can commit together::
 
             emails = client.queue('emails')
@@ -168,8 +168,10 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
                 client.transact(lambda t: (t.add('sent', 1), job.within(t).ack()))
 
         Delivery is at least once. Permissions on the key prefix ``name + '/'`` apply to the queue.
+
+        :param codec: encodes the bodies, and decodes them for :attr:`kritaclient.JobInfo.value`; see :meth:`typed`.
         """
-        return Queue(self, self._handle, name, self._resolver)
+        return Queue(self, self._handle, name, self._resolver, codec)
 
     def lock(
         self, key: Bytes, ttl: Duration, *, timeout: Duration | None = None, value: Bytes = b""

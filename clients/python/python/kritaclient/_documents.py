@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from . import _calls, _native
-from ._aggregates import Fields, Group, aggregation_of, group_of
+from ._aggregates import Fields, Groups, aggregation_of, groups_of
 from ._filters import Field, Where, filter_of, path_of
 from ._query import Pager, check_limit, selected
 from ._running import Runner
@@ -152,7 +152,7 @@ class QueriesMethods(BaseQueries[QueryT]):
         index: str | None = None,
         consistency: Consistency = "linearizable",
         timeout: float | None = None,
-    ) -> list[Group]:
+    ) -> Groups:
         """Computes exact sums, minimums, maximums and averages of the matches of a :meth:`query` on the servers::
 
             for group in client.aggregate('order/', group_by='status', sum='total', max=['total', 'created']):
@@ -166,7 +166,7 @@ class QueriesMethods(BaseQueries[QueryT]):
         """
         query = _native.Query(prefix, start, end, filter_of(where), consistency, timeout).using(index)
         fields = aggregation_of(group_by, sum=sum, min=min, max=max, avg=avg, count_of=count_of)
-        return list(map(group_of, await self._run(self._source.aggregate(query, fields))))
+        return groups_of(await self._run(self._source.aggregate(query, fields)))
 
 
 class RangeAndIndexMethods(Runner):

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from . import _calls, _json
+from ._codecs import Codec
 from ._values import Bytes, Data, Duration
 
 #: The state of a job; see :class:`QueueInfo`.
@@ -47,6 +48,12 @@ class JobInfo:
     sent_at: float
     #: When the job became or becomes ready. For a dead letter, when it became one.
     ready_at: float
+    _codec: Codec[Any] | None = field(default=None, repr=False, compare=False, kw_only=True)
+
+    @property
+    def value(self) -> Any:  # noqa: ANN401
+        """The body decoded by the queue's codec, or else as JSON. If that raises, the job can still be given up."""
+        return self.json() if self._codec is None else self._codec.decode(bytes(self.body))
 
     @property
     def text(self) -> str:
@@ -98,21 +105,23 @@ class QueueInfo:
         return self.ready + self.delayed + self.blocked + self.in_flight
 
 
-def arguments_of(job: NewJob) -> JobArguments:
-    """Encodes a job to send. Text and bytes are stored unchanged, and any other body as JSON."""
+def arguments_of(job: NewJob, codec: Codec[Any] | None) -> JobArguments:
+    """Encodes a job to send. Without a codec, text and bytes are stored unchanged, and any other body as JSON."""
     body = job.body
     if isinstance(body, NewJob):
         raise TypeError("a NewJob is only for send_many: pass its body and options to send")
+    if codec is not None:
+        body = codec.encode(body)
     data = body if isinstance(body, (str, bytes, bytearray, memoryview)) else _json.dumps(body)
     return data, job.delay, job.group, job.deduplication_id
 
 
-def arguments_of_many(jobs: Iterable[object]) -> list[JobArguments]:
+def arguments_of_many(jobs: Iterable[object], codec: Codec[Any] | None) -> list[JobArguments]:
     """Encodes bodies and :class:`NewJob` objects."""
     if isinstance(jobs, dict):
         raise TypeError("jobs must be a list or another collection, not dict: use send for a single job")
     listed = _calls.collection_of(jobs, "jobs")
-    return [arguments_of(job if isinstance(job, NewJob) else NewJob(job)) for job in listed]
+    return [arguments_of(job if isinstance(job, NewJob) else NewJob(job), codec) for job in listed]
 
 
 def job_fields(native: tuple[Any, ...]) -> tuple[Any, ...]:

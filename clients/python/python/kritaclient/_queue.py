@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
 from . import _calls, _jobs, _native
+from ._codecs import Codec
 from ._jobs import JobInfo, JobState, NewJob, QueueInfo, QueueSettings, Update
 from ._running import Runner, blocking
 from ._transaction import BaseTransaction
@@ -142,7 +143,8 @@ class JobTransaction:
 class QueueTransaction:
     """A queue inside a transaction. Its jobs are sent if and only if the transaction commits. Nothing is awaited."""
 
-    def __init__(self, name: str, transaction: BaseTransaction) -> None:
+    def __init__(self, name: str, transaction: BaseTransaction, codec: Codec[Any] | None) -> None:
+        self._codec = codec
         self._name = name
         self._transaction = transaction
 
@@ -159,13 +161,16 @@ class QueueTransaction:
 
     def send_many(self, jobs: Iterable[object]) -> list[str]:
         """See :meth:`Queue.send_many`."""
-        return self._transaction._use().send_jobs(self._name, _jobs.arguments_of_many(jobs))
+        return self._transaction._use().send_jobs(self._name, _jobs.arguments_of_many(jobs, self._codec))
 
 
 class BaseQueue(Runner, Generic[JobT]):
     """The queue methods that are not coroutines in either API."""
 
-    def __init__(self, client: Runner, handle: _native.Handle, name: str, resolver: object) -> None:
+    def __init__(
+        self, client: Runner, handle: _native.Handle, name: str, resolver: object, codec: Codec[Any] | None
+    ) -> None:
+        self._codec = codec
         self._client = client
         self._queue = _native.Queue(handle, name)
         self._resolver = resolver
@@ -184,7 +189,7 @@ class BaseQueue(Runner, Generic[JobT]):
 
     def within(self, transaction: BaseTransaction) -> QueueTransaction:
         """Returns the queue inside a transaction. However often the transaction is retried, it sends its jobs once."""
-        return QueueTransaction(self.name, _check_transaction(transaction))
+        return QueueTransaction(self.name, _check_transaction(transaction), self._codec)
 
     async def _claim(
         self, receiver: _native.Receiver, limit: int, visibility: Duration, wait: Duration | None
@@ -194,7 +199,7 @@ class BaseQueue(Runner, Generic[JobT]):
         if delivery is None:
             return []
         arguments = [(*_jobs.job_fields(job), self, visibility) for job in delivery.take()]
-        return [self._job_class(*fields) for fields in arguments]
+        return [self._job_class(*fields, _codec=self._codec) for fields in arguments]
 
     async def _update(self, receipts: list[str], update: Update, timeout: float | None) -> list[KritaError | None]:
         errors = await self._run(self._queue.update(receipts, update, timeout))
@@ -218,18 +223,18 @@ class QueueMethods(BaseQueue[JobT]):
     ) -> str:
         """Sends a job, and returns its id. The job is then durable.
 
-        :param body: at most 256 KiB. A ``str`` or ``bytes`` is stored unchanged, and anything else as JSON.
+        :param body: at most 256 KiB. Without a codec, a ``str`` or ``bytes`` is stored unchanged, and the rest as JSON.
         :param delay: do not deliver the job until this long after the commit.
         :param group: the jobs of one group are delivered one at a time, in the order of their commits.
         :param deduplication_id: drop the job if one of the same group had this id within the deduplication window.
         :raises kritaclient.QueueFull: the queue has reached its maximum depth.
         """
-        job = _jobs.arguments_of(NewJob(body, delay, group, deduplication_id))
+        job = _jobs.arguments_of(NewJob(body, delay, group, deduplication_id), self._codec)
         return (await self._run(self._queue.send([job], timeout)))[0]
 
     async def send_many(self, jobs: Iterable[object], *, timeout: float | None = None) -> list[str]:
         """Sends up to 1,000 jobs atomically, and returns their ids. Each is a body or a :class:`kritaclient.NewJob`."""
-        return await self._run(self._queue.send(_jobs.arguments_of_many(jobs), timeout))
+        return await self._run(self._queue.send(_jobs.arguments_of_many(jobs, self._codec), timeout))
 
     async def receive_batch(self, limit: int, *, visibility: Duration = 30, wait: Duration | None = None) -> list[JobT]:
         """Returns up to ``limit`` jobs, at most 1,000, as soon as there is one. Returns an empty list after ``wait``,
@@ -255,7 +260,7 @@ class QueueMethods(BaseQueue[JobT]):
     async def peek(self, state: JobState = "ready", *, limit: int = 100, timeout: float | None = None) -> list[JobInfo]:
         """Returns jobs in this state without claiming them, roughly the oldest first."""
         jobs = await self._run(self._queue.peek(state, limit, timeout))
-        return [JobInfo(*_jobs.job_fields(job)[:-1]) for job in jobs]
+        return [JobInfo(*_jobs.job_fields(job)[:-1], _codec=self._codec) for job in jobs]
 
     async def configure(
         self,

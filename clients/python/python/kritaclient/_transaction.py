@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TypeVar
 
 from . import _calls, _json, _native
-from ._aggregates import Fields, Group, aggregation_of, group_of
+from ._aggregates import Fields, Groups, aggregation_of, groups_of
 from ._filters import Field, Where, filter_of, path_of
 from ._increments import split_patch
 from ._query import check_limit, selected
@@ -238,14 +238,14 @@ class TransactionMethods(BaseTransaction):
         avg: Fields = (),
         count_of: Fields = (),
         index: str | None = None,
-    ) -> list[Group]:
+    ) -> Groups:
         """Like :meth:`kritaclient.KritaClient.aggregate`, with the guarantees and limits of :meth:`query`.
 
         The transaction runs again only if the result changes.
         """
         query = _native.Query(prefix, start, end, filter_of(where), "linearizable", None).using(index)
         fields = aggregation_of(group_by, sum=sum, min=min, max=max, avg=avg, count_of=count_of)
-        return list(map(group_of, await self._run(self._use().aggregate(query, fields))))
+        return groups_of(await self._run(self._use().aggregate(query, fields)))
 
 
 class Transaction(BaseTransaction):

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from . import _patching
-from ._aggregates import Group
+from ._aggregates import Groups
 from ._query import Query
 from ._records import (
     AggregateOptions,
@@ -83,7 +83,7 @@ class TypedReader(Generic[T]):
         """See :meth:`kritaclient.KritaClient.count`."""
         return self._source.count(**self._namespace.range(prefix, options))
 
-    def aggregate(self, prefix: Bytes = b"", **options: Unpack[AggregateOptions]) -> list[Group]:
+    def aggregate(self, prefix: Bytes = b"", **options: Unpack[AggregateOptions]) -> Groups:
         """See :meth:`kritaclient.KritaClient.aggregate`."""
         return self._source.aggregate(**self._namespace.range(prefix, options))
 
@@ -175,7 +175,7 @@ class TypedTransaction(Generic[T]):
         """See :meth:`kritaclient.Transaction.count`."""
         return self._transaction.count(**self._namespace.range(prefix, options))
 
-    def aggregate(self, prefix: Bytes = b"", **options: Unpack[MeasureOptions]) -> list[Group]:
+    def aggregate(self, prefix: Bytes = b"", **options: Unpack[MeasureOptions]) -> Groups:
         """See :meth:`kritaclient.Transaction.aggregate`."""
         return self._transaction.aggregate(**self._namespace.range(prefix, options))
 

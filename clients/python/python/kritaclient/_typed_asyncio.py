@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from . import _patching
-from ._aggregates import Group
+from ._aggregates import Groups
 from ._query import AsyncQuery
 from ._records import (
     AggregateOptions,
@@ -79,7 +79,7 @@ class AsyncTypedReader(Generic[T]):
         """See :meth:`kritaclient.KritaClient.count`."""
         return await self._source.count(**self._namespace.range(prefix, options))
 
-    async def aggregate(self, prefix: Bytes = b"", **options: Unpack[AggregateOptions]) -> list[Group]:
+    async def aggregate(self, prefix: Bytes = b"", **options: Unpack[AggregateOptions]) -> Groups:
         """See :meth:`kritaclient.KritaClient.aggregate`."""
         return await self._source.aggregate(**self._namespace.range(prefix, options))
 
@@ -167,7 +167,7 @@ class AsyncTypedTransaction(Generic[T]):
         """See :meth:`kritaclient.Transaction.count`."""
         return await self._transaction.count(**self._namespace.range(prefix, options))
 
-    async def aggregate(self, prefix: Bytes = b"", **options: Unpack[MeasureOptions]) -> list[Group]:
+    async def aggregate(self, prefix: Bytes = b"", **options: Unpack[MeasureOptions]) -> Groups:
         """See :meth:`kritaclient.Transaction.aggregate`."""
         return await self._transaction.aggregate(**self._namespace.range(prefix, options))
 
