@@ -14,6 +14,7 @@ use krita_node_api::context::{Lifecycle, LocalNode, MetaView};
 use krita_node_api::readiness::Readiness;
 use krita_node_meta::FEATURE_MIN;
 use krita_proto::condition;
+use krita_proto::feature::Feature;
 use krita_runtime::{CoreId, Runtime};
 
 use crate::cluster::host::CoreRequests;
@@ -61,14 +62,17 @@ fn decide(cores: &[CoreReport]) -> Readiness {
     }
 }
 
+/// The feature versions at which this release forms a cluster. No release ends at the second, so a cluster that has
+/// it is new.
+const STARTING_VERSIONS: [u32; 2] = [FEATURE_MIN, Feature::CoreBalance.version()];
+
 /// Whether a new cluster has yet to raise its feature version. `supported` yields the highest version that each member
 /// supports, as far as it is known.
 ///
-/// A cluster starts at the lowest version and raises it in one step, once all members have registered. A later raise is
-/// part of an upgrade, during which nodes must stay ready. Nodes must also stay ready if a member supports only the
-/// lowest version.
+/// A new cluster raises its version in one step, once all members have registered. A later raise is part of an upgrade,
+/// during which nodes must stay ready. Nodes must also stay ready if a member supports no higher version.
 fn is_initializing(active: u32, mut supported: impl Iterator<Item = u32>) -> bool {
-    active == FEATURE_MIN && supported.all(|version| version > FEATURE_MIN)
+    STARTING_VERSIONS.contains(&active) && supported.all(|version| version > active)
 }
 
 pub(crate) struct ReadinessCheck<R: Runtime> {
@@ -162,7 +166,7 @@ impl<R: Runtime> ReadinessCheck<R> {
         // Do not wait for a member that is down. It cannot register, and without it the others can still serve all
         // requests except transactions.
         let is_down = |node| view.standing(node).is_some_and(|standing| standing.down_since().is_some());
-        if self.meta.feature() > FEATURE_MIN
+        if !STARTING_VERSIONS.contains(&self.meta.feature())
             || serving.cluster.others().any(|member| is_down(member.node_uuid))
         {
             return false;
@@ -230,5 +234,7 @@ mod tests {
         assert!(is_initializing(FEATURE_MIN, [9, 9].into_iter()));
         assert!(!is_initializing(FEATURE_MIN, [9, FEATURE_MIN].into_iter()), "a member holds it back");
         assert!(!is_initializing(2, [9, 9].into_iter()), "an upgrade");
+        assert!(is_initializing(17, [18, 18].into_iter()), "a new cluster with default settings");
+        assert!(!is_initializing(15, [18, 18].into_iter()), "an upgrade from e307288");
     }
 }
