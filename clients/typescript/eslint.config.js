@@ -26,5 +26,10 @@ export default typescript.config(
       'no-restricted-globals': ['error', 'Buffer', 'process', 'setImmediate', 'require'],
     },
   },
+  {
+    files: ['tests/*.ts', 'examples/**/*.ts'],
+    extends: [typescript.configs.recommendedTypeChecked],
+    languageOptions: { parserOptions: { project: 'tsconfig.programs.json', tsconfigRootDir: import.meta.dirname } },
+  },
   { files: ['src/wire.ts'], extends: [typescript.configs.disableTypeChecked], rules: { 'max-lines': 'off' } },
 );

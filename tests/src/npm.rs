@@ -39,3 +39,19 @@ pub fn with_tools(path: &str) -> Option<PathBuf> {
     fs::write(installed, wanted).expect("npm has created the directory");
     Some(package)
 }
+
+/// Compiles the TypeScript program at `path` in the source tree with its own copy of the client, and returns the
+/// command that runs it. Returns `None` if the tools cannot be installed.
+///
+/// # Panics
+/// If the program does not compile.
+pub fn typescript_program(path: &str) -> Option<Command> {
+    let package = with_tools("clients/typescript")?;
+    let mut stage = Command::new("node");
+    stage.arg(package.join("scripts/stage.js")).arg(root().join(path));
+    let log = target().join(format!("{}.log", path.replace('/', "-")));
+    let program = run(&mut stage, &log, INSTALL_MAX).unwrap_or_else(|error| panic!("{error}"));
+    let mut node = Command::new("node");
+    node.arg(program.lines().last().expect("the script prints the program's path"));
+    Some(node)
+}

@@ -62,7 +62,6 @@ pub(super) fn examples_transfer_and_watch(cluster: &Cluster, node_packages: Opti
     };
     let mut pairs = vec![("bash", examples.join("curl"), ["transfer.sh", "watch.sh"])];
     if node_packages.is_some() {
-        pairs.push(("node", examples.join("node"), ["transfer_fetch.mjs", "watch_fetch.mjs"]));
         pairs.push(("node", examples.join("node"), ["transfer_grpc.cjs", "watch_grpc.cjs"]));
     }
     if std::env::var_os("KRITA_LONG").is_some() {

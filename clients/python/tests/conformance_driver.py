@@ -1,0 +1,223 @@
+"""The conformance suite's driver of the blocking client (argument ``python``) or the asyncio client (``asyncio``).
+
+``tests/tests/processes/conformance/driver.rs`` describes the commands. Both clients share the coroutines below. With
+the blocking client they never suspend, and each command has a thread. A cancelable command runs in the main thread,
+and is canceled as by Ctrl-C.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import json
+import queue
+import signal
+import sys
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from kritaclient import AsyncKritaClient, KritaClient, KritaError, NotApplied, OutcomeUnknown
+
+Command = dict[str, Any]
+
+IS_ASYNC = sys.argv[1:] == ["asyncio"]
+
+#: The error classes that all clients have. An error is reported as the most specific of them.
+CLASSES = {
+    *("AccessError", "ConditionFailed", "IntegerOverflow", "JobLost", "LockLost", "NotAnInteger", "OutOfBounds"),
+    *("OutcomeUnknown", "RequestError", "UnavailableError", "UniqueViolation", "WriteConditionFailed"),
+}
+
+printing = threading.Lock()
+
+
+async def done(result: object) -> Any:  # noqa: ANN401
+    """Returns the result of a call of either client."""
+    return await result if inspect.isawaitable(result) else result
+
+
+def run_blocking(coroutine: Coroutine[Any, Any, None]) -> None:
+    try:
+        coroutine.send(None)
+    except StopIteration:
+        return
+    raise AssertionError("the blocking client has suspended")
+
+
+async def next_of(items: Any) -> Any:  # noqa: ANN401
+    return await anext(items, None) if IS_ASYNC else next(items, None)
+
+
+def pick(command: Command, *names: str) -> Command:
+    return {name: command[name] for name in names if name in command}
+
+
+def text(data: object) -> str | None:
+    return data.decode() if isinstance(data, bytes) else None if data is None else str(data)
+
+
+def describe(error: Exception) -> Command:
+    names = [kind.__name__ for kind in type(error).__mro__ if kind.__name__ in CLASSES]
+    return {
+        "class": names[0] if isinstance(error, NotApplied | OutcomeUnknown) and names else "unexpected",
+        "message": repr(error),
+        "key": text(getattr(error, "key", None)),
+        "index": getattr(error, "index", None),
+        "current_version": getattr(error, "current_version", None),
+    }
+
+
+class Session:
+    """A client and its latest resources."""
+
+    client: Any
+    lock: Any
+    watch: Any
+    job: Any
+    unknown: KritaError
+    cancel: Callable[[], object]
+
+    def __init__(self) -> None:
+        event = asyncio.Event if IS_ASYNC else threading.Event
+        self.paused, self.resumed, self.cancelable = event(), event(), event()
+
+    async def reply(self, command: Command) -> None:
+        try:
+            if command.get("cancelable"):
+                self.allow_cancel()
+            reply: Command = {"result": await self.execute(command)}
+        except (asyncio.CancelledError, KeyboardInterrupt):
+            reply = {"error": {"class": "Canceled"}}
+        except Exception as error:
+            if isinstance(error, OutcomeUnknown):
+                self.unknown = error
+            reply = {"error": describe(error)}
+        with printing:
+            print(json.dumps({"id": command["id"], **reply}), flush=True)
+
+    def allow_cancel(self) -> None:
+        task, thread = asyncio.current_task() if IS_ASYNC else None, threading.get_ident()
+        self.cancel = task.cancel if task else lambda: signal.pthread_kill(thread, signal.SIGINT)
+        self.cancelable.set()
+
+    async def execute(self, command: Command) -> object:
+        key, timeout = command.get("key"), pick(command, "timeout")
+        match command["op"]:
+            case "connect":
+                options = pick(command, "timeout", "token")
+                self.client = await AsyncKritaClient(**options).__aenter__() if IS_ASYNC else KritaClient(**options)
+            case "close":
+                await done(self.client.close())
+            case "get":
+                return text(await done(self.client.get(key, **timeout)))
+            case "wait":
+                return text(await done(self.client.wait(key, **timeout)))
+            case "put":
+                await done(self.client.put(key, command["value"], **pick(command, "if_version", "timeout")))
+            case "add":
+                await done(self.client.add(key, command["delta"], **pick(command, "at_least")))
+            case "resolve":
+                return await done(self.client.resolve(self.unknown))
+            case "transact":
+                await self.transact(command)
+            case "await_pause":
+                await done(self.paused.wait())
+            case "resume":
+                self.resumed.set()
+            case "lock":
+                lock = self.client.lock(key, command["ttl"], **timeout)
+                if await done(lock.acquire()):
+                    self.lock = lock
+                    return lock.fencing_number
+            case "held":
+                return bool(self.lock)
+            case "await_loss":
+                await done(self.lock.wait_lost())
+            case "release":
+                return await done(self.lock.release())
+            case "watch":
+                self.watch = await done(self.client.watch(command["prefix"], **pick(command, "after")))
+            case "next_change":
+                if (change := await next_of(self.watch)) is not None:
+                    key, value = text(change.key), text(change.value)
+                    return {"kind": change.kind, "key": key, "value": value, "cursor": change.cursor}
+            case "receive":
+                jobs = self.client.queue(command["queue"]).receive(visibility=command["visibility"])
+                try:
+                    job = await next_of(jobs)
+                finally:
+                    jobs.close()
+                if job is not None:
+                    self.job = job
+                    return {"body": job.text, "attempts": job.attempts}
+            case "ack":
+                await done(self.job.ack())
+            case "cancel":
+                await done(self.cancelable.wait())
+                self.cancelable.clear()
+                self.cancel()
+            case _:
+                raise ValueError(f"unknown command: {command}")
+        return None
+
+    async def transact(self, command: Command) -> None:
+        async def body(t: Any) -> None:  # noqa: ANN401
+            for step in command["steps"]:
+                match step["op"]:
+                    case "put":
+                        t.put(step["key"], step["value"], **pick(step, "if_version"))
+                    case "add":
+                        t.add(step["key"], step["delta"], **pick(step, "at_least"))
+                    case "increment":
+                        t.put(step["key"], str(int(await done(t.get(step["key"])) or 0) + step["delta"]))
+                    case "send":
+                        self.client.queue(step["queue"]).within(t).send(step["body"])
+                    case "ack":
+                        self.job.within(t).ack()
+                    case "pause":
+                        self.paused.set()
+                        await done(self.resumed.wait())
+                    case _:
+                        raise ValueError(f"unknown step: {step}")
+
+        work = body if IS_ASYNC else lambda t: run_blocking(body(t))
+        fence = self.lock if command.get("fenced") else None
+        await done(self.client.transact(work, fence=fence, **pick(command, "timeout")))
+
+
+sessions: defaultdict[str, Session] = defaultdict(Session)
+
+
+async def serve_asyncio() -> None:
+    tasks = []
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        command = json.loads(line)
+        tasks.append(asyncio.create_task(sessions[command["session"]].reply(command)))
+
+
+def serve_blocking() -> None:
+    for_main_thread: queue.SimpleQueue[Coroutine[Any, Any, None] | None] = queue.SimpleQueue()
+
+    def read() -> None:
+        for command in map(json.loads, sys.stdin):
+            reply = sessions[command["session"]].reply(command)
+            if command.get("cancelable"):
+                for_main_thread.put(reply)
+            else:
+                threading.Thread(target=run_blocking, args=[reply], daemon=True).start()
+        for_main_thread.put(None)
+
+    # A process that a shell has started in the background inherits an ignored SIGINT.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    threading.Thread(target=read, daemon=True).start()
+    while reply := for_main_thread.get():
+        run_blocking(reply)
+
+
+if __name__ == "__main__":
+    if IS_ASYNC:
+        asyncio.run(serve_asyncio())
+    else:
+        serve_blocking()

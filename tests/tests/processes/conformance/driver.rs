@@ -1,0 +1,165 @@
+//! Sends commands to the driver of one client. A driver only translates; all expectations are in the scenarios.
+//!
+//! A driver reads one JSON command per line, and runs its commands concurrently. A command has an `id`, an `op` and a
+//! `session`. A session owns one client, and its latest lock, watch, job and unknown outcome. The reply is a line with
+//! the `id` and either `result` or `error`. Durations are seconds, and `?` marks an optional argument.
+//!
+//! | `op` | Arguments | Result |
+//! |---|---|---|
+//! | `connect` | `timeout`, `token?` | |
+//! | `close` | | |
+//! | `get`, `wait` | `key`, `timeout?` | The value or null. `wait` waits for the key to exist. |
+//! | `put` | `key`, `value`, `if_version?`, `timeout?` | |
+//! | `add` | `key`, `delta`, `at_least?` | |
+//! | `resolve` | | Whether the write with the unknown outcome was applied |
+//! | `transact` | `steps`, `fenced?`, `timeout?` | |
+//! | `await_pause`, `resume` | | |
+//! | `lock` | `key`, `ttl`, `timeout?` | The fencing number, or null if the lock is taken |
+//! | `held`, `release` | | Whether the lock is, or was still, held |
+//! | `await_loss` | | |
+//! | `watch` | `prefix`, `after?` | |
+//! | `next_change` | | `kind`, `key`, `value` and `cursor`, or null at the end |
+//! | `receive` | `queue`, `visibility` | `body` and `attempts`, or null at the end |
+//! | `ack` | `queue` | |
+//! | `cancel` | | Cancels the running command that has `cancelable`, which then fails with the class `Canceled` |
+//!
+//! The steps of a transaction are `put`, `add`, `ack`, `send` (`queue`, `body`), `increment` (`key`, `delta`: a read
+//! and a put) and `pause`, which completes `await_pause` and waits for `resume`.
+//!
+//! An error has a `class`, named as in Python, and `key`, `index` and `current_version` if its class has them.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::Duration;
+
+use krita_tests::process::{Cluster, end};
+use serde_json::{Value, json};
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+
+use super::rust_driver;
+
+/// How long a command may take on a busy machine.
+pub(super) const REPLY_MAX: Duration = Duration::from_secs(45);
+
+/// The driver of one client. Dropping it ends the driver.
+pub(super) struct Driver {
+    pub(super) name: &'static str,
+    commands: UnboundedSender<Value>,
+    replies: Replies,
+    next_id: AtomicU64,
+    process: Option<Child>,
+}
+
+/// The commands that wait for their replies, by ID.
+#[derive(Clone, Default)]
+pub(super) struct Replies(Arc<Mutex<BTreeMap<u64, Sender<Value>>>>);
+
+/// A command that was sent.
+pub(super) struct Pending {
+    command: Value,
+    reply: Receiver<Value>,
+}
+
+impl Driver {
+    /// Starts the driver of the Rust client in a thread.
+    pub(super) fn in_process(cluster: &Cluster) -> Self {
+        let (commands, received) = unbounded_channel();
+        let driver = Self::new("rust", commands, None);
+        let options = kritaclient::Options::new(cluster.cluster_name(), [cluster.address(1)]);
+        let options = options.token(cluster.token()).certificates(cluster.certificates()).unwrap();
+        let replies = driver.replies.clone();
+        thread::spawn(move || rust_driver::serve(&options, received, &replies));
+        driver
+    }
+
+    /// Starts a driver that uses its stdin and stdout.
+    pub(super) fn spawn(name: &'static str, command: &mut Command) -> Self {
+        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let (mut stdin, stdout) = (process.stdin.take().unwrap(), process.stdout.take().unwrap());
+        let (commands, mut received) = unbounded_channel();
+        let driver = Self::new(name, commands, Some(process));
+        thread::spawn(move || {
+            while let Some(command) = received.blocking_recv() {
+                stdin.write_all(format!("{command}\n").as_bytes()).expect("the driver is running");
+            }
+        });
+        let replies = driver.replies.clone();
+        thread::spawn(move || {
+            for line in BufReader::new(stdout).lines() {
+                replies.deliver(serde_json::from_str(&line.unwrap()).expect("a driver prints only replies"));
+            }
+        });
+        driver
+    }
+
+    fn new(name: &'static str, commands: UnboundedSender<Value>, process: Option<Child>) -> Self {
+        Self { name, commands, replies: Replies::default(), next_id: AtomicU64::new(0), process }
+    }
+
+    pub(super) fn start(&self, mut command: Value) -> Pending {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        command["id"] = json!(id);
+        let (sender, reply) = mpsc::channel();
+        self.replies.0.lock().unwrap().insert(id, sender);
+        self.commands.send(command.clone()).expect("the driver is running");
+        Pending { command, reply }
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        self.process.iter_mut().for_each(end);
+    }
+}
+
+impl Replies {
+    pub(super) fn deliver(&self, reply: Value) {
+        let id = reply["id"].as_u64().expect("a reply has an ID");
+        let waiting = self.0.lock().unwrap().remove(&id).expect("a command has one reply");
+        // The scenario may have failed in the meantime.
+        drop(waiting.send(reply));
+    }
+}
+
+impl Pending {
+    /// Waits for the result or the error.
+    #[track_caller]
+    pub(super) fn outcome(&self) -> Result<Value, Value> {
+        let Ok(reply) = self.reply.recv_timeout(REPLY_MAX) else { panic!("no reply to {}", self.command) };
+        match reply.get("error") {
+            Some(error) => Err(error.clone()),
+            None => Ok(reply["result"].clone()),
+        }
+    }
+
+    /// Asserts that the command succeeds, and returns its result.
+    #[track_caller]
+    pub(super) fn result(self) -> Value {
+        match self.outcome() {
+            Ok(result) => result,
+            Err(error) => panic!("{} failed: {error}", self.command),
+        }
+    }
+
+    /// Asserts that the command fails with one of `classes`, and returns the error.
+    #[track_caller]
+    pub(super) fn fails(self, classes: &[&str]) -> Value {
+        match self.outcome() {
+            Err(error) if classes.iter().any(|class| error["class"] == *class) => error,
+            outcome => panic!("{} must fail with {classes:?}: {outcome:?}", self.command),
+        }
+    }
+
+    /// Asserts that the command is still running after `period`.
+    #[track_caller]
+    pub(super) fn still_runs_after(&self, period: Duration) {
+        if let Ok(reply) = self.reply.recv_timeout(period) {
+            panic!("{} must keep waiting: {reply}", self.command);
+        }
+    }
+}
