@@ -104,7 +104,9 @@ def test_package_passes_strict_mypy() -> None:
     targets = ["-p", "kritaclient"]
     checked = subprocess.run([*mypy, *targets], cwd=HERE, capture_output=True, text=True)
     assert checked.returncode == 0, checked.stdout + checked.stderr
-    checked = subprocess.run([*mypy, ".", str(PROJECT.parent.parent / "examples/shop/python")], cwd=HERE, capture_output=True, text=True)
+    checked = subprocess.run(
+        [*mypy, ".", str(PROJECT.parent.parent / "examples/shop/python")], cwd=HERE, capture_output=True, text=True
+    )
     assert checked.returncode == 0, checked.stdout + checked.stderr
 
 

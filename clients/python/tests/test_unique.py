@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-
 from kritaclient import (
     ConditionFailed,
     IndexBuildFailed,

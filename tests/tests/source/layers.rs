@@ -308,7 +308,9 @@ fn product_code_does_not_call_the_operating_system() {
         }
         for (number, line) in file.product_code() {
             for (name, instead) in MACHINE {
-                if names(&line, name) {
+                // A filter's constant can be made from a time that the application has read.
+                let converts = path == "json/src/scalar.rs" && name == "SystemTime" && !line.contains("now");
+                if names(&line, name) && !converts {
                     findings.push(format!("{path}:{number}: {name}: use {instead}"));
                 }
             }

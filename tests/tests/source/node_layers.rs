@@ -36,8 +36,7 @@ const LAYERS: [&str; 21] = [
 const WIRING: [&str; 3] = ["core", "requests", "node"];
 
 /// Each exception names a file, what it may use from higher layers, and the reason.
-const EXCEPTIONS: [(&str, &[&str], &str); 6] = [
-    ("core/queue_host.rs", &["ask"], "the queue components send requests through the router"),
+const EXCEPTIONS: [(&str, &[&str], &str); 5] = [
     ("core/waiter_host.rs", &["dispatch"], "the waiters send their requests through the router"),
     ("core/cluster.rs", &["ask", "barrier"], "the cluster components send requests through the router"),
     ("core/history.rs", &["ask"], "readers of the history send requests through the router"),

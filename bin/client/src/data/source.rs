@@ -174,8 +174,10 @@ mod tests {
     fn whole_row_flag_imports_every_column() {
         let table = r#"{"currency":"EUR","id":"p1","payee":"bob","payer":"ann","value":"12.50"}"#;
         for (file, value) in PAYMENTS.into_iter().zip([table, PAYMENTS[1], PAYMENTS[1]]) {
-            let imported = import(file, "--key-column id --whole-row");
-            assert_eq!(imported, Ok((vec![format!("p1={value}")], String::new())));
+            let (imported, note) = import(file, "--key-column id --whole-row").unwrap();
+            assert_eq!(imported, [format!("p1={value}")]);
+            // Only a table stores its numbers as text.
+            assert!(if value == table { note.contains("--infer-types") } else { note.is_empty() }, "{note}");
         }
         let object = r#"{"key":"a","value":"1","n":2}"#;
         assert_eq!(import(object, "--whole-row").unwrap().0, [format!("a={object}")]);

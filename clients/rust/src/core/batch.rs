@@ -253,16 +253,16 @@ impl Group {
         if self.has_writes { None } else { self.bisect(|_| self.shard) }
     }
 
-    /// Splits a chunk into two. The caller must know that none of its writes was applied, or ever will be. `slice_of`
+    /// Splits a chunk into two. The caller must know that none of its writes was applied, or ever will be. `slice`
     /// returns a key's slice: a chunk that spans slices uses the session of its first key.
-    pub(crate) fn bisect(&self, slice_of: impl Fn(&[u8]) -> u32) -> Option<[Self; 2]> {
+    pub(crate) fn bisect(&self, slice: impl Fn(&[u8]) -> u32) -> Option<[Self; 2]> {
         if !self.is_chunk || self.operations.len() < 2 {
             return None;
         }
         let (positions, operations) = (&self.positions, &self.operations);
         let middle = operations.len() / 2;
         let part = |range: std::ops::Range<usize>| {
-            let shard = if self.spans_slices { slice_of(operations[range.start].key()?) } else { self.shard };
+            let shard = if self.spans_slices { slice(operations[range.start].key()?) } else { self.shard };
             let mut half = Self { spans_slices: self.spans_slices, ..Self::chunk(shard) };
             for (position, operation) in positions[range.clone()].iter().zip(&operations[range]) {
                 half.push(*position, operation.operation.clone()?);

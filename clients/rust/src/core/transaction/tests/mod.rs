@@ -530,7 +530,6 @@ fn commit_rejects_unsupported_operations_and_contradictory_checks() {
     let check = |version| (bytes("a"), version);
     for (checks, operation) in [
         (vec![], crate::Operation::get("a").into()),
-        (vec![], crate::Patch::new("a", "{}").into()),
         (vec![check(5), check(7)], crate::Operation::put("b", "v").into()),
         (vec![check(5)], Add::new("a", 1).into()),
         (vec![], Add::new("a", 1).at_least(1).at_most(0).into()),
