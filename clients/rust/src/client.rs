@@ -17,7 +17,7 @@ use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 
 use crate::admin_commands::ADMIN_TIMEOUT;
-use crate::cluster::map::refresh_in_background;
+use crate::cluster::map::{discover_if_idle, refresh_in_background};
 use crate::cluster::{Cluster, in_parallel, unexpected};
 use crate::core::batch::{Plannable, added, basic_outcome, batch_outcome, plan_atomic_in};
 use crate::core::call::{Call, CallKind};
@@ -61,8 +61,8 @@ impl std::fmt::Debug for Client {
 }
 
 impl Client {
-    /// Connects to the first configured node that responds and accepts the token. The shard map is fetched by the first
-    /// call that needs it, so health checks also work while the cluster is still forming.
+    /// Connects to the first configured node that responds and accepts the token. It does not wait for the shard map,
+    /// so health checks also work while the cluster is still forming.
     pub async fn connect(options: Options) -> Result<Self> {
         let client = Self::new(options)?;
         client.greet().await?;
@@ -82,7 +82,9 @@ impl Client {
 
     /// Checks that a node responds and accepts the token. Tries each configured node once, until one succeeds.
     pub async fn greet(&self) -> Result<()> {
-        self.within_timeout(self.cluster.greet()).await
+        self.within_timeout(self.cluster.greet()).await?;
+        tokio::spawn(discover_if_idle(Arc::downgrade(&self.cluster)));
+        Ok(())
     }
 
     /// Returns the configured addresses, followed by the members that this client has discovered, except those that it

@@ -27,6 +27,18 @@ const MAP_TIMEOUT: Duration = Duration::from_secs(5);
 /// the client's next call.
 const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
+/// How long a client that has connected leaves the first fetch of the map to its first call.
+const DISCOVERY_DELAY: Duration = Duration::from_millis(100);
+
+/// Fetches the map for a client that has connected but makes no call. Without the map it knows only its seed nodes, and
+/// cannot fail over to the other members.
+pub(crate) async fn discover_if_idle(cluster: Weak<Cluster>) {
+    tokio::time::sleep(DISCOVERY_DELAY).await;
+    if let Some(cluster) = cluster.upgrade().filter(|cluster| cluster.ring().is_none()) {
+        cluster.refresh_requested.notify_one();
+    }
+}
+
 /// Refreshes the map on request and periodically, until the client is closed or dropped.
 pub(crate) async fn refresh_in_background(cluster: Weak<Cluster>) {
     let Some(requested) = cluster.upgrade().map(|cluster| cluster.refresh_requested.clone()) else { return };

@@ -180,6 +180,8 @@ fn deleted_lock(s: &Session<'_>) {
 }
 
 /// The holder notices the loss without the cluster's help, and the lock stays lost.
+///
+/// The client makes its first call after the failover, so it must have discovered the other nodes while it was idle.
 fn lock_lost_in_an_outage(s: &Session<'_>) {
     let (key, counter) = (s.key("lock"), s.key("counter"));
     s.enter(Phase::Failover);
