@@ -120,7 +120,7 @@ def place_order(user: Json, order_id: str, item: str, quantity: int) -> Json:
 
 def send_emails() -> None:
     """Each instance runs one worker. If it dies, another one gets its job after the visibility timeout."""
-    for job in emails.receive(visibility=10):
+    for job in emails.receive(visibility=5):
         email = job.json()
         # A real shop passes `job.id` to its mail provider as an idempotency key, because this line can run twice.
         print(f"mail to {email['to']}: {email['text']}\n", end="", flush=True)

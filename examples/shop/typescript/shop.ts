@@ -131,7 +131,7 @@ async function placeOrder(user: User, id: string, item: Item, quantity: number):
 
 /** Each instance runs one worker. If it dies, another one gets its job after the visibility timeout. */
 async function sendEmails(): Promise<void> {
-  for await (const job of emails.receive({ visibility: 10 })) {
+  for await (const job of emails.receive({ visibility: 5 })) {
     const email = job.json();
     // A real shop passes `job.id` to its mail provider as an idempotency key, because this line can run twice.
     console.log(`mail to ${email.to}: ${email.text}`);
