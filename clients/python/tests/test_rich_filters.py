@@ -30,7 +30,8 @@ def test_only_aware_datetimes_compare_by_instant(client: KritaClient, prefix: st
     noon = datetime(2026, 1, 1, 12, tzinfo=timezone.utc)
     # RFC 3339 has no seconds in an offset.
     local_mean_time = noon.astimezone(timezone(timedelta(minutes=53, seconds=28)))
-    for name, at in zip("abcd", [noon, "2026-01-01 07:00:00.0-05:00", local_mean_time, noon.replace(tzinfo=None)]):
+    times = [noon, "2026-01-01 07:00:00.0-05:00", local_mean_time, noon.replace(tzinfo=None)]
+    for name, at in zip("abcd", times, strict=True):
         client.put_json(prefix + name, {"at": at})
     assert names(client, prefix, F("at") >= datetime(2026, 1, 1, 12, 30, tzinfo=timezone(timedelta(hours=1)))) == "abc"
     assert names(client, prefix, F("at").is_in([local_mean_time])) == "abc"

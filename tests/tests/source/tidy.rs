@@ -16,7 +16,7 @@ const WIDTH_MAX: usize = 120;
 const TABLE_WIDTH_MAX: usize = 150;
 
 /// Files that may call `sleep`, each with its reason.
-const MAY_SLEEP: [(&str, &str); 15] = [
+const MAY_SLEEP: [(&str, &str); 16] = [
     ("bin/client/src/control/backup/archive/source.rs", "the archiver paces its reads and its retries"),
     ("bin/client/src/control/backup/archive/prune.rs", "a command that waits for a running backup to end"),
     ("bin/client/src/control/compact.rs", "a command that polls a node until its compaction has ended"),
@@ -29,6 +29,7 @@ const MAY_SLEEP: [(&str, &str); 15] = [
         "bin/client/src/control/recover.rs",
         "a command that retries until nodes have the new metadata, within a bound",
     ),
+    ("bin/client/src/data/queue/worker.rs", "it polls the command that processes a job, and extends the job"),
     ("benches/peers/src/process.rs", "it polls servers that it has started, within a bound"),
     ("benches/storage/src/measure.rs", "it waits for the background threads of stores to become idle"),
     ("tests/src/machine.rs", "wait_until polls a process, within a bound: the one place where tests wait"),

@@ -230,7 +230,8 @@ fn resumed_watch(s: &Session<'_>) {
 fn error_classes(s: &Session<'_>) {
     let (word, stock, unwritten) = (s.key("word"), s.key("stock"), s.key("unwritten"));
     let version = s.other.put(word.clone(), "text").unwrap().version;
-    let after_a_put = |step: &Value| json!({"op": "transact", "steps": [{"op": "put", "key": unwritten, "value": "1"}, step]});
+    let put_first = json!({"op": "put", "key": unwritten, "value": "1"});
+    let after_a_put = |step: &Value| json!({"op": "transact", "steps": [put_first, step]});
 
     let create = json!({"op": "put", "key": word, "value": "other", "if_version": 0});
     let error = s.start(after_a_put(&create)).fails(&["WriteConditionFailed"]);
