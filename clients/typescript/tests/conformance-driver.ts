@@ -127,7 +127,9 @@ class Session {
       case 'release':
         return this.#lock.release();
       case 'watch':
-        this.#changes = (await this.#db.watch(command.prefix, { after: command.after }).start())[Symbol.asyncIterator]();
+        this.#changes = (await this.#db.watch(command.prefix, { after: command.after }).start())[
+          Symbol.asyncIterator
+        ]();
         return null;
       case 'next_change': {
         const { done, value: change } = await this.#changes.next();

@@ -216,7 +216,9 @@ await setUp();
 const server = createServer((request, response) => {
   void route(request)
     .catch(failure)
-    .then(([status, body]) => response.writeHead(status, { 'Content-Type': 'application/json' }).end(JSON.stringify(body)));
+    .then(([status, body]) =>
+      response.writeHead(status, { 'Content-Type': 'application/json' }).end(JSON.stringify(body)),
+    );
 });
 await once(server.listen(Number(process.env.PORT ?? 3000), '127.0.0.1'), 'listening');
 console.log(`listening on http://127.0.0.1:${(server.address() as AddressInfo).port}`);

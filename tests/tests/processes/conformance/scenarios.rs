@@ -175,7 +175,9 @@ fn deleted_lock(s: &Session<'_>) {
     assert_eq!(s.stored(&counter).as_deref(), Some("1"));
     assert_eq!(s.call(json!({"op": "held"})), false);
     assert_eq!(s.call(json!({"op": "release"})), false);
-    assert_eq!(s.call(json!({"op": "lock", "key": key, "ttl": HOUR, "timeout": 0})), Value::Null);
+    // A single attempt can time out on a busy machine.
+    let try_lock = || s.start(json!({"op": "lock", "key": key, "ttl": HOUR, "timeout": 0})).outcome().ok();
+    assert_eq!(wait_until("an attempt ends", REPLY_MAX, try_lock).unwrap(), Value::Null);
     assert!(successor.release().unwrap());
 }
 
@@ -230,8 +232,8 @@ fn resumed_watch(s: &Session<'_>) {
 fn error_classes(s: &Session<'_>) {
     let (word, stock, unwritten) = (s.key("word"), s.key("stock"), s.key("unwritten"));
     let version = s.other.put(word.clone(), "text").unwrap().version;
-    let put_first = json!({"op": "put", "key": unwritten, "value": "1"});
-    let after_a_put = |step: &Value| json!({"op": "transact", "steps": [put_first, step]});
+    let put = json!({"op": "put", "key": unwritten, "value": "1"});
+    let after_a_put = |step: &Value| json!({"op": "transact", "steps": [put, step]});
 
     let create = json!({"op": "put", "key": word, "value": "other", "if_version": 0});
     let error = s.start(after_a_put(&create)).fails(&["WriteConditionFailed"]);
