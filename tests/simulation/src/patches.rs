@@ -9,7 +9,7 @@ use kritaclient::core::message::{Request, Response};
 
 use super::adds::{PAUSE, begin, call, operations, transaction};
 use super::single_node::NodeClient;
-use super::wrong_clock::{first_request_id, key, put, settle};
+use super::wrong_clock::{SingleNode, first_request_id, key, put, settle};
 
 /// Builds a patch of the key on shard 1.
 fn patch(
@@ -87,6 +87,13 @@ pub fn pipelined_patches_all_apply(seed: u64) {
     });
 }
 
+/// Starts a node, and waits until its new cluster has raised its feature version.
+fn begin_with_all_features(seed: u64) -> SingleNode {
+    let cluster = begin(seed, 10);
+    cluster.run_script(|_, runtime| async move { runtime.sleep(PAUSE).await });
+    cluster
+}
+
 /// Builds an increment of the key on shard 1.
 fn increment(text: &str) -> Wire {
     let increments = kritaclient::json::Increments::parse(text).expect("the increment is valid").to_wire();
@@ -104,7 +111,7 @@ fn incrementing(coordinator: u32, text: &str, request_id: Option<v1::RequestId>)
 /// # Panics
 /// If an increment is lost, is applied twice, or starves.
 pub fn transactions_that_patch_one_key_all_commit(seed: u64) {
-    begin(seed, 10).run_script(|mut node, runtime| async move {
+    begin_with_all_features(seed).run_script(|mut node, runtime| async move {
         call(&mut node, &transaction(None, [set("{}")])).await.expect("it commits");
         let plain = v1::Batch { shard: 1, operations: operations([increment("n=1")]), ..Default::default() };
         let requests = (0..16).flat_map(|_| {
@@ -121,7 +128,7 @@ pub fn transactions_that_patch_one_key_all_commit(seed: u64) {
 /// # Panics
 /// If a retry does not return the first outcome, or changes the value.
 pub fn a_retried_transaction_patches_once(seed: u64) {
-    begin(seed, 10).run_script(|mut node, _| async move {
+    begin_with_all_features(seed).run_script(|mut node, _| async move {
         call(&mut node, &transaction(None, [set("{}")])).await.expect("it commits");
         let applied = incrementing(1, "n=1,at_most=1", Some(first_request_id(7, &mut node).await));
         let rejected = incrementing(1, "n=1,at_most=1", Some(first_request_id(8, &mut node).await));
