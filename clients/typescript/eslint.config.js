@@ -2,22 +2,26 @@ import js from '@eslint/js';
 import globals from 'globals';
 import typescript from 'typescript-eslint';
 
+// The rules that need type information take several times as long as all others, so only the long checks have them.
+const TYPED = {
+  files: ['src/**/*.ts'],
+  ignores: ['src/wire.ts'],
+  extends: [typescript.configs.recommendedTypeCheckedOnly],
+  languageOptions: { parserOptions: { projectService: true, tsconfigRootDir: import.meta.dirname } },
+  rules: {
+    // The reason of an AbortSignal can be any value, and is passed on as it is.
+    '@typescript-eslint/prefer-promise-reject-errors': 'off',
+    '@typescript-eslint/switch-exhaustiveness-check': ['error', { considerDefaultExhaustiveForUnions: true }],
+  },
+};
+
 export default typescript.config(
   { ignores: ['dist', 'build'] },
   js.configs.recommended,
   { rules: { eqeqeq: 'error', 'no-var': 'error', 'prefer-const': 'error', 'max-lines': ['error', 600] } },
   { files: ['**/*.js'], languageOptions: { globals: globals.node } },
-  {
-    files: ['src/**/*.ts'],
-    extends: [typescript.configs.recommendedTypeChecked],
-    languageOptions: { parserOptions: { projectService: true, tsconfigRootDir: import.meta.dirname } },
-    rules: {
-      'no-console': 'error',
-      // The reason of an AbortSignal can be any value, and is passed on as it is.
-      '@typescript-eslint/prefer-promise-reject-errors': 'off',
-      '@typescript-eslint/switch-exhaustiveness-check': ['error', { considerDefaultExhaustiveForUnions: true }],
-    },
-  },
+  { files: ['src/**/*.ts'], extends: [typescript.configs.recommended], rules: { 'no-console': 'error' } },
+  ...(process.env.KRITA_LONG ? [TYPED] : []),
   {
     // These modules also run in browsers.
     files: ['src/*.ts'],
@@ -31,5 +35,5 @@ export default typescript.config(
     extends: [typescript.configs.recommendedTypeChecked],
     languageOptions: { parserOptions: { project: 'tsconfig.programs.json', tsconfigRootDir: import.meta.dirname } },
   },
-  { files: ['src/wire.ts'], extends: [typescript.configs.disableTypeChecked], rules: { 'max-lines': 'off' } },
+  { files: ['src/wire.ts'], rules: { 'max-lines': 'off' } },
 );

@@ -3,6 +3,7 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
 export type { Admin, LockList, Member, Shard, TokenOptions } from './admin.js';
+export type { FieldList, Group, Measures } from './aggregate.js';
 export type { TransactionScanOptions } from './attempt.js';
 export type { CallOptions } from './call.js';
 export type { ClientOptions, PutOptions } from './client.js';
@@ -17,41 +18,44 @@ export {
   DeadlineExceeded,
   FailedError,
   HistoryGone,
+  IndexBuildFailed,
   IntegerOverflow,
+  JobLost,
   KritaError,
   LockLost,
   LockTimeout,
   ManyFailed,
+  NotANumber,
   NotAnInteger,
   NotApplied,
   NotJson,
   OutOfBounds,
   OutcomeUnknown,
+  QueueFull,
   RequestError,
   SnapshotEnded,
   UnavailableError,
+  UniqueViolation,
   ValueOmitted,
   WriteConditionFailed,
 } from './errors.js';
-export {
-  type Field,
-  type FieldName,
-  type Fields,
-  type Filter,
-  type Path,
-  type Scalar,
-  type Where,
-  field,
-} from './filter.js';
+export { type Field, type Fields, type Filter, type Scalar, type Where, field } from './filter.js';
 export type { Index, IndexDefinition, Indexes } from './indexes.js';
+export type { Job, JobInfo, JobTransaction, NewJob, RetryOptions, SendOptions } from './job.js';
 export { Decimal, type JsonOptions, parseJson, stringifyJson } from './json.js';
 export type { Lock, LockOptions } from './lock.js';
+export type { Numeric } from './numbers.js';
 export type { AddOptions, Condition, Expiry, Operation, Result, Success } from './operations.js';
 export type { Explanation, Page, PagingOptions, Query, QueryPage, Results, Scan, ScanPage } from './paging.js';
-export type { QueryOptions, ReadOptions, Reader, ScanOptions } from './reader.js';
+export { Increment, type PatchOptions } from './patch.js';
+export type { FieldName, Path } from './paths.js';
+export type { JobState, Queue, QueueInfo, QueueSettings, QueueTransaction, SentJob } from './queue.js';
+export type { AggregateOptions, QueryOptions, ReadOptions, Reader, ScanOptions } from './reader.js';
+export type { ReceiveOptions, Receiver } from './receiver.js';
+export type { ItemOptions, MatchOptions } from './selection.js';
 export type { Snapshot, SnapshotOptions } from './snapshot.js';
 export type { Consistency, Read } from './source.js';
-export type { GetForUpdate, Transaction } from './transaction.js';
+export type { GetForUpdate, Transaction, TransactionQueryOptions } from './transaction.js';
 export type { TransactOptions } from './transactor.js';
 export type { Fetch } from './transport.js';
 export type { Patch, Typed, TypedEntry, TypedOptions, TypedTransaction } from './typed.js';

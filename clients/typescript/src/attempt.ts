@@ -10,6 +10,7 @@ import { type Encoded, encodeConditional } from './operations.js';
 import type { KeyLock, ReadLocks, Span } from './readlocks.js';
 import { closeSnapshot, openSnapshot } from './snapshot.js';
 import { Source, distinct } from './source.js';
+import type { Wire } from './transport.js';
 
 /** @internal How an attempt avoids the conflict of the previous one. */
 export type Strategy =
@@ -35,6 +36,8 @@ export class Attempt {
   readonly reads = new Map<string, { key: Data; entry: Entry | undefined }>();
   readonly writes = new Map<string, BufferedWrites>();
   readonly spans: Span[] = [];
+  /** The operations on jobs, in the order of their calls. */
+  readonly jobs: Encoded[] = [];
   /** The errors of failed reads, which say nothing about the data. */
   readonly readErrors = new Set<unknown>();
   /** The token lacks a permission that the strategy needs. */
@@ -157,10 +160,8 @@ export class Attempt {
 
   /** Reads a range, including the attempt's own writes. */
   async scan(span: Span, { keysOnly = false, reverse = false, limit = Infinity }: TransactionScanOptions) {
-    const isInside = (key: Data) =>
-      compare(key, span.start) >= 0 && (span.end.length === 0 || compare(key, span.end) < 0);
-    if (limit === 0 || !isInside(span.start)) return [];
-    const written = [...this.writes.values()].map(({ key }) => key).filter(isInside);
+    if (limit === 0 || !contains(span, span.start)) return [];
+    const written = this.writtenIn(span);
     // Each of the attempt's writes may hide one stored key.
     const wanted = limit + written.length;
     const stored = await (reverse ? this.#scanLast(span, wanted, keysOnly) : this.#scanFirst(span, wanted, keysOnly));
@@ -169,6 +170,24 @@ export class Attempt {
     const items = stored.filter((entry) => !hidden.has(identity(entry.keyData))).concat(own);
     if (own.length > 0) items.sort((a, b) => compare(a.keyData, b.keyData));
     return (reverse ? items.reverse() : items).slice(0, limit);
+  }
+
+  /** Returns the keys of a range that the attempt has written. */
+  writtenIn(span: Span): Data[] {
+    return [...this.writes.values()].map(({ key }) => key).filter((key) => contains(span, key));
+  }
+
+  /** Sends one request of a query on the stored keys of `span`. The commit repeats it, and compares the results. */
+  async query<R extends { check_range?: Wire['CheckedRange'] }>(
+    span: Span,
+    route: 'query' | 'aggregate',
+    body: object,
+  ) {
+    if (!this.spans.includes(span)) await this.#protect(span);
+    const forCheck = this.#strategy.kind !== 'snapshot';
+    const reply = await this.#reading(this.#source.query<R>(this.#call, route, { ...body, for_check: forCheck }));
+    this.#addCheck(span, reply.check_range);
+    return reply;
   }
 
   /** Returns the operations that validate the reads, except those of the keys in `skipped`. */
@@ -183,17 +202,15 @@ export class Attempt {
     const blind = new Map<string, Encoded | undefined>();
     for (const [id, writes] of this.writes) if (!this.reads.has(id)) blind.set(id, writes.withoutReading());
     await this.fetch([...this.writes].flatMap(([id, { key }]) => (blind.has(id) && !blind.get(id) ? [key] : [])));
-    return [...this.writes].map(([id, writes]) => blind.get(id) ?? writes.after(this.reads.get(id)?.entry));
+    return [...this.writes]
+      .map(([id, writes]) => blind.get(id) ?? writes.after(this.reads.get(id)?.entry))
+      .concat(this.jobs);
   }
 
   /** Reads and protects the first `wanted` keys of a range. */
   async #scanFirst(span: Span, wanted: number, keysOnly: boolean): Promise<Entry[]> {
     const covered = { ...span };
-    const isLocked =
-      this.#strategy.kind === 'lock' && this.#strategy.spans.some((it) => compare(it.start, span.start) === 0);
-    if (this.#locksAll() && !isLocked) await this.#lock([], [span], false);
-    this.spans.push(covered);
-    this.#readTimes += 2;
+    await this.#protect(covered);
     const entries: Entry[] = [];
     let cursor: string | undefined;
     do {
@@ -204,8 +221,7 @@ export class Attempt {
         throw new RequestError(`a transaction must scan at most ${SCANNED_KEYS_MAX} keys: use a snapshot`);
       }
       entries.push(...page.items.map((item) => entryOfItem(item, false)));
-      const json = JSON.stringify({ check_range: page.check_range });
-      if (page.check_range) this.#rangeChecks.push({ key: span.start, isWrite: false, isRange: true, json });
+      this.#addCheck(span, page.check_range);
       cursor = page.cursor ?? undefined;
     } while (cursor !== undefined && entries.length < wanted);
     const last = entries.at(-1);
@@ -224,6 +240,20 @@ export class Attempt {
     const upper = await this.#scanFirst({ start, end: span.end }, Infinity, keysOnly);
     if (upper.length >= wanted || compare(span.start, start) === 0) return upper;
     return (await this.#scanLast({ start: span.start, end: start }, wanted - upper.length, keysOnly)).concat(upper);
+  }
+
+  /** Records that the attempt reads a range, and first locks the range if the strategy calls for that. */
+  async #protect(span: Span): Promise<void> {
+    const isLocked =
+      this.#strategy.kind === 'lock' && this.#strategy.spans.some((it) => compare(it.start, span.start) === 0);
+    if (this.#locksAll() && !isLocked) await this.#lock([], [{ ...span }], false);
+    this.spans.push(span);
+    this.#readTimes += 2;
+  }
+
+  #addCheck({ start: key }: Span, check: Wire['CheckedRange'] | undefined): void {
+    if (check)
+      this.#rangeChecks.push({ key, isWrite: false, isRange: true, json: JSON.stringify({ check_range: check }) });
   }
 
   #mayLock(): boolean {
@@ -255,6 +285,10 @@ export class Attempt {
       throw error;
     }
   }
+}
+
+function contains({ start, end }: Span, key: Data): boolean {
+  return compare(key, start) >= 0 && (end.length === 0 || compare(key, end) < 0);
 }
 
 function throwFirst<T>(results: (T | KritaError)[]): T[] {

@@ -16,6 +16,9 @@ const BACKOFF_MS_MAX = 500;
 /** `setTimeout` fires at once if its delay is greater. */
 const TIMER_MS_MAX = 2 ** 31 - 1;
 
+/** A timer that is this late shows that the process was paused. The response may then be waiting to be read. */
+const PAUSE_MS = 100;
+
 type Listener = (reason: unknown) => void;
 
 /** Many calls share one signal, and Node.js warns about more than ten listeners, so each signal gets only one. */
@@ -84,8 +87,12 @@ export class Call {
           settle(value);
         };
       const fail = end(reject);
-      const isLimited = limit && limit.ms <= TIMER_MS_MAX;
-      const timer = isLimited ? setTimeout(() => fail(limit.expired()), limit.ms) : undefined;
+      let timer: ReturnType<typeof setTimeout> | undefined;
+      if (limit && limit.ms <= TIMER_MS_MAX) {
+        const [dueAt, expire] = [performance.now() + limit.ms, () => fail(limit.expired())];
+        const due = () => (performance.now() - dueAt > PAUSE_MS ? (timer = setTimeout(expire, PAUSE_MS)) : expire());
+        timer = setTimeout(due, limit.ms);
+      }
       const removals = this.signals.map((signal) => onAbort(signal, fail));
       promise.then(end(resolve), fail);
       const aborted = this.signals.find((signal) => signal.aborted);

@@ -19,7 +19,15 @@ import {
   rangeInUrl,
 } from './data.js';
 import { type Entry, entryOfResult } from './entry.js';
-import { KritaError, NotApplied, type OutcomeUnknown, RequestError, allOrThrow } from './errors.js';
+import {
+  KritaError,
+  NotApplied,
+  OutcomeUnknown,
+  RequestError,
+  UnavailableError,
+  UniqueViolation,
+  allOrThrow,
+} from './errors.js';
 import { Indexes } from './indexes.js';
 import { stringifyJson } from './json.js';
 import { type Lock, type LockOptions, acquire } from './lock.js';
@@ -41,6 +49,8 @@ import {
   resultOf,
   successOf,
 } from './operations.js';
+import type { PatchOptions } from './patch.js';
+import { Queue, type QueueInfo, listQueues } from './queue.js';
 import { type ReadOptions, Reader } from './reader.js';
 import { Snapshot, type SnapshotOptions, openSnapshot } from './snapshot.js';
 import { type Read, Source, readOf } from './source.js';
@@ -161,7 +171,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /**
    * Writes many keys in few round trips, not atomically, and returns their versions. Keys must be unique. `timeout`
-   * applies to each chunk of keys.
+   * applies to each chunk of keys, and no chunk is sent after one has failed entirely in an outage.
    * @throws ManyFailed if some of the writes failed.
    */
   async putMany(
@@ -176,9 +186,15 @@ export abstract class Client extends Reader implements AsyncDisposable {
     }
     const results = new Array<number | KritaError>(puts.length);
     const chunks = chunksOf(puts);
+    let outage: KritaError | undefined;
     const work = async (parent: Call) => {
       for (const { at, chunk } of chunks) {
-        const outcomes = await this.#putChunk(parent.renewed(), chunk, expiry);
+        const outcomes = outage ? chunk.map(() => outage as KritaError) : await this.#putChunk(parent, chunk, expiry);
+        if (outcomes.every((outcome) => outcome instanceof UnavailableError || outcome instanceof OutcomeUnknown)) {
+          outage ??= new UnavailableError('the write was not sent, because earlier ones failed', {
+            cause: outcomes[0],
+          });
+        }
         outcomes.forEach((outcome, index) => (results[at + index] = outcome));
       }
     };
@@ -192,8 +208,9 @@ export abstract class Client extends Reader implements AsyncDisposable {
   /**
    * Changes some fields of a JSON value atomically, and returns its new version. `patch` is a merge patch (RFC 7396):
    * nested objects are merged, `null` removes a field, and any other value replaces it. A missing key is created.
+   * An `Increment` adds to a number.
    */
-  async patch(key: Data, patch: object, options: Condition & CallOptions = {}): Promise<number> {
+  async patch(key: Data, patch: object, options: Condition & PatchOptions & CallOptions = {}): Promise<number> {
     return (await this.#one({ ...options, op: 'patch', key, patch }, options)).version as number;
   }
 
@@ -289,7 +306,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
   }
 
   /** Watches a prefix, a range, or one key as `{ key }`. `T` is the type that `json()` of its values returns. */
-  watch<T = unknown>(range: KeyRange | { key: Data } = '', options: WatchOptions = {}): Watch<T> {
+  watch<T = unknown>(range: KeyRange | { key: Data } = '', options: WatchOptions<T> = {}): Watch<T> {
     return new Watch(this.#cluster, range, options);
   }
 
@@ -337,14 +354,28 @@ export abstract class Client extends Reader implements AsyncDisposable {
     }
   }
 
+  /** Returns the queue with this name. `T` is the type of its jobs' bodies; it is not checked. */
+  queue<T = unknown>(name: string): Queue<T> {
+    const commit = (operations: Encoded[], options: CallOptions) =>
+      this.#cluster.run(options, async (call) =>
+        operations.length === 0 ? [] : (await this.#transactor.commit(call, operations)).results,
+      );
+    return new Queue(this.#cluster, commit, name);
+  }
+
+  /** Returns the queues that the token may read. */
+  listQueues(options: CallOptions = {}): Promise<QueueInfo[]> {
+    return listQueues(this.#cluster, options);
+  }
+
   /** Returns a view of the JSON values under a prefix, with the type `T`. */
   typed<T>(prefix: string, options: TypedOptions<T> = {}): Typed<T> {
     return new Typed(this, prefix, options);
   }
 
   /**
-   * Ends the client's watches and waits, and releases its locks and snapshots. Other calls in flight get 2 s to finish.
-   * Later calls throw `ClientClosed`.
+   * Ends the client's watches, receivers and waits, and releases its locks, snapshots and prefetched jobs. Other calls
+   * in flight get 2 s to finish. Later calls throw `ClientClosed`.
    */
   close(): Promise<void> {
     return this.#cluster.close();
@@ -370,7 +401,18 @@ export abstract class Client extends Reader implements AsyncDisposable {
       .version;
   }
 
-  async #putChunk(call: Call, chunk: Pair[], expiry: ExpiryFields): Promise<(number | KritaError)[]> {
+  /** A violation of a unique index fails other puts of its batch too, so this bisects until only duplicates fail. */
+  async #putChunk(parent: Call, chunk: Pair[], expiry: ExpiryFields): Promise<(number | KritaError)[]> {
+    const outcomes = await this.#putBatch(parent.renewed(), chunk, expiry);
+    const failed = chunk.filter((_, index) => outcomes[index] instanceof UniqueViolation);
+    if (failed.length === 0 || chunk.length === 1) return outcomes;
+    const halves = [failed.slice(0, failed.length >> 1), failed.slice(failed.length >> 1)];
+    const retried: (number | KritaError)[] = [];
+    for (const half of halves) if (half.length > 0) retried.push(...(await this.#putChunk(parent, half, expiry)));
+    return outcomes.map((outcome) => (outcome instanceof UniqueViolation ? (retried.shift() ?? outcome) : outcome));
+  }
+
+  async #putBatch(call: Call, chunk: Pair[], expiry: ExpiryFields): Promise<(number | KritaError)[]> {
     try {
       const [first] = chunk;
       if (first && chunk.length === 1) return [await this.#putAlone(call, first.key, first.value, {}, expiry)];

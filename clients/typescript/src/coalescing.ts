@@ -1,9 +1,9 @@
 // Sends concurrent gets, and concurrent puts without conditions, as batches, because an HTTP request costs far more
 // than an operation.
 //
-// Sharing changes no outcome. The operations cannot fail because of each other's data. A caller whose operation fails
-// in the batch for any other reason, such as a permission or an unavailable shard, repeats it alone and so gets its
-// own error. Each caller keeps its own signal and deadline.
+// A failure in the batch is never a caller's outcome. A violation of a unique index, a missing permission or an
+// unavailable shard can fail other operations too, so each caller repeats its own alone, and gets its own result.
+// Each caller also keeps its own signal and deadline.
 
 import { Call } from './call.js';
 import type { Cluster } from './cluster.js';

@@ -48,6 +48,12 @@ export class Entry<T = unknown> {
     return this.#key;
   }
 
+  /** @internal Returns the entry with a projection of its value, or with none. */
+  withValue(value: Data | undefined): Entry<T> {
+    const deadline = { at_ms: this.expiresAt?.getTime(), remaining_ms: this.expiresIn && this.expiresIn * 1000 };
+    return new Entry(this.#key, value, this.version, deadline, this.stale);
+  }
+
   /** Returns the value's bytes. */
   bytes(): Uint8Array {
     return bytesOf(this.#fetched()).slice();

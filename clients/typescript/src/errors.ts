@@ -9,6 +9,7 @@ export interface ErrorDetails {
   action?: string;
   key?: string;
   operation?: number;
+  index?: string;
   currentVersion?: number;
   retryAfter?: number;
   contended?: boolean;
@@ -57,7 +58,7 @@ export class OutcomeUnknown extends KritaError {
   override readonly name = 'OutcomeUnknown';
 }
 
-/** Some operations of `getMany` or `putMany` failed. Others may have succeeded. */
+/** Some operations of `getMany`, `putMany` or `ackMany` failed. Others may have succeeded. */
 export class ManyFailed<T = unknown> extends KritaError {
   override readonly name = 'ManyFailed';
   /** A result or an error for each key, in order. */
@@ -70,7 +71,7 @@ export class ManyFailed<T = unknown> extends KritaError {
   }
 }
 
-/** A change has no value, because the value is large and the key has changed again. */
+/** A change has no value, because the value is large and the key has changed again, or no previous value. */
 export class ValueOmitted extends KritaError {
   protected static override readonly code = 'VALUE_OMITTED';
   override readonly name = 'ValueOmitted';
@@ -87,7 +88,7 @@ export class WriteConditionFailed extends ConditionFailed {
   override readonly name = 'WriteConditionFailed';
 }
 
-/** An add failed. Do not retry it unchanged. */
+/** An add or an increment failed. Do not retry it unchanged. */
 export class AddFailed extends NotApplied {
   override readonly name: string = 'AddFailed';
 }
@@ -114,6 +115,45 @@ export class NotAnInteger extends AddFailed {
 export class NotJson extends NotApplied {
   protected static override readonly code: string = 'NOT_JSON';
   override readonly name = 'NotJson';
+}
+
+/** The field of an increment is not a number, or something on its path is not an object. */
+export class NotANumber extends NotApplied {
+  protected static override readonly code: string = 'NOT_A_NUMBER';
+  override readonly name = 'NotANumber';
+}
+
+/** Another key has this value in a unique index. `key` is that of the rejected write, never the other one. */
+export class UniqueViolation extends NotApplied {
+  protected static override readonly code: string = 'UNIQUE_VIOLATION';
+  override readonly name: string = 'UniqueViolation';
+  /** The name of the index. */
+  declare readonly index: string;
+}
+
+/** The build of a unique index has found duplicates. Drop the index, correct the data, and create it again. */
+export class IndexBuildFailed extends UniqueViolation {
+  override readonly name = 'IndexBuildFailed';
+  /** Examples of keys with the same value, of those that the token may read. */
+  readonly duplicates: [string | Uint8Array, string | Uint8Array][];
+
+  constructor(index: string, duplicates: [string | Uint8Array, string | Uint8Array][]) {
+    const action = 'drop the index, correct the data, and create it again';
+    super(`cannot build the unique index ${index}: existing keys have the same value`, { index, action });
+    this.duplicates = duplicates;
+  }
+}
+
+/** The job's visibility timeout has passed, or it was already acknowledged or given up. Drop it. */
+export class JobLost extends NotApplied {
+  protected static override readonly code: string = 'JOB_LOST';
+  override readonly name = 'JobLost';
+}
+
+/** The queue has reached its maximum depth. */
+export class QueueFull extends NotApplied {
+  protected static override readonly code: string = 'QUEUE_FULL';
+  override readonly name = 'QueueFull';
 }
 
 /** A lock has expired, was released, or its key was deleted or overwritten. */
@@ -200,6 +240,10 @@ const CLASSES: Record<string, typeof NotApplied | undefined> = {
   NOT_AN_INTEGER: NotAnInteger,
   HISTORY_GONE: HistoryGone,
   NOT_JSON: NotJson,
+  NOT_A_NUMBER: NotANumber,
+  UNIQUE_VIOLATION: UniqueViolation,
+  JOB_LOST: JobLost,
+  QUEUE_FULL: QueueFull,
 };
 
 /** @internal An attempt that ended without a result. If it was a write, the writer decides what the caller sees. */
@@ -226,6 +270,7 @@ export function errorOf(wire: components['schemas']['ErrorDetail'], key?: string
     action: wire.action,
     key: wire.key ?? key,
     operation: wire.operation,
+    index: wire.index,
     currentVersion: wire.current_version,
     retryAfter: wire.retry_after_ms === undefined ? undefined : wire.retry_after_ms / 1000,
     contended: wire.contended,

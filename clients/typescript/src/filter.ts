@@ -1,46 +1,33 @@
-// Filters on JSON values. They travel as structured data, so a constant never becomes part of an expression.
+// Filters on JSON values. Names and constants stay data, so they never become part of an expression.
 
 import { checked } from './data.js';
-import { type Decimal, stringifyJson } from './json.js';
+import { RequestError } from './errors.js';
+import { type Decimal, parseJson, stringifyJson } from './json.js';
+import type { Numeric } from './numbers.js';
+import {
+  type ElementOf,
+  type FieldName,
+  type MemberOf,
+  type Path,
+  type ValueAt,
+  fieldOf,
+  pathText,
+  stepsOf,
+} from './paths.js';
 
-/** A constant in a filter. A `Date` is compared as the text that `putJson` stores for it. */
+/** A constant in a filter. A `Date` compares by instant with strings in RFC 3339 form, such as `putJson` stores. */
 export type Scalar = string | number | bigint | boolean | null | Decimal | Date;
-
-type Leaf = Scalar | undefined | readonly unknown[];
-
-/** The dotted paths of the fields of `T`, up to six levels deep. Any string if `T` is unknown. */
-export type Path<T, Depth extends unknown[] = []> = unknown extends T
-  ? string
-  : Depth['length'] extends 6
-    ? never
-    : T extends Leaf
-      ? never
-      : { [K in keyof T & string]: K | `${K}.${Path<T[K], [...Depth, 0]>}` }[keyof T & string];
-
-/** The type of the field of `T` at path `P`. */
-export type ValueAt<T, P extends string> = unknown extends T
-  ? unknown
-  : T extends object
-    ? P extends keyof T
-      ? T[P]
-      : P extends `${infer K extends keyof T & string}.${infer Rest}`
-        ? ValueAt<T[K], Rest>
-        : never
-    : never;
 
 /** The constants with which a field of type `V` can be compared. */
 export type Constant<V> = unknown extends V
   ? Scalar
   : V extends bigint | Decimal
-    ? number | bigint | Decimal
+    ? Numeric
     : number extends V
-      ? number | bigint | Decimal
+      ? Numeric
       : string extends V
         ? string | Date
         : Extract<V, Scalar>;
-
-/** A field of `T`: a dotted path, or a list of member names, which may contain any character. */
-export type FieldName<T = unknown> = Path<T> | readonly string[];
 
 /** Names the fields of `T`, and checks their constants at compile time. */
 export interface Fields<T> {
@@ -51,15 +38,29 @@ export interface Fields<T> {
 /** A filter, a function that builds one from the fields of `T`, or the text form. */
 export type Where<T = unknown> = Filter | ((field: Fields<T>) => Filter) | string;
 
+/** @internal */
+export const SYMBOLS = { eq: '=', ne: '!=', lt: '<', le: '<=', gt: '>', ge: '>=' };
+
+type Predicate = keyof typeof SYMBOLS | 'in' | 'starts_with' | 'exists';
+
+/** @internal The tree of a filter. */
+export type Condition =
+  | { operator: 'and' | 'or' | 'not'; operands: Condition[] }
+  | { operator: Predicate; field: string | string[]; constants: unknown[] };
+
+/** @internal A time constant, in its wire form. */
+export class Time {
+  constructor(readonly time: string) {}
+}
+
 /** A condition on a JSON value. */
 export class Filter {
-  readonly #operator: string;
-  readonly #operand: unknown;
+  /** @internal */
+  readonly condition: Condition;
 
   /** @internal */
-  constructor(operator: string, operand: unknown) {
-    this.#operator = operator;
-    this.#operand = operand;
+  constructor(condition: Condition) {
+    this.condition = condition;
   }
 
   and(...others: Filter[]): Filter {
@@ -71,21 +72,27 @@ export class Filter {
   }
 
   not(): Filter {
-    return new Filter('not', this);
+    return new Filter({ operator: 'not', operands: [this.condition] });
   }
 
   /** Returns the structured form of the REST API. */
   toJSON(): object {
-    return { [this.#operator]: this.#operand };
+    return structured(this.condition);
   }
 
-  #join(operator: string, others: Filter[]): Filter {
+  /** Returns the text form, with every name and constant quoted. */
+  toString(): string {
+    return printed(this.condition);
+  }
+
+  #join(operator: 'and' | 'or', others: Filter[]): Filter {
     // A long chain stays flat, so it does not reach the limit on nesting.
     const operands = [this, ...others].flatMap((filter: Filter) => {
       if (!(filter instanceof Filter)) throw new TypeError(`${operator} takes filters, such as field('a').eq(1)`);
-      return filter.#operator === operator ? (filter.#operand as Filter[]) : [filter];
+      const { condition } = filter;
+      return 'operands' in condition && condition.operator === operator ? condition.operands : [condition];
     });
-    return new Filter(operator, operands);
+    return new Filter({ operator, operands });
   }
 }
 
@@ -99,47 +106,62 @@ export class Field<V = unknown> {
   }
 
   eq(constant: Constant<V>): Filter {
-    return this.#compare('eq', constant);
+    return this.#test('eq', [constant]);
   }
 
   ne(constant: Constant<V>): Filter {
-    return this.#compare('ne', constant);
+    return this.#test('ne', [constant]);
   }
 
   lt(constant: Constant<V>): Filter {
-    return this.#compare('lt', constant);
+    return this.#test('lt', [constant]);
   }
 
   le(constant: Constant<V>): Filter {
-    return this.#compare('le', constant);
+    return this.#test('le', [constant]);
   }
 
   gt(constant: Constant<V>): Filter {
-    return this.#compare('gt', constant);
+    return this.#test('gt', [constant]);
   }
 
   ge(constant: Constant<V>): Filter {
-    return this.#compare('ge', constant);
+    return this.#test('ge', [constant]);
   }
 
   /** The field equals one of the constants. */
   in(constants: readonly Constant<V>[] | ReadonlySet<Constant<V>>): Filter {
     if (typeof constants === 'string') throw new TypeError('in takes a list of constants, not one string');
-    return new Filter('in', { field: this.#field, values: Array.from(constants, scalar) });
+    return this.#test('in', [...constants]);
   }
 
   /** The field is a string that starts with `prefix`. */
   startsWith(prefix: string): Filter {
-    return new Filter('starts_with', { field: this.#field, prefix: checked(prefix, 'a prefix') });
+    return this.#test('starts_with', [checked(prefix, 'a prefix')]);
   }
 
   /** The field exists. It may be null. */
   exists(): Filter {
-    return new Filter('exists', { field: this.#field });
+    return this.#test('exists', []);
   }
 
-  #compare(operator: string, constant: unknown): Filter {
-    return new Filter(operator, { field: this.#field, value: scalar(constant) });
+  /** The field is an array with an element that equals the constant. It does not search in strings. */
+  contains(constant: Constant<ElementOf<V>>): Filter {
+    return this.elements().eq(constant);
+  }
+
+  /** Any element of this array. Two conditions on it may hold for different elements. */
+  elements(): Field<ElementOf<V>> {
+    return new Field(pathText([...stepsOf(this.#field), null]));
+  }
+
+  /** The member of this field with exactly this name. */
+  member<K extends (unknown extends V ? string : keyof NonNullable<V> & string)>(name: K): Field<MemberOf<V, K>> {
+    return new Field(pathText([...stepsOf(this.#field), ...fieldOf([name])]));
+  }
+
+  #test(operator: Predicate, constants: unknown[]): Filter {
+    return new Filter({ operator, field: this.#field, constants: constants.map(constantOf) });
   }
 }
 
@@ -156,13 +178,37 @@ export function whereOf<T>(where: Where<T> | undefined): Filter | string | undef
   throw new TypeError("where must be a filter such as field('status').eq('open'), or its text form");
 }
 
-/** @internal Returns a field in a request. */
-export function fieldOf(name: string | readonly string[]): string | string[] {
-  if (typeof name === 'string') return checked(name, 'a field') as string;
-  return name.map((part) => checked(part, 'a field') as string);
+function constantOf(constant: unknown): unknown {
+  const isObject = typeof constant === 'object' && constant !== null;
+  if (Object.prototype.toString.call(constant) === '[object Date]') {
+    if (Number.isNaN(Number(constant))) throw new RequestError('cannot compare with an invalid Date');
+    return new Time((constant as Date).toISOString());
+  }
+  const text = constant === undefined ? '{}' : stringifyJson(constant);
+  // An object with toJSON stands for what `putJson` stores for it.
+  if (!/^[[{]/.test(text)) return isObject ? parseJson(text, { decimals: true }) : constant;
+  throw new TypeError('a constant must be a string, a number, a bigint, a boolean, null, a Decimal or a Date');
 }
 
-function scalar(constant: unknown): unknown {
-  if (constant !== undefined && !/^[[{]/.test(stringifyJson(constant))) return constant;
-  throw new TypeError('a constant must be a string, a number, a bigint, a boolean, null, a Decimal or a Date');
+function structured(condition: Condition): object {
+  if ('operands' in condition) {
+    const operands = condition.operands.map(structured);
+    return { [condition.operator]: condition.operator === 'not' ? operands[0] : operands };
+  }
+  const { operator, field, constants } = condition;
+  if (operator === 'in') return { in: { field, values: constants } };
+  return { [operator]: { field, [operator === 'starts_with' ? 'prefix' : 'value']: constants[0] } };
+}
+
+function printed(condition: Condition): string {
+  if ('operands' in condition) {
+    const operands = condition.operands.map((it) => ('operands' in it ? `(${printed(it)})` : printed(it)));
+    return condition.operator === 'not' ? `not ${operands.join()}` : operands.join(` ${condition.operator} `);
+  }
+  const { operator, field, constants } = condition;
+  const path = pathText(stepsOf(field));
+  const list = constants.map((it) => (it instanceof Time ? `time "${it.time}"` : stringifyJson(it))).join(', ');
+  if (operator === 'exists') return `exists ${path}`;
+  if (operator === 'in') return `${path} in (${list})`;
+  return `${path} ${operator === 'starts_with' ? operator : SYMBOLS[operator]} ${list}`;
 }

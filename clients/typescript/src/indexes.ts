@@ -3,21 +3,37 @@
 import type { CallOptions } from './call.js';
 import type { Cluster, Request } from './cluster.js';
 import { type Data, checked, fromBase64, inBody, segment } from './data.js';
-import { DeadlineExceeded } from './errors.js';
-import { type FieldName, fieldOf } from './filter.js';
+import { DeadlineExceeded, IndexBuildFailed } from './errors.js';
+import { type FieldName, fieldOf } from './paths.js';
 import type { Wire } from './transport.js';
 
-export interface IndexDefinition<T = unknown> {
+/** One of the fields may refer to the elements of an array, as `lines[].sku` does. */
+export type IndexDefinition<T = unknown> = {
   /** The index covers the JSON values of the keys with this prefix. */
   prefix: Data;
-  field: FieldName<T>;
-}
+  /** Reject with `UniqueViolation` every write that would give two keys the same values in the fields. */
+  unique?: boolean;
+} & (
+  | { field: FieldName<T>; fields?: never }
+  | {
+      /** Up to 8 fields, in the order in which the index sorts by them. */
+      fields: readonly FieldName<T>[];
+      field?: never;
+    }
+);
 
 export interface Index {
   name: string;
   /** Bytes if the prefix is not UTF-8. */
   prefix: Data;
+  /** The first of `fields`. */
   field: string;
+  fields: string[];
+  unique: boolean;
+  /** The build of this unique index has found duplicates, so it never becomes ready. */
+  failed: boolean;
+  /** If it has failed: examples of keys with the same value, of those that the token may read. */
+  duplicates: [Data, Data][];
   /** Every shard has built the index. */
   ready: boolean;
   /** The share of the build that is done, from 0 to 1. */
@@ -43,7 +59,14 @@ export class Indexes {
   /** Declares an index, which the cluster builds in the background. Repeating the call has no effect. */
   async create<T = unknown>(name: string, definition: IndexDefinition<T>, options: CallOptions = {}): Promise<void> {
     const prefix = inBody('prefix', checked(definition.prefix, 'a prefix'));
-    const body: Wire['IndexBody'] = { name, ...prefix, field: fieldOf(definition.field) };
+    const { field, fields, unique } = definition;
+    const body: Wire['IndexBody'] = {
+      name,
+      ...prefix,
+      field: field === undefined ? undefined : fieldOf(field),
+      fields: fields?.map((name) => fieldOf(name)),
+      unique: unique || undefined,
+    };
     await this.#cluster.fetch(options, {
       method: 'POST',
       path: '/v1/indexes',
@@ -52,12 +75,16 @@ export class Indexes {
     });
   }
 
-  /** Waits until every shard has built an index. Without a `timeout`, it waits through any outage. */
+  /**
+   * Waits until every shard has built an index. Without a `timeout`, it waits through any outage.
+   * @throws IndexBuildFailed if the index is unique, and existing keys have the same value.
+   */
   wait(name: string, options: CallOptions = {}): Promise<Index> {
     return this.#cluster.runWait(options, async (call, until) => {
       for (;;) {
         const reply = await this.#cluster.send(call, { method: 'GET', path: pathOf(name) });
         const index = indexOf(reply.json());
+        if (index.failed) throw new IndexBuildFailed(name, index.duplicates);
         if (index.ready) return index;
         if (performance.now() >= until) throw new DeadlineExceeded(`the index ${name} is not ready yet`);
         await call.sleep(POLL_MS);
@@ -90,6 +117,14 @@ function indexOf(wire: Wire['Index']): Index {
     name: wire.name,
     prefix: wire.prefix ?? fromBase64(wire.prefix_base64),
     field: wire.field,
+    // Nodes of earlier releases omit these.
+    fields: wire.fields ?? [wire.field],
+    unique: wire.unique ?? false,
+    failed: wire.failed ?? false,
+    duplicates: (wire.duplicates ?? []).map((pair) => [
+      pair.key ?? fromBase64(pair.key_base64),
+      pair.other_key ?? fromBase64(pair.other_key_base64),
+    ]),
     ready: wire.ready,
     progress: wire.progress_per_mille / 1000,
     keysBuilt: wire.keys_built,

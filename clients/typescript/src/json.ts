@@ -12,6 +12,9 @@ const MARKED = new RegExp(`"${MARK}([^"]*)"`, 'g');
 /** A number with at most 15 digits and no exponent survives a conversion to a double. */
 const MAY_BE_INEXACT = /[\d.]{16}|\d[eE][+-]?\d{3}|\d[eE]\+?\d/;
 
+/** The objects whose contents JSON.stringify drops. */
+const OPAQUE = /^\[object (\w*(Map|Set|ArrayBuffer|Generator| Iterator)|Promise|Blob|File|RegExp)]$/;
+
 /** A JSON number as exact text, such as `new Decimal('19.90')`. It has no arithmetic. */
 export class Decimal {
   readonly text: string;
@@ -81,9 +84,9 @@ export function stringifyJson(value: unknown): string {
       throw new RequestError(`cannot store ${converted} as JSON`);
     }
     if (original instanceof Date && converted === null) throw new RequestError('cannot store an invalid Date as JSON');
-    const isOpaque = converted instanceof Map || converted instanceof Set || converted instanceof Promise;
+    const isOpaque = typeof converted === 'object' && OPAQUE.test(Object.prototype.toString.call(converted));
     if (isOpaque || ArrayBuffer.isView(original)) {
-      throw new RequestError(`cannot store a ${(original as object).constructor.name} as JSON: convert it first`);
+      throw new RequestError(`cannot store this ${(original as object).constructor.name} as JSON: convert it first`);
     }
     return converted;
   }) as string | undefined;
@@ -117,15 +120,21 @@ function endOfString(text: string, start: number): number {
 function numberOf(text: string, decimals: boolean): number | bigint | Decimal {
   const number = Number(text);
   if (!/[.eE]/.test(text)) return Number.isSafeInteger(number) ? number : BigInt(text);
-  const isExact = Number.isFinite(number) && canonical(String(number)) === canonical(text);
-  return isExact && !decimals ? number : new Decimal(text);
+  if (decimals || !Number.isFinite(number)) return new Decimal(text);
+  const [written, parsed] = [significand(text), significand(String(number))];
+  return written.digits === parsed.digits && written.exponent === parsed.exponent ? number : new Decimal(text);
 }
 
-/** Returns one spelling for all texts of a number's magnitude. */
-function canonical(text: string): string {
-  const [, , whole = '', fraction = '', exponent = '0'] = NUMBER.exec(text) ?? [];
+/** @internal Splits the text of a JSON number, whose magnitude is `0.digits` times ten to the power of `exponent`. */
+export function significand(text: string): { sign: number; digits: string; exponent: number } {
+  const [, minus, whole = '', fraction = '', exponent = '0'] = NUMBER.exec(text) ?? [];
   const digits = (whole + fraction).replace(/^0+/, '');
   let end = digits.length;
   while (digits[end - 1] === '0') end--;
-  return end === 0 ? '0' : `${digits.slice(0, end)}e${Number(exponent) - fraction.length + digits.length - end}`;
+  if (end === 0) return { sign: 0, digits: '', exponent: 0 };
+  return {
+    sign: minus ? -1 : 1,
+    digits: digits.slice(0, end),
+    exponent: Number(exponent) - fraction.length + digits.length,
+  };
 }

@@ -4,6 +4,7 @@ import { type Data, checked, checkedKey, inBody, milliseconds, natural } from '.
 import { type Entry, entryOfResult } from './entry.js';
 import { KritaError, RequestError } from './errors.js';
 import { stringifyJson } from './json.js';
+import { Changes, type PatchOptions } from './patch.js';
 import type { Wire } from './transport.js';
 
 /** The condition of a write. Pass at most one. */
@@ -38,7 +39,7 @@ export type Operation =
   | { op: 'get'; key: Data }
   | ({ op: 'put'; key: Data; value: Data } & Condition & Expiry)
   | ({ op: 'putJson'; key: Data; value: unknown } & Condition & Expiry)
-  | ({ op: 'patch'; key: Data; patch: object } & Condition)
+  | ({ op: 'patch'; key: Data; patch: object } & Condition & PatchOptions)
   | ({ op: 'delete'; key: Data } & Condition)
   | ({ op: 'add'; key: Data; delta: number | bigint } & AddOptions)
   | { op: 'touch'; key: Data; ttl: number }
@@ -67,6 +68,8 @@ export interface Encoded {
   /** The operation checks a range that starts at `key`. */
   isRange?: boolean;
   json: string;
+  /** Receives the operation's result when its transaction has committed. */
+  onCommit?: (result: Wire['Result']) => void;
 }
 
 /** @internal */
@@ -92,7 +95,13 @@ export function encode(operation: Operation, atomic = false): Encoded {
       return encodePut(key, stringifyJson(operation.value), conditionOf(operation), expiryOf(operation));
     case 'patch': {
       const fields = { ...inBody('key', key), ...conditionFields(conditionOf(operation)) };
-      return { key, isWrite: true, json: stringifyJson({ patch: { ...fields, json: checkedPatch(operation.patch) } }) };
+      const { patch, ifExists, ttl } = operation;
+      const options = { if_exists: ifExists || undefined, ttl: ttl === undefined ? undefined : ttlOf(ttl) };
+      return {
+        key,
+        isWrite: true,
+        json: stringifyJson({ patch: { ...fields, ...options, ...new Changes(patch).toWire() } }),
+      };
     }
     case 'delete':
     case 'check':
@@ -192,10 +201,12 @@ export function additionOf(delta: number | bigint, { atLeast, atMost, ttl }: Add
   };
 }
 
-/** @internal A patch that is not an object would replace the whole value. */
-export function checkedPatch(patch: object): object {
-  if (stringifyJson(patch).startsWith('{')) return patch;
-  throw new TypeError('a patch must be an object; to replace the value, use putJson');
+/** @internal The most jobs in one request. */
+export const JOBS_MAX = 1000;
+
+/** @internal */
+export function checkJobCount(count: number): void {
+  if (count > JOBS_MAX) throw new RequestError(`a request must send or update at most ${JOBS_MAX} jobs`);
 }
 
 /** @internal */

@@ -19,6 +19,12 @@ export interface Explanation {
   shardsScanned: number;
   /** No quorum confirmed the read of some shard. */
   stale: boolean;
+  /** How the shards found the matches, and why that way. The text is for people. */
+  plan: string | undefined;
+  /** A `kritactl` command that creates an index with which the query would examine fewer keys. */
+  suggestedIndex: string | undefined;
+  /** Set if nothing matches, and the filter compares a field with a constant of another type than its values. */
+  typeMismatch: string | undefined;
 }
 
 export interface PagingOptions {
@@ -93,15 +99,26 @@ export type Scan<T = unknown> = Results<Entry<T>, ScanPage<T>>;
 
 /** The matches of a query. */
 export class Query<T = unknown> extends Results<Entry<T>, QueryPage<T>> {
-  /** Runs the query, and returns the index that it used and the work that it did. */
+  readonly #explained: Results<Entry<T>, QueryPage<T>>;
+
+  /** @internal `reader` returns a function that reads pages, and that also looks for type mismatches if asked to. */
+  constructor(reader: (checkTypes: boolean) => ReadPage<QueryPage<T>>, options: PagingOptions) {
+    super(reader(false), options);
+    this.#explained = new Results(reader(true), options);
+  }
+
+  /** Runs the query, and returns its plan, the work that it did, and advice. */
   async explain(): Promise<Explanation> {
-    const total: Explanation = { index: undefined, examined: 0, shardsScanned: 0, stale: false };
-    for await (const { explanation } of this.pages()) {
-      total.index ??= explanation.index;
+    const texts = { index: undefined, plan: undefined, suggestedIndex: undefined, typeMismatch: undefined };
+    const total: Explanation = { ...texts, examined: 0, shardsScanned: 0, stale: false };
+    let hasMatches = false;
+    for await (const { items, explanation } of this.#explained.pages()) {
+      for (const name of Object.keys(texts) as (keyof typeof texts)[]) total[name] ??= explanation[name];
       total.examined += explanation.examined;
       total.shardsScanned = Math.max(total.shardsScanned, explanation.shardsScanned);
       total.stale ||= explanation.stale;
+      hasMatches ||= items.length > 0;
     }
-    return total;
+    return hasMatches ? { ...total, typeMismatch: undefined } : total;
   }
 }

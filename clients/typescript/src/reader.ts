@@ -1,23 +1,14 @@
 // The read methods that a client and a snapshot have in common.
 
+import { Aggregation, type Group, type Measures } from './aggregate.js';
 import type { Call, CallOptions } from './call.js';
 import type { Cluster, Request } from './cluster.js';
-import {
-  type Bounds,
-  type Data,
-  type KeyRange,
-  checkedKey,
-  checkedKeys,
-  checkedRange,
-  inBody,
-  natural,
-  rangeInUrl,
-} from './data.js';
+import { type Data, type KeyRange, checkedKey, checkedKeys, checkedRange, natural, rangeInUrl } from './data.js';
 import { type Entry, entryOfItem } from './entry.js';
 import { allOrThrow } from './errors.js';
-import { type FieldName, type Where, fieldOf, whereOf } from './filter.js';
-import { type JsonOptions, stringifyJson } from './json.js';
+import type { JsonOptions } from './json.js';
 import { type PagingOptions, Query, Results, type Scan } from './paging.js';
+import { type ItemOptions, type MatchOptions, selectionOf, shapeOf } from './selection.js';
 import { type Consistency, Source } from './source.js';
 import type { Wire } from './transport.js';
 
@@ -34,15 +25,10 @@ export interface ScanOptions extends ReadOptions, PagingOptions {
   reverse?: boolean;
 }
 
-export interface QueryOptions<T = unknown> extends ScanOptions {
-  where?: Where<T>;
-  /** Return only these fields of each value. */
-  select?: readonly FieldName<T>[];
-  /** Sort by this indexed field instead of by key. */
-  orderBy?: FieldName<T>;
-  /** `false` examines every key of the range. */
-  useIndex?: boolean;
-}
+export type QueryOptions<T = unknown> = ReadOptions & PagingOptions & MatchOptions<T> & ItemOptions<T>;
+
+/** `timeout` covers the whole range. */
+export type AggregateOptions<T = unknown> = ReadOptions & MatchOptions<T> & Measures<T>;
 
 /** Reads keys and ranges. A range is a prefix, or an object with `start` and `end`. */
 export abstract class Reader {
@@ -109,36 +95,35 @@ export abstract class Reader {
 
   /** Filters the JSON values of a range on the servers. `T` types the fields of the filter and `json()`. */
   query<T = unknown>(range: KeyRange = '', options: QueryOptions<T> = {}): Query<T> {
-    const body = {
-      ...selectionOf(checkedRange(range), options.where),
-      select: options.select?.map((name) => fieldOf(name)),
-      order_by: options.orderBy === undefined ? undefined : fieldOf(options.orderBy),
-      reverse: options.reverse,
-      keys_only: options.keysOnly,
-      without_index: options.useIndex === false || undefined,
-      // Embedded values would be parsed with the response, which rounds their numbers.
-      value_format: 'bytes',
-    };
-    const read = async (cursor: string | undefined, limit: number) => {
-      const page = await this.#queryPage(options, { ...body, cursor, limit });
-      const { index, examined, shards_scanned: shardsScanned } = page.explain;
+    const body = { ...selectionOf(checkedRange(range), options), ...shapeOf(options) };
+    const reader = (checkTypes: boolean) => async (cursor: string | undefined, limit: number) => {
+      const page = await this.#queryPage(options, { ...body, cursor, limit, check_types: checkTypes || undefined });
+      const { explain, stale } = page;
       return {
-        items: page.items.map((item) => entryOfItem<T>(item, page.stale)),
+        items: page.items.map((item) => entryOfItem<T>(item, stale)),
         cursor: page.cursor ?? undefined,
-        explanation: { index: index ?? undefined, examined, shardsScanned, stale: page.stale },
+        explanation: {
+          index: explain.index ?? undefined,
+          examined: explain.examined,
+          shardsScanned: explain.shards_scanned,
+          stale,
+          plan: explain.plan ?? undefined,
+          suggestedIndex: explain.suggested_index ?? undefined,
+          typeMismatch: explain.type_mismatch ?? undefined,
+        },
       };
     };
-    return new Query(read, pagingOf(options));
+    return new Query(reader, pagingOf(options));
   }
 
   /** Counts the keys of a range, or those that match `where`. `timeout` applies to each of its requests. */
-  async count<T = unknown>(range: KeyRange = '', options: ReadOptions & { where?: Where<T> } = {}): Promise<number> {
+  async count<T = unknown>(range: KeyRange = '', options: ReadOptions & MatchOptions<T> = {}): Promise<number> {
     const bounds = checkedRange(range);
-    const selection = selectionOf(bounds, options.where);
+    const selection = selectionOf(bounds, options);
     let [total, cursor]: [number, string | undefined] = [0, undefined];
     do {
       const page: Wire['Count'] =
-        selection.where === undefined
+        selection.where === undefined && selection.index === undefined
           ? await this.#fetch(options, { method: 'GET', path: '/v1/count', query: { ...rangeInUrl(bounds), cursor } })
           : await this.#queryPage(options, { ...selection, count: true, cursor });
       total += page.count;
@@ -147,8 +132,18 @@ export abstract class Reader {
     return total;
   }
 
+  /** Computes exact counts, sums, minimums, maximums and averages. Without `groupBy`, there is exactly one group. */
+  async aggregate<T = unknown>(range: KeyRange = '', options: AggregateOptions<T> = {}): Promise<Group[]> {
+    const aggregation = new Aggregation(options);
+    const body = { ...selectionOf(checkedRange(range), options), ...aggregation.toWire() };
+    const result = await this.#run(options, (call, source) =>
+      source.query<Wire['Aggregates']>(call, 'aggregate', body),
+    );
+    return aggregation.fromWire(result.groups);
+  }
+
   #queryPage(options: ReadOptions, body: { [K in keyof Wire['QueryBody']]?: unknown }): Promise<Wire['QueryPage']> {
-    return this.#fetch(options, { method: 'POST', path: '/v1/query', json: stringifyJson(body) });
+    return this.#run(options, (call, source) => source.query(call, 'query', body));
   }
 
   #fetch<T>(options: ReadOptions, request: Request): Promise<T> {
@@ -167,11 +162,6 @@ export abstract class Reader {
     );
     return this.#cluster.run(options, (call) => body(call, source), ...(snapshot ? [snapshot.ended] : []));
   }
-}
-
-/** Returns the fields of a query that select its values. */
-function selectionOf<T>({ prefix, start, end }: Bounds, where: Where<T> | undefined) {
-  return { ...inBody('prefix', prefix), ...inBody('start', start), ...inBody('end', end), where: whereOf(where) };
 }
 
 function pagingOf({ limit, pageItems, cursor }: PagingOptions): PagingOptions {

@@ -5,6 +5,7 @@ import type { Cluster, Reply } from './cluster.js';
 import { type Bounds, type Data, identity, inUrl, rangeInUrl, textOf } from './data.js';
 import { Entry, entryOfResult } from './entry.js';
 import { KritaError, RequestError, errorOf } from './errors.js';
+import { stringifyJson } from './json.js';
 import { batchBody, encodeGet } from './operations.js';
 import type { Wire } from './transport.js';
 
@@ -82,6 +83,14 @@ export class Source {
   ) {
     const query = { ...this.parameters, ...rangeInUrl(bounds), ...options };
     return (await this.cluster.send(call, { method: 'GET', path: '/v1/scan', query })).json<Wire['Page']>();
+  }
+
+  /** Sends a query for one page, or an aggregation. */
+  async query<R>(call: Call, route: 'query' | 'aggregate', body: object): Promise<R> {
+    // One request aggregates the whole range, and another attempt would start from the beginning.
+    const attemptMs = route === 'aggregate' ? Infinity : undefined;
+    const request = { path: `/v1/${route}`, query: this.parameters, json: stringifyJson(body), attemptMs };
+    return (await this.cluster.send(call, { method: 'POST', ...request })).json<R>();
   }
 
   async #batch(call: Call, keys: Data[], fields: { atomic?: boolean }): Promise<Wire['Result'][]> {

@@ -1,7 +1,9 @@
 // The object that a transaction's function receives. It validates arguments, and rejects uses that would silently lose
 // writes.
 
+import { Aggregation, type Group, type Measures } from './aggregate.js';
 import type { Attempt, TransactionScanOptions } from './attempt.js';
+import { conditionFailed } from './buffer.js';
 import {
   type Data,
   type KeyRange,
@@ -13,18 +15,25 @@ import {
   withoutPrefix,
 } from './data.js';
 import type { Entry } from './entry.js';
-import { type JsonOptions, mergePatch, parseJson, stringifyJson } from './json.js';
+import { type JsonOptions, stringifyJson } from './json.js';
 import {
   type AddOptions,
   type Condition,
+  type Encoded,
   type Expiry,
   type ExpiryFields,
   additionOf,
-  checkedPatch,
+  checkJobCount,
   conditionOf,
   expiryOf,
   ttlOf,
 } from './operations.js';
+import { Changes, type PatchOptions } from './patch.js';
+import { RangeQuery } from './queries.js';
+import { type ItemOptions, type MatchOptions, selectionOf, shapeOf } from './selection.js';
+
+/** With a `limit`, only the first matches are protected. */
+export type TransactionQueryOptions<T = unknown> = MatchOptions<T> & ItemOptions<T> & { limit?: number };
 
 export interface GetForUpdate {
   /** First wait for an exclusive lock, so that other writers queue behind this attempt instead of conflicting. */
@@ -65,6 +74,22 @@ export class Transaction {
     return this.#read((attempt) => attempt.scan(withoutPrefix(checkedRange(range)), options));
   }
 
+  /** Returns up to 100,000 matches. The transaction runs again if they change before the commit. */
+  async query<T = unknown>(range: KeyRange, options: TransactionQueryOptions<T> = {}): Promise<Entry<T>[]> {
+    const limit = options.limit === undefined ? Infinity : natural(options.limit, 'limit');
+    return this.#query(range, options, (query) => query.items(shapeOf(options), limit));
+  }
+
+  /** Counts the matches. The transaction runs again if their number changes before the commit. */
+  async count<T = unknown>(range: KeyRange, options: MatchOptions<T> = {}): Promise<number> {
+    return this.#query(range, options, (query) => query.count());
+  }
+
+  /** Aggregates the matches. The transaction runs again if the result changes before the commit. */
+  async aggregate<T = unknown>(range: KeyRange, options: MatchOptions<T> & Measures<T> = {}): Promise<Group[]> {
+    return this.#query(range, options, (query) => query.aggregate(new Aggregation(options)));
+  }
+
   put(key: Data, value: Data, options: Condition & Expiry = {}): void {
     this.#replace(key, checked(value, 'a value'), expiryOf(options), conditionOf(options));
   }
@@ -83,12 +108,12 @@ export class Transaction {
     this.#use().bufferOf(checkedKey(key)).push(addition);
   }
 
-  /** Reads a key and writes it back with a merge patch applied. */
-  async patch(key: Data, patch: object): Promise<void> {
-    const changes = parseJson(stringifyJson(checkedPatch(patch)), { decimals: true });
-    await this.#update(key, (entry, valid) => {
-      const value = stringifyJson(mergePatch(entry?.json({ decimals: true }), changes));
-      this.#replace(valid, value, { keep_ttl: true });
+  /** Reads a key and writes it back with a patch applied. With an `Increment`, it reads the key for update. */
+  async patch(key: Data, patch: object, { ifExists, ttl }: PatchOptions = {}): Promise<void> {
+    const [changes, expiry] = [new Changes(patch), ttl === undefined ? { keep_ttl: true } : { ttl: ttlOf(ttl) }];
+    await this.#update(key, changes.hasIncrements, (entry, valid) => {
+      if (ifExists && !entry) throw conditionFailed(valid, 0);
+      this.#replace(valid, changes.apply(valid, entry?.json({ decimals: true })), expiry);
     });
   }
 
@@ -100,6 +125,13 @@ export class Transaction {
   /** Like `touch`, but removes the key's deadline. */
   async persist(key: Data): Promise<boolean> {
     return this.#rewrite(key, {});
+  }
+
+  /** @internal Adds an operation on a job to the commit. */
+  onJob(operation: Encoded): void {
+    const { jobs } = this.#use();
+    checkJobCount(jobs.length + 1);
+    jobs.push(operation);
   }
 
   /** @internal Runs the transaction's function. */
@@ -121,18 +153,18 @@ export class Transaction {
   }
 
   #rewrite(key: Data, expiry: ExpiryFields): Promise<boolean> {
-    return this.#update(key, (entry, valid) => {
+    return this.#update(key, false, (entry, valid) => {
       if (entry) this.#replace(valid, entry.bytes(), expiry);
       return entry !== undefined;
     });
   }
 
   /** Reads a key and calls `write` without a pause, so that concurrent updates of one key see each other. */
-  async #update<T>(key: Data, write: (entry: Entry | undefined, key: Data) => T): Promise<T> {
+  async #update<T>(key: Data, forUpdate: boolean, write: (entry: Entry | undefined, key: Data) => T): Promise<T> {
     const valid = checkedKey(key);
     this.#updating++;
     try {
-      await this.get(valid);
+      await this.get(valid, { forUpdate });
       return write(this.#attempt.current(valid), valid);
     } finally {
       this.#updating--;
@@ -141,6 +173,11 @@ export class Transaction {
 
   #replace(key: Data, value: Data | undefined, expiry: ExpiryFields, condition: Condition = {}): void {
     this.#use().bufferOf(checkedKey(key)).push({ value, expiry, condition });
+  }
+
+  #query<T, R>(range: KeyRange, options: MatchOptions<T>, read: (query: RangeQuery) => Promise<R>): Promise<R> {
+    const bounds = checkedRange(range);
+    return this.#read((attempt) => read(new RangeQuery(attempt, withoutPrefix(bounds), selectionOf(bounds, options))));
   }
 
   async #read<T>(read: (attempt: Attempt) => Promise<T>): Promise<T> {

@@ -15,7 +15,14 @@ import { conditionFailed } from './buffer.js';
 import type { Call, CallOptions } from './call.js';
 import type { Cluster, Request } from './cluster.js';
 import { type Data, describe, identity, inBody, textOf } from './data.js';
-import { AddFailed, ConditionFailed, DeadlineExceeded, SnapshotEnded, UnavailableError } from './errors.js';
+import {
+  AddFailed,
+  ConditionFailed,
+  DeadlineExceeded,
+  SnapshotEnded,
+  UnavailableError,
+  UniqueViolation,
+} from './errors.js';
 import type { Lock } from './lock.js';
 import { type Encoded, batchBody, encodeConditional } from './operations.js';
 import { ReadLocks } from './readlocks.js';
@@ -107,7 +114,7 @@ export class Transactor {
         writes = await attempt.writeOperations();
       } catch (error) {
         call.throwIfCanceled();
-        if (!attempt.readErrors.has(error)) return await this.#failed(call, attempt, error);
+        if (!attempt.readErrors.has(error)) return await this.#failed(call, attempt, error, 'function');
         if (error instanceof SnapshotEnded) return new Conflict(undefined);
         throw error;
       }
@@ -120,18 +127,21 @@ export class Transactor {
           ? []
           : attempt.checks(attempt.writes);
       const operations = [...writes, ...checks, ...fenceChecks(attempt, fence, checks.length + writes.length > 0)];
+      let results;
       try {
-        await this.commit(call, operations, locks.token);
+        ({ results } = await this.commit(call, operations, locks.token));
       } catch (error) {
-        if (error instanceof AddFailed) return await this.#failed(call, attempt, error);
+        const dependsOnData = error instanceof AddFailed || error instanceof UniqueViolation;
+        if (dependsOnData) return await this.#failed(call, attempt, error, 'commit');
         if (!(error instanceof ConditionFailed)) throw error;
         const failed = operations[error.operation ?? -1];
         const id = failed && !failed.isRange && identity(failed.key);
         if (fence && id === identity(fence.key) && error.currentVersion !== fence.fencingNumber) throw fence.lost();
         if (!failed?.isWrite || attempt.reads.has(identity(failed.key))) return new Conflict(failed?.key);
-        return await this.#failed(call, attempt, conditionFailed(failed.key, error.currentVersion));
+        return await this.#failed(call, attempt, conditionFailed(failed.key, error.currentVersion), 'commit');
       }
       committed = operations.map(({ key }) => key);
+      results.forEach((outcome, index) => operations[index]?.onCommit?.(outcome));
       if (fence && attempt.writes.get(identity(fence.key))?.endsWithDelete) fence.deleted();
       return { result };
     } finally {
@@ -139,11 +149,11 @@ export class Transactor {
     }
   }
 
-  /** Throws `error` if the attempt's reads were consistent. */
-  async #failed(call: Call, attempt: Attempt, error: unknown): Promise<Conflict> {
+  /** Throws `error` if the reads were consistent. The commit has seen a later state, so they must then still hold. */
+  async #failed(call: Call, attempt: Attempt, error: unknown, origin: 'function' | 'commit'): Promise<Conflict> {
     const checks = attempt.checks();
     try {
-      if (!attempt.isConsistent && checks.length > 0) await this.commit(call, checks);
+      if ((origin === 'commit' || !attempt.isConsistent) && checks.length > 0) await this.commit(call, checks);
     } catch (failure) {
       if (failure instanceof ConditionFailed) return new Conflict(checks[failure.operation ?? -1]?.key);
       throw failure;
@@ -174,8 +184,8 @@ function fenceChecks(attempt: Attempt, fence: Lock | undefined, checksReads: boo
 
 /** `denials` counts the attempts whose token lacked a permission for their strategy. */
 function nextStrategy(attempt: Attempt, number: number, denials: number): Strategy {
-  const { reads, writes, spans } = attempt;
-  if (writes.size > 0) {
+  const { reads, writes, spans, jobs } = attempt;
+  if (writes.size + jobs.length > 0) {
     const keys = [...reads].map(([id, { key }]) => ({ key, shared: !writes.has(id) }));
     if (denials === 0) return { kind: 'lock', keys, spans, locksAll: true };
     return { kind: 'lock', keys: keys.filter(({ shared }) => !shared), spans: [], locksAll: false };

@@ -1,5 +1,6 @@
 // The boundary between the client and HTTP, and its implementation over fetch. node/transport.ts has the other one.
 
+import { ConfigurationError } from './errors.js';
 import type { components } from './wire.js';
 
 /** The bodies of the REST API. */
@@ -41,10 +42,18 @@ export interface Transport {
 /** The part of `fetch` that the client uses. */
 export type Fetch = (url: string, init: RequestInit) => Promise<Response>;
 
+/** @internal The error codes of Node.js for a wrong certificate or protocol. */
+export const WRONG_PEER = /CERT|SIGNATURE|^ERR_SSL_WRONG_VERSION|^EPROTO$|^HPE_INVALID_CONSTANT$/;
+
 /** @internal */
 export function fetchTransport(fetch: Fetch): Transport {
   async function request(url: string, init: HttpRequest, signal: AbortSignal): Promise<HttpResponse> {
-    const response = await fetch(url, { ...(init as RequestInit), signal, redirect: 'error' });
+    let response: Response;
+    try {
+      response = await fetch(url, { ...(init as RequestInit), signal, redirect: 'error' });
+    } catch (error) {
+      throw explained(url, error);
+    }
     let reader: ReadableStreamDefaultReader<Uint8Array> | undefined;
     return {
       status: response.status,
@@ -63,4 +72,14 @@ export function fetchTransport(fetch: Fetch): Transport {
     defer: (task) => queueMicrotask(task),
     close() {},
   };
+}
+
+/** The `fetch` of Node.js reports every failure as "fetch failed", and has the reason in `cause`. */
+function explained(url: string, error: unknown): unknown {
+  const cause = (error as { cause?: { code?: string; message?: string } } | undefined)?.cause;
+  if (typeof cause?.code !== 'string') return error;
+  const reason = cause.message?.trim() || cause.code;
+  if (!WRONG_PEER.test(cause.code)) return new Error(reason, { cause: error });
+  const advice = "fetch must trust the cluster's CA, for example through NODE_EXTRA_CA_CERTS";
+  return new ConfigurationError(`cannot connect to ${new URL(url).origin}: ${reason}; ${advice}`, { cause: error });
 }

@@ -1,25 +1,29 @@
 // A view of the JSON values under a prefix, with one type.
 
+import type { Group, Measures } from './aggregate.js';
 import type { CallOptions } from './call.js';
 import type { Client } from './client.js';
 import type { Entry } from './entry.js';
-import type { Where } from './filter.js';
 import type { Decimal, JsonOptions } from './json.js';
 import type { Condition, Expiry } from './operations.js';
-import type { QueryOptions, ReadOptions, ScanOptions } from './reader.js';
-import type { GetForUpdate, Transaction } from './transaction.js';
+import type { Increment, PatchOptions } from './patch.js';
+import type { AggregateOptions, QueryOptions, ReadOptions, ScanOptions } from './reader.js';
+import type { MatchOptions } from './selection.js';
+import type { GetForUpdate, Transaction, TransactionQueryOptions } from './transaction.js';
 
 export interface TypedOptions<T> extends JsonOptions {
   /** Validates or converts each value that is read, like the `parse` of a schema library. Default: no check. */
   parse?: (json: unknown) => T;
 }
 
-/** A merge patch of `T`: nested objects are merged, and `null` removes a field. */
-export type Patch<T> = T extends Date | Decimal | readonly unknown[]
-  ? T
-  : T extends object
-    ? { [K in keyof T]?: Patch<T[K]> | null }
-    : T;
+/** A patch of `T`: nested objects are merged, `null` removes a field, and an `Increment` adds to a number. */
+export type Patch<T> = T extends number | bigint | Decimal
+  ? T | Increment
+  : T extends Date | readonly unknown[]
+    ? T
+    : T extends object
+      ? { [K in keyof T]?: Patch<T[K]> | null }
+      : T;
 
 /** A value of a typed view. */
 export interface TypedEntry<T> {
@@ -65,7 +69,7 @@ export class Typed<T> {
     return this.#client.putJson(this.#key(id), value, options);
   }
 
-  async patch(id: string, patch: Patch<T> & object, options?: Condition & CallOptions): Promise<number> {
+  async patch(id: string, patch: Patch<T> & object, options?: Condition & PatchOptions & CallOptions): Promise<number> {
     return this.#client.patch(this.#key(id), patch, options);
   }
 
@@ -81,7 +85,11 @@ export class Typed<T> {
     for await (const entry of this.#client.query(this.prefix, options)) yield this.#convert(entry);
   }
 
-  count(options?: ReadOptions & { where?: Where<T> }): Promise<number> {
+  aggregate(options?: AggregateOptions<T>): Promise<Group[]> {
+    return this.#client.aggregate(this.prefix, options);
+  }
+
+  count(options?: ReadOptions & MatchOptions<T>): Promise<number> {
     return this.#client.count(this.prefix, options);
   }
 
@@ -93,7 +101,10 @@ export class Typed<T> {
         return entry && this.#convert(entry).value;
       },
       put: (id, value, options) => transaction.putJson(this.#key(id), value, options),
-      patch: (id, patch) => transaction.patch(this.#key(id), patch),
+      query: async (options) => (await transaction.query(this.prefix, options)).map((entry) => this.#convert(entry)),
+      count: (options) => transaction.count(this.prefix, options),
+      aggregate: (options) => transaction.aggregate(this.prefix, options),
+      patch: (id, patch, options) => transaction.patch(this.#key(id), patch, options),
       delete: (id, options) => transaction.delete(this.#key(id), options),
     };
   }
@@ -114,6 +125,9 @@ export class Typed<T> {
 export interface TypedTransaction<T> {
   get(id: string, options?: GetForUpdate): Promise<T | undefined>;
   put(id: string, value: T, options?: Condition & Expiry): void;
-  patch(id: string, patch: Patch<T> & object): Promise<void>;
+  query(options?: Omit<TransactionQueryOptions<T>, 'keysOnly' | 'select'>): Promise<TypedEntry<T>[]>;
+  count(options?: MatchOptions<T>): Promise<number>;
+  aggregate(options?: MatchOptions<T> & Measures<T>): Promise<Group[]>;
+  patch(id: string, patch: Patch<T> & object, options?: PatchOptions): Promise<void>;
   delete(id: string, options?: Condition): void;
 }

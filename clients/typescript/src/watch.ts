@@ -23,10 +23,15 @@ import {
 } from './data.js';
 import { Entry, strictText } from './entry.js';
 import { DeadlineExceeded, Inconclusive, RequestError, ValueOmitted, errorOf } from './errors.js';
+import { type Where, whereOf } from './filter.js';
 import type { Wire } from './transport.js';
 
 /** Pass at most one of `initial`, `after`, `afterVersion` and `since`. With none, the watch starts now. */
-export interface WatchOptions {
+export interface WatchOptions<T = unknown> {
+  /** Deliver a change only if the value matches before or after it. Pass the same filter when you resume. */
+  where?: Where<T>;
+  /** Also deliver the value before each change. */
+  previous?: boolean;
   /** Start with the current state of the range. */
   initial?: boolean;
   /** Resume after this cursor, which a watch of the same range has returned. */
@@ -59,8 +64,8 @@ const SILENCE_MS = 3 * PROGRESS_MS;
 
 /** One write to a key. */
 export class Change<T = unknown> {
-  /** An add, a touch and the grant of a lock are puts. */
-  readonly kind: 'put' | 'delete' | 'expire';
+  /** An add, a touch and the grant of a lock are puts. `leave` is a put whose value does not match `where`. */
+  readonly kind: 'put' | 'delete' | 'expire' | 'leave';
   readonly version: number;
   readonly transaction: string;
   /** This is the transaction's last change in the range. */
@@ -69,10 +74,13 @@ export class Change<T = unknown> {
   readonly initial: boolean;
   /** The value is large and the key has changed again, so `value` throws. A later change has the key's state. */
   readonly valueOmitted: boolean;
+  /** `previous` throws: the watch has not asked for it, or the value was large or was not recorded. */
+  readonly previousOmitted: boolean;
   /** The position after this change. */
   readonly cursor: string;
   readonly #key: Data;
   readonly #value: Entry<T> | undefined;
+  readonly #previous: Entry<T> | undefined;
 
   /** @internal */
   constructor(wire: Wire['Change']) {
@@ -85,7 +93,12 @@ export class Change<T = unknown> {
     this.cursor = wire.cursor;
     this.#key = wire.key ?? fromBase64(wire.key_base64);
     const value = fromBody(wire.value, wire.value_base64);
-    if (wire.kind === 'put') this.#value = new Entry(this.#key, value, wire.version, { at_ms: wire.expires_at_ms });
+    if (wire.kind === 'put' || wire.kind === 'leave') {
+      this.#value = new Entry(this.#key, value, wire.version, { at_ms: wire.expires_at_ms });
+    }
+    const { previous } = wire;
+    this.previousOmitted = previous === undefined;
+    if (previous?.existed) this.#previous = new Entry(this.#key, fromBody(previous.value, previous.value_base64), 0);
   }
 
   /** The key as text. Throws a TypeError if it is not UTF-8: use `keyBytes` for binary keys. */
@@ -101,6 +114,13 @@ export class Change<T = unknown> {
   get value(): Entry<T> | undefined {
     if (this.valueOmitted) throw new ValueOmitted(`the change of ${describe(this.#key)} has no value`);
     return this.#value;
+  }
+
+  /** The value before the change, with version 0. `undefined` if the key is new, or is listed by the initial state. */
+  get previous(): Entry<T> | undefined {
+    if (!this.previousOmitted) return this.#previous;
+    const reason = 'the watch lacks previous: true, or the value was larger than 64 KiB or was not recorded';
+    throw new ValueOmitted(`the change of ${describe(this.#key)} has no previous value: ${reason}`);
   }
 
   [Symbol.for('nodejs.util.inspect.custom')](): object {
@@ -126,7 +146,7 @@ export class Watch<T = unknown> implements AsyncIterable<Change<T>>, AsyncDispos
   #isStarted = false;
 
   /** @internal */
-  constructor(cluster: Cluster, range: KeyRange | { key: Data }, options: WatchOptions) {
+  constructor(cluster: Cluster, range: KeyRange | { key: Data }, options: WatchOptions<T>) {
     cluster.closing.throwIfAborted();
     this.#endings = [this.#closed.signal, cluster.closing];
     this.#signal = options.signal;
@@ -276,7 +296,7 @@ class Feed<T> {
   #establishing: Call | undefined;
   isEstablished = false;
 
-  constructor(cluster: Cluster, range: KeyRange | { key: Data }, options: WatchOptions, signals: AbortSignal[]) {
+  constructor(cluster: Cluster, range: KeyRange | { key: Data }, options: WatchOptions<T>, signals: AbortSignal[]) {
     const { initial, after, afterVersion, since, timeout = Infinity } = options;
     if ([initial || undefined, after, afterVersion, since].filter((start) => start !== undefined).length > 1) {
       throw new RequestError('pass at most one of initial, after, afterVersion and since');
@@ -285,9 +305,10 @@ class Feed<T> {
     this.#signals = signals;
     this.#timeoutMs = Math.max(1000, milliseconds(timeout, 'timeout'));
     const isOneKey = typeof range === 'object' && range !== null && 'key' in range && Object.keys(range).length === 1;
-    this.#selection = isOneKey
+    const keys = isOneKey
       ? { key: inUrl(checkedKey(range.key)), key_encoding: 'base64url' }
       : rangeInUrl(checkedRange(range as KeyRange));
+    this.#selection = { ...keys, where: whereOf(options.where)?.toString(), previous: options.previous || undefined };
     this.#cursor = after;
     this.#position = {
       initial: initial || undefined,

@@ -4,6 +4,15 @@ export type paths = Record<string, never>;
 export type webhooks = Record<string, never>;
 export interface components {
     schemas: {
+        AckFields: {
+            queue: string;
+            receipt: string;
+        };
+        AckOperation: {
+            op: "ack";
+            queue: string;
+            receipt: string;
+        };
         Activity: {
             hot_keys: {
                 key: string | null;
@@ -57,6 +66,53 @@ export interface components {
             sum_text?: string;
             version: number;
         };
+        AggregateBody: {
+            as_text?: boolean | null;
+            avg?: components["schemas"]["Field"][] | null;
+            count_of?: components["schemas"]["Field"][] | null;
+            end?: string | null;
+            end_base64?: string | null;
+            for_check?: boolean | null;
+            group_by?: components["schemas"]["Field"][] | null;
+            index?: string | null;
+            max?: components["schemas"]["Field"][] | null;
+            min?: components["schemas"]["Field"][] | null;
+            prefix?: string | null;
+            prefix_base64?: string | null;
+            start?: string | null;
+            start_base64?: string | null;
+            sum?: components["schemas"]["Field"][] | null;
+            where?: (string | components["schemas"]["Filter"]) | null;
+            without_index?: boolean | null;
+        };
+        AggregateGroup: {
+            avg?: {
+                [key: string]: unknown;
+            };
+            count: number;
+            count_of?: {
+                [key: string]: unknown;
+            };
+            key: {
+                [key: string]: unknown;
+            };
+            max?: {
+                [key: string]: unknown;
+            };
+            min?: {
+                [key: string]: unknown;
+            };
+            rounded?: string[];
+            sum?: {
+                [key: string]: unknown;
+            };
+        };
+        Aggregates: {
+            check_range?: components["schemas"]["CheckedRange"];
+            explain: components["schemas"]["Explanation"];
+            groups: components["schemas"]["AggregateGroup"][];
+            stale: boolean;
+        };
         Anything: {
             [key: string]: unknown;
         };
@@ -80,6 +136,7 @@ export interface components {
             key_base64: string;
             kind: components["schemas"]["ChangeKind"];
             lease?: boolean;
+            previous?: components["schemas"]["PreviousValue"];
             transaction: string;
             value?: string | null;
             value_base64?: string;
@@ -94,7 +151,7 @@ export interface components {
             steps?: string[];
             warnings?: string[];
         };
-        ChangeKind: "put" | "delete" | "expire";
+        ChangeKind: "put" | "delete" | "expire" | "leave";
         CheckFields: {
             if_absent?: boolean;
             if_value?: string | null;
@@ -117,6 +174,7 @@ export interface components {
             end?: string | null;
             end_base64?: string | null;
             keys: number;
+            query?: string | null;
             start?: string | null;
             start_base64?: string | null;
         };
@@ -126,6 +184,7 @@ export interface components {
             end_base64?: string | null;
             keys: number;
             op: "check_range";
+            query?: string | null;
             start?: string | null;
             start_base64?: string | null;
         };
@@ -134,6 +193,7 @@ export interface components {
             end?: string | null;
             end_base64?: string | null;
             keys: number;
+            query?: string | null;
             start?: string | null;
             start_base64?: string | null;
         };
@@ -213,7 +273,7 @@ export interface components {
         };
         Comparison: {
             field: components["schemas"]["Field"];
-            value: string | number | boolean | null;
+            value: string | number | boolean | null | Record<string, never>;
         };
         Count: {
             count: number;
@@ -258,6 +318,12 @@ export interface components {
             status: "healthy" | "warning" | "degraded" | "unavailable";
             summary: string;
         };
+        Duplicate: {
+            key: string | null;
+            key_base64: string;
+            other_key: string | null;
+            other_key_base64: string;
+        };
         Error: {
             error: components["schemas"]["ErrorDetail"];
         };
@@ -269,6 +335,7 @@ export interface components {
             contended?: boolean;
             current_version?: number;
             idempotency_key_reused?: boolean;
+            index?: string;
             key?: string | null;
             key_base64?: string;
             leader_node?: number;
@@ -282,7 +349,21 @@ export interface components {
         Explanation: {
             examined: number;
             index: string | null;
+            plan?: string | null;
             shards_scanned: number;
+            suggested_index?: string | null;
+            type_mismatch?: string | null;
+        };
+        ExtendFields: {
+            queue: string;
+            receipt: string;
+            visibility?: (number | string) | null;
+        };
+        ExtendOperation: {
+            op: "extend";
+            queue: string;
+            receipt: string;
+            visibility?: (number | string) | null;
         };
         Feed: {
             prefix: string | null;
@@ -298,6 +379,7 @@ export interface components {
         Field: string | string[];
         Filter: {
             and?: components["schemas"]["Filter"][] | null;
+            contains?: components["schemas"]["Comparison"] | null;
             eq?: components["schemas"]["Comparison"] | null;
             exists?: {
                 field: components["schemas"]["Field"];
@@ -306,7 +388,7 @@ export interface components {
             gt?: components["schemas"]["Comparison"] | null;
             in?: {
                 field: components["schemas"]["Field"];
-                values: (string | number | boolean | null)[];
+                values: (string | number | boolean | null | Record<string, never>)[];
             } | null;
             le?: components["schemas"]["Comparison"] | null;
             lt?: components["schemas"]["Comparison"] | null;
@@ -366,8 +448,17 @@ export interface components {
             name: string | null;
             node_id: string | null;
         };
-        Index: {
+        Increment: {
+            at_least?: number | string | null;
+            at_most?: number | string | null;
+            delta: number | string;
             field: string;
+        };
+        Index: {
+            duplicates: components["schemas"]["Duplicate"][];
+            failed: boolean;
+            field: string;
+            fields: string[];
             keys_built: number;
             name: string;
             prefix: string | null;
@@ -376,13 +467,16 @@ export interface components {
             ready: boolean;
             shards_ready: number;
             shards_total: number;
+            unique: boolean;
             unreachable_shards: number[];
         };
         IndexBody: {
-            field: components["schemas"]["Field"];
+            field?: components["schemas"]["Field"] | null;
+            fields?: components["schemas"]["Field"][] | null;
             name: string;
             prefix?: string | null;
             prefix_base64?: string | null;
+            unique?: boolean | null;
         };
         Indexes: {
             indexes: components["schemas"]["Index"][];
@@ -513,6 +607,29 @@ export interface components {
             from?: string | null;
             to?: string | null;
         };
+        NackFields: {
+            action?: "retry" | "release" | "dead_letter" | null;
+            delay?: (number | string) | null;
+            error?: string | null;
+            queue: string;
+            receipt: string;
+        };
+        NackOperation: {
+            action?: "retry" | "release" | "dead_letter" | null;
+            delay?: (number | string) | null;
+            error?: string | null;
+            op: "nack";
+            queue: string;
+            receipt: string;
+        };
+        NewQueueJob: {
+            deduplication_id?: string | null;
+            delay?: (number | string) | null;
+            group?: string | null;
+            json?: unknown;
+            value?: string | null;
+            value_base64?: string | null;
+        };
         Nodes: {
             nodes: components["schemas"]["Member"][];
         };
@@ -538,7 +655,15 @@ export interface components {
             touch: components["schemas"]["TouchFields"];
         } | {
             patch: components["schemas"]["PatchFields"];
-        } | components["schemas"]["PutOperation"] | components["schemas"]["DeleteOperation"] | components["schemas"]["GetOperation"] | components["schemas"]["CheckOperation"] | components["schemas"]["CheckRangeOperation"] | components["schemas"]["AddOperation"] | components["schemas"]["TouchOperation"] | components["schemas"]["PatchOperation"];
+        } | {
+            send: components["schemas"]["SendFields"];
+        } | {
+            ack: components["schemas"]["AckFields"];
+        } | {
+            nack: components["schemas"]["NackFields"];
+        } | {
+            extend: components["schemas"]["ExtendFields"];
+        } | components["schemas"]["PutOperation"] | components["schemas"]["DeleteOperation"] | components["schemas"]["GetOperation"] | components["schemas"]["CheckOperation"] | components["schemas"]["CheckRangeOperation"] | components["schemas"]["AddOperation"] | components["schemas"]["TouchOperation"] | components["schemas"]["PatchOperation"] | components["schemas"]["SendOperation"] | components["schemas"]["AckOperation"] | components["schemas"]["NackOperation"] | components["schemas"]["ExtendOperation"];
         Page: {
             check_range?: components["schemas"]["CheckedRange"];
             cursor: string | null;
@@ -548,28 +673,39 @@ export interface components {
         };
         PatchFields: {
             if_absent?: boolean;
+            if_exists?: boolean;
             if_value?: string | null;
             if_value_base64?: string | null;
             if_version?: number | null;
-            json: unknown;
+            increment?: components["schemas"]["Increment"][] | null;
+            json?: unknown;
             key?: string | null;
             key_base64?: string | null;
+            ttl?: (number | string) | null;
         };
         PatchOperation: {
             if_absent?: boolean;
+            if_exists?: boolean;
             if_value?: string | null;
             if_value_base64?: string | null;
             if_version?: number | null;
-            json: unknown;
+            increment?: components["schemas"]["Increment"][] | null;
+            json?: unknown;
             key?: string | null;
             key_base64?: string | null;
             op: "patch";
+            ttl?: (number | string) | null;
         };
         Plan: {
             dry_run: boolean;
             findings: string[];
             job: number | null;
             steps: string[];
+        };
+        PreviousValue: {
+            existed: boolean;
+            value?: string | null;
+            value_base64?: string;
         };
         PutBody: {
             if_value?: string | null;
@@ -583,6 +719,7 @@ export interface components {
             if_value?: string | null;
             if_value_base64?: string | null;
             if_version?: number | null;
+            json?: unknown;
             keep_ttl?: boolean | null;
             key?: string | null;
             key_base64?: string | null;
@@ -595,6 +732,7 @@ export interface components {
             if_value?: string | null;
             if_value_base64?: string | null;
             if_version?: number | null;
+            json?: unknown;
             keep_ttl?: boolean | null;
             key?: string | null;
             key_base64?: string | null;
@@ -604,10 +742,13 @@ export interface components {
             value_base64?: string | null;
         };
         QueryBody: {
+            check_types?: boolean | null;
             count?: boolean | null;
             cursor?: string | null;
             end?: string | null;
             end_base64?: string | null;
+            for_check?: boolean | null;
+            index?: string | null;
             keys_only?: boolean | null;
             limit?: number | null;
             order_by?: components["schemas"]["Field"] | null;
@@ -631,11 +772,94 @@ export interface components {
             version: number;
         };
         QueryPage: {
+            check_range?: components["schemas"]["CheckedRange"];
             count: number;
             cursor: string | null;
             explain: components["schemas"]["Explanation"];
             items: components["schemas"]["QueryItem"][];
             stale: boolean;
+        };
+        Queue: {
+            counts: components["schemas"]["QueueCounts"];
+            depth: number;
+            full: boolean;
+            name: string;
+            oldest_ready_age_ms: number;
+            settings: components["schemas"]["QueueSettings"];
+            unavailable_partitions: number;
+        };
+        QueueAckBody: {
+            receipts: string[];
+        };
+        QueueChanged: {
+            jobs: number;
+            more: boolean;
+        };
+        QueueCounts: {
+            blocked: number;
+            dead: number;
+            delayed: number;
+            in_flight: number;
+            ready: number;
+        };
+        QueueExtendBody: {
+            receipts: string[];
+            visibility?: (number | string) | null;
+        };
+        QueueJob: {
+            attempts: number;
+            deduplication_id: string | null;
+            group: string | null;
+            id: string;
+            last_error: string | null;
+            ready_at_ms: number;
+            receipt: string | null;
+            sent_at_ms: number;
+            value: string | null;
+            value_base64: string;
+        };
+        QueueJobPage: {
+            cursor: string | null;
+            jobs: components["schemas"]["QueueJob"][];
+        };
+        QueueJobsReceived: {
+            jobs: components["schemas"]["QueueJob"][];
+        };
+        QueueJobsSent: {
+            ids: string[];
+        };
+        QueueJobsUpdated: {
+            lost: number[];
+        };
+        QueueNackBody: {
+            action?: "retry" | "release" | "dead_letter" | null;
+            delay?: (number | string) | null;
+            error?: string | null;
+            receipts: string[];
+        };
+        QueuePage: {
+            cursor: string | null;
+            queues: components["schemas"]["Queue"][];
+        };
+        QueueRedriveBody: {
+            ids?: string[] | null;
+        };
+        QueueSendBody: {
+            jobs: components["schemas"]["NewQueueJob"][];
+        };
+        QueueSettings: {
+            backoff_ms: number;
+            deduplication_window_ms: number;
+            max_attempts: number;
+            max_backoff_ms: number;
+            max_depth: number;
+        };
+        QueueSettingsBody: {
+            backoff_ms?: number | null;
+            deduplication_window_ms?: number | null;
+            max_attempts?: number | null;
+            max_backoff_ms?: number | null;
+            max_depth?: number | null;
         };
         RangeDeleted: {
             cursor: string | null;
@@ -708,6 +932,9 @@ export interface components {
             shard: number;
             version: number;
         } | {
+            job_id: string;
+            shard: number;
+        } | {
             shard: number;
         };
         RoleBody: {
@@ -724,6 +951,25 @@ export interface components {
         };
         Secret: {
             secret: string;
+        };
+        SendFields: {
+            deduplication_id?: string | null;
+            delay?: (number | string) | null;
+            group?: string | null;
+            json?: unknown;
+            queue: string;
+            value?: string | null;
+            value_base64?: string | null;
+        };
+        SendOperation: {
+            deduplication_id?: string | null;
+            delay?: (number | string) | null;
+            group?: string | null;
+            json?: unknown;
+            op: "send";
+            queue: string;
+            value?: string | null;
+            value_base64?: string | null;
         };
         SettingBody: {
             value: number | string;

@@ -11,12 +11,16 @@ import {
   AddFailed,
   ConditionFailed,
   Inconclusive,
+  JobLost,
   KritaError,
+  NotANumber,
   NotApplied,
   NotJson,
   OutcomeUnknown,
+  QueueFull,
   RequestError,
   SessionRejected,
+  UniqueViolation,
   errorOf,
 } from './errors.js';
 import { type Encoded, batchBody, encodeGet } from './operations.js';
@@ -76,12 +80,14 @@ export class Writer {
 
   /** Sends a plain batch, and returns a result or an error for each operation. */
   batch(call: Call, operations: Encoded[]): Promise<(Wire['Result'] | KritaError)[]> {
-    return this.#collect(call, operations, this.#batchRoute({}));
+    return this.#collect(call, operations, this.#batchRoute());
   }
 
   /** Sends the writes of independent callers as one batch. A caller that gets a NotApplied continues alone. */
   shared(call: Call, writes: Write<Wire['Result']>[], attemptMs: number): Promise<void> {
-    return this.#deliver(call, writes, { ...this.#batchRoute({ attemptMs, unqueued: true }), returnsErrors: true });
+    // An uncertain write cannot continue alone, so its later attempts must outlast a slow link or a slow commit.
+    const limits = () => ({ attemptMs: attemptMs * 2 ** Math.min(call.failures, 3), unqueued: true });
+    return this.#deliver(call, writes, { ...this.#batchRoute(limits), returnsErrors: true });
   }
 
   /** Returns the error for a write that has been sent and whose caller can wait no longer. */
@@ -110,12 +116,12 @@ export class Writer {
     }
   }
 
-  #batchRoute(limits: Partial<Request>): Route<Wire['Result']> {
+  #batchRoute(limits?: () => Partial<Request>): Route<Wire['Result']> {
     return {
       atomic: false,
       request: (writes) => {
         const json = batchBody(writes.map((write) => write.operation));
-        return { method: 'POST', path: '/v1/batch', json, ...limits };
+        return { method: 'POST', path: '/v1/batch', json, ...limits?.() };
       },
       outcomes: (reply, writes) => {
         const { results } = reply.json<Wire['BatchResults']>();
@@ -248,7 +254,8 @@ export class Writer {
 
 /** Whether a session records this failure, so that it is the outcome of all attempts. */
 function isRecorded(error: KritaError): boolean {
-  return error instanceof ConditionFailed || error instanceof AddFailed || error instanceof NotJson;
+  const recorded = [ConditionFailed, AddFailed, NotJson, NotANumber, UniqueViolation, JobLost, QueueFull];
+  return recorded.some((type) => error instanceof type);
 }
 
 /** @internal The error of an operation that a canceled call has not applied. */

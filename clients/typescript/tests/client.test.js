@@ -7,7 +7,7 @@ import { test } from 'node:test';
 import * as krita from 'kritaclient';
 
 import { WIRE_FILE, wireTypes } from '../scripts/generate.js';
-import { range, rejection, startNode, until } from './support.js';
+import { LONG, range, rejection, startNode, until } from './support.js';
 
 const { Decimal, field } = krita;
 const node = await startNode();
@@ -95,7 +95,7 @@ test('counters use all 64 bits', async () => {
   await rejection(db.patch('word', { a: 1 }), krita.NotJson);
 });
 
-test('more concurrent writes than a session has sequence numbers', async () => {
+test('more concurrent writes than a session has sequence numbers', LONG, async () => {
   const sums = await Promise.all(range(1100).map(() => db.add('busy', 1, { timeout: 60 })));
   assert.equal(new Set(sums).size, 1100);
 });

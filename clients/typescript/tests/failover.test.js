@@ -13,18 +13,32 @@ const second = (await cluster.client().admin.health()).find((member) => member.n
 const signal = (node, name) =>
   process.kill(Number(readFileSync(`${cluster.environment.KRITA_PROFILE}/node${node}/kritad.pid`, 'utf8')), name);
 
-/** Runs transfers, puts, a watch and a lock through node 1, and calls `fault` in the middle. */
+/** Runs transfers, puts, jobs, a watch and a lock through node 1, and calls `fault` in the middle. */
 async function survive(prefix, fault) {
   const db = cluster.client({ timeout: 30 });
   const [watch, lock] = await Promise.all([db.watch(`${prefix}sum`).start(), db.lock(`${prefix}lock`, { ttl: 30 })]);
+  const queue = db.queue(`${prefix}jobs`);
   const work = async (worker) => {
     for (const round of range(10)) {
       if (worker === 0 && round === 3) fault();
-      await db.transact((t) => (t.add(`${prefix}sum`), t.add(`${prefix}debt/${worker}`, -1)), { fence: lock });
+      const transfer = (t) => (t.add(`${prefix}sum`), t.add(`${prefix}debt/${worker}`, -1), queue.within(t).send(''));
+      await db.transact(transfer, { fence: lock });
       await Promise.all(range(4).map((index) => db.put(`${prefix}put/${worker}/${round}/${index}`, '')));
     }
   };
-  await Promise.all(range(4).map(work));
+  const consume = async () => {
+    const done = new Set();
+    for await (const job of queue.receive({ visibility: 2 })) {
+      const isAcked = await job.ack().then(
+        () => true,
+        (error) => assert.ok(error instanceof krita.JobLost, error),
+      );
+      assert.ok(!done.has(job.id));
+      if (isAcked && done.add(job.id).size === 40) break;
+    }
+  };
+  await Promise.all([consume(), ...range(4).map(work)]);
+  assert.deepEqual(await queue.receiveBatch(1, { wait: 0 }), []);
   assert.deepEqual([await db.add(`${prefix}sum`, 0), await db.count(`${prefix}put/`)], [40n, 160]);
   for (const sum of range(40)) assert.equal((await watch.poll()).value.number(), sum + 1);
   assert.equal(await lock.release(), true);
@@ -53,6 +67,8 @@ test('every call ends at its time limit in an outage', async () => {
       db.lock('a', { ttl: 5, ...options }),
       db.watch('a', options).start(),
       db.snapshot('', options),
+      db.aggregate('a', options),
+      db.queue('a').receiveBatch(1, { wait: 0.1, ...options }),
       db.transact((t) => t.get('a'), options),
     ];
     const calls = [...reads(hanging), ...reads(refused), refused.put('a', '', options)];

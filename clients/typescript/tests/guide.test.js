@@ -25,8 +25,8 @@ test("the guide's examples print the documented output", async () => {
   await run(`${PACKAGE}/node_modules/.bin/tsc`, ['-p', folder]).catch(({ stdout }) => assert.fail(stdout));
 
   const env = { ...CLEAN_ENVIRONMENT, ...(await startNode()).environment };
-  for (const [index, code] of examples.entries()) {
-    const { stdout } = await run(process.execPath, [`${folder}/${index}.js`], { env, timeout: 60_000 });
-    assert.equal(stdout, announced(code), code);
-  }
+  const imports = examples.map((_, index) => `await import('./${index}.js'); console.log('--- ${index}');\n`);
+  writeFileSync(`${folder}/all.js`, imports.join(''));
+  const { stdout } = await run(process.execPath, [`${folder}/all.js`], { env, timeout: 60_000 });
+  assert.equal(stdout, examples.map((code, index) => `${announced(code)}--- ${index}\n`).join(''));
 });

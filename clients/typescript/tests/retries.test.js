@@ -2,10 +2,24 @@
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 
 import * as krita from 'kritaclient';
 
-import { fetchOf, intercepted, isWrite, loseResponse, range, rejection, startNode, until } from './support.js';
+import {
+  CLEAN_ENVIRONMENT,
+  LONG,
+  PACKAGE,
+  fetchOf,
+  intercepted,
+  isWrite,
+  loseResponse,
+  range,
+  rejection,
+  run,
+  startNode,
+  until,
+} from './support.js';
 
 const node = await startNode();
 const db = node.client();
@@ -160,4 +174,63 @@ test('a shared write is resolved on a slice that a shard boundary divides', asyn
   const errors = await Promise.all(keys.map((key) => rejection(client.put(key, '', controller), krita.OutcomeUnknown)));
   assert.equal(await db.count('divided/'), keys.length);
   for (const error of errors.reverse()) assert.equal(await client.resolve(error), true);
+});
+
+test('shared puts succeed on a link that is slower than their first attempt', LONG, async () => {
+  const slow = intercepted(node, async (_, init, send) => {
+    const response = await send();
+    return isWrite(init) ? sleep(1000, response) : response;
+  });
+  await slow.connect();
+  await Promise.all([slow.put('far/a', ''), slow.put('far/b', '')]);
+});
+
+test('a response that arrives while the process is paused is used', async () => {
+  const client = intercepted(node, async (_, init, send) => {
+    const response = await send();
+    if (isWrite(init)) {
+      Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1050);
+      await sleep(1);
+    }
+    return response;
+  });
+  await client.connect();
+  assert.equal(await client.add('paused', 1, { timeout: 0.5 }), 1n);
+});
+
+test('putMany stops sending in an outage', async () => {
+  const [down, sent] = [{ error: { name: 'UNAVAILABLE', message: 'no leader' } }, new Set()];
+  const client = intercepted(node, (_, init, send) =>
+    isWrite(init) ? (sent.add(init.body), Response.json(down, { status: 503 })) : send(),
+  );
+  await client.connect();
+  const pairs = range(9000).map((index) => [`outage/${index}`, '']);
+  const { results } = await rejection(client.putMany(pairs, { timeout: 0.1 }), krita.ManyFailed);
+  assert.deepEqual([sent.size, results.filter((error) => error.retryable).length], [4, 9000]);
+});
+
+test('a failed bound is reported only if the reads that led to it still hold', async () => {
+  await db.putMany({ price: '10', wallet: '10' });
+  let runs = 0;
+  await db.transact(async (t) => {
+    t.add('wallet', -(await t.get('price')).bigint(), { atLeast: 0 });
+    if (runs++ === 0) await db.transact((other) => (other.put('price', '5'), other.put('wallet', '5')));
+  });
+  assert.equal(await db.add('wallet', 0), 0n);
+});
+
+test("the client works over Node.js's own fetch", async () => {
+  const script = `import { Krita } from '${PACKAGE}/dist/node/index.js';
+    const db = new Krita({ fetch });
+    const watch = await db.watch('fetched/').start();
+    await Promise.all([db.put('fetched/a', Uint8Array.of(255)), db.put('fetched/b', '')]);
+    await db.transact((t) => db.queue('fetched jobs').within(t).send('job'));
+    const [job] = await db.queue('fetched jobs').receiveBatch(1);
+    console.log((await watch.poll()).kind, ...(await db.get('fetched/a')).bytes(), job.text());
+    await db.close();`;
+  const NODE_EXTRA_CA_CERTS = `${node.environment.KRITA_TLS_CERT_PATH}/ca.crt`;
+  const options = { env: { ...CLEAN_ENVIRONMENT, ...node.environment, NODE_EXTRA_CA_CERTS }, timeout: 20_000 };
+  assert.equal((await run(process.execPath, ['--input-type=module', '-e', script], options)).stdout, 'put 255 job\n');
+  const untrusted = await rejection(node.client({ fetch }).connect(), krita.ConfigurationError);
+  assert.match(untrusted.message, /NODE_EXTRA_CA_CERTS/);
 });

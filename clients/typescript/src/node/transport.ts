@@ -6,15 +6,13 @@ import https from 'node:https';
 import { type PeerCertificate, checkServerIdentity, createSecureContext } from 'node:tls';
 
 import { ConfigurationError } from '../errors.js';
-import type { HttpResponse, Transport } from '../transport.js';
+import { type HttpResponse, type Transport, WRONG_PEER } from '../transport.js';
 
 /** A name in every node's certificate. With the cluster's own CA, it identifies a node at any address. */
 const NODE_NAME = 'any.node.krita.internal';
 
 /** A node closes an idle connection after 75 s. Closing it first means that no request races with that. */
 const IDLE_MS = 30_000;
-
-const TLS_FAILURE = /CERT|SIGNATURE|^ERR_SSL_WRONG_VERSION|^EPROTO$/;
 
 /** @internal `ca` is PEM text. Without it, the system's CAs are trusted. */
 export function nodeTransport(ca: string | undefined): Transport {
@@ -54,8 +52,7 @@ function checkNode(host: string, certificate: PeerCertificate): Error | undefine
 }
 
 function classify(url: string, cause: NodeJS.ErrnoException): Error {
-  const code = cause.code ?? '';
-  if (!TLS_FAILURE.test(code) && code !== 'HPE_INVALID_CONSTANT') return cause;
+  if (!WRONG_PEER.test(cause.code ?? '')) return cause;
   const message = `cannot connect to ${new URL(url).origin}: ${cause.message.trim()}; check ca and insecure`;
   return new ConfigurationError(message, { cause });
 }
