@@ -23,6 +23,7 @@ pub mod paths;
 pub mod pinning;
 pub mod placement;
 pub mod queue;
+pub mod queue_restore;
 pub mod ring;
 pub mod routing;
 pub mod settings;

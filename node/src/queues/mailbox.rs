@@ -84,7 +84,7 @@ impl Mailbox {
             (Area::Result, Some(_)) => self.record_claim(key.item, Some(0)),
             (Area::Settings | Area::Full, _) => self.is_reconfigured.set(true),
             (Area::Timer | Area::Result, None) | (Area::Order | Area::Deduplication, _) => return,
-            (Area::New, _)
+            (Area::New | Area::Paused, _)
             | (Area::Claimed, Some(_))
             | (Area::Ready | Area::Delayed | Area::Blocked | Area::Dead | Area::Group | Area::Counts, _) => {
                 self.is_disturbed.set(true);
@@ -112,28 +112,33 @@ impl Mailbox {
 /// The keys in [`Area::New`] in the order of their commits, which is by version and then by id.
 #[derive(Default)]
 pub(super) struct NewJobs {
-    /// Each key with its value, if that is cached. All are below `dropped_from`.
-    first: BTreeMap<(u64, Bytes), Option<Bytes>>,
+    /// Each key with its own version, and its value if that is cached. All are below `dropped_from`.
+    first: BTreeMap<(u64, Bytes), (u64, Option<Bytes>)>,
     /// The first job that did not fit. It and all later ones must be found by a scan, once `first` is empty.
     dropped_from: Option<(u64, Bytes)>,
 }
 
 impl NewJobs {
     pub(super) fn insert(&mut self, version: u64, key: &[u8], value: Option<&[u8]>) {
-        let order = (version, Bytes::copy_from_slice(key));
+        self.insert_at(version, version, key, value);
+    }
+
+    /// Inserts a job that was sent at `commit_version`. After a restore, that is below the `version` of its key.
+    pub(super) fn insert_at(&mut self, commit_version: u64, version: u64, key: &[u8], value: Option<&[u8]>) {
+        let order = (commit_version, Bytes::copy_from_slice(key));
         if self.dropped_from.as_ref().is_some_and(|dropped| order >= *dropped) {
             return;
         }
         let value =
             value.filter(|value| value.len() <= CACHED_BYTES_MAX && self.first.len() < NEW_VALUES_MAX);
-        self.first.insert(order, value.map(Bytes::copy_from_slice));
+        self.first.insert(order, (version, value.map(Bytes::copy_from_slice)));
         if self.first.len() > NEW_KEYS_MAX {
             self.dropped_from = self.first.pop_last().map(|(order, _)| order);
         }
     }
 
     pub(super) fn pop(&mut self) -> Option<Item> {
-        let ((version, key), value) = self.first.pop_first()?;
+        let ((_, key), (version, value)) = self.first.pop_first()?;
         Some(Item { key, version, deadline_ms: 0, value })
     }
 

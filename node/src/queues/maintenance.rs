@@ -70,7 +70,8 @@ pub(super) async fn purge<R: Runtime>(
         v1::PurgeScope::Jobs => JOB_AREAS.to_vec(),
         v1::PurgeScope::DeadLetters => vec![Area::Dead],
         v1::PurgeScope::Queue => {
-            [&JOB_AREAS[..], &[Area::Dead, Area::Deduplication, Area::Settings, Area::Full]].concat()
+            [&JOB_AREAS[..], &[Area::Dead, Area::Deduplication, Area::Settings, Area::Full, Area::Paused]]
+                .concat()
         }
     };
     for area in areas {

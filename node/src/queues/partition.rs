@@ -11,6 +11,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::Expiry;
 use krita_node_machine::versions::VERSIONS_PER_MS;
 use krita_proto::queue::{ERROR_BYTES_MAX, JOBS_MAX, Receipt};
+use krita_proto::queue_restore::commit_version;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 use prost::Message as _;
@@ -92,6 +93,7 @@ pub(super) struct Partition<'a, R: Runtime> {
     /// The settings that differ from the defaults; `None` if the queue was never configured.
     settings: Option<v1::QueueSettings>,
     is_full: bool,
+    is_paused: bool,
     is_registered: bool,
     /// The numbers of jobs in the [`COUNTED`] areas, and the numbers that [`Area::Counts`] has.
     pub(super) counts: v1::QueueCounts,
@@ -127,6 +129,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
             metrics,
             settings: None,
             is_full: false,
+            is_paused: store.get(layout.key(Area::Paused, "")).await?.is_some(),
             is_registered: false,
             counts: v1::QueueCounts { in_flight: 0, ..stored_counts },
             stored_counts,
@@ -195,6 +198,13 @@ impl<'a, R: Runtime> Partition<'a, R> {
         }
     }
 
+    /// Why the partition must take no step, if it must not.
+    pub(super) fn obstacle(&self) -> Option<Failure> {
+        let paused =
+            "the queue is paused until its restore has finished; repeat the restore if it was interrupted";
+        self.is_paused.then(|| Failure::unavailable(paused)).or_else(|| self.store.lack_of_space())
+    }
+
     pub(super) fn settings(&self) -> v1::QueueSettings {
         self.settings.unwrap_or_default().or(v1::QueueSettings::DEFAULTS)
     }
@@ -250,6 +260,9 @@ impl<'a, R: Runtime> Partition<'a, R> {
 
     /// Commits a plan, and returns its version; 0 if it was empty.
     pub(super) async fn commit(&mut self, plan: Plan<'_, R>) -> Result<u64, Failure> {
+        if self.mailbox.is_disturbed.get() {
+            return Err(Failure::unavailable("a client has changed the keys of the queue; retry"));
+        }
         let mut version = 0;
         if let Some(committed) = plan.commit(self.stored_counts).await? {
             (version, self.counts, self.stored_counts) =
@@ -295,7 +308,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
                 continue;
             }
             // A version tells the time of its commit, unless the version clock is ahead.
-            job.sent_at_ms = (item.version / VERSIONS_PER_MS).min(plan.now_ms);
+            job.sent_at_ms = (commit_version(&job, item.version) / VERSIONS_PER_MS).min(plan.now_ms);
             job.ready_at_ms = job.sent_at_ms.saturating_add(job.ready_at_ms);
             self.metrics.count(JobEvent::Sent);
             plan.admit(job).await?;
@@ -457,8 +470,9 @@ impl<'a, R: Runtime> Partition<'a, R> {
         let mut cursor = Cursor::new(self.store.layout.range(Area::New, ""), PAGE_ITEMS);
         while let Some(item) = cursor.take(self.store).await? {
             // A malformed key stays forever, and must not take the place of a job.
-            if self.store.job(&item).await?.is_some() {
-                self.mailbox.new_jobs.borrow_mut().insert(item.version, &item.key, item.value.as_deref());
+            if let Some(job) = self.store.job(&item).await? {
+                let (sent, value) = (commit_version(&job, item.version), item.value.as_deref());
+                self.mailbox.new_jobs.borrow_mut().insert_at(sent, item.version, &item.key, value);
             }
         }
         Ok(())

@@ -11,7 +11,7 @@ use futures_channel::oneshot;
 use krita_node_api::context::MetaView;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::metrics::queues::Backlog;
-use krita_node_api::queue::layout::{self, Layout, REGISTRY, with_prefix};
+use krita_node_api::queue::layout::{self, Area, Layout, REGISTRY, with_prefix};
 use krita_node_base::failure::Failure;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
@@ -252,9 +252,9 @@ impl<R: Runtime, Q: Requests> QueueService<R, Q> {
             return;
         };
         let known = shard.mailboxes.borrow().get(key.prefix).cloned();
-        // A partition without a worker is empty, so deletes do not concern it.
-        let open =
-            || self.open(shard, Layout::of_prefix(key.prefix).filter(|_| change.deadline_ms.is_some())?);
+        // A key that has merely expired starts no worker.
+        let is_expiry = change.deadline_ms.is_none() && matches!(key.area, Area::Timer | Area::Deduplication);
+        let open = || self.open(shard, Layout::of_prefix(key.prefix).filter(|_| !is_expiry)?);
         if let Some(mailbox) = known.or_else(open) {
             mailbox.record(key, change);
         }

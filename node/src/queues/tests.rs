@@ -23,6 +23,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, RequestMessage};
 use krita_proto::placement::KeyPlacement;
 use krita_proto::queue::{JobIds, Receipt};
+use krita_proto::queue_restore::with_commit_version;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_proto::v1::change_queue::Change;
@@ -408,6 +409,33 @@ fn restored_claim_rejects_its_old_receipt_and_malformed_keys_are_ignored() {
         assert_eq!(test.commit(vec![ack(&job)]).await, Err(ErrorCode::JobLost));
         assert_eq!(bodies(&test.receive(10, 12_000).await), ["a"]);
         assert_eq!(test.counts().await, [0, 0, 0, 1, 0]);
+    });
+}
+
+#[test]
+fn restore_that_stalls_and_is_repeated_keeps_each_new_job_once_and_in_order() {
+    run(async |test| {
+        let layout = Layout::new(QUEUE, 0);
+        let pause = |action| vec![operation(layout.key(Area::Paused, ""), action)];
+        test.shard.write_all(pause(Action::Put(Bytes::new()))).await.unwrap();
+        // Both the ids and the restore have the reverse order of the commits.
+        for (body, version) in [("b", 2_u64), ("b", 2), ("a", 1)] {
+            let (id, group) = (format!("{:032x}", 9 - version), "g".to_owned());
+            let key = layout.key(Area::New, &id);
+            let stored = v1::QueueJob { id, group, body: body.into(), ..Default::default() }.encode_to_vec();
+            let value = with_commit_version(&key, &stored, version).unwrap();
+            test.shard.write_all(vec![operation(key, Action::Put(value))]).await.unwrap();
+            test.shard.pass(2_500).await;
+        }
+        assert_eq!(test.receive_until(u64::MAX, 10, 0).await, None);
+        test.shard.write_all(pause(Action::Delete)).await.unwrap();
+        test.shard.pass(1_500).await;
+        for expected in ["a", "b"] {
+            let jobs = test.receive(10, 2_000).await;
+            assert_eq!(bodies(&jobs), [expected]);
+            test.commit(vec![ack(&jobs[0])]).await.unwrap();
+        }
+        assert_eq!(test.counts().await, [0; 5]);
     });
 }
 

@@ -22,7 +22,7 @@ use crate::queues::store::Store;
 /// The pause before a partition is loaded again after a failure.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(1));
 
-/// A partition waits until no client has disturbed it for this long, so that it does not act on half of a restore.
+/// A partition waits until no client has disturbed it for this long, so that it is not loaded for each key.
 const QUIET: Duration = Duration::from_secs(1);
 
 /// An empty partition's task ends after this long without work. It is also the longest sleep.
@@ -113,8 +113,8 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
         let mut has_idled = false;
         while !mailbox.is_disturbed.get() {
             let now_ms = partition.refresh().await?;
-            let lack_of_space = self.store.lack_of_space();
-            match &lack_of_space {
+            let obstacle = partition.obstacle();
+            match &obstacle {
                 Some(failure) => {
                     self.fail(
                         |request| !matches!(request.action, Action::Report(_) | Action::Purge(_)),
@@ -130,11 +130,11 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
             let report = partition.report();
             let counts = report.counts.unwrap_or_default();
             mailbox.backlog.set(Backlog { counts, oldest_ready_at_ms: report.oldest_ready_at_ms });
-            let until_due = match lack_of_space {
+            let until_due = match obstacle {
                 Some(_) => Some(SPACE_CHECK),
                 None => partition.due_ms().map(|due_ms| Duration::from_millis(due_ms.saturating_sub(now_ms))),
             };
-            self.answer_reports(&report, until_due == Some(Duration::ZERO), lack_of_space.is_some());
+            self.answer_reports(&report, until_due == Some(Duration::ZERO), obstacle.is_some());
             let pauses =
                 [until_due, self.answer_watches(&report), self.check_depth(&report, &partition.settings())];
             let (has_work, has_requests) = {

@@ -52,10 +52,12 @@ pub enum Area {
     Settings,
     /// Exists while the queue has reached its maximum depth.
     Full,
+    /// Exists while a restore writes the partition's keys.
+    Paused,
 }
 
 /// The name of each area, indexed by [`Area`].
-const AREAS: [(Area, &str); 14] = [
+const AREAS: [(Area, &str); 15] = [
     (Area::New, "new"),
     (Area::Ready, "ready"),
     (Area::Delayed, "delayed"),
@@ -70,6 +72,7 @@ const AREAS: [(Area, &str); 14] = [
     (Area::Counts, "counts"),
     (Area::Settings, "settings"),
     (Area::Full, "full"),
+    (Area::Paused, "paused"),
 ];
 
 impl Area {
@@ -88,7 +91,7 @@ impl Area {
             Self::Claimed | Self::Timer | Self::Result => is_claim(item.as_bytes()),
             Self::Dead => is_hex(item.as_bytes(), ID_DIGITS + PLACE_DIGITS),
             Self::Group | Self::Order | Self::Deduplication => !item.is_empty(),
-            Self::Counts | Self::Settings | Self::Full => item.is_empty(),
+            Self::Counts | Self::Settings | Self::Full | Self::Paused => item.is_empty(),
         }
     }
 }
@@ -202,6 +205,7 @@ mod tests {
             assert_eq!((parsed.area, parsed.item), (Area::Group, "612f7b627d"));
             assert_eq!(Layout::of_prefix(parsed.prefix).as_ref(), Some(&layout));
             assert_eq!(Layout::of_registration(&layout.registration()).as_ref(), Some(&layout));
+            assert_eq!(krita_proto::queue_restore::pause_key(&key), Some(layout.key(Area::Paused, "")));
             let position = |key: &[u8]| KeyPlacement::HashTag.position(key);
             assert_eq!([position(&key), position(&layout.registration())], [position(layout.prefix()); 2]);
         }

@@ -11,8 +11,10 @@
 //! | [`sorter`] | sorts in bounded memory |
 //! | [`prefix`] | restores a prefix |
 //! | [`reconcile`] | finds and writes the differences from a live cluster |
+//! | [`queues`] | pauses queues, and keeps their order |
 
 mod prefix;
+mod queues;
 mod reconcile;
 mod sorter;
 mod source;
@@ -42,6 +44,7 @@ use crate::note;
 use crate::output::Printer;
 use crate::progress::Progress;
 use prefix::{PrefixRestore, Prefixes};
+use queues::Pauses;
 use source::Source;
 use state::State;
 use time::At;
@@ -171,11 +174,12 @@ fn restore_all(
         (true, false) => source.manifest.keys,
         (true, true) => state.read(source.times(client)?, |_| Ok(()))?.keys,
         (false, _) => {
-            let done = AtomicU64::new(0);
-            let written = put_all(source, &mut state, client, on_timeout, &done).and_then(|()| {
+            let (done, pauses) = (AtomicU64::new(0), Pauses::new(client, on_timeout));
+            let written = put_all(source, &mut state, client, on_timeout, &pauses, &done).and_then(|()| {
                 // Tokens come last, so that applications cannot connect to a partly restored cluster.
                 let mut changes = plan.iter().flat_map(|plan| &plan.changes);
-                Ok(changes.try_for_each(|change| client.change_cluster(change.clone()).map(drop))?)
+                changes.try_for_each(|change| client.change_cluster(change.clone()).map(drop))?;
+                Ok(pauses.end()?)
             });
             let (done, time) = (done.into_inner(), source.has_changes().then(|| source.time()));
             written.map_err(|failure| interrupted(failure, done, mode, time))?;
@@ -304,6 +308,7 @@ fn put_all(
     state: &mut State<'_>,
     client: &Client,
     on_timeout: OnTimeout,
+    pauses: &Pauses<'_>,
     done: &AtomicU64,
 ) -> Result<(), Failure> {
     let listed = source.manifest.keys;
@@ -311,7 +316,9 @@ fn put_all(
         true => Progress::of_estimated_keys("restoring", listed),
         false => Progress::of_keys("restoring", listed),
     };
-    let totals = state.read(source.times(client)?, |chunk| {
+    let totals = state.read(source.times(client)?, |mut chunk| {
+        chunk.retain(|record| !pauses.add(&record.key));
+        pauses.begin()?;
         let count = chunk.len() as u64;
         let put = |it: Record| (it.key, it.value.unwrap_or_default(), chunks::expiry_at(it.deadline_ms));
         chunks::put(client, chunk.into_iter().map(put).collect(), on_timeout)?;

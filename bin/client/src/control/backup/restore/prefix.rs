@@ -11,11 +11,12 @@ use std::sync::{Mutex, PoisonError};
 use bytes::Bytes;
 use krita_proto::routing::KEY_BYTES_MAX;
 use kritaclient::blocking::Client;
-use kritaclient::{BatchOperation, Error, ReadOptions, ScanOptions};
+use kritaclient::{BatchOperation, Error, ReadOptions, Record as Live, ScanOptions};
 use serde_json::json;
 
 use super::super::part::Record;
 use super::super::with_outcome;
+use super::queues::Pauses;
 use super::reconcile::{Cluster, Counts, Policy, Postponed, Step, apply, compare};
 use super::sorter::{Sorted, Sorter};
 use super::source::Source;
@@ -119,14 +120,17 @@ pub(super) struct PrefixRestore<'a> {
 
 impl PrefixRestore<'_> {
     pub(super) fn run(&self, print: &mut Printer<'_>) -> Result<(), Failure> {
+        let pauses = Pauses::new(self.client, self.on_timeout);
         let (mut wanted, keys, mut counts) =
-            self.plan().map_err(|failure| with_outcome(failure, NOTHING_RESTORED))?;
+            self.plan(&pauses).map_err(|failure| with_outcome(failure, NOTHING_RESTORED))?;
         if !self.arguments.dry_run && counts.writes() > 0 {
             if !self.arguments.yes && (self.prefixes.is_in_place() || counts.overwritten > 0) {
                 note::say(format_args!("{}", self.summary("would restore", &counts)));
                 confirm(&format!("restore {}", self.prefixes.description()))?;
             }
-            counts = self.write(&mut wanted, counts.total())?;
+            counts = self.write(&mut wanted, counts.total(), &pauses)?;
+        } else if !self.arguments.dry_run {
+            pauses.end()?;
         }
         if counts.conflicts > 0 {
             note::say(format_args!(
@@ -152,7 +156,7 @@ impl PrefixRestore<'_> {
     }
 
     /// Returns the keys to restore, their number, and how they differ from the cluster. Changes nothing.
-    fn plan(&self) -> Result<(Sorted, u64, Counts), Failure> {
+    fn plan(&self, pauses: &Pauses<'_>) -> Result<(Sorted, u64, Counts), Failure> {
         let Prefixes { from, to } = &self.prefixes;
         let has_keys = self.prefixes.check_target(self.client, self.arguments.mode())?;
         if hex::encode(self.client.cluster_id()?) != self.source.manifest.cluster_id {
@@ -164,7 +168,7 @@ impl PrefixRestore<'_> {
                 "note: the new prefix is inside the old one, so readers of the old one will also see the copies",
             );
         }
-        let (mut wanted, keys) = self.sort_keys()?;
+        let (mut wanted, keys) = self.sort_keys(pauses)?;
         if keys == 0 {
             let reason =
                 format!("no key to restore has the prefix \"{}\" as of {}", shown(from), self.source.time());
@@ -174,7 +178,7 @@ impl PrefixRestore<'_> {
             note::say(format_args!("warning: {reason}, so the restore only deletes keys"));
         }
         let (progress, mut counts) = (Progress::of_unknown("comparing"), Counts::default());
-        compare(wanted.read()?, self.scan(), self.policy(), &mut counts, |steps, counts| {
+        compare(wanted.read()?, self.scan(pauses), self.policy(), &mut counts, |steps, counts| {
             steps.iter().for_each(|step| counts.add(step));
             progress.at(counts.total());
             Ok(())
@@ -188,16 +192,20 @@ impl PrefixRestore<'_> {
     }
 
     /// Returns the keys to restore under their new names, and their number.
-    fn sort_keys(&self) -> Result<(Sorted, u64), Failure> {
+    fn sort_keys(&self, pauses: &Pauses<'_>) -> Result<(Sorted, u64), Failure> {
         let mut state = self.source.state(self.prefixes.from.clone())?;
         let (progress, sorter) = (Progress::of_unknown("reading"), Mutex::new((Sorter::new(), 0)));
         let totals = state.read(self.source.times(self.client)?, |chunk| {
             let (sorter, count) = &mut *sorter.lock().unwrap_or_else(PoisonError::into_inner);
             *count += chunk.len() as u64;
             progress.at(*count);
-            chunk
-                .into_iter()
-                .try_for_each(|it| sorter.push(Record { key: self.prefixes.rename(&it.key)?, ..it }))
+            for record in chunk {
+                let key = self.prefixes.rename(&record.key)?;
+                if !pauses.add(&key) {
+                    sorter.push(Record { key, ..record })?;
+                }
+            }
+            Ok(())
         })?;
         drop(state);
         let sorted = sorter.into_inner().unwrap_or_else(PoisonError::into_inner).0.finish()?;
@@ -206,7 +214,7 @@ impl PrefixRestore<'_> {
         Ok((sorted, totals.keys))
     }
 
-    fn write(&self, wanted: &mut Sorted, total: u64) -> Result<Counts, Failure> {
+    fn write(&self, wanted: &mut Sorted, total: u64, pauses: &Pauses<'_>) -> Result<Counts, Failure> {
         let (progress, mut counts) = (Progress::of_keys("restoring", total), Counts::default());
         let mut postponed = Postponed::default();
         let write = |steps: Vec<Step>, counts: &mut Counts| {
@@ -214,18 +222,22 @@ impl PrefixRestore<'_> {
             progress.at(counts.total());
             Ok(())
         };
-        let compared = compare(wanted.read()?, self.scan(), self.policy(), &mut counts, write);
+        let (wanted, paused) = (wanted.read()?, pauses.begin().map_err(Failure::from));
+        let compared =
+            paused.and_then(|()| compare(wanted, self.scan(pauses), self.policy(), &mut counts, write));
         let finish = |()| postponed.finish(self.client, self.on_timeout, &mut counts).map_err(Failure::from);
-        compared.and_then(finish).map_err(|failure| {
+        compared.and_then(finish).and_then(|()| pauses.end().map_err(Failure::from)).map_err(|failure| {
             let (done, flags) = (counts.writes(), self.flags_to_repeat());
             with_outcome(failure, &format!("{done} keys were changed; run the command again with {flags}"))
         })?;
         Ok(counts)
     }
 
-    fn scan(&self) -> ResumingScan<'_> {
+    /// Reads the cluster's keys, except those that pause queues. Adds the partitions that it finds to `pauses`.
+    fn scan(&self, pauses: &Pauses<'_>) -> impl Iterator<Item = Result<(Bytes, Live), Error>> {
         let range = ScanOptions::prefix(self.prefixes.to.clone());
         ResumingScan::new(self.client, ScanOptions { page_items: PAGE_KEYS, ..range })
+            .filter(move |item| !item.as_ref().is_ok_and(|(key, _)| pauses.add(key)))
     }
 
     fn policy(&self) -> Policy {
@@ -262,7 +274,7 @@ impl Cluster for Client {
         self.run_batch(operations).into_iter().map(|result| result.map(drop)).collect()
     }
 
-    fn read(&self, keys: Vec<Bytes>) -> Vec<Result<Option<kritaclient::Record>, Error>> {
+    fn read(&self, keys: Vec<Bytes>) -> Vec<Result<Option<Live>, Error>> {
         let reads = self.read_records_with(keys, ReadOptions::default());
         reads.into_iter().map(|read| read.map(|read| read.record)).collect()
     }

@@ -16,6 +16,7 @@ use super::super::manifest::ShardCopy;
 use super::super::merged::Merged;
 use super::super::part::Record;
 use super::super::storage::{Folder, in_parallel};
+use super::queues::keep_order;
 use super::sorter::{Records, Sorted, Sorter, merge};
 use crate::chunks::{CHUNK_BYTES, CHUNK_KEYS};
 use crate::failure::Failure;
@@ -65,7 +66,7 @@ impl<'a> State<'a> {
         let per_lane = slices.len().div_ceil(SHARDS_AT_ONCE);
         let mut sorters: Vec<Sorter> = slices.chunks(per_lane).map(|_| Sorter::new()).collect();
         for change in changes {
-            let change = change?;
+            let change = keep_order(change?);
             if !change.key.starts_with(&prefix) {
                 continue;
             }
@@ -131,6 +132,7 @@ impl<F: Fn(Vec<Record>) -> Result<(), Failure>> LaneReader<'_, F> {
             let mut stored = Merged::new(self.backup, &slice.parts, true)?;
             let stored = std::iter::from_fn(|| stored.next_before(end).map_err(Failure::from).transpose())
                 .filter(|record| !record.as_ref().is_ok_and(|record| record.key < *self.prefix))
+                .map(|record| record.map(keep_order))
                 .inspect(|_| in_backup += 1);
             let changed = std::iter::from_fn(|| next_change(&mut changes, index));
             for record in merge(vec![Box::new(stored), Box::new(changed)]) {

@@ -1,0 +1,60 @@
+//! What a restore must know about the keys of queues. `docs/internals/queues.md` describes them.
+//!
+//! A restore writes a partition's keys one by one, and gives them new versions. So it pauses the partition meanwhile,
+//! and stores the version of each new job, which is its place in the order of commits, in that job.
+
+use bytes::Bytes;
+use prost::Message as _;
+
+use crate::queue::{PARTITIONS, check_name, partition_prefix};
+use crate::v1;
+
+/// Returns the key that pauses the partition to which `key` belongs, if it belongs to one.
+pub fn pause_key(key: &[u8]) -> Option<Bytes> {
+    split(key).map(|(prefix, _)| [prefix, &b"paused/.kq"[..]].concat().into())
+}
+
+/// If a backup's key holds a job that its leader had not moved yet, returns the value to restore instead.
+pub fn with_commit_version(key: &[u8], value: &[u8], version: u64) -> Option<Bytes> {
+    split(key).filter(|(_, area)| *area == b"new")?;
+    let job = v1::QueueJob::decode(value).ok()?;
+    Some(v1::QueueJob { sent_at_ms: commit_version(&job, version), ..job }.encode_to_vec().into())
+}
+
+/// The version at which a new job was sent, given the version of its key.
+pub fn commit_version(job: &v1::QueueJob, key_version: u64) -> u64 {
+    if job.sent_at_ms == 0 { key_version } else { job.sent_at_ms.min(key_version) }
+}
+
+/// Returns the prefix and the area of a partition's key.
+fn split(key: &[u8]) -> Option<(&[u8], &[u8])> {
+    let mut parts = key.strip_suffix(b".kq")?.rsplitn(3, |byte| *byte == b'/');
+    let (area, before) = (parts.nth(1)?, parts.next()?);
+    let (name, _) = std::str::from_utf8(before).ok()?.rsplit_once("/{")?;
+    let (name, prefix) = (check_name(name.as_bytes()).ok()?, &key[..=before.len()]);
+    (0..PARTITIONS).any(|partition| partition_prefix(name, partition) == prefix).then_some((prefix, area))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(tail: &str) -> Vec<u8> {
+        [&partition_prefix("a/{b}", 3)[..], tail.as_bytes()].concat()
+    }
+
+    #[test]
+    fn only_the_keys_of_a_partition_have_a_pause_key() {
+        assert_eq!(pause_key(&key("ready/7.kq")).unwrap(), key("paused/.kq"));
+        assert_eq!(pause_key(&key("ready/7")), None);
+        assert_eq!(pause_key(b"mail/{00000000.0}/ready/7.kq"), None);
+    }
+
+    #[test]
+    fn new_job_keeps_its_first_version_through_several_restores() {
+        let once = with_commit_version(&key("new/7.kq"), b"", 5).unwrap();
+        let twice = with_commit_version(&key("new/7.kq"), &once, 8).unwrap();
+        assert_eq!(commit_version(&v1::QueueJob::decode(twice).unwrap(), 9), 5);
+        assert_eq!(with_commit_version(&key("ready/7.kq"), b"", 5), None);
+    }
+}
