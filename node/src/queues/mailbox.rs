@@ -79,13 +79,13 @@ impl Mailbox {
                     change.value.map(|value| &value[..]),
                 );
             }
-            (Area::Claimed, None) => self.record_claim(key.item, None),
+            // The ack of a job with a group leaves it to the leader to delete the job.
+            (Area::Claimed, None) if !key.item.ends_with('g') => self.record_claim(key.item, None),
             (Area::Timer, Some(deadline_ms)) => self.record_claim(key.item, Some(deadline_ms)),
             (Area::Result, Some(_)) => self.record_claim(key.item, Some(0)),
             (Area::Settings | Area::Full, _) => self.is_reconfigured.set(true),
             (Area::Timer | Area::Result, None) | (Area::Order | Area::Deduplication, _) => return,
-            (Area::New | Area::Paused, _)
-            | (Area::Claimed, Some(_))
+            (Area::New | Area::Claimed | Area::Paused, _)
             | (Area::Ready | Area::Delayed | Area::Blocked | Area::Dead | Area::Group | Area::Counts, _) => {
                 self.is_disturbed.set(true);
             }

@@ -1,5 +1,9 @@
 //! Redrives and purges one partition. Each takes many steps, during which the partition does nothing else, so it stops
 //! after a while and is then requested again. Every step leaves the partition consistent.
+//!
+//! Also repairs the groups whose first job a client has deleted.
+
+use std::collections::BTreeSet;
 
 use krita_node_api::queue::layout::{Area, label};
 use krita_node_api::request::Action;
@@ -15,6 +19,9 @@ use crate::queues::store::{Cursor, Item, Store};
 /// group.
 const JOB_AREAS: [Area; 6] =
     [Area::Blocked, Area::New, Area::Ready, Area::Delayed, Area::Claimed, Area::Group];
+
+/// The most groups that a repair has in memory.
+const REPAIR_GROUPS_MAX: usize = 64 * 1024;
 
 /// How far a redrive or a purge has come.
 #[derive(Default)]
@@ -114,4 +121,58 @@ async fn delete<R: Runtime>(
     plan.write(item.key, Action::Delete, None);
     plan.uncount(area);
     Ok(is_first_of_group || matches!(area, Area::Blocked | Area::New | Area::Dead))
+}
+
+/// Releases the next job of each group that has no first job.
+pub(super) async fn repair_groups<R: Runtime>(partition: &mut Partition<'_, R>) -> Result<(), Failure> {
+    let store = partition.store;
+    let all_groups = || Cursor::new(store.layout.range(Area::Group, ""), PAGE_ITEMS);
+    let (mut groups, mut missing) = (all_groups(), 0_usize);
+    while groups.take(store).await?.is_some() {
+        missing += 1;
+    }
+    if missing > 0 {
+        visit_first_jobs(store, |_| missing = missing.saturating_sub(1)).await?;
+    }
+    groups = all_groups();
+    while missing > 0 && groups.peek(store).await?.is_some() {
+        let mut stuck: BTreeSet<String> = BTreeSet::new();
+        while stuck.len() < REPAIR_GROUPS_MAX
+            && let Some(item) = groups.take(store).await?
+        {
+            stuck.extend(store.layout.item(&item.key).map(str::to_owned));
+        }
+        visit_first_jobs(store, |group| {
+            stuck.remove(&label(group));
+        })
+        .await?;
+        missing = missing.saturating_sub(stuck.len());
+        while !stuck.is_empty() {
+            let (mut plan, mut allowance) = (Plan::new(store, partition.counts)?, Allowance::new(MOVES_MAX));
+            while allowance.is_left()
+                && let Some(name) = stuck.pop_first()
+            {
+                let next = plan.advance(name).await?;
+                allowance.spend(next.as_ref());
+                if let Some(next) = next {
+                    plan.schedule(next);
+                }
+            }
+            partition.commit(plan).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Calls `visit` with the group of each job that is the first of one.
+async fn visit_first_jobs<R: Runtime>(store: &Store<R>, mut visit: impl FnMut(&str)) -> Result<(), Failure> {
+    for area in [Area::Ready, Area::Delayed, Area::Claimed] {
+        let mut cursor = Cursor::new(store.layout.range(area, ""), PAGE_ITEMS);
+        while let Some(item) = cursor.take(store).await? {
+            if let Some(job) = store.job(&item).await?.filter(|job| !job.group.is_empty()) {
+                visit(&job.group);
+            }
+        }
+    }
+    Ok(())
 }

@@ -394,7 +394,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
         let group = job.group.clone();
         if self.apply_result(plan, job, result) == Fate::Left
             && !group.is_empty()
-            && let Some(next) = plan.advance(&group).await?
+            && let Some(next) = plan.advance(label(&group)).await?
         {
             allowance.spend(Some(&next));
             plan.schedule(next);

@@ -161,9 +161,9 @@ impl<'a, R: Runtime> Plan<'a, R> {
     }
 
     /// Releases the next job of a group whose first job has left. It must precede every [`Self::admit`] of the step,
-    /// because it finds only the blocked jobs that are already stored.
-    pub(super) async fn advance(&mut self, group: &str) -> Result<Option<v1::QueueJob>, Failure> {
-        let (name, store) = (label(group), self.store);
+    /// because it finds only the blocked jobs that are already stored. `name` is the group's [`label`].
+    pub(super) async fn advance(&mut self, name: String) -> Result<Option<v1::QueueJob>, Failure> {
+        let store = self.store;
         let after = self.group(&name).await?.cursor.clone().unwrap_or_default();
         let range = KeyRange {
             start: store.layout.range(Area::Blocked, &format!("{name}-{after}")).start,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
-use krita_node_api::queue::layout::{Area, Layout};
+use krita_node_api::queue::layout::{Area, Layout, parse};
 use krita_node_api::rejection::refusal_of;
 use krita_node_api::request::{Action, ClientRequest, ShardOperation, ShardRequest};
 use krita_node_api::responder::{ReplySink, Responder};
@@ -436,6 +436,22 @@ fn restore_that_stalls_and_is_repeated_keeps_each_new_job_once_and_in_order() {
             test.commit(vec![ack(&jobs[0])]).await.unwrap();
         }
         assert_eq!(test.counts().await, [0; 5]);
+    });
+}
+
+#[test]
+fn group_continues_after_a_client_has_deleted_its_first_job() {
+    run(async |test| {
+        test.send(["a", "b", "c", "d"].map(|body| job(body, "g"))).await.unwrap();
+        assert_eq!(test.counts().await, [1, 0, 3, 0, 0]);
+        for (area, next, blocked) in [(Area::Ready, "b", 2), (Area::Claimed, "c", 1)] {
+            let is_first = |key: &Bytes| parse(key).is_some_and(|key| key.area == area);
+            let first = test.stored_keys().await.into_iter().find(is_first).unwrap();
+            test.shard.write_all(vec![operation(first, Action::Delete)]).await.unwrap();
+            test.shard.pass(1_500).await;
+            assert_eq!(bodies(&test.receive(10, 2_000).await), [next]);
+            assert_eq!(test.counts().await, [0, 0, blocked, 1, 0]);
+        }
     });
 }
 

@@ -111,6 +111,7 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
         let mut partition =
             Partition::load(&self.store, mailbox, &self.metrics.queues, self.stored_counts.get()).await?;
         let mut has_idled = false;
+        let mut needs_repair = self.stored_counts.get() == StoredCounts::Suspect;
         while !mailbox.is_disturbed.get() {
             let now_ms = partition.refresh().await?;
             let obstacle = partition.obstacle();
@@ -121,7 +122,12 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
                         failure,
                     );
                 }
-                None => self.step(&mut partition, now_ms).await?,
+                None => {
+                    if std::mem::take(&mut needs_repair) {
+                        Box::pin(maintenance::repair_groups(&mut partition)).await?;
+                    }
+                    self.step(&mut partition, now_ms).await?;
+                }
             }
             if self.maintain(&mut partition).await? {
                 return Ok(Exit::Outdated);
