@@ -53,6 +53,10 @@ pub(super) struct Mailbox {
     pub(super) is_disturbed: Cell<bool>,
     /// What the worker last reported, for the metrics.
     pub(super) backlog: Cell<Backlog>,
+    /// The number of the service's ticks since the last request or change.
+    pub(super) idle_ticks: Cell<u32>,
+    /// The core has too many workers, so this one must end.
+    pub(super) is_evicted: Cell<bool>,
 }
 
 impl Mailbox {
@@ -66,6 +70,8 @@ impl Mailbox {
             is_reconfigured: Cell::new(false),
             is_disturbed: Cell::new(false),
             backlog: Cell::default(),
+            idle_ticks: Cell::new(0),
+            is_evicted: Cell::new(false),
         }
     }
 
@@ -90,6 +96,13 @@ impl Mailbox {
                 self.is_disturbed.set(true);
             }
         }
+        self.notify_of_use();
+    }
+
+    /// Wakes the worker for a request or a change.
+    pub(super) fn notify_of_use(&self) {
+        self.idle_ticks.set(0);
+        self.is_evicted.set(false);
         self.wake.notify();
     }
 

@@ -33,7 +33,10 @@ use crate::replica::queues::KeyChange;
 use crate::replication::disk_space::DiskSpaceMonitor;
 
 /// The most partitions that one core serves at a time.
-const PARTITIONS_MAX: usize = 32 * 1024;
+const PARTITIONS_MAX: usize = if cfg!(test) { 64 } else { 32 * 1024 };
+
+/// The most workers that a tick leaves running, so that the queues of one client cannot lock out those of others.
+const PARTITIONS_KEPT: usize = PARTITIONS_MAX / 4 * 3;
 
 /// How often new leaderships are noticed, and the metrics are updated.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
@@ -121,6 +124,7 @@ impl<R: Runtime, Q: Requests> QueueService<R, Q> {
         for shard in led.into_iter().filter_map(|shard| self.led_shard(shard)) {
             mailboxes.extend(shard.mailboxes.borrow().values().cloned());
         }
+        evict_least_recently_used(&mut mailboxes);
         let mut backlogs: BTreeMap<&str, Backlog> = BTreeMap::new();
         for mailbox in &mailboxes {
             backlogs.entry(mailbox.layout.queue()).or_default().include(mailbox.backlog.get());
@@ -155,13 +159,15 @@ impl<R: Runtime, Q: Requests> QueueService<R, Q> {
         };
         let (_, version) = Store::new(led.leadership.clone(), layout.clone()).clocks()?;
         let mailbox = self.open(&led, layout).ok_or_else(|| {
-            Failure::overloaded("this core serves too many queues: delete some, or add shards and cores")
+            Failure::overloaded(
+                "too many queues are in use on this core at once; retry, or add shards and cores",
+            )
         })?;
         let watch =
             if let Action::WatchMs(ms) = action { Some(Duration::from_millis(ms.into())) } else { None };
         let (reply, replied) = oneshot::channel();
         mailbox.requests.borrow_mut().push(Request { action, version, is_stepped: false, reply });
-        mailbox.wake.notify();
+        mailbox.notify_of_use();
         let left = deadline.since(self.runtime.now());
         match timeout(&self.runtime, watch.map_or(left, |watch| watch.min(left)), replied).await {
             Ok(Ok(result)) => result,
@@ -281,5 +287,17 @@ impl<R: Runtime, Q: Requests> QueueService<R, Q> {
             workers.update(|workers| workers - 1);
         });
         Some(mailbox)
+    }
+}
+
+/// Ends the workers beyond [`PARTITIONS_KEPT`]. Their state is only a cache, which the next request loads again.
+fn evict_least_recently_used(mailboxes: &mut [Rc<Mailbox>]) {
+    mailboxes.iter().for_each(|mailbox| mailbox.idle_ticks.update(|ticks| ticks.saturating_add(1)));
+    if mailboxes.len() > PARTITIONS_KEPT {
+        mailboxes.select_nth_unstable_by_key(PARTITIONS_KEPT, |mailbox| mailbox.idle_ticks.get());
+        for mailbox in &mailboxes[PARTITIONS_KEPT..] {
+            mailbox.is_evicted.set(true);
+            mailbox.wake.notify();
+        }
     }
 }

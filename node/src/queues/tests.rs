@@ -456,6 +456,22 @@ fn group_continues_after_a_client_has_deleted_its_first_job() {
 }
 
 #[test]
+fn more_queues_than_workers_are_all_served() {
+    run(async |test| {
+        test.send([v1::OperationSend { delay_ms: 3_000, ..job("a", "") }]).await.unwrap();
+        // Each of these queues starts eight workers, which would stay for 20 s.
+        for number in 0..12 {
+            let (admin, queue) = (&test.queues.admin, number.to_string());
+            let info = admin.inspect(&queue, v1::QueueReport::Estimate, test.deadline()).await.unwrap();
+            assert_eq!(info.unavailable_partitions, 0);
+            test.shard.pass(600).await;
+            test.queues.service.tick(test.shard.context.runtime.now());
+        }
+        assert_eq!(bodies(&test.receive(1, 2_000).await), ["a"]);
+    });
+}
+
+#[test]
 fn full_queue_rejects_sends_until_it_is_purged() {
     run(async |test| {
         test.change(Change::Configure(v1::QueueSettings { max_depth: Some(3), ..Default::default() })).await;

@@ -82,7 +82,7 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
         }
     }
 
-    /// Serves the partition until it is idle, or until this replica no longer serves it. No request is left waiting.
+    /// Serves the partition until it is idle or evicted, or this replica no longer serves it. No request is left waiting.
     pub(super) async fn run(self) {
         loop {
             while self.store.clocks().is_ok() && self.mailbox.is_disturbed.take() {
@@ -96,7 +96,7 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
                     let queue = self.store.layout.queue();
                     tracing::debug!(queue, reason = failure.message, "a step of a queue has failed");
                     self.fail(|_| true, &failure);
-                    if self.store.clocks().is_err() {
+                    if self.store.clocks().is_err() || self.mailbox.is_evicted.get() {
                         return;
                     }
                     self.failures.update(|failures| failures.saturating_add(1));
@@ -150,6 +150,9 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
                     !requests.is_empty(),
                 )
             };
+            if mailbox.is_evicted.get() && !has_work {
+                return Err(Failure::unavailable("the queue's partition was unloaded; retry"));
+            }
             let pause = pauses.into_iter().flatten().min();
             if has_idled && pause.is_none() && !has_requests && counts == v1::QueueCounts::default() {
                 return Ok(Exit::Idle);
