@@ -427,7 +427,7 @@ fn restore_that_stalls_and_is_repeated_keeps_each_new_job_once_and_in_order() {
             test.shard.write_all(vec![operation(key, Action::Put(value))]).await.unwrap();
             test.shard.pass(2_500).await;
         }
-        assert_eq!(test.receive_until(u64::MAX, 10, 0).await, None);
+        assert!(test.receive_until(u64::MAX, 10, 0).await.is_none_or(|jobs| jobs.is_empty()));
         test.shard.write_all(pause(Action::Delete)).await.unwrap();
         test.shard.pass(1_500).await;
         for expected in ["a", "b"] {

@@ -82,7 +82,7 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
         }
     }
 
-    /// Serves the partition until it is idle or evicted, or this replica no longer serves it. No request is left waiting.
+    /// Serves the partition until it is idle, evicted or no longer led here. No request is left waiting.
     pub(super) async fn run(self) {
         loop {
             while self.store.clocks().is_ok() && self.mailbox.is_disturbed.take() {
