@@ -181,9 +181,13 @@ export class DeadlineExceeded extends UnavailableError {
 }
 
 /** The client was closed. */
-export class ClientClosed extends NotApplied {
+export class ClientClosed extends UnavailableError {
   protected static override readonly code: string = 'CLIENT_CLOSED';
   override readonly name = 'ClientClosed';
+
+  override get retryable(): boolean {
+    return false;
+  }
 }
 
 /** The request is invalid or exceeds a limit. */
