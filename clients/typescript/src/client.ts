@@ -190,7 +190,9 @@ export abstract class Client extends Reader implements AsyncDisposable {
     const work = async (parent: Call) => {
       for (const { at, chunk } of chunks) {
         const outcomes = outage ? chunk.map(() => outage as KritaError) : await this.#putChunk(parent, chunk, expiry);
-        if (outcomes.every((outcome) => outcome instanceof UnavailableError || outcome instanceof OutcomeUnknown)) {
+        const isOutage = (outcome: number | KritaError) =>
+          (outcome instanceof UnavailableError && outcome.retryable) || outcome instanceof OutcomeUnknown;
+        if (outcomes.every(isOutage)) {
           outage ??= new UnavailableError('the write was not sent, because earlier ones failed', {
             cause: outcomes[0],
           });

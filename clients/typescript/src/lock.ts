@@ -168,8 +168,10 @@ export class Lock implements AsyncDisposable {
 
   async #clientClosed(): Promise<void> {
     // A holder that is still running keeps others out until it returns, or until the TTL has passed.
-    if (this.#isScoped) this.#end('the client was closed');
-    else await this.release();
+    if (this.#isScoped) return this.#end('the client was closed');
+    // For its holder the lock is lost, so a later `release` returns false.
+    const lost = () => false;
+    await (this.#release ??= this.#sendRelease({}).then(lost, lost));
   }
 
   async #keepRenewing(sentAt: number): Promise<void> {
