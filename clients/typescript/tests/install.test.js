@@ -7,8 +7,6 @@ import { test } from 'node:test';
 
 import { CLEAN_ENVIRONMENT, LONG, PACKAGE, announced, blocks, run, startNode } from './support.js';
 
-const node = await startNode();
-
 /** Runs a script in a new project, and then the README's example. */
 async function installAndTransfer(t, script) {
   const root = mkdtempSync(`${tmpdir()}/krita-typescript-`);
@@ -18,6 +16,7 @@ async function installAndTransfer(t, script) {
   writeFileSync(`${cwd}/package.json`, '{}');
   const env = { ...CLEAN_ENVIRONMENT, npm_config_audit: 'false', npm_config_prefer_offline: 'true' };
   await run('bash', ['-ec', script(root)], { cwd, env });
+  const node = await startNode();
   const [example] = blocks('README.md', 'js');
   writeFileSync(`${cwd}/transfer.mjs`, example);
   const { stdout } = await run(process.execPath, ['transfer.mjs'], { cwd, env: { ...env, ...node.environment } });
@@ -25,8 +24,9 @@ async function installAndTransfer(t, script) {
 }
 
 // The package is already built, and other tests are reading it.
-test('from the tarball', (t) =>
-  installAndTransfer(t, () => `npm install "./$(npm pack --silent --ignore-scripts '${PACKAGE}')"`));
+test('from the tarball', LONG, (t) =>
+  installAndTransfer(t, () => `npm install "./$(npm pack --silent --ignore-scripts '${PACKAGE}')"`),
+);
 
 test("from a git URL, by the README's instructions", LONG, (t) =>
   installAndTransfer(t, (root) => {
