@@ -128,7 +128,7 @@ impl<R: Runtime, Q: Requests> Administrator<R, Q> {
     }
 
     /// Makes all partitions reject sends if the queue has `depth_max` jobs, and accept them otherwise. A failure needs
-    /// no handling, because the partition that has asked for this asks again.
+    /// no handling, because a partition that is full or deep has this called again.
     pub(super) async fn enforce_depth(&self, queue: &str, depth_max: u64) {
         let deadline = self.runtime.now() + DEPTH_TIMEOUT;
         let reports = self.reports(queue, v1::QueueReport::Estimate, deadline).await;
@@ -179,9 +179,12 @@ impl<R: Runtime, Q: Requests> Administrator<R, Q> {
         deadline: Instant,
     ) -> Result<v1::ChangeQueueReply, Failure> {
         let action = &match change {
-            Change::Configure(settings) => {
+            Change::Configure(changed) => {
                 let settings =
-                    self.configure(queue, *settings, deadline).await?.or(v1::QueueSettings::DEFAULTS);
+                    self.configure(queue, *changed, deadline).await?.or(v1::QueueSettings::DEFAULTS);
+                if changed.max_depth.is_some() {
+                    self.enforce_depth(queue, settings.max_depth()).await;
+                }
                 return Ok(v1::ChangeQueueReply { settings: Some(settings), ..Default::default() });
             }
             Change::Redrive(redrive) => Action::Redrive(redrive.clone()),
@@ -210,6 +213,13 @@ impl<R: Runtime, Q: Requests> Administrator<R, Q> {
                 ..failure
             })?;
             (reply.jobs, reply.more) = (reply.jobs + jobs, reply.more || more);
+        }
+        // The next send must find the space that a purge has freed.
+        if matches!(change, Change::Purge(_))
+            && let Ok(info) = self.inspect(queue, v1::QueueReport::Estimate, deadline).await
+            && info.full
+        {
+            self.enforce_depth(queue, info.settings.unwrap_or_default().max_depth()).await;
         }
         Ok(reply)
     }

@@ -484,11 +484,26 @@ fn full_queue_rejects_sends_until_it_is_purged() {
         let purge = |scope: v1::PurgeScope| Change::Purge(v1::QueuePurge { scope: scope as i32 });
         assert_eq!(test.change(purge(v1::PurgeScope::Jobs)).await, 3);
         assert_eq!(test.commit(vec![ack(&claimed)]).await, Err(ErrorCode::JobLost));
-        test.shard.pass(1_500).await;
         test.send([job("b", "g")]).await.unwrap();
         assert_eq!(bodies(&test.receive(10, 0).await), ["b"]);
         assert_eq!(test.change(purge(v1::PurgeScope::Queue)).await, 1);
         assert!(test.stored_keys().await.is_empty());
+    });
+}
+
+#[test]
+fn new_maximum_depth_applies_to_the_next_send() {
+    run(async |test| {
+        test.send([job("a", "")]).await.unwrap();
+        for (depth, result) in [(1, Err(ErrorCode::QueueFull)), (0, Ok(()))] {
+            test.change(Change::Configure(v1::QueueSettings {
+                max_depth: Some(depth),
+                ..Default::default()
+            }))
+            .await;
+            assert_eq!(test.send([job("b", "")]).await, result);
+            test.shard.pass(200).await;
+        }
     });
 }
 
