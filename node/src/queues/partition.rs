@@ -142,7 +142,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
         };
         partition.scan_new_jobs().await?;
         partition.scan_claims().await?;
-        if stored == StoredCounts::Suspect {
+        if stored == StoredCounts::Suspect && !partition.is_paused {
             partition.recount().await?;
         }
         partition.inspect_fronts().await?;

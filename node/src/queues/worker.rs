@@ -23,7 +23,7 @@ use crate::queues::store::Store;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(1));
 
 /// A partition waits until no client has disturbed it for this long, so that it is not loaded for each key.
-const QUIET: Duration = Duration::from_secs(1);
+const QUIET: Duration = Duration::from_millis(200);
 
 /// An empty partition's task ends after this long without work. It is also the longest sleep.
 const IDLE: Duration = Duration::from_secs(20);

@@ -141,3 +141,22 @@ fn restore_into_a_new_prefix_checks_everything_before_it_writes() {
     into("copy/", &["--mix", "--yes"]).expect(OK);
     assert_eq!(["copy/a", "copy/z"].map(|key| world.value(key).unwrap()), ["old", "new"]);
 }
+
+#[test]
+fn repeated_restore_ends_the_pause_of_a_queue_even_if_no_key_differs() {
+    let world = World::start("mail/");
+    let (client, queue) = (&world.client, world.client.queue("mail"));
+    queue.send_json("hello").unwrap();
+    assert_eq!(queue.info().unwrap().counts.unwrap().ready, 1);
+    world.cluster.control(1, &["backup", "create", world.directory.path().to_str().unwrap()]).expect(OK);
+    let pause = world.contents().keys().find_map(|key| krita_proto::queue_restore::pause_key(key)).unwrap();
+    client.put(pause.clone(), "").unwrap();
+    world.restore(&["--prefix", "mail/", "--yes"]).expect(OK);
+    assert!(!world.contents().contains_key(&pause));
+
+    client.put(pause.clone(), "").unwrap();
+    assert_eq!(queue.purge(kritaclient::v1::PurgeScope::Jobs).unwrap(), 1);
+    world.restore(&["--prefix", "mail/", "--yes"]).expect(OK);
+    let mut receiver = queue.receive(kritaclient::ReceiveOptions::default());
+    assert_eq!(receiver.next_batch(10, Duration::from_secs(10)).unwrap().len(), 1);
+}
