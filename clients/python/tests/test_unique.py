@@ -82,6 +82,15 @@ def test_two_keys_swap_their_values_in_a_transaction(client: KritaClient, prefix
             client.put(prefix + "cat", user(email))
 
 
+def test_put_many_moves_a_value_but_swaps_none(client: KritaClient, prefix: str, by_email: str) -> None:
+    first, second = prefix + "{tag}1", prefix + "{tag}2"
+    client.put_many({first: user(1), second: user(2)})
+    with pytest.raises(ManyFailed) as raised:
+        client.put_many({first: user(2), second: user(1)})
+    assert all(isinstance(result, UniqueViolation) for result in raised.value.results)
+    client.put_many({first: user(3), second: user(1)})
+
+
 def test_put_many_fails_only_the_duplicates(client: KritaClient, prefix: str, by_email: str) -> None:
     with pytest.raises(ManyFailed) as raised:
         client.put_many({f"{prefix}{number}": user("a" if number == 7 else number) for number in range(40)})

@@ -115,7 +115,7 @@ async fn contest(
         match wanted.get(&claim.value) {
             None => return Err(malformed()),
             Some(demand) if demand.key == claim.key => same_key.push(claim),
-            Some(_) if demands.replaces(&claim.key) => replaced.push(claim),
+            Some(demand) if demands.frees(&claim.key, demand) => replaced.push(claim),
             Some(_) if challenged.insert(claim.value) => oldest.push(claim),
             Some(_) => others.push(claim),
         }

@@ -184,7 +184,7 @@ impl<R: Runtime> CheckedWriter<R> {
         operations: &[Operation],
     ) -> Result<Start<R>, Failure> {
         let machine = led_machine(replica)?;
-        let (enforced, mut demands) = (machine.enforced(), Demands::default());
+        let (enforced, mut demands) = (machine.enforced(), Demands::serial());
         for (index, operation) in operations.iter().enumerate() {
             let json = operation.action.value().map(|put| &put.value[..]);
             if json.is_some() || operation.action == Action::Delete {

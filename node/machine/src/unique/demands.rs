@@ -42,8 +42,10 @@ pub struct Demands {
     wanted: Vec<Demand>,
     /// The values that their keys have already, each with that key.
     kept: BTreeMap<UniqueValue, Bytes>,
-    /// The covered keys that the write puts or deletes.
-    replaced: BTreeSet<Bytes>,
+    /// The covered keys that the write puts or deletes, each with the position of its operation.
+    replaced: BTreeMap<Bytes, usize>,
+    /// Each operation must be valid after only those before it.
+    is_serial: bool,
 }
 
 impl Enforced {
@@ -64,6 +66,11 @@ impl Enforced {
 }
 
 impl Demands {
+    /// The demands of a plain batch. Its operations may come from independent callers, so they cannot swap values.
+    pub fn serial() -> Self {
+        Self { is_serial: true, ..Self::default() }
+    }
+
     /// Adds a put, or a delete if there is no value.
     pub fn add(
         &mut self,
@@ -73,7 +80,7 @@ impl Demands {
         json: Option<&[u8]>,
     ) -> Result<(), TooManyValues> {
         if indexes.cover(key) {
-            self.replaced.insert(key.clone());
+            self.replaced.insert(key.clone(), operation);
             self.want(operation, key, UniqueValue::all(indexes.covering(key), json.unwrap_or_default())?);
         }
         Ok(())
@@ -95,9 +102,9 @@ impl Demands {
         &self.wanted
     }
 
-    /// Whether the write removes whatever value the key has now.
-    pub fn replaces(&self, key: &[u8]) -> bool {
-        self.replaced.contains(key)
+    /// Whether the write removes whatever value the key has now, in time for `demand` to take it.
+    pub fn frees(&self, key: &[u8], demand: &Demand) -> bool {
+        self.replaced.get(key).is_some_and(|operation| !self.is_serial || *operation < demand.operation)
     }
 
     /// The values that the write itself gives to a second key, in the order of the operations.

@@ -349,5 +349,16 @@ fn write_may_not_give_one_value_to_two_keys_even_if_one_has_it_already() {
     assert_eq!(rejected(&demands), [2]);
     demands.keep(|demand| demand.key == "user/3");
     assert_eq!(rejected(&demands), [0]);
-    assert!(demands.replaces(b"user/3") && !demands.replaces(b"other/2"));
+    let first = &demands.wanted()[0];
+    assert!(demands.frees(b"user/3", first) && !demands.frees(b"other/2", first));
+}
+
+#[test]
+fn plain_batch_takes_values_only_from_its_earlier_operations() {
+    let (enforced, mut demands) = (Shard::enforcing(Machine::new()).machine.enforced(), Demands::serial());
+    for (operation, key) in ["user/1", "user/2"].into_iter().enumerate() {
+        demands.add(&enforced, operation, &key.into(), Some(ANN.as_bytes())).unwrap();
+    }
+    assert!(demands.frees(b"user/1", &demands.wanted()[1]));
+    assert!(!demands.frees(b"user/2", &demands.wanted()[0]));
 }

@@ -115,7 +115,8 @@ async fn swap(board: &Board, client: &mut Client, number: u64) {
         put(&first, User { email: second_email, write }.to_value(), None, None),
         put(&second, User { email: first_email, write }.to_value(), None, None),
     ];
-    let path = if is_one_slice && client.random().chance(0.7) { Path::Batch } else { Path::Transaction };
+    // A batch is rejected if both keys still have their addresses.
+    let path = if is_one_slice && client.random().chance(0.3) { Path::Batch } else { Path::Transaction };
     let written = send(board, client, path, &first, write, operations).await;
     let is_exchange = first_email.is_some() && second_email.is_some() && board.ready.get().is_some();
     client.add("swaps", u64::from(written == Written::Applied && is_exchange));
