@@ -11,7 +11,7 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::queue::{Receipt, check_visibility, partition_of};
+use krita_proto::queue::{JOBS_MAX, Receipt, check_visibility, partition_of};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use prost::Message as _;
@@ -30,6 +30,12 @@ pub fn translate(
     placement: KeyPlacement,
 ) -> Result<Vec<(usize, KeyOperation)>, Failure> {
     require_hash_tags(placement)?;
+    if jobs.len() > JOBS_MAX {
+        let count = jobs.len();
+        return Err(Failure::invalid(format!(
+            "a request must send or update at most {JOBS_MAX} jobs, not {count}"
+        )));
+    }
     let (mut translator, mut translated) = (Translator::default(), Vec::new());
     for (position, job) in jobs {
         let at_position = |failure| Failure { operation: *position as u32, ..failure };
@@ -215,6 +221,20 @@ mod tests {
             let failure = transaction(jobs, KeyPlacement::HashTag).unwrap_err();
             assert_eq!((failure.code, failure.operation), (ErrorCode::InvalidArgument, 1));
         }
+    }
+
+    #[test]
+    fn request_has_a_limited_number_of_jobs() {
+        let sends = |count: usize| {
+            let send = |id: usize| v1::OperationSend {
+                queue: "q".into(),
+                id: format!("{id:032x}"),
+                ..Default::default()
+            };
+            transaction((1..=count).map(send).map(Kind::Send).collect(), KeyPlacement::HashTag)
+        };
+        assert!(sends(JOBS_MAX).is_ok());
+        assert_eq!(sends(JOBS_MAX + 1).unwrap_err().code, ErrorCode::InvalidArgument);
     }
 
     #[test]
