@@ -23,8 +23,8 @@ impl Budget {
     pub async fn take(self: &Rc<Self>, bytes: u64) -> Share {
         let bytes = bytes.min(self.bytes_max);
         loop {
-            if self.waiting.borrow().is_empty() && self.free.get() >= bytes {
-                return self.share(bytes);
+            if let Some(share) = self.try_take(bytes) {
+                return share;
             }
             let (sender, receiver) = oneshot::channel();
             self.waiting.borrow_mut().push_back((bytes, sender));
@@ -33,6 +33,12 @@ impl Budget {
                 return share;
             }
         }
+    }
+
+    /// Like [`Self::take`], but returns `None` instead of waiting.
+    pub fn try_take(self: &Rc<Self>, bytes: u64) -> Option<Share> {
+        let bytes = bytes.min(self.bytes_max);
+        (self.waiting.borrow().is_empty() && self.free.get() >= bytes).then(|| self.share(bytes))
     }
 
     fn share(self: &Rc<Self>, bytes: u64) -> Share {
@@ -80,6 +86,14 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
+
+    #[test]
+    fn refused_attempt_delays_no_other_request() {
+        let budget = Budget::new(10);
+        let _held = budget.try_take(6).expect("it is free");
+        assert!(budget.try_take(5).is_none());
+        assert!(budget.take(4).now_or_never().is_some());
+    }
 
     #[test]
     fn budget_grants_bytes_in_request_order_and_reclaims_dropped_shares() {

@@ -39,6 +39,10 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_m
 /// An attempt that starts this close to the deadline could end with an unknown outcome.
 const RETRY_MARGIN: Duration = Duration::from_millis(50);
 
+/// One core's memory limit for patched values that wait for claims. It is separate from the [`Patcher`]'s, so that an
+/// unavailable shard delays no patch that needs no claim.
+const CLAIMING_BYTES_MAX: u64 = 32 << 20;
+
 /// Whether the write puts or patches a key that a unique index covers.
 #[inline]
 pub(crate) fn needs_check<R: Runtime>(replica: &Replica<R>, write: &Write) -> bool {
@@ -57,6 +61,7 @@ pub(crate) struct CheckedWriter<R: Runtime> {
     metrics: Rc<CoreMetrics>,
     patcher: Rc<Patcher<R>>,
     reading: Rc<Budget>,
+    claiming: Rc<Budget>,
 }
 
 /// Why an attempt was not proposed.
@@ -89,6 +94,7 @@ impl<R: Runtime> CheckedWriter<R> {
             metrics: handles.metrics.clone(),
             patcher,
             reading,
+            claiming: Budget::new(CLAIMING_BYTES_MAX),
         }
     }
 
@@ -113,13 +119,7 @@ impl<R: Runtime> CheckedWriter<R> {
                 Ok(guard) => guard,
                 Err(failure) => return self.patcher.fail(shard, &request, responder, &failure),
             };
-            let Some(memory) = self.patcher.reserve(write.patch_count(), deadline).await else {
-                return self.patcher.fail(shard, &request, responder, &Failure::deadline());
-            };
-            let checked = self.check(host, shard, &write, deadline).await;
-            // Raft limits the proposed bytes itself.
-            drop(memory);
-            let failure = match checked {
+            let failure = match self.check(host, shard, &write, deadline).await {
                 Ok(attempt) => {
                     let retry = self.leader.with_stamp(shard, |replica, stamp| {
                         replica.proposer().propose_attempt(stamp, &write, attempt, deadline, responder)
@@ -158,11 +158,25 @@ impl<R: Runtime> CheckedWriter<R> {
         if self.replicas.inspect(shard, |replica| replica.is_current()) != Some(true) {
             self.replicas.barrier(shard, self.runtime.now(), deadline).await?;
         }
+        let mut memory =
+            self.patcher.reserve(write.patch_count(), deadline).await.ok_or_else(Failure::deadline)?;
         let Resolved { operations, step } = self.patcher.resolve(shard, write, deadline).await?;
         let start = self.replicas.inspect(shard, |replica| self.start(replica, write, &operations));
         let Start { clearance, mut demands, view, verified } = start.ok_or_else(shard_left)??;
         keep_held(&mut demands, view, &verified).await?;
-        match claim(host, &demands, deadline).await {
+        if write.has_patches() && !demands.wanted().is_empty() {
+            let bytes: usize =
+                operations.iter().filter_map(|it| it.action.value()).map(|put| put.value.len()).sum();
+            let busy = "too many patches wait for unique values; nothing was applied";
+            memory = self
+                .claiming
+                .try_take(bytes as u64)
+                .ok_or_else(|| Setback::Retry(Failure::overloaded(busy)))?;
+        }
+        let verdict = claim(host, &demands, deadline).await;
+        // Raft limits the proposed bytes itself.
+        drop(memory);
+        match verdict {
             Ok(Verdict::Free { moves_values }) => Ok(Attempt {
                 operations,
                 step: Step::Patch(step),

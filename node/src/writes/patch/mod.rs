@@ -10,7 +10,6 @@
 
 use std::rc::Rc;
 
-use futures_util::FutureExt as _;
 use krita_node_api::context::MetaView;
 use krita_node_api::metrics::{CoreMetrics, count};
 use krita_node_api::request::{Action, Write};
@@ -131,7 +130,7 @@ impl<R: Runtime> Patcher<R> {
 
     /// Reserves memory for the patched values of a transaction, if it is free now.
     pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Share> {
-        self.results.take(bytes as u64).now_or_never()
+        self.results.try_take(bytes as u64)
     }
 
     /// Merges the patches into the current values. The caller holds the keys, and has reserved memory.
