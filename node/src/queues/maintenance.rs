@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use krita_node_api::queue::layout::{Area, label};
+use krita_node_api::queue::layout::{Area, PLACE_DIGITS, label};
 use krita_node_api::request::Action;
 use krita_node_base::failure::Failure;
 use krita_proto::v1;
@@ -30,35 +30,34 @@ pub(super) struct Progress {
     pub(super) has_more: bool,
 }
 
-/// Admits dead letters again, in the order of their ids, until the time `until`.
+/// Admits dead letters again, until the time `until`. They are stored in the order in which they have failed, which
+/// within a group is the order of that group. A request with ids therefore reads the keys of all dead letters.
 pub(super) async fn redrive<R: Runtime>(
     partition: &mut Partition<'_, R>,
     request: &v1::QueueRedrive,
     until: Instant,
 ) -> Result<Progress, Failure> {
     let (store, mut progress) = (partition.store, Progress::default());
-    let mut ids: Vec<&str> = request.ids.iter().map(String::as_str).collect();
-    ids.sort_unstable();
-    ids.dedup();
-    // Every item starts with the empty id.
-    ids.extend(request.ids.is_empty().then_some(""));
+    let ids: BTreeSet<&str> = request.ids.iter().map(String::as_str).collect();
     let (mut plan, mut allowance) = (Plan::new(store, partition.counts)?, Allowance::new(MOVES_MAX));
-    for id in ids {
-        let mut dead = Cursor::new(store.layout.range(Area::Dead, id), PAGE_ITEMS);
-        while let Some(item) = dead.take(store).await? {
-            if !allowance.is_left() {
-                partition.commit(plan).await?;
-                if store.runtime().now() >= until && progress.jobs > 0 {
-                    return Ok(Progress { has_more: true, ..progress });
-                }
-                (plan, allowance) = (Plan::new(store, partition.counts)?, Allowance::new(MOVES_MAX));
+    let mut dead = Cursor::new(store.layout.range(Area::Dead, ""), PAGE_ITEMS);
+    while let Some(item) = dead.take(store).await? {
+        let id = store.layout.item(&item.key).and_then(|name| name.get(PLACE_DIGITS..)).unwrap_or_default();
+        if !ids.is_empty() && !ids.contains(id) {
+            continue;
+        }
+        if !allowance.is_left() {
+            partition.commit(plan).await?;
+            if store.runtime().now() >= until && progress.jobs > 0 {
+                return Ok(Progress { has_more: true, ..progress });
             }
-            let job = plan.remove(Area::Dead, &item).await?;
-            allowance.spend(job.as_ref());
-            if let Some(job) = job {
-                plan.admit(v1::QueueJob { attempts: 0, ready_at_ms: plan.now_ms, ..job }).await?;
-                progress.jobs += 1;
-            }
+            (plan, allowance) = (Plan::new(store, partition.counts)?, Allowance::new(MOVES_MAX));
+        }
+        let job = plan.remove(Area::Dead, &item).await?;
+        allowance.spend(job.as_ref());
+        if let Some(job) = job {
+            plan.admit(v1::QueueJob { attempts: 0, ready_at_ms: plan.now_ms, ..job }).await?;
+            progress.jobs += 1;
         }
     }
     partition.commit(plan).await?;

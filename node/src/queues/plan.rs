@@ -156,7 +156,7 @@ impl<'a, R: Runtime> Plan<'a, R> {
 
     /// Stores a job as a dead letter. The caller must then [`Self::advance`] its group.
     pub(super) fn bury(&mut self, job: v1::QueueJob) {
-        let item = format!("{}{}", job.id, self.next_place());
+        let item = format!("{}{}", self.next_place(), job.id);
         self.store_job(Area::Dead, &item, &v1::QueueJob { ready_at_ms: self.now_ms, ..job });
     }
 

@@ -311,6 +311,27 @@ fn group_stays_in_order_through_nacks_timeouts_dead_letters_and_redrives() {
 }
 
 #[test]
+fn redrive_keeps_the_order_of_a_group_whose_ids_descend() {
+    run(async |test| {
+        let id = |number: u8| format!("{number:032x}");
+        for (body, number) in [("a", 3), ("b", 2), ("c", 1)] {
+            test.commit(vec![Kind::Send(v1::OperationSend { id: id(number), ..job(body, "g") })])
+                .await
+                .unwrap();
+            let jobs = test.receive(1, 2_000).await;
+            test.commit(vec![nack(&jobs[0], v1::NackAction::DeadLetter)]).await.unwrap();
+        }
+        assert_eq!(test.change(Change::Redrive(v1::QueueRedrive { ids: vec![id(1), id(3)] })).await, 2);
+        assert_eq!(test.change(Change::Redrive(v1::QueueRedrive::default())).await, 1);
+        for expected in ["a", "c", "b"] {
+            let jobs = test.receive(10, 2_000).await;
+            assert_eq!(bodies(&jobs), [expected]);
+            test.commit(vec![ack(&jobs[0])]).await.unwrap();
+        }
+    });
+}
+
+#[test]
 fn group_that_overflows_the_mailbox_stays_in_order_and_blocks_no_other_job() {
     run(async |test| {
         test.send((0..400).map(|number| job(number, "g"))).await.unwrap();

@@ -38,7 +38,7 @@ pub enum Area {
     Timer,
     /// `CLAIM`: the result that an ack or a nack has left for the leader.
     Result,
-    /// `ID PLACE`: a dead letter.
+    /// `PLACE ID`: a dead letter.
     Dead,
     /// `GROUP`: exists while a job of the group is ready, delayed or claimed.
     Group,
@@ -89,7 +89,7 @@ impl Area {
                 item.split_once('-').is_some_and(|(_, place)| is_hex(place.as_bytes(), PLACE_DIGITS))
             }
             Self::Claimed | Self::Timer | Self::Result => is_claim(item.as_bytes()),
-            Self::Dead => is_hex(item.as_bytes(), ID_DIGITS + PLACE_DIGITS),
+            Self::Dead => is_hex(item.as_bytes(), PLACE_DIGITS + ID_DIGITS),
             Self::Group | Self::Order | Self::Deduplication => !item.is_empty(),
             Self::Counts | Self::Settings | Self::Full | Self::Paused => item.is_empty(),
         }
