@@ -36,6 +36,10 @@ const LINGER_MS: u64 = 20;
 /// How long the end of a claim is postponed while a transaction has locked it.
 const LOCKED_PAUSE_MS: u64 = 20;
 
+/// Why a paused partition rejects a request.
+pub(super) const PAUSED: &str =
+    "the queue is paused until its restore has finished; repeat the restore if it was interrupted";
+
 /// The claims in flight, each with the log time at which it needs the leader.
 #[derive(Default)]
 struct Claims {
@@ -93,7 +97,7 @@ pub(super) struct Partition<'a, R: Runtime> {
     /// The settings that differ from the defaults; `None` if the queue was never configured.
     settings: Option<v1::QueueSettings>,
     is_full: bool,
-    is_paused: bool,
+    pub(super) is_paused: bool,
     is_registered: bool,
     /// The numbers of jobs in the [`COUNTED`] areas, and the numbers that [`Area::Counts`] has.
     pub(super) counts: v1::QueueCounts,
@@ -200,9 +204,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
 
     /// Why the partition must take no step, if it must not.
     pub(super) fn obstacle(&self) -> Option<Failure> {
-        let paused =
-            "the queue is paused until its restore has finished; repeat the restore if it was interrupted";
-        self.is_paused.then(|| Failure::unavailable(paused)).or_else(|| self.store.lack_of_space())
+        self.is_paused.then(|| Failure::unavailable(PAUSED)).or_else(|| self.store.lack_of_space())
     }
 
     pub(super) fn settings(&self) -> v1::QueueSettings {

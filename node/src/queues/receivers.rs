@@ -24,12 +24,16 @@ use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
 
 use crate::queues::Requests;
 use crate::queues::admin::Administrator;
+use crate::queues::partition::PAUSED;
 
 /// How many queues the clients of one core may receive from at a time.
 const QUEUE_LIMITS: QuotaLimits = QuotaLimits { per_token: 1024, total: 2 * 1024 };
 
 /// The longest wait of one watch.
 const WATCH_MS: u32 = 5_000;
+
+/// The wait of a watch on a partition that was paused. It is short, so that the hint soon shows the end of the pause.
+const PAUSED_WATCH_MS: u32 = 100;
 
 /// The timeout of a claim or a probe, and of a watch in addition to its wait.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -78,6 +82,10 @@ struct Hint {
 }
 
 impl Hint {
+    fn is_paused(&self) -> bool {
+        self.failure.as_ref().is_some_and(|failure| failure.message.contains(PAUSED))
+    }
+
     fn unreserved(&self) -> u64 {
         self.claimable.saturating_sub(self.reserved)
     }
@@ -122,9 +130,12 @@ impl Queue {
         }
     }
 
-    /// The last failure, if no partition responds.
+    /// The last failure, if a partition is paused or none responds. A pause may never end without an operator.
     fn outage(&self) -> Option<Failure> {
         let hints = self.hints.borrow();
+        if let Some(paused) = hints.iter().find(|hint| hint.is_paused()) {
+            return paused.failure.clone();
+        }
         hints[0].failure.clone().filter(|_| hints.iter().all(|hint| hint.failure.is_some()))
     }
 }
@@ -288,8 +299,9 @@ impl<R: Runtime, Q: Requests> Receivers<R, Q> {
     async fn watch(self: Rc<Self>, queue: Rc<Queue>, partition: u32) {
         let limit = Duration::from_millis(WATCH_MS.into()) + ROUND_TIMEOUT;
         loop {
-            let result =
-                self.admin.request_once(&queue.name, partition, Action::WatchMs(WATCH_MS), limit).await;
+            let is_paused = queue.hints.borrow()[partition as usize].is_paused();
+            let action = Action::WatchMs(if is_paused { PAUSED_WATCH_MS } else { WATCH_MS });
+            let result = self.admin.request_once(&queue.name, partition, action, limit).await;
             queue.record(partition, &result);
             queue.wake_next();
             if result.is_err() {

@@ -461,6 +461,17 @@ fn restore_that_stalls_and_is_repeated_keeps_each_new_job_once_and_in_order() {
 }
 
 #[test]
+fn waiting_receiver_learns_that_one_partition_is_paused() {
+    run(async |test| {
+        let pause = |action| vec![operation(Layout::new(QUEUE, 3).key(Area::Paused, ""), action)];
+        test.shard.write_all(pause(Action::Put(Bytes::new()))).await.unwrap();
+        assert_eq!(test.receive_until(u64::MAX, 1, 2_000).await, None);
+        test.shard.write_all(pause(Action::Delete)).await.unwrap();
+        assert!(test.receive(1, 2_000).await.is_empty());
+    });
+}
+
+#[test]
 fn group_continues_after_a_client_has_deleted_its_first_job() {
     run(async |test| {
         test.send(["a", "b", "c", "d"].map(|body| job(body, "g"))).await.unwrap();
@@ -479,7 +490,8 @@ fn group_continues_after_a_client_has_deleted_its_first_job() {
 #[test]
 fn more_queues_than_workers_are_all_served() {
     run(async |test| {
-        test.send([v1::OperationSend { delay_ms: 3_000, ..job("a", "") }]).await.unwrap();
+        test.send([v1::OperationSend { delay_ms: 7_000, ..job("a", "") }, job("b", "")]).await.unwrap();
+        assert_eq!(bodies(&test.receive(1, 0).await), ["b"]);
         // Each of these queues starts eight workers, which would stay for 20 s.
         for number in 0..12 {
             let (admin, queue) = (&test.queues.admin, number.to_string());
@@ -488,7 +500,9 @@ fn more_queues_than_workers_are_all_served() {
             test.shard.pass(600).await;
             test.queues.service.tick(test.shard.context.runtime.now());
         }
+        // The delay and then the visibility timeout end after the eviction.
         assert_eq!(bodies(&test.receive(1, 2_000).await), ["a"]);
+        assert_eq!(bodies(&test.receive(1, 5_000).await), ["b"]);
     });
 }
 

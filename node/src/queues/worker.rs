@@ -16,7 +16,7 @@ use crate::queues::Requests;
 use crate::queues::admin::Administrator;
 use crate::queues::mailbox::{Mailbox, Request};
 use crate::queues::maintenance::{self, Progress};
-use crate::queues::partition::{Partition, StoredCounts};
+use crate::queues::partition::{PAUSED, Partition, StoredCounts};
 use crate::queues::store::Store;
 
 /// The pause before a partition is loaded again after a failure.
@@ -40,6 +40,9 @@ const DEPTH_CHECK_UNCHANGED: Duration = Duration::from_secs(1);
 
 /// The interval between checks of a full disk.
 const SPACE_CHECK: Duration = Duration::from_secs(1);
+
+/// How long a partition may be paused without a write of its restore, before that is logged.
+const PAUSE_WARNING: Duration = Duration::from_secs(60);
 
 /// Why a loaded partition is dropped, other than a failure.
 enum Exit {
@@ -112,7 +115,11 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
             Partition::load(&self.store, mailbox, &self.metrics.queues, self.stored_counts.get()).await?;
         let mut has_idled = false;
         let mut needs_repair = self.stored_counts.get() == StoredCounts::Suspect;
+        let mut warn_at = partition.is_paused.then(|| runtime.now() + PAUSE_WARNING);
         while !mailbox.is_disturbed.get() {
+            if warn_at.take_if(|at| runtime.now() >= *at).is_some() {
+                tracing::warn!(queue = self.store.layout.queue(), "{PAUSED}");
+            }
             let now_ms = partition.refresh().await?;
             let obstacle = partition.obstacle();
             match &obstacle {
