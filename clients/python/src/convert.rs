@@ -118,7 +118,7 @@ pub(crate) fn addition(
     Ok(add)
 }
 
-fn integer(object: &Bound<'_, PyAny>, name: &str) -> PyResult<i64> {
+pub(crate) fn integer(object: &Bound<'_, PyAny>, name: &str) -> PyResult<i64> {
     let py = object.py();
     match object.extract::<i64>() {
         Ok(integer) => Ok(integer),

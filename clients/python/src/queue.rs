@@ -13,7 +13,7 @@ use pyo3::types::PyBytes;
 use tokio::sync::watch::Sender;
 
 use crate::call::Call;
-use crate::convert::{Reply, data, duration, failure, invalid};
+use crate::convert::{Reply, data, duration, failure, integer, invalid};
 use crate::expiry::seconds;
 use crate::handle::Handle;
 use crate::process::{Owned, Process};
@@ -27,12 +27,18 @@ pub(crate) type UpdateArguments<'py> = (String, Option<Bound<'py, PyAny>>, Optio
 
 /// The fields of `QueueSettings`, with durations in seconds.
 type SettingsArguments<'py> = (
-    Option<u32>,
     Option<Bound<'py, PyAny>>,
     Option<Bound<'py, PyAny>>,
-    Option<u64>,
+    Option<Bound<'py, PyAny>>,
+    Option<Bound<'py, PyAny>>,
     Option<Bound<'py, PyAny>>,
 );
+
+fn unsigned<T: TryFrom<i64>>(object: &Bound<'_, PyAny>, name: &str) -> PyResult<T> {
+    let number = integer(object, name)?;
+    let problem = if number < 0 { "must not be negative" } else { "is too large" };
+    T::try_from(number).map_err(|_| invalid(object.py(), format!("{name} {problem}: {number}")))
+}
 
 /// The result of a call on a queue. `kritaclient._jobs` describes the tuples that it becomes.
 pub(crate) enum QueueReply {
@@ -173,10 +179,10 @@ impl Queue {
             PyResult::Ok(length.map(|length| (length.as_secs_f64() * 1000.0).round() as u64))
         };
         let settings = v1::QueueSettings {
-            max_attempts,
+            max_attempts: max_attempts.map(|it| unsigned(&it, "max_attempts")).transpose()?,
             backoff_ms: milliseconds(backoff, "backoff")?,
             max_backoff_ms: milliseconds(max_backoff, "max_backoff")?,
-            max_depth,
+            max_depth: max_depth.map(|it| unsigned(&it, "max_depth")).transpose()?,
             deduplication_window_ms: milliseconds(window, "deduplication_window")?,
         };
         self.call(py, timeout, move |queue| async move {

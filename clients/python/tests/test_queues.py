@@ -163,6 +163,9 @@ def test_invalid_arguments_are_rejected(client: KritaClient, queue: Queue) -> No
         lambda: queue.send_many(range(1001)),
         lambda: queue.receive(visibility=0),
         lambda: queue.receive(prefetch=0),
+        lambda: queue.configure(max_attempts=-1),
+        lambda: queue.configure(max_attempts=2**32),
+        lambda: queue.configure(max_depth=-1),
         lambda: client.transact(lambda t: queue.within(t).send("x", delay=1e9)),
     ):
         with pytest.raises(RequestError):
