@@ -137,6 +137,12 @@ impl Increments {
             let bound = match name.trim() {
                 "at_least" => increments.last_mut().map(|increment| &mut increment.at_least),
                 "at_most" => increments.last_mut().map(|increment| &mut increment.at_most),
+                field if resembles_bound(field) => {
+                    return Err(Error::new(format!(
+                        "write a bound as at_least or at_most; to increment a field named {field}, put it in double \
+                         quotes"
+                    )));
+                }
                 field => {
                     let path = Path::parse(field).map_err(|error| Error::new(format!("{field}: {error}")))?;
                     increments.push(Increment::new(path, number));
@@ -186,13 +192,18 @@ impl fmt::Display for Increments {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, Increment { path, delta, at_least, at_most }) in self.0.iter().enumerate() {
             let (separator, field) = (if index == 0 { "" } else { "," }, path.to_string());
-            let mark = if matches!(field.as_str(), "at_least" | "at_most") { "\"" } else { "" };
+            let mark = if resembles_bound(&field) { "\"" } else { "" };
             write!(f, "{separator}{mark}{field}{mark}={delta}")?;
             at_least.iter().try_for_each(|bound| write!(f, ",at_least={bound}"))?;
             at_most.iter().try_for_each(|bound| write!(f, ",at_most={bound}"))?;
         }
         Ok(())
     }
+}
+
+/// Whether `name` is some spelling of a bound. Taking `at-least` for a field would silently drop the bound.
+fn resembles_bound(name: &str) -> bool {
+    matches!(name.replace(['_', '-'], "").to_ascii_lowercase().as_str(), "atleast" | "atmost")
 }
 
 /// Returns the merge patch that sets each field to its sum. The first `depth` names of every path lead to `object`, and
@@ -275,6 +286,15 @@ mod tests {
             ["", "a", "a=x", "a=1,a=2", "a.b=1,a=1", "at_least=0", "a=1,at_least=2,at_most=1", "a[]=1"];
         for text in wrong.into_iter().chain([many.join(",").as_str()]) {
             assert!(Increments::parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn misspelled_bound_is_not_a_field() {
+        for name in ["atleast", "at-least", "atMost", "AT_MOST"] {
+            assert!(Increments::parse(&format!("a=-1,{name}=0")).is_err(), "{name}");
+            let quoted = Increments::parse(&format!("a=-1,\"{name}\"=0")).unwrap();
+            assert_eq!(Increments::parse(&quoted.to_string()), Ok(quoted));
         }
     }
 
