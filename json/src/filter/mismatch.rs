@@ -4,7 +4,7 @@
 use std::fmt;
 
 use super::{Comparison, FieldValue, Filter, Node, Predicate};
-use crate::document::visit_matches;
+use crate::document::{visit_from, visit_matches};
 use crate::{Path, Scalar};
 
 /// A condition that cannot hold for a value, whatever its constant, because of the type of the field. The `Display`
@@ -38,11 +38,15 @@ pub enum FieldType {
 
 impl Filter {
     /// Returns the conditions that fail for `value` because of a field's type, sorted and distinct. Returns none if
-    /// the value matches. Missing fields, nulls and negated conditions are never reported.
+    /// the value matches. Nulls and negated conditions are never reported, and a missing field only if its path
+    /// leads into an array.
     pub fn type_mismatches(&self, value: &[u8]) -> Vec<TypeMismatch> {
         let mut mismatches = Vec::new();
         if let Some(fields) = self.fields(value).filter(|fields| !self.root.holds(&self.stems, fields)) {
-            collect(&self.root, &self.stems, &fields, &mut mismatches);
+            let mut missing = None;
+            collect(&self.root, &self.stems, &fields, &mut mismatches, &mut missing);
+            // This parses the value again, so it is done for one field only.
+            mismatches.extend(missing.and_then(|path| array_on_path(path, value)));
         }
         mismatches.sort();
         mismatches.dedup();
@@ -92,20 +96,46 @@ impl fmt::Display for TypeMismatch {
     }
 }
 
-fn collect(
-    node: &Node,
+/// Adds the mismatches in `node`, and sets `missing` to its first nested field that the value lacks.
+fn collect<'a>(
+    node: &'a Node,
     stems: &[Path],
     fields: &[Option<FieldValue<'_>>],
     mismatches: &mut Vec<TypeMismatch>,
+    missing: &mut Option<&'a Path>,
 ) {
     match node {
         Node::Condition(path, predicate) => {
             let stem = fields[path.stem_position(stems)].as_ref();
+            if stem.is_none() && missing.is_none() && path.stem_names().len() > 1 {
+                *missing = Some(path);
+            }
             mismatches.extend(stem.and_then(|stem| of_condition(path, predicate, stem.text)));
         }
-        Node::List(_, nodes) => nodes.iter().for_each(|node| collect(node, stems, fields, mismatches)),
+        Node::List(_, nodes) => {
+            nodes.iter().for_each(|node| collect(node, stems, fields, mismatches, missing));
+        }
         Node::Not(_) => {}
     }
+}
+
+/// Reports the array at which `path` needs an object, as `lines.sku` does if `lines[].sku` was meant. `value` is JSON.
+fn array_on_path(path: &Path, value: &[u8]) -> Option<TypeMismatch> {
+    let (_, parents) = path.stem_names().split_last()?;
+    let mut text = str::from_utf8(value).ok()?;
+    for depth in 0..parents.len() {
+        let mut member = None;
+        visit_from(text, &parents[..=depth], depth, &[], &mut |found| {
+            member = Some(found);
+            true
+        });
+        text = member?;
+        if text.starts_with('[') {
+            let field = Path::new(&parents[..=depth]).ok()?;
+            return Some(TypeMismatch { field, expected: FieldType::Object, found: FieldType::Array });
+        }
+    }
+    None
 }
 
 fn of_condition(path: &Path, predicate: &Predicate, stem: &str) -> Option<TypeMismatch> {
