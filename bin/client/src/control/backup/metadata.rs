@@ -249,6 +249,11 @@ impl Metadata {
 }
 
 impl Plan {
+    /// Whether the plan creates a unique index, which admits duplicates until it is built.
+    pub(super) fn has_unique_index(&self) -> bool {
+        self.changes.iter().any(|change| matches!(change, Change::CreateIndex(index) if index.unique))
+    }
+
     pub(super) fn counts(&self) -> Counts {
         let count =
             |is_kind: fn(&Change) -> bool| self.changes.iter().filter(|change| is_kind(change)).count();
@@ -459,6 +464,8 @@ mod tests {
             serde_json::from_value::<Metadata>(json.clone()).unwrap().plan(&cluster(feature, vec![]))
         };
         assert_eq!(plan(&json, Feature::CompoundIndexes).changes, [Change::CreateIndex(index)]);
+        assert!(plan(&json, Feature::CompoundIndexes).has_unique_index());
+        assert!(!plan(&json, Feature::HashTags).has_unique_index());
         assert_eq!(plan(&json, Feature::HashTags).skipped.len(), 1);
         // This is all that an older kritactl reads or writes.
         json["indexes"]["i"].as_object_mut().unwrap().retain(|name, _| name == "prefix" || name == "field");

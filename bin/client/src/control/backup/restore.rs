@@ -201,6 +201,11 @@ fn restore_all(
         if indexes > 0 && !dry_run {
             note::say("note: the indexes are being built; follow them with `kritactl index list`");
         }
+        if plan.as_ref().is_some_and(Plan::has_unique_index) && !dry_run {
+            note::say(
+                "note: a unique index can admit duplicates until it is ready; wait for that before you write",
+            );
+        }
         if tokens > 0 {
             note::say("note: this includes tokens that were revoked after the backup; revoke those again");
         }
