@@ -425,7 +425,10 @@ impl MemtableView {
 
     pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
         let state = self.memtable.state.borrow();
-        let (key, newest) = state.newest.get_key_value(key)?;
+        let (key, newest) = match Key::short(key) {
+            Some(short) => state.newest.get_key_value(&short),
+            None => state.newest.get_key_value(key),
+        }?;
         state.seen(key, newest, Some(self.sequence)).map(Stored::to_entry)
     }
 

@@ -448,7 +448,7 @@ impl Merge {
         let share = (missing * largest).div_ceil(total);
         let wanted = match self.level {
             Level::Shards => share + 2 * share.isqrt(),
-            Level::Nodes => (share + 5 * share.isqrt()).max(NODE_ITEMS_MIN),
+            Level::Nodes => (share + (25 * share * (total - largest) / total).isqrt()).max(NODE_ITEMS_MIN),
         };
         wanted.min(missing)
     }

@@ -181,5 +181,5 @@ fn small_page_takes_one_round_even_if_one_node_has_all_of_its_keys() {
         );
         merge.next_round().unwrap().limits.items_max
     };
-    assert_eq!([20, 32, 1_000].map(items_max), [20, 32, 40]);
+    assert_eq!([20, 32, 1_000].map(items_max), [20, 32, 42]);
 }
