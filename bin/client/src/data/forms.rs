@@ -467,6 +467,13 @@ mod tests {
     }
 
     #[test]
+    fn row_with_a_key_is_not_an_operation_on_a_job() {
+        assert_eq!(pairs(b"key,value,op\na,1,send\n", "", ""), expected(&[("a", "1")]));
+        assert!(pairs(b"key,value,op\na,1,delete\n", "", "").is_err());
+        assert!(pairs(br#"{"op":"send","queue":"q","value":"1"}"#, "", "").is_err());
+    }
+
+    #[test]
     fn base64_columns_are_decoded() {
         let both = b"key,value,key_base64,value_base64\na,1,,\nb,,,Mg==\n,3,Yw==,\nd,,,\n";
         assert_eq!(pairs(both, "", ""), expected(&[("a", "1"), ("b", "2"), ("c", "3"), ("d", "")]));

@@ -213,8 +213,8 @@ pub(super) fn ignored_fields(object: &Map<String, Value>) -> impl Iterator<Item 
 pub(super) fn is_batch_only(name: &str, value: Option<&str>) -> bool {
     match name {
         "op" => {
-            let names = ["delete", "touch", "get", "check", "check_range", "send", "ack", "nack", "extend"];
-            value.is_some_and(|value| names.contains(&value))
+            // Operations on jobs have no key, so `import` rejects them anyway. With a key, `send` is the user's data.
+            value.is_some_and(|value| ["delete", "touch", "get", "check", "check_range"].contains(&value))
         }
         "if_absent" | "if_version" | "if_value" | "if_value_base64" => true,
         _ => false,
