@@ -2,26 +2,22 @@ import js from '@eslint/js';
 import globals from 'globals';
 import typescript from 'typescript-eslint';
 
-// The rules that need type information take several times as long as all others, so only the long checks have them.
-const TYPED = {
-  files: ['src/**/*.ts'],
-  ignores: ['src/wire.ts'],
-  extends: [typescript.configs.recommendedTypeCheckedOnly],
-  languageOptions: { parserOptions: { projectService: true, tsconfigRootDir: import.meta.dirname } },
-  rules: {
-    // The reason of an AbortSignal can be any value, and is passed on as it is.
-    '@typescript-eslint/prefer-promise-reject-errors': 'off',
-    '@typescript-eslint/switch-exhaustiveness-check': ['error', { considerDefaultExhaustiveForUnions: true }],
-  },
-};
-
 export default typescript.config(
   { ignores: ['dist', 'build'] },
   js.configs.recommended,
   { rules: { eqeqeq: 'error', 'no-var': 'error', 'prefer-const': 'error', 'max-lines': ['error', 600] } },
   { files: ['**/*.js'], languageOptions: { globals: globals.node } },
   { files: ['src/**/*.ts'], extends: [typescript.configs.recommended], rules: { 'no-console': 'error' } },
-  ...(process.env.KRITA_LONG ? [TYPED] : []),
+  {
+    files: ['src/**/*.ts'],
+    extends: [typescript.configs.recommendedTypeCheckedOnly],
+    languageOptions: { parserOptions: { project: 'tsconfig.json', tsconfigRootDir: import.meta.dirname } },
+    rules: {
+      // The reason of an AbortSignal can be any value, and is passed on as it is.
+      '@typescript-eslint/prefer-promise-reject-errors': 'off',
+      '@typescript-eslint/switch-exhaustiveness-check': ['error', { considerDefaultExhaustiveForUnions: true }],
+    },
+  },
   {
     // These modules also run in browsers.
     files: ['src/*.ts'],
