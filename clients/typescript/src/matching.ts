@@ -1,5 +1,5 @@
 // Evaluates filters and orders values in the client, for the buffered writes of a transaction, which the servers cannot
-// see. docs/reference/filters.md defines the rules, and tests/queries.test.js compares the results with a server's.
+// see. docs/reference/filters.md defines the rules, and tests/shared/queries.js compares the results with a server's.
 
 import { compare } from './data.js';
 import { RequestError } from './errors.js';

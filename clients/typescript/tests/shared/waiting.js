@@ -7,21 +7,8 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import * as krita from 'kritaclient';
 
-import {
-  CLEAN_ENVIRONMENT,
-  LONG,
-  PACKAGE,
-  intercepted,
-  isWrite,
-  range,
-  rejection,
-  run,
-  startNode,
-  until,
-} from './support.js';
-
-const node = await startNode();
-const db = node.client();
+import { CLEAN_ENVIRONMENT, LONG, PACKAGE, intercepted, isWrite, range, rejection, run, until } from '../support.js';
+import { db, node } from './node.js';
 
 test('a watch delivers the initial state, then each transaction', async () => {
   await db.putMany({ 'flag/a': '1', 'flag/b': '2' });

@@ -5,10 +5,9 @@ import { test } from 'node:test';
 
 import * as krita from 'kritaclient';
 
-import { range, rejection, startNode } from './support.js';
+import { range, rejection } from '../support.js';
+import { db, node } from './node.js';
 
-const node = await startNode();
-const db = node.client();
 const texts = async (...keys) => (await db.getTogether(keys)).map((entry) => entry?.text());
 
 test('contended transfers all finish, and readers see a constant total', async () => {

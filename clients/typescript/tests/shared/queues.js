@@ -6,10 +6,8 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import * as krita from 'kritaclient';
 
-import { intercepted, isWrite, loseResponse, range, rejection, startNode, until } from './support.js';
-
-const node = await startNode();
-const db = node.client();
+import { intercepted, isWrite, loseResponse, range, rejection, until } from '../support.js';
+import { db, node } from './node.js';
 
 const bodies = (count) => range(count).map((body) => ({ body }));
 const one = async (queue, options) => (await queue.receiveBatch(1, { wait: 10, ...options }))[0];
@@ -90,7 +88,7 @@ test('a transaction sends and acknowledges if and only if it commits', async () 
     if (sent.push(queue.within(t).send(1)) === 1) await db.put('order/1', 'conflict');
   });
   await rejection(
-    db.transact((t) => (queue.within(t).send(2), t.add('stock', -1, { atLeast: 0 }))),
+    db.transact((t) => (queue.within(t).send(2), t.add('order/stock', -1, { atLeast: 0 }))),
     krita.OutOfBounds,
   );
   const [job, ...others] = await queue.receiveBatch(9, { visibility: 0.05 });
@@ -160,7 +158,7 @@ test('prefetched jobs are released when the loop, the signal or the client ends'
 });
 
 test('a slow worker gets no job whose visibility timeout is half over', async () => {
-  const queue = db.queue('slow');
+  const queue = db.queue('slow worker');
   await queue.sendMany(bodies(2));
   const jobs = queue.receive({ prefetch: 2, visibility: 1 })[Symbol.asyncIterator]();
   await (await jobs.next()).value.ack();

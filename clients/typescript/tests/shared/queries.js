@@ -6,10 +6,8 @@ import { test } from 'node:test';
 import * as krita from 'kritaclient';
 import { Decimal, Increment, field } from 'kritaclient';
 
-import { intercepted, isWrite, loseResponse, range, rejection, startNode } from './support.js';
-
-const node = await startNode();
-const db = node.client();
+import { intercepted, isWrite, loseResponse, range, rejection } from '../support.js';
+import { db, node } from './node.js';
 
 const INDEXES = {
   email: { prefix: 'user/', field: 'email', unique: true },
@@ -75,6 +73,13 @@ test('a violation fails only its own put, whether puts share a request or not', 
     for (const n of failed) assert.deepEqual([outcomes[n].name, outcomes[n].key], ['UniqueViolation', pairs[n][0]]);
     assert.equal(await db.count(`user/{${tag}}`), 6);
   }
+});
+
+test('puts that share a request do not swap unique values', async () => {
+  const [ann, bob] = ['user/{swap}ann', 'user/{swap}bob'];
+  await Promise.all([ann, bob].map((key) => db.putJson(key, { email: key })));
+  const swaps = [db.putJson(ann, { email: bob }), db.putJson(bob, { email: ann })];
+  await Promise.all(swaps.map((put) => rejection(put, krita.UniqueViolation)));
 });
 
 test('aggregates are exact', async () => {

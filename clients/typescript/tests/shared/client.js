@@ -6,12 +6,11 @@ import { test } from 'node:test';
 
 import * as krita from 'kritaclient';
 
-import { WIRE_FILE, wireTypes } from '../scripts/generate.js';
-import { LONG, range, rejection, startNode, until } from './support.js';
+import { WIRE_FILE, wireTypes } from '../../scripts/generate.js';
+import { LONG, range, rejection, until } from '../support.js';
+import { db, node } from './node.js';
 
 const { Decimal, field } = krita;
-const node = await startNode();
-const db = node.client();
 
 test('the wire types match the OpenAPI document', async () => {
   const isCurrent = readFileSync(WIRE_FILE, 'utf8') === (await wireTypes(node.environment));
