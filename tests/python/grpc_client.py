@@ -161,7 +161,9 @@ def test_a_unique_index_rejects_a_duplicate():
     def readiness():
         return [index.ready for index in STUB.ListIndexes(data_pb2.ListIndexes(name=name), metadata=AUTHORIZED).indexes]
 
-    STUB.CreateIndex(service_pb2.IndexCreate(name=name, prefix=prefix, field=email, unique=True), metadata=AUTHORIZED)
+    STUB.CreateIndex(
+        service_pb2.IndexCreate(name=name, prefix=prefix, fields=[email], unique=True), metadata=AUTHORIZED
+    )
     try:
         await_value(readiness, [True])
         put(STUB, prefix + b"ann", b'{"email": 1}')

@@ -86,7 +86,8 @@ def test_late_worker_cannot_commit(client: KritaClient, queue: Queue, prefix: st
     with pytest.raises(JobLost):
         finish(late)
     finish(current)
-    assert (runs, client.get(prefix + "sent")) == ([1, 2], "1")
+    assert runs == [1, 2]
+    assert client.get(prefix + "sent") == "1"
 
 
 def test_failed_job_becomes_a_dead_letter_and_is_redriven(queue: Queue) -> None:

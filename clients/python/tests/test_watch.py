@@ -216,7 +216,8 @@ def test_filter_reports_records_that_enter_and_leave(client: KritaClient, prefix
         client.delete(a)
         client.patch(b, {"open": True, "note": None}, ttl=0.2)
         changes = [next(watch) for _ in range(4)]
-    assert [(change.kind, change.key) for change in changes] == [("put", a), ("leave", a), ("put", b), ("expire", b)]
+    assert [change.kind for change in changes] == ["put", "leave", "put", "expire"]
+    assert [change.key.text for change in changes] == [a, a, b, b]
     assert [changes[0].previous, changes[1].previous, changes[3].previous] == [None, '{"open":true}', '{"open":true}']
     assert changes[2].previous == '{"open":false,"note":"' + "x" * 2000 + '"}'
 

@@ -419,8 +419,15 @@ class IndexBuildFailed(UniqueViolation):
 
     advice = "drop the index, correct the data, and create it again"
 
-    def __init__(self, message: str = "", index: str = "", duplicates: Sequence[tuple[Data, Data]] = ()) -> None:
-        super().__init__(message, index=index)
+    def __init__(
+        self,
+        message: str = "",
+        index: str = "",
+        duplicates: Sequence[tuple[Data, Data]] = (),
+        *,
+        retry_after: float | None = None,
+    ) -> None:
+        super().__init__(message, retry_after=retry_after, index=index)
         #: Examples of keys that have the same value, of those that the token may read.
         self.duplicates = list(duplicates)
 
