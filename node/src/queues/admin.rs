@@ -20,6 +20,7 @@ use krita_proto::frame::RequestMessage;
 use krita_proto::keys::successor;
 use krita_proto::queue::{PARTITIONS, check_name, for_routing};
 use krita_proto::ring::HashRange;
+use krita_proto::routing::KEY_BYTES_MAX;
 use krita_proto::v1;
 use krita_proto::v1::change_queue::Change;
 use krita_proto::v1::operation::Operation as Kind;
@@ -414,7 +415,9 @@ fn merge_pages(pages: Vec<Page>, jobs_max: usize) -> v1::PeekJobsReply {
 
 fn decode_cursor(cursor: &str) -> Option<Order> {
     let (partition, tail) = cursor.split_at_checked(1)?;
-    Some((URL_SAFE_NO_PAD.decode(tail).ok()?.into(), partition.parse().ok()?))
+    // No job has a longer tail, and this leaves room in a key for the prefix of any queue.
+    let tail = URL_SAFE_NO_PAD.decode(tail).ok().filter(|tail| tail.len() <= KEY_BYTES_MAX / 2)?;
+    Some((tail.into(), partition.parse().ok().filter(|partition| *partition < PARTITIONS)?))
 }
 
 fn invalid_cursor() -> Failure {
@@ -424,6 +427,13 @@ fn invalid_cursor() -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cursor_that_no_peek_returns_is_rejected() {
+        for cursor in ["8YQ", "0!", &"0".repeat(4_097)] {
+            assert_eq!(decode_cursor(cursor), None);
+        }
+    }
 
     #[test]
     fn peek_ends_where_an_unfinished_page_ends() {
