@@ -257,7 +257,8 @@ fn error_object(status: u16, is_head: bool, generator: &mut SchemaGenerator) -> 
         406 => "The response is not available in a media type that the Accept header allows.",
         408 => "The request body did not arrive in time.",
         409 => {
-            "An add is out of bounds or overflows, or the value is not an integer or not JSON. Nothing was applied."
+            "An add is out of bounds or overflows, the value is not an integer or not JSON, or the receipt of a job is \
+             no longer valid. Nothing was applied."
         }
         410 => "The snapshot has ended, or the changes after the starting point of a watch are not stored.",
         412 => "The condition failed; current_version is the key's current version. Nothing was applied.",

@@ -55,13 +55,17 @@ const NAME: Parameter = Parameter {
     location: Location::Path,
     is_required: true,
     kind: Kind::Text { min: 1, max: QUEUE_NAME_BYTES_MAX },
-    description: "The queue's name, percent-encoded, including any slash. Permissions are those on the name followed \
-                  by a slash.",
+    description: "The queue's name, percent-encoded, including any slash. It has no control characters, and a { must \
+                  start a hash tag. Permissions are those on the name followed by a slash.",
 };
 const PAGE: Kind = Kind::Number { min: 1, max: JOBS_MAX as u32 };
 const DURATION: Kind = Kind::Pattern(DURATION_PATTERN, 1);
-const CURSOR: Parameter =
-    query("cursor", Kind::Text { min: 0, max: 8 * 1024 }, "The cursor from the previous response.");
+const LIST_CURSOR: Parameter = query(
+    "cursor",
+    Kind::Text { min: 0, max: QUEUE_NAME_BYTES_MAX },
+    "The cursor from the previous response.",
+);
+const PEEK_CURSOR: Parameter = Parameter { kind: Kind::Text { min: 0, max: 4 * 1024 }, ..LIST_CURSOR };
 
 const CHANGE_ERRORS: &[u16] = &[400, 401, 403, 408, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
 const UPDATE_ERRORS: &[u16] = &[400, 401, 403, 408, 409, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
@@ -79,7 +83,7 @@ const LIST: Operation = Operation {
     description: "Returns the queues that the caller may read, with their settings and counts. A queue is listed from \
                   shortly after its first use until it is deleted.",
     access: Access::Token,
-    parameters: &[query("limit", PAGE, "Maximum number of queues. Default: 100."), CURSOR, TIMEOUT],
+    parameters: &[query("limit", PAGE, "Maximum number of queues. Default: 100."), LIST_CURSOR, TIMEOUT],
     body: &[],
     responses: &[ok("A page of queues.", &[Content::json::<QueuePage<'_>>()])],
     errors: READ_ERRORS,
@@ -104,7 +108,7 @@ const PEEK: Operation = Operation {
         NAME,
         query("state", Kind::OneOf(&["ready", "delayed", "blocked", "in_flight", "dead"]), "Default: ready."),
         query("limit", PAGE, "Maximum number of jobs. Default: 100."),
-        CURSOR,
+        PEEK_CURSOR,
         TIMEOUT,
     ],
     responses: &[ok("A page of jobs.", &[Content::json::<QueueJobPage<'_>>()])],
@@ -184,7 +188,7 @@ const RECEIVE: Operation = Operation {
         query(
             "visibility",
             DURATION,
-            "How long the jobs are hidden from other receivers. Default: 30 seconds.",
+            "How long the jobs are hidden from other receivers: 1 ms to 24 hours. Default: 30 seconds.",
         ),
         query("wait", DURATION, "How long to wait for a job: at most 60 seconds. Default: 0."),
         TIMEOUT,

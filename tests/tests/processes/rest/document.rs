@@ -118,6 +118,32 @@ fn schemas_agree_with_the_node_on_edge_cases(checker: &Path, node: &Rest) {
         check_example(json!({ "$ref": format!("#/components/schemas/{schema}") }), body, is_valid, status);
     }
 
+    // With two receipts, the response is 200 even though both jobs are lost.
+    let receipts = ["0-00000000000000000a-1", "7-ffffffffffffffffffg-fffffffffff"];
+    let job = |field: &str, value: Value| json!({ "jobs": [{ "value": "a", field: value }] });
+    let update = |field: &str, value: Value| json!({ "receipts": receipts, field: value });
+    for (action, schema, is_valid, body) in [
+        ("jobs", "QueueSendBody", true, job("group", json!("g".repeat(128)))),
+        ("jobs", "QueueSendBody", false, job("group", json!("g".repeat(129)))),
+        ("jobs", "QueueSendBody", false, job("deduplication_id", json!("d".repeat(129)))),
+        ("jobs", "QueueSendBody", true, job("delay", json!(366 * 86_400))),
+        ("jobs", "QueueSendBody", false, job("delay", json!(366 * 86_400 + 1))),
+        ("ack", "QueueAckBody", true, json!({ "receipts": receipts })),
+        ("ack", "QueueAckBody", false, json!({ "receipts": [receipts[0], ""] })),
+        ("ack", "QueueAckBody", false, json!({ "receipts": [receipts[0], receipts[0]] })),
+        ("nack", "QueueNackBody", true, update("error", json!("e".repeat(1024)))),
+        ("nack", "QueueNackBody", false, update("error", json!("e".repeat(1025)))),
+        ("extend", "QueueExtendBody", true, update("visibility", json!(86_400))),
+        ("extend", "QueueExtendBody", false, update("visibility", json!(86_401))),
+        ("extend", "QueueExtendBody", false, update("visibility", json!(0))),
+        ("redrive", "QueueRedriveBody", true, json!({ "ids": ["a".repeat(32)] })),
+        ("redrive", "QueueRedriveBody", false, json!({ "ids": [""] })),
+    ] {
+        let target = format!("/v1/queues/document/{action}");
+        let status = node.call("POST", &target, &json_type, body.to_string().as_bytes()).status;
+        check_example(json!({ "$ref": format!("#/components/schemas/{schema}") }), body, is_valid, status);
+    }
+
     let parameter = |path: &str, method: &str, name: &str| {
         let parameters = document["paths"][path][method]["parameters"].as_array().expect("it has some");
         parameters.iter().find(|parameter| parameter["name"] == name).expect("it exists")["schema"].clone()
@@ -227,11 +253,17 @@ negative_data_rejection.expected-statuses = [400, 401, 404, 405, 406, 409, 412, 
 # Generated requests can be invalid: headers with a pattern are truncated (`"1` for `"1"`), cursors are opaque, and keys
 # and their encoding, or prefixes and permissions, do not always match.
 [[operations]]
-include-path-regex = "^/v1/(json|query|count|indexes|snapshots)"
+include-path-regex = "^/v1/(json|query|count|aggregate|indexes|snapshots)"
 checks.positive_data_acceptance.enabled = false
 
 [[operations]]
 include-path-regex = "^/v1/(kv|add|touch|leases|wait|locks|batch|scan|settle|roles|tokens|feeds)"
+checks.positive_data_acceptance.enabled = false
+
+# The same holds for queues: cursors are opaque, idempotency keys are reused, and a schema cannot limit a duration that
+# is text, or the bytes of a name. `schemas_agree_with_the_node_on_edge_cases` tests the limits that it can state.
+[[operations]]
+include-path-regex = "^/v1/queues"
 checks.positive_data_acceptance.enabled = false
 
 # These return 503 during a leader change, which can happen at any time.

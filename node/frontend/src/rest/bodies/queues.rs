@@ -1,7 +1,9 @@
 //! The bodies of `/v1/queues`, and the operations on jobs in an atomic batch.
 
 use bytes::Bytes;
-use krita_proto::queue::{DELAY_MS_MAX, JOBS_MAX, VISIBILITY_MS_MAX};
+use krita_proto::queue::{
+    DELAY_MS_MAX, ERROR_BYTES_MAX, JOBS_MAX, LABEL_BYTES_MAX, QUEUE_NAME_BYTES_MAX, VISIBILITY_MS_MAX,
+};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use schemars::JsonSchema;
@@ -16,6 +18,10 @@ use super::rules;
 use crate::rest::durations::{DURATION_PATTERN, parse_ms};
 use crate::rest::error::RestError;
 
+/// The regular expressions for a receipt and for the id of a job in the OpenAPI document.
+const RECEIPT_PATTERN: &str = "^[0-7]-[0-9a-f]{18}g?-[1-9a-f][0-9a-f]{0,15}$";
+const ID_PATTERN: &str = "^[0-9a-f]{32}$";
+
 // Seconds, or text with units.
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(
@@ -24,11 +30,32 @@ use crate::rest::error::RestError;
 )]
 #[schemars(inline)]
 enum Period {
-    Seconds(#[schemars(extend("minimum" = 0))] f64),
+    Seconds(#[schemars(extend("minimum" = 0, "maximum" = DELAY_MS_MAX / 1_000))] f64),
     Text(#[schemars(pattern(DURATION_PATTERN))] String),
 }
 
 impl Period {
+    fn into_text(self) -> String {
+        match self {
+            Self::Seconds(seconds) => seconds.to_string(),
+            Self::Text(text) => text,
+        }
+    }
+}
+
+// A `Period` with the limits of a visibility timeout.
+#[derive(Deserialize, JsonSchema, Debug)]
+#[serde(
+    untagged,
+    expecting = "a duration must be a number of seconds, or text such as \"500ms\" or \"1h30m\""
+)]
+#[schemars(inline)]
+enum Visibility {
+    Seconds(#[schemars(extend("exclusiveMinimum" = 0, "maximum" = VISIBILITY_MS_MAX / 1_000))] f64),
+    Text(#[schemars(pattern(DURATION_PATTERN))] String),
+}
+
+impl Visibility {
     fn into_text(self) -> String {
         match self {
             Self::Seconds(seconds) => seconds.to_string(),
@@ -72,8 +99,10 @@ struct NewQueueJob {
     /// Deliver the job this long after the commit: seconds, or a duration such as 500ms or 1h30m.
     delay: Option<Period>,
     /// The jobs of one group are delivered in order, one at a time.
+    #[schemars(length(max = LABEL_BYTES_MAX))]
     group: Option<String>,
     /// Drop the job if one of the same group had this id within the queue's deduplication window.
+    #[schemars(length(max = LABEL_BYTES_MAX))]
     deduplication_id: Option<String>,
 }
 
@@ -81,6 +110,7 @@ struct NewQueueJob {
 #[serde(deny_unknown_fields)]
 #[schemars(inline, transform = rules::value_or_json)]
 pub(super) struct BatchSend {
+    #[schemars(length(min = 1, max = QUEUE_NAME_BYTES_MAX))]
     queue: String,
     value: Option<String>,
     value_base64: Option<Base64<String>>,
@@ -91,8 +121,10 @@ pub(super) struct BatchSend {
     /// Deliver the job this long after the commit: seconds, or a duration such as 500ms or 1h30m.
     delay: Option<Period>,
     /// The jobs of one group are delivered in order, one at a time.
+    #[schemars(length(max = LABEL_BYTES_MAX))]
     group: Option<String>,
     /// Drop the job if one of the same group had this id within the queue's deduplication window.
+    #[schemars(length(max = LABEL_BYTES_MAX))]
     deduplication_id: Option<String>,
 }
 
@@ -157,29 +189,33 @@ fn nack(
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct QueueAckBody {
-    #[schemars(length(min = 1, max = JOBS_MAX))]
+    #[schemars(length(min = 1, max = JOBS_MAX), inner(pattern(RECEIPT_PATTERN)))]
+    #[schemars(extend("uniqueItems" = true))]
     receipts: Vec<String>,
 }
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct QueueNackBody {
-    #[schemars(length(min = 1, max = JOBS_MAX))]
+    #[schemars(length(min = 1, max = JOBS_MAX), inner(pattern(RECEIPT_PATTERN)))]
+    #[schemars(extend("uniqueItems" = true))]
     receipts: Vec<String>,
     action: Option<NackAction>,
     /// Deliver the jobs again after this time. Default: the queue's backoff, or at once for a release.
     delay: Option<Period>,
     /// Stored as last_error; at most 1,024 bytes.
+    #[schemars(length(max = ERROR_BYTES_MAX))]
     error: Option<String>,
 }
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct QueueExtendBody {
-    #[schemars(length(min = 1, max = JOBS_MAX))]
+    #[schemars(length(min = 1, max = JOBS_MAX), inner(pattern(RECEIPT_PATTERN)))]
+    #[schemars(extend("uniqueItems" = true))]
     receipts: Vec<String>,
-    /// The new visibility timeout, counted from now. Default: 30 seconds.
-    visibility: Option<Period>,
+    /// The new visibility timeout, counted from now: 1 ms to 24 hours. Default: 30 seconds.
+    visibility: Option<Visibility>,
 }
 
 impl QueueAckBody {
@@ -204,7 +240,7 @@ impl QueueNackBody {
 
 impl QueueExtendBody {
     pub(crate) fn into_wire(self, queue: &Bytes) -> Result<Vec<Kind>, RestError> {
-        let visibility_ms = visibility_ms(self.visibility.map(Period::into_text).as_deref())?;
+        let visibility_ms = visibility_ms(self.visibility.map(Visibility::into_text).as_deref())?;
         let extend =
             |receipt| Kind::Extend(v1::OperationExtend { queue: queue.clone(), receipt, visibility_ms });
         Ok(self.receipts.into_iter().map(extend).collect())
@@ -215,7 +251,9 @@ impl QueueExtendBody {
 #[serde(deny_unknown_fields)]
 #[schemars(inline)]
 pub(super) struct BatchAck {
+    #[schemars(length(min = 1, max = QUEUE_NAME_BYTES_MAX))]
     queue: String,
+    #[schemars(pattern(RECEIPT_PATTERN))]
     receipt: String,
 }
 
@@ -223,12 +261,15 @@ pub(super) struct BatchAck {
 #[serde(deny_unknown_fields)]
 #[schemars(inline)]
 pub(super) struct BatchNack {
+    #[schemars(length(min = 1, max = QUEUE_NAME_BYTES_MAX))]
     queue: String,
+    #[schemars(pattern(RECEIPT_PATTERN))]
     receipt: String,
     action: Option<NackAction>,
     /// Deliver the job again after this time. Default: the queue's backoff, or at once for a release.
     delay: Option<Period>,
     /// Stored as last_error; at most 1,024 bytes.
+    #[schemars(length(max = ERROR_BYTES_MAX))]
     error: Option<String>,
 }
 
@@ -236,10 +277,12 @@ pub(super) struct BatchNack {
 #[serde(deny_unknown_fields)]
 #[schemars(inline)]
 pub(super) struct BatchExtend {
+    #[schemars(length(min = 1, max = QUEUE_NAME_BYTES_MAX))]
     queue: String,
+    #[schemars(pattern(RECEIPT_PATTERN))]
     receipt: String,
-    /// The new visibility timeout, counted from the commit. Default: 30 seconds.
-    visibility: Option<Period>,
+    /// The new visibility timeout, counted from the commit: 1 ms to 24 hours. Default: 30 seconds.
+    visibility: Option<Visibility>,
 }
 
 impl BatchAck {
@@ -257,7 +300,7 @@ impl BatchNack {
 
 impl BatchExtend {
     pub(super) fn into_wire(self) -> Result<Kind, RestError> {
-        let visibility_ms = visibility_ms(self.visibility.map(Period::into_text).as_deref())?;
+        let visibility_ms = visibility_ms(self.visibility.map(Visibility::into_text).as_deref())?;
         Ok(Kind::Extend(v1::OperationExtend {
             queue: self.queue.into(),
             receipt: self.receipt,
@@ -270,7 +313,7 @@ impl BatchExtend {
 #[serde(deny_unknown_fields)]
 pub(crate) struct QueueRedriveBody {
     /// The ids of the dead letters to redrive. Default: all.
-    #[schemars(length(min = 1, max = JOBS_MAX))]
+    #[schemars(length(min = 1, max = JOBS_MAX), inner(pattern(ID_PATTERN)))]
     ids: Option<Vec<String>>,
 }
 
