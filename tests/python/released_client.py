@@ -57,7 +57,19 @@ def write_and_scan(client, number):
 
 def settle(client, number):
     """A put that probably times out. Returns whether it had to be settled."""
-    key = f'settled/{{{number}}}' if number % 2 else f'settled/{number}'
+    if number % 2 == 0:
+        return put_and_settle(client, f'settled/{number}')
+    # A key with a hash tag is written under a derived session. Once a client's own session is registered, it sends no
+    # registration limit, so a shard that has just received a hash range cannot rule out that it evicted the derived
+    # one. The first write of a new client has the limit.
+    key = f'settled/{{{number}}}'
+    with KritaClient(timeout=60) as new_client:
+        # Connect first, so that the put has time to be sent.
+        assert new_client.get(key) is None
+        return put_and_settle(new_client, key)
+
+
+def put_and_settle(client, key):
     try:
         client.put(key, 'v', timeout=0.002)
     except OutcomeUnknown as error:
