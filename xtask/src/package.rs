@@ -25,7 +25,7 @@ const COMPLETIONS: [(&str, &str); 3] = [
 ];
 
 /// The documentation, and the files for Prometheus and Grafana.
-const MANUAL: [&str; 9] = [
+const MANUAL: [&str; 13] = [
     "README.md",
     "LICENSE",
     "CONTRIBUTING.md",
@@ -33,6 +33,10 @@ const MANUAL: [&str; 9] = [
     "docs",
     "clients/python/README.md",
     "clients/rust/README.md",
+    "clients/typescript/README.md",
+    "examples/shop/README.md",
+    "examples/shop/python/shop.py",
+    "examples/shop/typescript/shop.ts",
     "deploy/prometheus",
     "deploy/grafana",
 ];

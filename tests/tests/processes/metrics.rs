@@ -52,7 +52,7 @@ fn metrics_pass_promtool_and_counters_match_the_work_done() {
     requests_are_counted_exactly(&cluster, &nodes);
     metrics_show_all_leaders_and_peers(&nodes);
     shards_are_shown_on_demand(&nodes[0]);
-    alerts_and_dashboard_use_only_exported_metrics(&nodes[0]);
+    alerts_and_dashboard_use_only_exported_metrics(&nodes);
 }
 
 fn promtool_accepts_the_metrics(node: &Rest) {
@@ -68,9 +68,15 @@ fn promtool_accepts_the_metrics(node: &Rest) {
 }
 
 /// An alert or dashboard panel that uses a missing metric would fail silently.
-fn alerts_and_dashboard_use_only_exported_metrics(node: &Rest) {
-    let answer = String::from_utf8(node.get("/metrics").expect(200).body).expect("text is UTF-8");
-    let exported: BTreeSet<&str> = answer.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
+fn alerts_and_dashboard_use_only_exported_metrics(nodes: &[Rest]) {
+    // A queue has metrics only while it has jobs, and only on the leaders of its partitions.
+    let json = [("Content-Type", "application/json")];
+    nodes[0].call("POST", "/v1/queues/alerts/jobs", &json, br#"{"jobs": [{"json": 1}]}"#).expect(200);
+    let Scrape(lines) = wait_until("the job is counted", SETTLED_MAX, || {
+        Some(Scrape::of(nodes)).filter(|scrape| scrape.sum("krita_queue_jobs", &["ready"]) > 0.0)
+    })
+    .expect("the queue has metrics");
+    let exported: BTreeSet<&str> = lines.iter().filter_map(|line| line.split(['{', ' ']).next()).collect();
     let folder = root().join("deploy");
     for file in ["prometheus/krita.rules.yml", "grafana/krita.json"] {
         let text = std::fs::read_to_string(folder.join(file)).expect("it exists");

@@ -44,8 +44,8 @@ fn assert_all_commands_are_covered(world: &World, program: &str, rows: &[&[Row<'
         // Skip the commands that only group subcommands.
         .filter(|name| {
             ![
-                "backup", "cert", "cluster", "config", "debug", "feed", "index", "job", "node", "role",
-                "shard", "token",
+                "backup", "cert", "cluster", "config", "debug", "feed", "index", "job", "node", "queue",
+                "role", "shard", "token",
             ]
             .contains(&name.as_str())
         })
@@ -80,9 +80,23 @@ pub(super) fn every_client_command_has_every_format(world: &World) {
         ("completions", vec!["completions", "bash"], b"", OK),
         ("manual", vec!["manual", &manual], b"", OK),
     ];
+    let queues: [Row<'_>; 9] = [
+        ("queue-send", vec!["queue", "send", "format", "job"], b"", OK),
+        ("queue-list", vec!["queue", "list"], b"", OK),
+        ("queue-show", vec!["queue", "show", "format"], b"", OK),
+        ("queue-peek", vec!["queue", "peek", "format"], b"", OK),
+        ("queue-receive", vec!["queue", "receive", "format"], b"", OK),
+        ("queue-configure", vec!["queue", "configure", "format", "--max-attempts", "3"], b"", OK),
+        ("queue-redrive", vec!["queue", "redrive", "format"], b"", OK),
+        ("queue-purge", vec!["queue", "purge", "format", "--yes"], b"", OK),
+        ("queue-delete", vec!["queue", "delete", "format", "--yes"], b"", OK),
+    ];
     // `lock` only prints the output of the command that it runs. The Python package's test_lock_command.py tests it.
-    assert_all_commands_are_covered(world, "kritaclient", &[&rows], &["lock"]);
+    let others = ["lock", "queue-ack", "queue-nack", "queue-extend"];
+    assert_all_commands_are_covered(world, "kritaclient", &[&rows, &queues], &others);
     in_every_format(world, "kritaclient", &rows);
+    in_every_format(world, "kritaclient", &queues);
+    update_jobs_in_every_format(world);
     let listed = |format| world.client(&["list-keys", "fruit-", "-o", format]).expect(OK);
     assert_eq!(listed("raw").stdout, b"fruit-1\0fruit-2\0fruit-3\0");
     let json: Vec<Value> =
@@ -90,6 +104,22 @@ pub(super) fn every_client_command_has_every_format(world: &World) {
     let yaml: Vec<Value> = serde_saphyr::from_str(&listed("yaml").text()).expect("YAML");
     assert_eq!(json, yaml);
     assert_eq!(listed("table").text().lines().count(), 4);
+}
+
+/// Each of these commands needs a job that has just been received.
+fn update_jobs_in_every_format(world: &World) {
+    for format in FORMATS {
+        for (command, options) in
+            [("ack", &[][..]), ("nack", &["--dead-letter"]), ("extend", &["--visibility", "1h"])]
+        {
+            world.client(&["queue", "send", "updates", "job"]).expect(OK);
+            let job = json_of(&world.client(&["queue", "receive", "updates", "-o", "json"]).expect(OK));
+            let receipt = job["receipt"].as_str().expect("a received job has a receipt");
+            let arguments = [&["queue", command, "updates", receipt, "-o", format], options].concat();
+            assert_format(command, format, &world.client(&arguments).expect(OK));
+        }
+    }
+    world.client(&["queue", "delete", "updates", "--yes"]).expect(OK);
 }
 
 pub(super) fn every_control_command_has_every_format(world: &World) {

@@ -35,7 +35,10 @@ pub(super) fn run(command: &QueueCommand, target: &Target, print: &mut Printer<'
     match command {
         QueueCommand::Send(arguments) => send(arguments, &queue(&arguments.name)?, print),
         QueueCommand::Receive(arguments) => receive(arguments, target.waiting_client()?, print),
-        QueueCommand::Ack { name, receipt } => Ok(queue(name)?.ack(receipt)?),
+        QueueCommand::Ack { name, receipt } => {
+            queue(name)?.ack(receipt)?;
+            Ok(report::count(print, "acknowledged", 1)?)
+        }
         QueueCommand::Nack { name, receipt, release, dead_letter, delay, error } => {
             let nack = match (release, dead_letter) {
                 (true, _) => Nack::release(),
@@ -44,9 +47,13 @@ pub(super) fn run(command: &QueueCommand, target: &Target, print: &mut Printer<'
             };
             let nack = nack.error(error.clone().unwrap_or_default());
             let nack = if let Some(delay) = delay { nack.delay(*delay) } else { nack };
-            Ok(queue(name)?.nack(receipt, nack)?)
+            queue(name)?.nack(receipt, nack)?;
+            Ok(report::count(print, "returned", 1)?)
         }
-        QueueCommand::Extend { name, receipt, visibility } => Ok(queue(name)?.extend(receipt, *visibility)?),
+        QueueCommand::Extend { name, receipt, visibility } => {
+            queue(name)?.extend(receipt, *visibility)?;
+            Ok(report::count(print, "extended", 1)?)
+        }
         QueueCommand::List => Ok(report::queues(print, &target.client()?.list_queues()?)?),
         QueueCommand::Show { name } => Ok(report::queue(print, &queue(name)?.info()?)?),
         QueueCommand::Peek { name, state, limit } => {
