@@ -48,6 +48,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     fs::write(out.join("services.bin"), published.encode_to_vec())?;
     prost_build::Config::new().bytes(["."]).out_dir(&out).compile_fds(descriptors)?;
+    // prost omits `Eq` and `Hash` from a message with a list of messages, so a new field would take them from a
+    // released type. No message has a float or a map, so all can have them.
+    let native = out.join("krita.v1.rs");
+    let code = fs::read_to_string(&native)?;
+    fs::write(&native, code.replace("PartialEq, ::prost::", "PartialEq, Eq, Hash, ::prost::"))?;
     fs::write(out.join(checksum::FILE), checksum::of(base, &checksum::FOLDERS)?)?;
     Ok(())
 }

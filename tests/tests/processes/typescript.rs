@@ -1,5 +1,5 @@
 //! The TypeScript client: its types, lints and format, and the tests in `clients/typescript/tests`, which start their
-//! own nodes. They include its guide and Chromium. `KRITA_LONG` adds its installation, and slow lints and tests.
+//! own nodes. They include its guide and Chromium. `KRITA_LONG` adds its installation, and slow tests.
 
 #![allow(clippy::disallowed_methods, reason = "this test drives real processes")]
 
