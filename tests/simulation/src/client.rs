@@ -238,8 +238,7 @@ impl Lane {
 
     /// Resolves the last write with an unknown outcome, and returns whether it was applied.
     pub(crate) async fn settle(&mut self) -> Result<bool, Error> {
-        let (mut settle, sent_at) = self.unsettled.clone().expect("a write had an unknown outcome");
-        settle.age_ms = self.now().since(sent_at).max(1);
+        let (settle, _) = self.unsettled.clone().expect("a write had an unknown outcome");
         match self.run(CallKind::Read, settle.shard, Request::Settle(settle)).await? {
             Response::Settle(reply) => Ok(reply.applied),
             other => panic!("unexpected response: {other:?}"),
@@ -257,6 +256,10 @@ impl Lane {
         loop {
             let now = self.now();
             let Some(attempt_ms) = call.attempt_ms(now) else { return Err(call.give_up(now)) };
+            if let (Request::Settle(settle), Some((_, sent_at))) = (&mut *request, &self.unsettled) {
+                // With the age of an earlier attempt, a newer leader would claim to have led since the write.
+                settle.age_ms = now.since(*sent_at).max(1);
+            }
             let target = {
                 let shared = self.shared.borrow();
                 if let Some(ticket) = ticket {
