@@ -67,7 +67,8 @@ def test_public_objects_can_be_copied_and_pickled() -> None:
     made += [kritaclient.Patch("k", {"a": 1}), kritaclient.F("a"), kritaclient.F("a") == 1]
     made += [kritaclient.Record(value, 1, 7), kritaclient.QueryPage([value], "cursor"), kritaclient.Explanation()]
     made.append(kritaclient.Index("by_a", value, "a", True, 1.0, 8, 8, []))
-    made.append(kritaclient.Group({"a": 1}, 2, {}, {"b": 3}, {}, {}, {}, []))
+    group = kritaclient.Group({"a": 1}, 2, {}, {"b": 3}, {}, {}, {}, [])
+    made += [group, kritaclient.Groups([group], kritaclient.Explanation()), kritaclient.Increment(2, at_most=9)]
     settings = kritaclient.QueueSettings(10, 1.0, 900.0, 0, 300.0)
     made += [settings, kritaclient.QueueInfo("q", settings, 1, 2, 3, 4, 5, 0.5, False, 0), kritaclient.NewJob({})]
     made.append(kritaclient.JobInfo("id", kritaclient.Data(b"{}"), 1, None, None, None, 1.0, 2.0))
