@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use krita_node_base::clock::milliseconds;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
 use crate::peers::free_space::FreeSpace;
+use crate::peers::peer_clock::PeerClock;
 use crate::peers::{ELECTION_TIMEOUT_ASSUMED, PeerCore};
 
 /// After a peer reports an election timeout, its reports of a longer timeout are ignored for this long. Bursts can be
@@ -34,8 +34,7 @@ pub(super) struct Contact {
     boot_id: u64,
     /// The interval between keep-alives that the peer has announced; 0 if it is well below the election timeout.
     keep_alive_ms: u32,
-    /// The peer's wall clock at `at`; 0 if it sent none. An offset would become wrong when this node's clock steps.
-    wall_ms: u64,
+    clock: PeerClock,
     /// The peer's election timeout, or [`ELECTION_TIMEOUT_ASSUMED`] if it reported none.
     promise_ms: u32,
     /// When the peer first reported that timeout.
@@ -58,8 +57,7 @@ impl Contact {
 
     /// The peer's wall clock minus this node's monotonic clock, wrapping. `None` if the peer is silent or sent no time.
     pub(super) fn clock_base_ms(&self) -> Option<u64> {
-        let is_known = !self.is_silent && self.wall_ms != 0;
-        is_known.then(|| self.wall_ms.wrapping_sub(milliseconds(self.at.since_origin())))
+        self.clock.base_ms().filter(|_| !self.is_silent)
     }
 }
 
@@ -87,6 +85,8 @@ impl Contacts {
             0 => ELECTION_TIMEOUT_ASSUMED.as_millis() as u32,
             reported => reported,
         };
+        let known = self.by_core.get_mut(&peer);
+        let clock = known.as_ref().map_or_else(PeerClock::default, |known| known.clock);
         let mut contact = Contact {
             at: now,
             space: FreeSpace::from_burst(burst.headroom, burst.free_bytes),
@@ -94,11 +94,11 @@ impl Contacts {
             is_silent: false,
             boot_id: burst.boot_id,
             keep_alive_ms: burst.keep_alive_ms,
-            wall_ms: burst.wall_clock_ms,
+            clock: clock.with_reading(burst.wall_clock_ms, now),
             promise_ms,
             promise_at: now,
         };
-        let before = match self.by_core.get_mut(&peer) {
+        let before = match known {
             Some(known) => {
                 let is_reordered = known.promise_ms < promise_ms && now < known.promise_at + REORDER_WINDOW;
                 if known.promise_ms == promise_ms || is_reordered {

@@ -9,6 +9,7 @@
 //! - `links`, `express`: the open links. `usage`: their descriptors and metrics.
 //! - `contacts`: the latest burst of each peer core. `reachability`: whether a node is up, also without a link to it.
 //! - `members`: the nodes' addresses. `directory`: their shards' cores. `log_memory`: their logs' positions.
+//! - `peer_clock`: the estimate of a peer's wall clock.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -44,6 +45,7 @@ mod keep_alive;
 mod links;
 pub(crate) mod log_memory;
 mod members;
+mod peer_clock;
 mod reachability;
 pub(crate) mod relay;
 mod requests;
