@@ -23,12 +23,14 @@ pub(crate) mod leader_handle;
 mod log_clock;
 pub(crate) mod log_writer;
 mod replica_set;
+mod shard_tasks;
 #[cfg(test)]
 pub(crate) mod testing;
 
 pub(crate) use leader_handle::LeaderHandle;
 pub(crate) use log_clock::LogClock;
 pub(crate) use replica_set::{ReplicaSet, Serving};
+pub(crate) use shard_tasks::ShardTasks;
 
 /// The argument of the components' constructors. Each component stores only the handles that it uses.
 pub(crate) struct Handles<'a, R: Runtime> {

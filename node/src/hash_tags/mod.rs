@@ -4,8 +4,7 @@
 //! the steps, and `cluster::tag_driver` advances the phase. With hash tags on, it samples a shard that is too large.
 //! Nothing here is durable, so any new leader starts again. The core's tick starts at most one task for each shard.
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -16,12 +15,11 @@ use krita_node_machine::command::step::Step;
 use krita_node_machine::command::tags::{TagAction, TagStep};
 use krita_node_machine::tags::TagCheck;
 use krita_node_meta::{MetaState, Setting, TagPhase};
-use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::hash_tag_report::State;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::context::leader_handle::LeaderTerm;
-use crate::context::{Handles, LeaderHandle, ReplicaSet};
+use crate::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
 use crate::hash_tags::scan::Scanner;
 use crate::replica::Replica;
 
@@ -42,8 +40,7 @@ pub(crate) struct HashTags<R: Runtime> {
     replicas: Rc<ReplicaSet<R>>,
     leader: LeaderHandle<R>,
     meta: Rc<MetaView>,
-    /// The shards that have a task.
-    working: RefCell<BTreeSet<ShardNumber>>,
+    tasks: ShardTasks,
     sizes_due_at: Cell<Instant>,
 }
 
@@ -67,7 +64,7 @@ impl<R: Runtime> HashTags<R> {
             replicas: handles.replicas.clone(),
             leader: LeaderHandle::new(handles),
             meta: handles.meta.clone(),
-            working: RefCell::default(),
+            tasks: ShardTasks::default(),
             sizes_due_at: Cell::default(),
         }
     }
@@ -75,20 +72,17 @@ impl<R: Runtime> HashTags<R> {
     /// Starts a task for each shard that has work. Reads nothing from disk, and proposes nothing.
     pub(crate) fn tick(self: &Rc<Self>) {
         let Some(state) = self.meta.state().clone() else { return };
-        let (now, mut tasks) = (self.runtime.now(), Vec::new());
+        let now = self.runtime.now();
         let are_sizes_due = self.sizes_due_at.get() <= now;
         if are_sizes_due {
             self.sizes_due_at.set(now + SIZE_INTERVAL);
         }
-        for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
+        let tasks = self.tasks.begin(&self.replicas, |replica| {
             let census = || are_sizes_due.then(|| self.census_work(replica, &state)).flatten();
-            if let Some(work) = self.switch_work(replica, &state).or_else(census)
-                && self.working.borrow_mut().insert(replica.shard())
-            {
-                tasks.push((self.leader.term_of(replica), work));
-            }
-        }
-        // A task may start at once, so the replicas must not be borrowed. A scan limits its own rate.
+            let work = self.switch_work(replica, &state).or_else(census)?;
+            Some((self.leader.term_of(replica), work))
+        });
+        // A scan limits its own rate.
         for (term, work) in tasks {
             self.runtime.spawn(TaskClass::Foreground, "hash-tags", self.clone().run(term, work));
         }
@@ -147,7 +141,7 @@ impl<R: Runtime> HashTags<R> {
             tracing::debug!(shard = term.shard().0, reason = failure.message, "a task for hash tags failed");
             self.runtime.sleep(RETRY_INTERVAL).await;
         }
-        self.working.borrow_mut().remove(&term.shard());
+        self.tasks.finish(term.shard());
     }
 
     async fn commit(&self, term: &LeaderTerm<R>, step: TagStep) -> Result<(), Failure> {

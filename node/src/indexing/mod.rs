@@ -12,8 +12,6 @@
 //! | `view` | Reads values from a pinned view, and computes their entries |
 //! | `inspect` | Serves `IndexProgress` and `VerifyIndex` |
 
-use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use krita_node_api::context::{Lifecycle, MetaView};
@@ -21,10 +19,9 @@ use krita_node_api::metrics::CoreMetrics;
 use krita_node_base::budget::Budget;
 use krita_node_machine::indexes::IndexId;
 use krita_proto::feature::Feature;
-use krita_proto::sharding::ShardNumber;
 use krita_runtime::{RateLimiter, Runtime, TaskClass};
 
-use crate::context::{Handles, LeaderHandle, ReplicaSet};
+use crate::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
 use crate::indexing::plan::{Conditions, Job};
 use crate::indexing::worker::Worker;
 use crate::replica::Replica;
@@ -52,8 +49,7 @@ pub(crate) struct Indexer<R: Runtime> {
     metrics: Rc<CoreMetrics>,
     disk_space: Rc<DiskSpaceMonitor<R>>,
     reading: Rc<Budget>,
-    /// The shards that have a task.
-    working: RefCell<BTreeSet<ShardNumber>>,
+    tasks: ShardTasks,
     /// Limits the rate of builds and of the removal of dropped indexes. Sweeps have their own limiter.
     bulk_limiter: RateLimiter,
     sweep_limiter: RateLimiter,
@@ -70,7 +66,7 @@ impl<R: Runtime> Indexer<R> {
             metrics: handles.metrics.clone(),
             disk_space,
             reading: Budget::new(READING_BYTES_MAX),
-            working: RefCell::default(),
+            tasks: ShardTasks::default(),
             bulk_limiter: RateLimiter::default(),
             sweep_limiter: RateLimiter::default(),
         }
@@ -78,13 +74,9 @@ impl<R: Runtime> Indexer<R> {
 
     /// Starts a task for each shard that has work. Reads nothing from disk, and proposes nothing.
     pub(crate) fn tick(self: &Rc<Self>) {
-        let mut workers = Vec::new();
-        for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
-            if !self.jobs(replica).is_empty() && self.working.borrow_mut().insert(replica.shard()) {
-                workers.push(Worker::new(self.clone(), replica));
-            }
-        }
-        // A task may start at once, so the replicas must not be borrowed.
+        let workers = self.tasks.begin(&self.replicas, |replica| {
+            (!self.jobs(replica).is_empty()).then(|| Worker::new(self.clone(), replica))
+        });
         for worker in workers {
             self.runtime.spawn(TaskClass::Background, "indexing", worker.run());
         }

@@ -38,7 +38,7 @@ impl<R: Runtime> Worker<R> {
 
     /// Runs until the shard has no work.
     pub(super) async fn run(self) {
-        let Indexer { runtime, lifecycle, working, .. } = &*self.indexer;
+        let Indexer { runtime, lifecycle, tasks, .. } = &*self.indexer;
         while !lifecycle.is_ending() {
             let jobs = self.leader.inspect(|replica| self.indexer.jobs(replica)).unwrap_or_default();
             if jobs.is_empty() {
@@ -60,7 +60,7 @@ impl<R: Runtime> Worker<R> {
                 false => runtime.pause().await,
             }
         }
-        working.borrow_mut().remove(&self.leader.shard());
+        tasks.finish(self.leader.shard());
     }
 
     /// Pins a view of the shard's current state.

@@ -241,7 +241,7 @@ pub(super) async fn outcome_of(proposal: Option<Proposal>) -> Result<Outcome, Fa
         .unwrap_or_else(|_| Err(Failure::unknown_outcome("the shard was closed")))
 }
 
-pub(super) fn shard_left() -> Failure {
+pub(crate) fn shard_left() -> Failure {
     Failure::unavailable("the shard is no longer on this core")
 }
 

@@ -48,7 +48,7 @@ mod unique_values;
 mod wire;
 
 pub(crate) use coordinator::Coordinator;
-pub(crate) use host::{Host, Proposal, Shard, part_moved, timeout_ms};
+pub(crate) use host::{Host, Proposal, Shard, part_moved, shard_left, timeout_ms};
 pub(crate) use lock_manager::LockManager;
 pub(crate) use pacing::within_share;
 pub(crate) use participant::Participant;

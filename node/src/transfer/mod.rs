@@ -16,8 +16,6 @@
 //! | `recovery` | Any leader | Follows the map after a forced recovery, if that loses no keys |
 //! | `leader` | | A task's access to the replica, for one term |
 
-use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -25,11 +23,10 @@ use krita_node_api::context::{Lifecycle, LocalNode, MetaView};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_machine::command::transfer::{Outgoing, TransferId};
 use krita_node_machine::ownership::Stage;
-use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::cluster::host::ShardRequests;
-use crate::context::{Handles, LeaderHandle, ReplicaSet};
+use crate::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
 use crate::peers::Peers;
 use crate::replica::Replica;
 use crate::replication::disk_space::DiskSpaceMonitor;
@@ -66,8 +63,7 @@ pub(crate) struct Transfers<R: Runtime> {
     peers: Rc<Peers<R>>,
     metrics: Rc<CoreMetrics>,
     disk_space: Rc<DiskSpaceMonitor<R>>,
-    /// The shards that have a task.
-    working: RefCell<BTreeSet<ShardNumber>>,
+    tasks: ShardTasks,
 }
 
 /// What a shard's leader has to do.
@@ -89,22 +85,17 @@ impl<R: Runtime> Transfers<R> {
             peers: handles.peers.clone(),
             metrics: handles.metrics.clone(),
             disk_space,
-            working: RefCell::default(),
+            tasks: ShardTasks::default(),
         }
     }
 
     /// Starts a task for each shard that has work. Reads nothing from disk, and proposes nothing.
     pub(crate) fn tick(self: &Rc<Self>, host: &(impl ShardRequests + Clone + 'static)) {
-        let mut tasks = Vec::new();
-        for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
-            if let Some(work) = self.work_of(replica)
-                && self.working.borrow_mut().insert(replica.shard())
-            {
-                tasks.push((Leader::new(self.clone(), replica), work));
-            }
-        }
-        // A task may start at once, so the replicas must not be borrowed. The tasks limit their own rate instead of
-        // running at a low priority, because a low-priority task on a busy core would never catch up with the journal.
+        let tasks = self.tasks.begin(&self.replicas, |replica| {
+            self.work_of(replica).map(|work| (Leader::new(self.clone(), replica), work))
+        });
+        // The tasks limit their own rate instead of running at a low priority, because a low-priority task on a busy
+        // core would never catch up with the journal.
         for (leader, work) in tasks {
             self.runtime.spawn(
                 TaskClass::Foreground,
@@ -121,7 +112,7 @@ impl<R: Runtime> Transfers<R> {
             Work::Reset => recovery::follow_map(&leader, &host).await,
         }
         self.replicas.with_replica(leader.shard(), |replica| replica.transfer_mut().set_progress(None));
-        self.working.borrow_mut().remove(&leader.shard());
+        self.tasks.finish(leader.shard());
     }
 
     /// What the replica's shard needs now; nothing if the replica does not lead it.

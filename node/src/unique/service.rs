@@ -27,9 +27,9 @@ use krita_runtime::{Instant, Runtime, jitter};
 use crate::context::leader_handle::LeaderTerm;
 use crate::context::{Handles, LeaderHandle, ReplicaSet};
 use crate::replication::disk_space::DiskSpaceMonitor;
-use crate::transaction::part_moved;
+use crate::transaction::{part_moved, shard_left};
 use crate::unique::earlier::EarlierClaims;
-use crate::unique::view::{KeyState, KeyView, led_machine, pin, read_claims, shard_left};
+use crate::unique::view::{KeyState, KeyView, led_machine, pin, read_claims};
 
 /// The most claims that are read at a time.
 const PAGE_CLAIMS_MAX: usize = 256;

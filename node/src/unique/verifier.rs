@@ -3,8 +3,7 @@
 //! The position is replicated, so a new leader continues from it. A key that is written meanwhile gets its claims from
 //! that write. A batch needs no clearance: it changes no key, and a claim on a value that its key has lost is harmless.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -19,11 +18,10 @@ use krita_node_machine::indexes::Definition;
 use krita_node_machine::ownership::Stage;
 use krita_node_machine::unique::{Conflict, Demands, Verification};
 use krita_proto::keys::successor;
-use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Rate, RateLimiter, Runtime, TaskClass};
 
 use crate::context::leader_handle::LeaderTerm;
-use crate::context::{Handles, LeaderHandle, ReplicaSet};
+use crate::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
 use crate::replica::Replica;
 use crate::transaction::Host;
 use crate::transaction::claimant::{Verdict, claim};
@@ -51,8 +49,7 @@ pub(super) struct Verifier<R: Runtime> {
     leader: LeaderHandle<R>,
     meta: Rc<MetaView>,
     reading: Rc<Budget>,
-    /// The shards that have a task.
-    working: RefCell<BTreeSet<ShardNumber>>,
+    tasks: ShardTasks,
     limiter: RateLimiter,
 }
 
@@ -84,20 +81,16 @@ impl<R: Runtime> Verifier<R> {
             leader: LeaderHandle::new(handles),
             meta: handles.meta.clone(),
             reading,
-            working: RefCell::default(),
+            tasks: ShardTasks::default(),
             limiter: RateLimiter::default(),
         }
     }
 
     /// Starts a task for each shard that has work.
     pub(super) fn tick(self: &Rc<Self>, host: &impl Host) {
-        let mut leaders = Vec::new();
-        for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
-            if self.job(replica).is_some() && self.working.borrow_mut().insert(replica.shard()) {
-                leaders.push(self.leader.term_of(replica));
-            }
-        }
-        // A task may start at once, so the replicas must not be borrowed.
+        let leaders = self
+            .tasks
+            .begin(&self.replicas, |replica| self.job(replica).map(|_| self.leader.term_of(replica)));
         for leader in leaders {
             let (verifier, host) = (self.clone(), host.clone());
             self.runtime.spawn(TaskClass::Background, "verify-unique", async move {
@@ -139,7 +132,7 @@ impl<R: Runtime> Verifier<R> {
                 }
             }
         }
-        self.working.borrow_mut().remove(&leader.shard());
+        self.tasks.finish(leader.shard());
     }
 
     async fn execute(&self, host: &impl Host, leader: &LeaderTerm<R>, job: Job) -> Result<(), Failure> {

@@ -70,10 +70,6 @@ pub(crate) async fn read_claims<R: Runtime>(
     claims.ok_or_else(|| Failure::unavailable("a stored claim on a unique value is malformed"))
 }
 
-pub(super) fn shard_left() -> Failure {
-    Failure::unavailable("the shard is no longer on this core")
-}
-
 impl<R: Runtime> KeyView<R> {
     pub(super) fn pin(replica: &Replica<R>, log_time_ms: u64, reading: &Rc<Budget>) -> Result<Self, Failure> {
         Ok(Self {

@@ -28,12 +28,12 @@ use krita_runtime::{Backoff, Instant, Runtime, jitter};
 use crate::context::{Handles, LeaderHandle, ReplicaSet};
 use crate::replica::Replica;
 use crate::replica::patch::{Attempt, Resolved, Retry};
-use crate::transaction::Host;
 use crate::transaction::claimant::{Verdict, claim};
-use crate::unique::view::{KeyView, led_machine, shard_left};
+use crate::transaction::{Host, shard_left};
+use crate::unique::view::{KeyView, led_machine};
 use crate::writes::patch::Patcher;
 
-/// The pause between two attempts, before jitter. It lets one of several rivals finish.
+/// The pause between two attempts, before jitter. It lets one of several conflicting writes finish.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(200));
 
 /// An attempt that starts this close to the deadline could end with an unknown outcome.
@@ -136,7 +136,7 @@ impl<R: Runtime> CheckedWriter<R> {
                     return self.patcher.fail(shard, &request, responder, &failure);
                 }
             };
-            // A rival may be waiting for these keys.
+            // A conflicting write may be waiting for these keys.
             drop(guard);
             failures += 1;
             let pause = jitter(BACKOFF.delay(failures), self.runtime.random_u64());
