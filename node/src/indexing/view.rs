@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
-use krita_engine::{Direction, PinnedView, ReadError, ScanPage, ScanRange, Slot};
+use krita_engine::{Direction, PinnedView, ReadError, ScanPage, Slot};
 use krita_node_base::budget::Budget;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::index::STEP_ENTRIES_MAX;
@@ -116,7 +116,8 @@ impl<R: Runtime> IndexedView<R> {
     /// Reads the first stored keys of a range, including expired ones, and returns the index entries that each needs.
     /// In a view of one index, they fit into one step.
     pub(super) async fn page_of_keys(&self, range: &KeyRange) -> Result<Page<Entries>, Failure> {
-        let mut page = self.keys.page(forward(range), PAGE_ITEMS_MAX).await.map_err(failure)?;
+        let mut page =
+            self.keys.page(range.to_scan(Direction::Forward), PAGE_ITEMS_MAX).await.map_err(failure)?;
         let count =
             count_within_page(page.items.iter().map(|(key, slot)| key.len() as u64 + slot.value_length()));
         let keys = page.items[..count].iter().map(|(key, slot)| (&key[..], Some(slot)));
@@ -133,7 +134,11 @@ impl<R: Runtime> IndexedView<R> {
         range: &KeyRange,
         items_max: usize,
     ) -> Result<Page<Bytes>, Failure> {
-        let page = self.keys.space_keys(INDEXES, forward(range), items_max).await.map_err(failure)?;
+        let page = self
+            .keys
+            .space_keys(INDEXES, range.to_scan(Direction::Forward), items_max)
+            .await
+            .map_err(failure)?;
         Ok(Page { next: next_of(&page), items: page.items })
     }
 
@@ -205,11 +210,6 @@ fn count_within_page(sizes: impl Iterator<Item = u64>) -> usize {
         fits
     };
     sizes.take_while(fits).count()
-}
-
-fn forward(range: &KeyRange) -> ScanRange<'_> {
-    let end = (!range.end.is_empty()).then_some(&range.end[..]);
-    ScanRange { start: &range.start, end, direction: Direction::Forward }
 }
 
 fn next_of<T>(page: &ScanPage<T>) -> Option<Bytes> {

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_engine::{Direction, ScanRange, Slot, Space};
+use krita_engine::{Direction, Slot, Space};
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::placement::PlacedRange;
 use krita_runtime::{Instant, Runtime};
@@ -52,7 +52,7 @@ impl<R: Runtime> ViewReader<'_, R> {
         direction: Direction,
         wanted: usize,
     ) -> Result<Chunk, Stopped> {
-        let (range, wanted) = (scan_range(range, direction), wanted.clamp(1, CHUNK_MAX));
+        let (range, wanted) = (range.to_scan(direction), wanted.clamp(1, CHUNK_MAX));
         self.slice.proceed().await;
         // Charge before the read. Otherwise all shards of the request would start their reads in one slice, and finish
         // together. A range of entries is often much shorter than `wanted`.
@@ -84,12 +84,8 @@ impl<R: Runtime> ViewReader<'_, R> {
             if items == items_max {
                 break;
             }
-            items += store.keys_estimate_low(
-                *shard,
-                space,
-                scan_range(range, Direction::Forward),
-                items_max - items,
-            );
+            items +=
+                store.keys_estimate_low(*shard, space, range.to_scan(Direction::Forward), items_max - items);
         }
         self.slice.charge_keys(ranges.len() + items / 64);
         items
@@ -127,8 +123,4 @@ impl<R: Runtime> ViewReader<'_, R> {
             None => inspect(&Box::pin(self.source.pinned_value(key, slot)).await?[..]),
         })
     }
-}
-
-fn scan_range(range: &KeyRange, direction: Direction) -> ScanRange<'_> {
-    ScanRange { start: &range.start, end: (!range.end.is_empty()).then_some(&range.end[..]), direction }
 }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
-use krita_engine::{Direction, PinnedView, ReadError, ScanPage, ScanRange, Slot};
+use krita_engine::{Direction, PinnedView, ReadError, ScanPage, Slot};
 use krita_node_base::budget::Budget;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
@@ -86,9 +86,7 @@ impl<R: Runtime> KeyView<R> {
         range: &KeyRange,
         count: usize,
     ) -> Result<ScanPage<(Bytes, Slot)>, Failure> {
-        let end = (!range.end.is_empty()).then_some(&range.end[..]);
-        let range = ScanRange { start: &range.start, end, direction: Direction::Forward };
-        self.keys.page(range, count).await.map_err(failure)
+        self.keys.page(range.to_scan(Direction::Forward), count).await.map_err(failure)
     }
 
     /// The state of each key in those of `indexes` that cover it.

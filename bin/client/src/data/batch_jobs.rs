@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
-use kritaclient::{JobUpdate, Nack, NewJob};
+use kritaclient::{JobUpdate, Nack, NewJob, ReceiveOptions};
 use serde_json::{Map, Value};
 
 use super::batch::check_fields;
 use super::expiry::parse_duration;
 use super::lines::bytes_of;
-
-const VISIBILITY_DEFAULT: Duration = Duration::from_secs(30);
 
 /// Returns the queue and the job of a `send`.
 pub(super) fn send(object: &Map<String, Value>) -> Result<(String, NewJob), String> {
@@ -28,7 +26,9 @@ pub(super) fn update(op: &str, object: &Map<String, Value>) -> Result<(String, S
         "nack" => (&["action", "delay", "error"], JobUpdate::Nack(nack(object)?)),
         "extend" => (
             &["visibility"],
-            JobUpdate::Extend(duration(object, "visibility")?.unwrap_or(VISIBILITY_DEFAULT)),
+            JobUpdate::Extend(
+                duration(object, "visibility")?.unwrap_or(ReceiveOptions::default().visibility),
+            ),
         ),
         _ack => (&[], JobUpdate::Ack),
     };

@@ -41,6 +41,7 @@
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
+use krita_engine::{Direction, ScanRange};
 use krita_proto::counter::AddError;
 use krita_proto::routing::TRANSACTION_RANGES_MAX;
 use krita_proto::sharding::ShardNumber;
@@ -152,6 +153,11 @@ impl KeyRange {
         let common =
             Self { start: (&self.start).max(&other.start).clone(), end: end.cloned().unwrap_or_default() };
         (!common.is_empty()).then_some(common)
+    }
+
+    /// The range as the engine scans it.
+    pub fn to_scan(&self, direction: Direction) -> ScanRange<'_> {
+        ScanRange { start: &self.start, end: (!self.end.is_empty()).then_some(&self.end[..]), direction }
     }
 
     pub(super) fn encoded_bytes(&self) -> usize {
