@@ -1,3 +1,5 @@
+// The lint rules of the client, its scripts and its tests.
+
 import js from '@eslint/js';
 import globals from 'globals';
 import typescript from 'typescript-eslint';

@@ -134,7 +134,7 @@ impl Queue {
         Ok(Receiver { shared: Owned::new(process, Arc::new(shared)) })
     }
 
-    /// Acknowledges, gives up or extends jobs. Returns `None` or an exception for each.
+    /// Acknowledges, nacks or extends jobs. Returns `None` or an exception for each.
     fn update(
         &self,
         py: Python<'_>,
@@ -289,7 +289,7 @@ impl Delivery {
 
 #[pymethods]
 impl Delivery {
-    /// Returns the jobs, which the caller must then acknowledge or give up.
+    /// Returns the jobs, which the caller must then acknowledge or nack.
     fn take(&self, py: Python<'_>) -> PyResult<Vec<Py<PyAny>>> {
         job_tuples(py, self.remove().map(Claimed::into_jobs).unwrap_or_default())
     }

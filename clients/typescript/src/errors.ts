@@ -144,7 +144,7 @@ export class IndexBuildFailed extends UniqueViolation {
   }
 }
 
-/** The job's visibility timeout has passed, or it was already acknowledged or given up. Drop it. */
+/** The job's visibility timeout has passed, or it was already acknowledged or nacked. Drop it. */
 export class JobLost extends NotApplied {
   protected static override readonly code: string = 'JOB_LOST';
   override readonly name = 'JobLost';

@@ -92,7 +92,7 @@ export class JobInfo<T = unknown> {
 
 /**
  * One delivery of a job. Its methods throw `JobLost` if the visibility timeout has passed, or if the job was already
- * acknowledged or given up.
+ * acknowledged or nacked.
  */
 export class Job<T = unknown> extends JobInfo<T> {
   /** The proof of this delivery. */

@@ -1,5 +1,5 @@
-//! Queries: reads of a key range across all shards that filter, project, count, run backwards or follow an index.
-//! `docs/internals/queries.md` describes the design.
+//! Queries: reads of a key range across all shards that filter, project, count, aggregate, run backwards or follow an
+//! index. `docs/internals/queries.md` describes the design.
 //!
 //! Any core serves a client's `Query`, one page at a time, and keeps nothing between pages. It sends one `QueryNode` to
 //! each node that leads some of the shards. That node sends `QueryShards` to its cores, and both levels merge what they

@@ -149,11 +149,11 @@ impl<'a> Race<'a> {
         let eligible = self.runners.iter().enumerate().filter(is_eligible);
         let (number, runner) =
             eligible.min_by_key(|(_, runner)| runner.tally.waste()).expect("the first runner is eligible");
-        let has_rival =
+        let has_alternative =
             self.runners.len() > 1 || (!self.sortables.is_empty() && self.budget.threshold != NEVER);
         // A turn may be wasted entirely, so it is small compared with the work so far.
         let Tally { examined, matches, .. } = runner.tally;
-        (number, if has_rival { 2 + matches / 2 + examined / 16 } else { CHUNK_MAX })
+        (number, if has_alternative { 2 + matches / 2 + examined / 16 } else { CHUNK_MAX })
     }
 
     pub(super) fn runner(&mut self, number: usize) -> &mut Runner<'a> {

@@ -1,7 +1,7 @@
 //! Collects all keys of a narrow range, and sorts them into the query's order.
 //!
 //! Sorting pays only if the range is small, and it yields nothing until the whole range is read. So it gets a budget,
-//! and gives up when that is spent.
+//! and stops when that is spent.
 
 use bytes::Bytes;
 use krita_engine::{Direction, Space};

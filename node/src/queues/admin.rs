@@ -415,7 +415,7 @@ fn merge_pages(pages: Vec<Page>, jobs_max: usize) -> v1::PeekJobsReply {
 
 fn decode_cursor(cursor: &str) -> Option<Order> {
     let (partition, tail) = cursor.split_at_checked(1)?;
-    // No job has a longer tail, and this leaves room in a key for the prefix of any queue.
+    // No job has a longer tail, and this one still fits in a key after the prefix of any queue.
     let tail = URL_SAFE_NO_PAD.decode(tail).ok().filter(|tail| tail.len() <= KEY_BYTES_MAX / 2)?;
     Some((tail.into(), partition.parse().ok().filter(|partition| *partition < PARTITIONS)?))
 }

@@ -20,7 +20,7 @@ use crate::replica::queues::KeyChange;
 const NEW_KEYS_MAX: usize = if cfg!(test) { 300 } else { 16 * 1024 };
 const NEW_VALUES_MAX: usize = 256;
 
-/// The most changes to claims that wait for the worker. Workers cause far fewer, because the claims are limited.
+/// The most changes to claims that wait for the worker. Receivers cause far fewer, because the claims are limited.
 const CLAIM_CHANGES_MAX: usize = 64 * 1024;
 
 /// A request that waits for the partition's worker.
@@ -47,7 +47,7 @@ pub(super) struct Mailbox {
     pub(super) new_jobs: RefCell<NewJobs>,
     /// Claims, each with the log time at which it now needs the leader; `None` if it is gone.
     pub(super) claim_changes: RefCell<Vec<(String, Option<u64>)>>,
-    /// The settings have changed, whether the queue is full, or whether the partition is in the registry.
+    /// A client has changed the settings, the key that marks the queue as full, or the key in the registry.
     pub(super) is_reconfigured: Cell<bool>,
     /// A client, such as a restore, has changed a key that only the leader normally writes.
     pub(super) is_disturbed: Cell<bool>,

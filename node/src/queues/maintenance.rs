@@ -1,7 +1,7 @@
-//! Redrives and purges one partition. Each takes many steps, during which the partition does nothing else, so it stops
-//! after a while and is then requested again. Every step leaves the partition consistent.
+//! The long operations on one partition: a redrive, a purge, and the repair of groups whose first job a client has
+//! deleted. Every step leaves the partition consistent.
 //!
-//! Also repairs the groups whose first job a client has deleted.
+//! The partition does nothing else meanwhile, so a redrive or a purge stops after a while and is then requested again.
 
 use std::collections::BTreeSet;
 

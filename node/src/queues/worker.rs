@@ -31,7 +31,7 @@ const IDLE: Duration = Duration::from_secs(20);
 /// How long one redrive or purge may keep the partition from other work.
 const MAINTENANCE_SLICE: Duration = Duration::from_millis(250);
 
-/// How long the watchers that were told about jobs have to claim them, before all others are told too.
+/// How long the watchers that were notified of jobs have to claim them, before all others are notified too.
 const OFFER: Duration = Duration::from_millis(5);
 
 /// The interval between checks of the queue's depth, if this partition's depth has changed and if it has not.
@@ -240,8 +240,8 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
             .for_each(|request| request.respond(Ok(report.clone())));
     }
 
-    /// Tells one watcher about each claimable job, so that the cores do not all race for it. Returns how soon the
-    /// others must be told.
+    /// Notifies one watcher of each claimable job, so that the cores do not all race for it. Returns how soon the
+    /// others must be notified.
     fn answer_watches(&self, report: &v1::QueuePartitionReply) -> Option<Duration> {
         let now = self.store.runtime().now();
         let (mut open, until, limit) = match self.offers.take().filter(|(open, _)| *open > 0) {
@@ -250,13 +250,13 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
             Some((open, until)) => (open, until, report.claimable),
             None => (0, now + OFFER, report.claimable),
         };
-        let is_told = |request: &Request| {
-            let is_told = matches!(request.action, Action::WatchMs(_)) && open < limit;
-            open += u64::from(is_told);
-            is_told
+        let is_notified = |request: &Request| {
+            let is_notified = matches!(request.action, Action::WatchMs(_)) && open < limit;
+            open += u64::from(is_notified);
+            is_notified
         };
         self.mailbox
-            .take_requests(is_told)
+            .take_requests(is_notified)
             .into_iter()
             .for_each(|request| request.respond(Ok(report.clone())));
         self.offers.set(Some((open, until)));

@@ -123,9 +123,9 @@ async fn contest(
     // If a value is taken, its oldest claim is nearly always that of the holder. The writers that are about to fail
     // then need not fence each other.
     let mut is_undecided = false;
-    for rivals in [oldest, others] {
+    for claims in [oldest, others] {
         let mut conflicts = Vec::new();
-        for (claim, standing) in challenge(host, rivals, deadline).await {
+        for (claim, standing) in challenge(host, claims, deadline).await {
             match standing {
                 ClaimStanding::Held => {
                     conflicts

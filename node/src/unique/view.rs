@@ -26,7 +26,7 @@ pub(super) const READS_AT_ONCE: usize = 16;
 /// A task yields after parsing a value of this size.
 const YIELD_BYTES: usize = 32 << 10;
 
-/// What one key has.
+/// The version and the unique values of one key.
 #[derive(Default)]
 pub(super) struct KeyState {
     /// 0 if the key is absent or has expired.

@@ -52,7 +52,7 @@ class JobInfo:
 
     @property
     def value(self) -> Any:  # noqa: ANN401
-        """The body decoded by the queue's codec, or else as JSON. If that raises, the job can still be given up."""
+        """The body decoded by the queue's codec, or else as JSON. If that raises, the job can still be nacked."""
         return self.json() if self._codec is None else self._codec.decode(bytes(self.body))
 
     @property

@@ -67,7 +67,7 @@ class JobMethods(BaseJob):
     async def ack(self, *, timeout: float | None = None) -> None:
         """Completes the job, which is then deleted.
 
-        :raises kritaclient.JobLost: the visibility timeout has passed, or the job was already acknowledged or given up.
+        :raises kritaclient.JobLost: the visibility timeout has passed, or the job was already acknowledged or nacked.
             The other methods raise it too.
         """
         await self._update(_ACK, timeout)

@@ -137,7 +137,7 @@ impl From<v1::QueueJob> for Job {
     }
 }
 
-/// How a worker gives up a job.
+/// A negative acknowledgement: how a worker returns a job that it has not completed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Nack {
     action: v1::NackAction,
@@ -184,7 +184,7 @@ impl Nack {
 pub enum JobUpdate {
     /// Complete the job, which is then deleted.
     Ack,
-    /// Give up the job.
+    /// Return the job without completing it.
     Nack(Nack),
     /// Restart the job's visibility timeout with this length. The receipt stays the same.
     Extend(Duration),

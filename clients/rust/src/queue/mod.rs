@@ -111,7 +111,7 @@ impl Queue {
         self.update(receipt, &JobUpdate::Ack).await
     }
 
-    /// Gives up a job. The errors are those of [`Queue::ack`].
+    /// Returns a job to the queue without completing it. The errors are those of [`Queue::ack`].
     pub async fn nack(&self, receipt: &str, nack: Nack) -> Result<()> {
         self.update(receipt, &JobUpdate::Nack(nack)).await
     }
@@ -121,7 +121,7 @@ impl Queue {
         self.update(receipt, &JobUpdate::Extend(visibility)).await
     }
 
-    /// Acknowledges, gives up or extends many jobs in few requests. Each succeeds or fails independently. Returns one
+    /// Acknowledges, nacks or extends many jobs in few requests. Each succeeds or fails independently. Returns one
     /// result per receipt, in order.
     pub async fn update_many(&self, receipts: &[String], update: &JobUpdate) -> Vec<Result<()>> {
         let mut groups = Vec::new();
@@ -253,7 +253,7 @@ impl QueueTransaction<'_> {
         self.attempt.update_job(self.queue, receipt, &JobUpdate::Ack);
     }
 
-    /// Gives up a job, on the same condition as [`QueueTransaction::ack`].
+    /// Nacks a job, on the same condition as [`QueueTransaction::ack`].
     pub fn nack(&self, receipt: &str, nack: Nack) {
         self.attempt.update_job(self.queue, receipt, &JobUpdate::Nack(nack));
     }

@@ -76,7 +76,7 @@ pub fn job_lost() -> Failure {
     Failure::new(
         ErrorCode::JobLost,
         "the receipt is no longer valid: the job's visibility timeout has passed, or the job was already acknowledged, \
-         given up or purged; nothing was applied",
+         nacked or purged; nothing was applied",
     )
 }
 

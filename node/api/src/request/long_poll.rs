@@ -31,7 +31,7 @@ use crate::request::{
 pub const LONG_POLL_LIMITS: QuotaLimits = QuotaLimits { per_token: 16 * 1024, total: 32 * 1024 };
 
 /// The maximum size of an encoded long poll. It is enough for the longest keys and a cursor. A watch
-/// also gets room for its filter.
+/// may exceed it by the size of a filter.
 const BODY_BYTES_MAX: usize = 32 << 10;
 
 /// The length of the longest cursor of a watch, which holds a key and a zero byte.

@@ -214,7 +214,7 @@ const ACK: Operation = Operation {
 const NACK: Operation = Operation {
     endpoint: Endpoint::Queue(QueueEndpoint::Nack),
     id: "nackJobs",
-    summary: "Give up jobs",
+    summary: "Nack jobs",
     description: "Returns received jobs to the queue, or makes them dead letters. Errors are as for an ack.",
     body: &[Content::json::<QueueNackBody>()],
     ..ACK

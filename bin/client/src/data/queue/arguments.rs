@@ -48,7 +48,7 @@ pub enum QueueCommand {
         /// The receipt that `queue receive` printed.
         receipt: String,
     },
-    /// Give up a received job, so that it is delivered again after the queue's backoff.
+    /// Return a received job, so that it is delivered again after the queue's backoff.
     Nack {
         /// The queue's name.
         name: String,

@@ -60,7 +60,7 @@ pub(super) struct Step {
     version: u64,
 }
 
-/// The writes that a unique index has rejected. A key that is restored later may give up their values.
+/// The writes that a unique index has rejected. A key that is restored later may free their values.
 #[derive(Default)]
 pub(super) struct Postponed {
     steps: Vec<Step>,
