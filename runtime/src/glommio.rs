@@ -1,41 +1,37 @@
 //! The production runtime: one glommio executor per core, over io_uring.
 //!
-//! Only this module uses glommio, clocks, threads, files and sockets directly. It also hides problems of glommio 0.12
-//! from callers:
+//! Only this module uses glommio, clocks, threads, files and sockets directly. Glommio schedules the tasks. All I/O and
+//! waiting goes through one [`ring`] per core, which takes far fewer system calls than glommio's three; see
+//! [`executor`]. The module also hides problems of glommio 0.12 from callers:
 //!
 //! - An executor may park although tasks are ready: an event between its poll and its first task is mistaken for
-//!   idleness. [`watchdog`] wakes every core from outside, and reports stalls.
-//! - I/O is polled only when the run queues are empty or a timer preempts. [`Spawn::pause`] empties the queues.
+//!   idleness. [`watchdog`] then interrupts it, and also reports stalls.
 //! - A panic ends one executor silently. [`start`](fn@start) makes each core report its exit.
-//! - More than 256 timers make it spin and each of them late, and a timer registers itself again each time it is
-//!   polled. [`timers`] uses only one.
-//! - A glommio listener shares its port with other processes, and file sizes are looked up by path. [`network`] and
-//!   [`disk`] use descriptors.
 //!
 //! Threads: one per core, one watchdog, one helper for blocking file system calls, one for name resolution (started
 //! with the first name that is not a literal address), and one for signals if requested.
 
 mod clock;
 mod disk;
+mod executor;
 mod helper;
 mod mesh;
 mod network;
 mod preflight;
 mod random;
+mod ring;
 mod signals;
 mod start;
+mod tasks;
 mod timers;
 mod watchdog;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::future::{Future, poll_fn};
-use std::pin::Pin;
+use std::future::Future;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-
-use ::glommio::{Latency, Shares, TaskQueueHandle};
 
 use crate::{CoreId, CoreStatistics, Instant, Rng, Runtime, Spawn, TaskClass, WallTime};
 
@@ -48,13 +44,9 @@ pub use signals::{Signal, Signals, signals};
 pub use start::{JoinError, NodeHandle, NodeOptions, StartError, block_on, start};
 pub use watchdog::CoreHealth;
 
+use executor::EventLoop;
 use network::ListenerRegistry;
-use timers::{Alarm, Timers};
 use watchdog::CoreBeat;
-
-/// The CPU shares of the background queue. This is a tenth of the shares of glommio's default queue, which runs a
-/// core's main future and the foreground tasks.
-const BACKGROUND_SHARES: usize = 100;
 
 /// The handle of one core. Cheap to clone; must stay on its core.
 #[derive(Clone)]
@@ -64,16 +56,11 @@ pub struct GlommioRuntime {
 
 struct CoreState {
     core: CoreId,
-    foreground: TaskQueueHandle,
-    background: TaskQueueHandle,
+    event_loop: Rc<EventLoop>,
     random: random::KernelRandom,
-    timers: Rc<Timers>,
     names: RefCell<BTreeMap<&'static str, u32>>,
     node: Arc<NodeState>,
     ephemeral_listens: std::cell::Cell<u32>,
-    /// Running totals of the executor's statistics, because glommio resets its own counters each time they are read.
-    busy: std::cell::Cell<Duration>,
-    task_polls: std::cell::Cell<u64>,
 }
 
 /// What the cores of a node share.
@@ -84,58 +71,27 @@ pub(crate) struct NodeState {
 
 impl GlommioRuntime {
     /// Creates the handle for this thread's executor, which runs as core `core` of `node`.
-    fn new(core: CoreId, node: Arc<NodeState>, alarm: Alarm) -> Self {
-        let executor = ::glommio::executor();
-        let foreground = executor.current_task_queue();
-        // Never use `Latency::Matters`: it can make an executor park permanently although tasks are ready.
-        let background = executor.create_task_queue(
-            Shares::Static(BACKGROUND_SHARES),
-            Latency::NotImportant,
-            "background",
-        );
-        let beat = Arc::clone(&node.beats[usize::from(core.0)]);
-        let timers = Rc::new(Timers::default());
-        timers.start(alarm);
-        let runtime = Self {
+    fn new(core: CoreId, node: Arc<NodeState>, event_loop: Rc<EventLoop>) -> Self {
+        Self {
             inner: Rc::new(CoreState {
                 core,
-                foreground,
-                background,
+                event_loop,
                 random: random::KernelRandom::new(),
-                timers,
                 names: RefCell::new(BTreeMap::new()),
                 node,
                 ephemeral_listens: std::cell::Cell::new(0),
-                busy: Default::default(),
-                task_polls: Default::default(),
             }),
-        };
-        ::glommio::spawn_local(watchdog::answer(beat)).detach();
-        runtime
-    }
-
-    /// Takes a boxed future, so that the executor's code is compiled once, not for each of about a hundred future
-    /// types.
-    fn start(&self, class: TaskClass, name: &'static str, mut future: Pin<Box<dyn Future<Output = ()>>>) {
-        let index = self.name_index(name);
-        let beat = Arc::clone(self.beat());
-        let named = poll_fn(move |context| {
-            let before = beat.enter(index);
-            let poll = future.as_mut().poll(context);
-            beat.leave(before);
-            poll
-        });
-        let queue = match class {
-            TaskClass::Foreground => self.inner.foreground,
-            TaskClass::Background => self.inner.background,
-        };
-        ::glommio::spawn_local_into(named, queue).expect("the core's two queues live as long as it").detach();
+        }
     }
 
     /// Returns the health of each core of the node: the watchdog beats that it answered, its stalls, and its longest
     /// stall.
     pub fn health(&self) -> Vec<CoreHealth> {
         self.inner.node.beats.iter().map(|beat| beat.health()).collect()
+    }
+
+    fn ring(&self) -> &Rc<ring::Ring> {
+        &self.inner.event_loop.ring
     }
 
     fn beat(&self) -> &Arc<CoreBeat> {
@@ -155,14 +111,10 @@ impl Runtime for GlommioRuntime {
     }
 
     fn core_statistics(&self) -> CoreStatistics {
-        let executor = ::glommio::executor().executor_stats();
-        let CoreState { busy, task_polls, .. } = &*self.inner;
-        busy.set(busy.get() + executor.total_runtime());
-        task_polls.set(task_polls.get() + executor.tasks_executed());
         let health = self.beat().health();
         CoreStatistics {
-            busy: busy.get(),
-            task_polls: task_polls.get(),
+            busy: self.inner.event_loop.busy(),
+            task_polls: self.inner.event_loop.task_polls(),
             stalls: health.stalls,
             stall_longest: health.stall_longest,
         }
@@ -186,7 +138,7 @@ impl crate::Clock for GlommioRuntime {
     }
 
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + 'static {
-        self.inner.timers.sleep(duration)
+        self.inner.event_loop.timers.sleep(duration)
     }
 }
 
@@ -201,10 +153,10 @@ impl Spawn for GlommioRuntime {
     where
         F: Future<Output = ()> + 'static,
     {
-        self.start(class, name, Box::pin(future));
+        self.inner.event_loop.spawn(class, self.name_index(name), Box::pin(future));
     }
 
     fn pause(&self) -> impl Future<Output = ()> + 'static {
-        self.inner.timers.pause()
+        self.inner.event_loop.timers.pause()
     }
 }

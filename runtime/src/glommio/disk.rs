@@ -1,9 +1,8 @@
 //! File I/O: data by direct I/O through io_uring, and metadata on the helper thread.
 //!
-//! Every data operation runs in a task of its own, so that it finishes even if its caller is dropped: the kernel
-//! needs its buffer, and the file its descriptor. (Glommio would keep the buffer too, but it cancels the operation,
-//! and then neither side knows what was written.)
+//! A data operation that has started finishes even if its caller is dropped, because the ring owns its buffer and file.
 
+use std::ffi::CString;
 use std::fmt;
 use std::fs;
 use std::io::{self, Write as _};
@@ -15,10 +14,11 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Mutex;
 
-use ::glommio::GlommioError;
-use ::glommio::io::{DmaBuffer, DmaFile, OpenOptions as GlommioOpenOptions, ReadResult};
+use ::glommio::io::DmaBuffer;
 use bytes::{Bytes, BytesMut};
+use rustix::fs::OFlags;
 
+use super::ring::{Descriptor, Ring};
 use super::{GlommioRuntime, helper};
 use crate::{BLOCK_SIZE, Disk, File, OpenOptions};
 
@@ -34,7 +34,9 @@ static LOCKS: Mutex<Vec<fs::File>> = Mutex::new(Vec::new());
 /// An open file. Clones share the descriptor, which is closed when the last clone and the last operation are gone.
 #[derive(Clone)]
 pub struct GlommioFile {
-    file: Rc<DmaFile>,
+    descriptor: Rc<Descriptor>,
+    /// The path at the time of opening, for error messages.
+    path: Rc<Path>,
 }
 
 /// Memory aligned for direct I/O.
@@ -59,7 +61,7 @@ impl File for GlommioFile {
 
     fn buffer(&self, length: usize) -> GlommioBuffer {
         assert!(length > 0 && length.is_multiple_of(BLOCK_SIZE), "buffer of {length} bytes is not aligned");
-        let buffer = self.file.alloc_dma_buffer(length);
+        let buffer = ::glommio::allocate_dma_buffer(length);
         assert_eq!(buffer.len(), length, "a buffer has the requested length");
         GlommioBuffer(buffer)
     }
@@ -71,43 +73,40 @@ impl File for GlommioFile {
     ) -> impl Future<Output = io::Result<()>> + 'static {
         assert!(position.is_multiple_of(BLOCK_SIZE as u64), "position {position} is not aligned");
         assert!(buffer.len().is_multiple_of(BLOCK_SIZE), "{} bytes are not aligned", buffer.len());
-        let file = Rc::clone(&self.file);
-        run_to_completion(async move {
+        let Self { descriptor, path } = self.clone();
+        async move {
             let length = buffer.len();
-            let written = file.write_at(buffer.0, position).await.map_err(io_error)?;
+            let written = descriptor.write(buffer.0, position).await.map_err(file_error("write", &path))?;
             if written == length {
                 Ok(())
             } else {
                 let message = format!("short write at offset {position}: {written} of {length} bytes");
                 Err(io::Error::new(io::ErrorKind::WriteZero, message))
             }
-        })
+        }
     }
 
     fn read_at(&self, position: u64, length: usize) -> impl Future<Output = io::Result<Bytes>> + 'static {
-        let file = Rc::clone(&self.file);
-        run_to_completion(async move { read_clamped(&file, position, length).await })
+        let Self { descriptor, path } = self.clone();
+        async move { read_clamped(&descriptor, position, length).await.map_err(file_error("read", &path)) }
     }
 
     fn sync_data(&self) -> impl Future<Output = io::Result<()>> + 'static {
-        let file = Rc::clone(&self.file);
-        run_to_completion(async move { file.fdatasync().await.map_err(io_error) })
+        let Self { descriptor, path } = self.clone();
+        async move { descriptor.sync_data().await.map_err(file_error("flush", &path)) }
     }
 
     fn length(&self) -> impl Future<Output = io::Result<u64>> + 'static {
-        std::future::ready(length_of(self.file.as_raw_fd()))
+        std::future::ready(length_of(self.descriptor.as_raw_fd()))
     }
 }
 
-/// Converts an error and keeps the original as its source. Glommio's own conversion drops the error number, which the
-/// engine needs to recognize a bad sector.
-fn io_error(error: GlommioError<()>) -> io::Error {
-    let message = error.to_string();
-    match error {
-        GlommioError::EnhancedIoError { source, .. } => {
-            io::Error::new(source.kind(), FileError { message, source })
-        }
-        other => other.into(),
+/// Adds the action and the file to an error. The original stays its source, because the engine needs the error number
+/// to recognize a bad sector.
+fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
+    move |source| {
+        let message = format!("cannot {action} {}: {source}", path.display());
+        io::Error::new(source.kind(), FileError { message, source })
     }
 }
 
@@ -130,19 +129,22 @@ impl std::error::Error for FileError {
     }
 }
 
-/// Runs an operation as a task that continues even if its caller is dropped.
-async fn run_to_completion<T: 'static>(
-    operation: impl Future<Output = io::Result<T>> + 'static,
-) -> io::Result<T> {
-    match ::glommio::spawn_local(operation).detach().await {
-        Some(result) => result,
-        None => Err(io::Error::other("the core shut down during a file operation")),
+/// Opens a file for direct I/O, except on tmpfs, where older kernels do not support it.
+async fn open_direct(ring: &Rc<Ring>, path: &Path, options: OpenOptions) -> io::Result<Descriptor> {
+    let access = if options.write || options.create { libc::O_RDWR } else { libc::O_RDONLY };
+    let creation = if options.create { libc::O_CREAT } else { 0 };
+    let durability = if options.durable_writes { libc::O_DSYNC } else { 0 };
+    let flags = libc::O_CLOEXEC | access | creation | durability;
+    let file = ring.open(CString::new(path.as_os_str().as_bytes())?, flags).await?;
+    if rustix::fs::fstatfs(&file)?.f_type != libc::TMPFS_MAGIC {
+        rustix::fs::fcntl_setfl(&file, OFlags::DIRECT)?;
     }
+    Ok(Descriptor::new(ring, file))
 }
 
 /// Reads the aligned blocks that cover the requested range, and returns the requested part. A short read is continued
 /// unless it reached the end of the file, which need not be aligned.
-async fn read_clamped(file: &DmaFile, position: u64, length: usize) -> io::Result<Bytes> {
+async fn read_clamped(file: &Rc<Descriptor>, position: u64, length: usize) -> io::Result<Bytes> {
     let block = BLOCK_SIZE as u64;
     let end = position.checked_add(length as u64).ok_or(io::ErrorKind::InvalidInput)?;
     let mut collected = BytesMut::new();
@@ -150,9 +152,10 @@ async fn read_clamped(file: &DmaFile, position: u64, length: usize) -> io::Resul
     while next < end {
         let start = next - next % block;
         let span = usize::try_from(end.next_multiple_of(block) - start).map_err(io::Error::other)?;
-        let read = file.read_at_aligned(start, span).await.map_err(io_error)?;
+        let (filled, buffer) = file.read(::glommio::allocate_dma_buffer(span), start).await?;
+        let read = &buffer.as_bytes()[..filled];
         let read_end = start + read.len() as u64;
-        let part = within(&read, start, next, end);
+        let part = within(read, start, next, end);
         if next == position && (read_end >= end || read.is_empty()) {
             return Ok(Bytes::copy_from_slice(part));
         }
@@ -167,7 +170,7 @@ async fn read_clamped(file: &DmaFile, position: u64, length: usize) -> io::Resul
 }
 
 /// Returns the part of the file range `from..to` that `read` contains. `read` began at file offset `start`.
-fn within(read: &ReadResult, start: u64, from: u64, to: u64) -> &[u8] {
+fn within(read: &[u8], start: u64, from: u64, to: u64) -> &[u8] {
     let available = read.len() as u64;
     let first = (from - start).min(available);
     let last = (to - start).min(available);
@@ -192,17 +195,8 @@ impl Disk for GlommioRuntime {
     type File = GlommioFile;
 
     async fn open(&self, path: &Path, options: OpenOptions) -> io::Result<GlommioFile> {
-        let mut glommio = GlommioOpenOptions::new();
-        glommio.read(true).write(options.write || options.create).create(options.create);
-        if options.durable_writes {
-            glommio.custom_flags(libc::O_DSYNC);
-        }
-        let path = path.to_path_buf();
-        // Open the file in a separate task, because cancelling an open halfway would leak its descriptor.
-        run_to_completion(async move {
-            Ok(GlommioFile { file: Rc::new(glommio.dma_open(&path).await.map_err(io_error)?) })
-        })
-        .await
+        let descriptor = open_direct(self.ring(), path, options).await.map_err(file_error("open", path))?;
+        Ok(GlommioFile { descriptor: Rc::new(descriptor), path: path.into() })
     }
 
     async fn create_directory(&self, path: &Path) -> io::Result<()> {
@@ -258,8 +252,7 @@ impl Disk for GlommioRuntime {
     }
 }
 
-/// Flushes a directory with `fsync`. Glommio offers only `fdatasync`, which may skip a change that does not alter the
-/// directory's size.
+/// Flushes a directory with `fsync`. `fdatasync` may skip a change that does not alter the directory's size.
 fn sync_directory(path: &Path) -> io::Result<()> {
     fs::File::open(path)?.sync_all()
 }
@@ -301,7 +294,7 @@ fn lock_directory(path: &Path) -> io::Result<()> {
 }
 
 fn available_bytes(path: &Path) -> io::Result<u64> {
-    let path = std::ffi::CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other)?;
+    let path = CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other)?;
     let mut status = MaybeUninit::<libc::statvfs>::uninit();
     // SAFETY: the path is NUL-terminated, and `status` is large enough.
     if unsafe { libc::statvfs(path.as_ptr(), status.as_mut_ptr()) } != 0 {

@@ -5,20 +5,19 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::future::Future;
-use std::io;
-use std::net::{SocketAddr, TcpListener, TcpStream as StdStream, ToSocketAddrs};
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
+use std::future::{Future, poll_fn};
+use std::io::{self, Read as _, Write as _};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream as StdStream, ToSocketAddrs};
 use std::pin::Pin;
+use std::rc::Rc;
 use std::sync::{Arc, Mutex, Weak};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use ::glommio::io::PollableFd;
-use ::glommio::net::TcpStream;
 use futures_util::io::{AsyncRead, AsyncWrite};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
+use super::ring::{Readiness, Ring};
 use super::{GlommioRuntime, helper};
 use crate::{Clock, Instant, Listener, Network, Stream, timeout};
 
@@ -75,27 +74,27 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// A listening socket of a node, as one core uses it.
 pub struct GlommioListener {
-    listener: PollableFd<TcpListener>,
+    /// Shared with the other cores, which find it in the node's registry.
+    listener: Arc<TcpListener>,
     address: SocketAddr,
     runtime: GlommioRuntime,
-    /// Keeps the socket in the node's registry, so that other cores can find it.
-    _shared: Arc<TcpListener>,
 }
 
 impl Listener for GlommioListener {
     type Stream = GlommioStream;
 
     async fn accept(&self) -> io::Result<GlommioStream> {
+        let ring = self.runtime.ring();
+        let mut readable = Readiness::readable(ring, &*self.listener);
         loop {
-            match self.listener.get_ref().accept() {
+            match poll_fn(|context| readable.poll_call(context, || self.listener.accept())).await {
                 Ok((stream, peer)) => match prepare(&stream) {
-                    Ok(()) => return Ok(GlommioStream::new(stream, Some(peer))),
+                    Ok(()) => return Ok(GlommioStream::new(ring, stream, Some(peer))),
                     // The peer has already disconnected.
                     Err(error) => tracing::debug!(%peer, %error, "an accepted connection failed immediately"),
                 },
                 Err(error) => match error.kind() {
-                    io::ErrorKind::WouldBlock => self.listener.readable().await?,
-                    io::ErrorKind::Interrupted | io::ErrorKind::ConnectionAborted => {}
+                    io::ErrorKind::ConnectionAborted => {}
                     _ if out_of_descriptors(&error) => {
                         // The connection stays in the backlog, so waiting for readiness would spin.
                         tracing::warn!(%error, "cannot accept connections: raise the open file limit (LimitNOFILE)");
@@ -131,13 +130,16 @@ fn prepare(stream: &StdStream) -> io::Result<()> {
 
 /// A TCP connection.
 pub struct GlommioStream {
-    stream: TcpStream,
+    stream: StdStream,
+    readable: Readiness,
+    writable: Readiness,
     peer: Option<SocketAddr>,
 }
 
 impl GlommioStream {
-    fn new(stream: StdStream, peer: Option<SocketAddr>) -> Self {
-        Self { stream: TcpStream::from(Socket::from(stream)), peer }
+    fn new(ring: &Rc<Ring>, stream: StdStream, peer: Option<SocketAddr>) -> Self {
+        let (readable, writable) = (Readiness::readable(ring, &stream), Readiness::writable(ring, &stream));
+        Self { stream, readable, writable, peer }
     }
 }
 
@@ -147,9 +149,7 @@ impl Stream for GlommioStream {
     }
 
     fn set_stall_timeout(&self, longest: Duration) {
-        // SAFETY: the stream owns the descriptor, and outlives this borrow of it.
-        let socket = unsafe { BorrowedFd::borrow_raw(self.stream.as_raw_fd()) };
-        if let Err(error) = SockRef::from(&socket).set_tcp_user_timeout(Some(longest)) {
+        if let Err(error) = SockRef::from(&self.stream).set_tcp_user_timeout(Some(longest)) {
             tracing::debug!(%error, "cannot extend the TCP timeout; a slow client may be disconnected early");
         }
     }
@@ -157,47 +157,70 @@ impl Stream for GlommioStream {
 
 impl AsyncRead for GlommioStream {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_read(context, buffer)
+        let Self { stream, readable, .. } = self.get_mut();
+        let length = ready!(readable.poll_call(context, || stream.read(buffer)))?;
+        if 0 < length && length < buffer.len() {
+            // The socket is probably empty, so another read would be a wasted system call.
+            readable.clear();
+        }
+        Poll::Ready(Ok(length))
     }
 }
 
 impl AsyncWrite for GlommioStream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, buffer)
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
+        let Self { stream, writable, .. } = self.get_mut();
+        poll_send(writable, context, || stream.write(buffer))
     }
 
     fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, buffers)
+        let Self { stream, writable, .. } = self.get_mut();
+        let buffers = &buffers[..buffers.len().min(libc::UIO_MAXIOV as usize)];
+        poll_send(writable, context, || {
+            SockRef::from(&*stream).send_vectored_with_flags(buffers, libc::MSG_NOSIGNAL)
+        })
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
     }
 
-    fn poll_close(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match Pin::new(&mut self.stream).poll_close(context) {
+    fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(match self.stream.shutdown(Shutdown::Write) {
             // The peer has already closed the connection.
-            Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::NotConnected => Poll::Ready(Ok(())),
-            poll => poll,
+            Err(error) if error.kind() == io::ErrorKind::NotConnected => Ok(()),
+            result => result,
+        })
+    }
+}
+
+/// Tries to send even while a poll is pending. The kernel reports a socket as writable only once a third of its buffer
+/// is free, but a writer that checks for a stall must see the progress of a slow reader before that.
+fn poll_send(
+    writable: &mut Readiness,
+    context: &mut Context<'_>,
+    mut send: impl FnMut() -> io::Result<usize>,
+) -> Poll<io::Result<usize>> {
+    match send() {
+        Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {
+            writable.clear();
+            writable.poll_call(context, send)
         }
+        result => Poll::Ready(result),
     }
 }
 
 /// A connection in transit to another core. Dropping it closes the connection.
 pub struct GlommioHandoff {
-    descriptor: OwnedFd,
+    stream: StdStream,
     peer: Option<SocketAddr>,
 }
 
@@ -212,13 +235,8 @@ impl Network for GlommioRuntime {
         } else {
             0
         };
-        let shared = self.inner.node.listeners.socket(address, turn)?;
-        Ok(GlommioListener {
-            address: shared.local_addr()?,
-            listener: PollableFd::new(shared.try_clone()?)?,
-            runtime: self.clone(),
-            _shared: shared,
-        })
+        let listener = self.inner.node.listeners.socket(address, turn)?;
+        Ok(GlommioListener { address: listener.local_addr()?, listener, runtime: self.clone() })
     }
 
     async fn connect(&self, address: &str, limit: Duration) -> io::Result<GlommioStream> {
@@ -227,14 +245,11 @@ impl Network for GlommioRuntime {
     }
 
     fn detach(&self, stream: GlommioStream) -> GlommioHandoff {
-        let GlommioStream { stream, peer } = stream;
-        // SAFETY: `into_raw_fd` releases the descriptor, which is open and has no other owner.
-        let descriptor = unsafe { OwnedFd::from_raw_fd(stream.into_raw_fd()) };
-        GlommioHandoff { descriptor, peer }
+        GlommioHandoff { stream: stream.stream, peer: stream.peer }
     }
 
     fn attach(&self, handoff: GlommioHandoff) -> io::Result<GlommioStream> {
-        Ok(GlommioStream::new(StdStream::from(handoff.descriptor), handoff.peer))
+        Ok(GlommioStream::new(self.ring(), handoff.stream, handoff.peer))
     }
 }
 
@@ -244,7 +259,7 @@ fn connect_timeout_error(address: impl fmt::Display, limit: Duration) -> io::Err
 }
 
 /// Resolves a name, and connects to the first of its addresses that accepts.
-async fn connect(clock: &impl Clock, address: &str, deadline: Instant) -> io::Result<GlommioStream> {
+async fn connect(runtime: &GlommioRuntime, address: &str, deadline: Instant) -> io::Result<GlommioStream> {
     let addresses = match address.parse::<SocketAddr>() {
         Ok(literal) => vec![literal],
         Err(_) => {
@@ -258,7 +273,7 @@ async fn connect(clock: &impl Clock, address: &str, deadline: Instant) -> io::Re
             format!("{address} does not resolve to an IP address"),
         ));
     }
-    connect_to_first(clock, &addresses, deadline, connect_to).await
+    connect_to_first(runtime, &addresses, deadline, |address| connect_to(runtime.ring(), address)).await
 }
 
 /// Tries one address after the other, in the resolver's order. Returns the first connection, or the last error.
@@ -283,18 +298,18 @@ async fn connect_to_first<T, F: Future<Output = io::Result<T>>>(
     Err(last)
 }
 
-async fn connect_to(address: SocketAddr) -> io::Result<GlommioStream> {
+async fn connect_to(ring: &Rc<Ring>, address: SocketAddr) -> io::Result<GlommioStream> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;
-    let socket = match socket.connect(&address.into()) {
-        Ok(()) => socket,
+    match socket.connect(&address.into()) {
+        Ok(()) => {}
         Err(error) if error.raw_os_error() == Some(libc::EINPROGRESS) => {
-            let pending = PollableFd::new(socket)?;
-            pending.writable().await?;
-            pending.into_inner()
+            let mut writable = Readiness::writable(ring, &socket);
+            writable.clear();
+            poll_fn(|context| writable.poll(context)).await?;
         }
         Err(error) => return Err(error),
-    };
+    }
     if let Some(error) = socket.take_error()? {
         return Err(error);
     }
@@ -302,7 +317,7 @@ async fn connect_to(address: SocketAddr) -> io::Result<GlommioStream> {
     // This fails if the connection was not established after all.
     let peer = stream.peer_addr()?;
     prepare(&stream)?;
-    Ok(GlommioStream::new(stream, Some(peer)))
+    Ok(GlommioStream::new(ring, stream, Some(peer)))
 }
 
 #[cfg(test)]

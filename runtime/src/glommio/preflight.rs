@@ -23,7 +23,7 @@ const FILES_MIN: u64 = 1024;
 /// The lowest limit on locked memory at which glommio starts.
 const MEMLOCK_MIN: u64 = 512 << 10;
 
-/// Locked bytes per entry of ring depth, for an executor's three rings together. Measurements range from 320 to 360.
+/// An upper bound on the locked bytes per entry of ring depth, for a core's ring and glommio's three small ones.
 /// Not every kernel charges them to the limit; see [`are_rings_charged`].
 const MEMLOCK_PER_RING_ENTRY: u64 = 384;
 

@@ -9,11 +9,9 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use ::glommio::{LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement};
-
+use super::executor::Executor;
 use super::network::ListenerRegistry;
 use super::preflight::MEMLOCK_FIX;
-use super::timers::Alarm;
 use super::watchdog::{self, CoreBeat};
 use super::{GlommioMesh, GlommioRuntime, NodeState, helper};
 use crate::CoreId;
@@ -26,14 +24,13 @@ pub struct NodeOptions {
     /// Core n is pinned to the CPU at index n, if there is one. Use this only on a dedicated machine: if other
     /// processes are busy, a pinned executor waits for its CPU even while another CPU is free.
     pub cpus: Vec<usize>,
-    /// Entries in each core's submission rings. With 1,000 connections, 1,024 entries were 1.5 times as fast as 128.
+    /// Entries in each core's submission queue. A round that starts more operations takes several system calls.
     pub ring_depth: u32,
-    /// Bytes of registered I/O memory per core. Once it is used up, direct I/O uses ordinary memory.
+    /// Bytes of preallocated I/O buffers per core. Once it is used up, direct I/O uses ordinary memory.
     pub io_memory: usize,
     /// The capacity of a core's mesh queue, in messages.
     pub mesh_queue_length: usize,
-    /// I/O is polled after this long even if the run queue is never empty. Values below one millisecond count as one
-    /// millisecond, since the executor would make no progress with them on some machines.
+    /// I/O is polled after this long even if the run queues are never empty.
     pub preempt_after: Duration,
     /// Name of the threads, to which the core's number is added.
     pub thread_name: String,
@@ -167,20 +164,18 @@ fn run_core<Fut: Future<Output = ()> + 'static>(
     starts: &flume::Sender<Result<(), (CoreId, io::Error)>>,
     main: impl FnOnce(GlommioRuntime) -> Fut,
 ) -> End {
-    let (executor, alarm) = match new_executor(options, options.cpus.get(usize::from(core.0)).copied()) {
+    let executor = match new_executor(options, options.cpus.get(usize::from(core.0)).copied()) {
         Ok(created) => created,
         Err(error) => {
             let _ = starts.send(Err((core, error)));
             return End::NeverStarted;
         }
     };
-    node.beats[usize::from(core.0)].begin();
     // After a panic, the executor is only dropped and never used again.
     let outcome = catch_unwind(AssertUnwindSafe(|| {
-        executor.run(async {
-            let runtime = GlommioRuntime::new(core, Arc::clone(node), alarm);
+        executor.run(&node.beats[usize::from(core.0)], |event_loop| {
             let _ = starts.send(Ok(()));
-            main(runtime).await;
+            main(GlommioRuntime::new(core, Arc::clone(node), event_loop))
         });
     }));
     match outcome {
@@ -193,33 +188,21 @@ fn run_core<Fut: Future<Output = ()> + 'static>(
     }
 }
 
-/// The shortest preempt timer. Glommio arms the timer, makes one or two system calls, and then runs a task only if the
-/// timer has not fired; otherwise it parks. It does the same after each wake-up. So a timer shorter than those calls
-/// (tens of microseconds in a virtual machine) starves the core, however often the watchdog wakes it. With this
-/// minimum, a wake-up is wasted only if the thread is descheduled at exactly that point, and the next wake-up succeeds.
-const PREEMPT_AFTER_MIN: Duration = Duration::from_millis(1);
-
 /// Creates the calling thread's executor, and pins the thread to `cpu`. Glommio's own placement is not used, because it
 /// needs to parse the machine's topology, and a node must start even where that fails.
-fn new_executor(options: &NodeOptions, cpu: Option<usize>) -> io::Result<(LocalExecutor, Alarm)> {
+fn new_executor(options: &NodeOptions, cpu: Option<usize>) -> io::Result<Executor> {
     // Move to the CPU, so that the rings are allocated on its NUMA node. Do not stay pinned yet, because the executor
     // starts a thread for blocking calls, which would inherit the affinity.
     if cpu.is_some_and(|cpu| helper::pin_thread(cpu).is_ok()) {
         helper::unpin_thread();
     }
-    let ring_depth = usize::try_from(options.ring_depth).map_err(io::Error::other)?;
-    let executor = LocalExecutorBuilder::new(Placement::Unbound)
-        .ring_depth(ring_depth)
-        .io_memory(options.io_memory)
-        .preempt_timer(options.preempt_after.max(PREEMPT_AFTER_MIN))
-        .blocking_thread_pool_placement(PoolPlacement::Unbound(1))
-        .make()?;
+    let executor = Executor::new(options)?;
     if let Some(cpu) = cpu
         && let Err(error) = helper::pin_thread(cpu)
     {
         tracing::warn!(cpu, %error, "cannot pin a core to its CPU; it runs unpinned");
     }
-    Ok((executor, Alarm::new()?))
+    Ok(executor)
 }
 
 fn message_of(panic: &(dyn Any + Send)) -> String {
@@ -258,12 +241,11 @@ where
     helper::record_affinity();
     let core = CoreId(0);
     let failed = |source| StartError { core, source };
-    let (executor, alarm) = new_executor(&options, None).map_err(failed)?;
+    let executor = new_executor(&options, None).map_err(failed)?;
     let node = new_node(1);
     watchdog::start(&node.beats).map_err(failed)?;
-    let _end = EndOnDrop(Arc::clone(&node.beats[0]));
-    node.beats[0].begin();
-    Ok(executor.run(async { main(GlommioRuntime::new(core, node, alarm)).await }))
+    let end = EndOnDrop(Arc::clone(&node.beats[0]));
+    Ok(executor.run(&end.0, |event_loop| main(GlommioRuntime::new(core, node, event_loop))))
 }
 
 /// Marks the core as ended, however it ends.

@@ -1,9 +1,5 @@
-//! The timers of a core. One timerfd drives all its sleeps, and one glommio timer drives all its pauses.
-//!
-//! Glommio 0.12 is precise for up to 256 timers. With one more it switches permanently to a timer wheel with 1 ms
-//! steps, in which a timer that is due within the current step waits a whole rotation (256 ms) while the executor
-//! spins. It also scans every timer in every round, and makes two system calls to arm and cancel the first one whenever
-//! it parks. A timerfd stays armed while the core parks and wakes.
+//! The sleeps and pauses of a core. One timerfd drives all its sleeps. It stays armed while the core waits and wakes,
+//! so only a change of the earliest deadline costs a system call.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -16,13 +12,9 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use ::glommio::io::{PollState, PollableFd};
-use ::glommio::timer::Timer;
 use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
 
-/// How long a pause keeps its task off the run queue. It is just long enough for glommio to register the timer, and
-/// ends before the executor would find its queues empty and park. The executor polls for I/O during the pause.
-const PAUSE: Duration = Duration::from_nanos(200);
+use super::ring::{Readiness, Ring};
 
 /// Longer sleeps are capped at this, so that the deadline cannot overflow.
 const NEVER: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
@@ -44,8 +36,6 @@ pub(crate) struct Timers {
     woken_through: Cell<Option<Instant>>,
     /// The paused tasks, which are woken after the next poll for I/O.
     pausing: RefCell<Vec<Waker>>,
-    /// The waker of the task that runs [`Timers::drive_pauses`]. It is set while that task is idle.
-    pause_driver: RefCell<Option<Waker>>,
 }
 
 /// The timerfd that wakes a core at its earliest deadline.
@@ -77,23 +67,22 @@ impl Timers {
                 return Poll::Ready(());
             }
             timers.pausing.borrow_mut().push(context.waker().clone());
-            let driver = timers.pause_driver.borrow_mut().take();
-            if let Some(driver) = driver {
-                driver.wake();
-            }
             Poll::Pending
         })
     }
 
-    /// Starts the two tasks that serve sleeps and pauses as long as the core runs.
-    pub(crate) fn start(self: &Rc<Self>, alarm: Alarm) {
-        ::glommio::spawn_local(Rc::clone(self).drive_sleeps(alarm)).detach();
-        ::glommio::spawn_local(Rc::clone(self).drive_pauses()).detach();
+    pub(crate) fn has_paused(&self) -> bool {
+        !self.pausing.borrow().is_empty()
     }
 
-    async fn drive_sleeps(self: Rc<Self>, alarm: Alarm) {
-        let timer = PollableFd::new(alarm.0).expect("this task runs on an executor");
-        let mut readiness = PollState::new();
+    /// Wakes the paused tasks. The core calls this after each poll for I/O.
+    pub(crate) fn resume_paused(&self) {
+        self.pausing.borrow_mut().drain(..).for_each(Waker::wake);
+    }
+
+    /// Wakes each sleep at its deadline, as long as the core runs.
+    pub(crate) async fn drive_sleeps(self: Rc<Self>, alarm: Alarm, ring: Rc<Ring>) {
+        let mut readiness = Readiness::readable(&ring, &alarm.0);
         poll_fn(|context| {
             self.set_sleep_driver(context.waker());
             loop {
@@ -109,31 +98,16 @@ impl Timers {
                 // A timer that fires too early only causes a spurious wake-up.
                 if !self.armed.get().is_some_and(|armed| now < armed && armed <= first) {
                     self.armed.set(Some(first));
-                    arm(timer.get_ref(), first.saturating_duration_since(now));
+                    arm(&alarm.0, first.saturating_duration_since(now));
                 }
-                match timer.poll_readable(context, &mut readiness) {
+                readiness.clear();
+                match readiness.poll(context) {
                     Poll::Ready(result) => result.expect("a timerfd can be polled"),
                     Poll::Pending => return Poll::Pending,
                 }
             }
         })
         .await;
-    }
-
-    async fn drive_pauses(self: Rc<Self>) {
-        loop {
-            poll_fn(|context| {
-                if !self.pausing.borrow().is_empty() {
-                    return Poll::Ready(());
-                }
-                *self.pause_driver.borrow_mut() = Some(context.waker().clone());
-                Poll::Pending
-            })
-            .await;
-            let pausing = mem::take(&mut *self.pausing.borrow_mut());
-            wait_one_round(PAUSE).await;
-            pausing.into_iter().for_each(Waker::wake);
-        }
     }
 
     fn take_due(&self, now: Instant) -> Option<Waker> {
@@ -165,25 +139,6 @@ fn arm(timer: &OwnedFd, duration: Duration) {
     let duration = Timespec::try_from(duration.max(Duration::from_nanos(1))).expect("sleeps are bounded");
     let once = Itimerspec { it_interval: Timespec::default(), it_value: duration };
     rustix::time::timerfd_settime(timer, TimerfdTimerFlags::empty(), &once).expect("the arguments are valid");
-}
-
-/// Completes once the executor has polled for I/O. Only the timer wakes the task that waits here, and the executor
-/// checks timers while it polls.
-async fn wait_one_round(mut pause: Duration) {
-    let mut entered = false;
-    while !entered {
-        let mut timer = Timer::new(pause);
-        poll_fn(|context| {
-            let poll = Pin::new(&mut timer).poll(context);
-            entered |= poll.is_pending();
-            poll.map(drop)
-        })
-        .await;
-        // If the timer was ready at its first poll, the executor has not polled for I/O. Usually the thread was just
-        // descheduled. But the allocator can reach a state in which creating a timer always takes longer than the
-        // pause, so retrying with the same pause would loop forever.
-        pause *= 2;
-    }
 }
 
 /// Completes at its deadline. See [`Timers::sleep`].
@@ -221,18 +176,5 @@ impl Drop for Sleep {
         if self.waker.is_some() {
             self.timers.sleeping.borrow_mut().remove(&self.key);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use ::glommio::LocalExecutorBuilder;
-
-    #[test]
-    fn pause_is_lengthened_if_its_timer_expires_before_the_first_poll() {
-        let executor = LocalExecutorBuilder::default().make().expect("io_uring works where these tests run");
-        // No timer can be created and checked within a nanosecond.
-        executor.run(wait_one_round(Duration::from_nanos(1)));
     }
 }

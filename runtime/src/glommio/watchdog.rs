@@ -1,11 +1,7 @@
 //! The watchdog: a thread that periodically wakes every core, and reports which core stalls in which task.
 //!
-//! Glommio may park an executor while tasks are ready. Then only an external event, such as a wake-up from another
-//! thread, resumes it. The watchdog sends such wake-ups, called *beats*. It sends them rarely while all cores are idle,
-//! since nothing can be stuck then, and often while a core is busy or has not responded.
-//!
-//! An executor may even park before anything has run, when there is no waker yet. In that case the watchdog interrupts
-//! its sleep with a signal.
+//! The wake-ups are called *beats*. A core that has not answered one although it runs no task may have been parked by
+//! glommio with tasks ready. No waker ends that sleep, so the watchdog interrupts it with a signal.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
@@ -17,34 +13,28 @@ use std::time::Duration;
 use super::{clock, helper, signals};
 use crate::{CoreId, Instant};
 
-/// The interval between beats while every core is idle.
-const BEAT_IDLE: Duration = Duration::from_millis(100);
+/// The interval between beats while every core answers.
+const BEAT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The interval between beats while a core is busy. It bounds how long a core stays wrongly parked.
-const BEAT_BUSY: Duration = Duration::from_millis(20);
+/// The interval between beats while a core has not answered.
+const BEAT_INTERVAL_OVERDUE: Duration = Duration::from_millis(20);
 
 /// A core that takes longer than this to answer a beat is logged and counted as stalled.
 const STALL: Duration = Duration::from_millis(200);
 
-/// A core counts as working after this many polls of spawned tasks between two beats.
-const BUSY_POLLS: u64 = 8;
-
-/// The value of `current` while no spawned task is being polled.
+/// The value of `current` while no task is being polled.
 const NO_TASK: u32 = u32::MAX;
 
 /// What a core and the watchdog share.
 pub(crate) struct CoreBeat {
     core: CoreId,
-    /// The waker of the task that answers beats. It is kept after a wake, because the executor may park before it polls
-    /// the task, and must then be woken again.
+    /// The waker of the task that answers beats.
     waker: Mutex<Option<Waker>>,
     /// The thread that runs the executor; 0 before it starts.
     thread: AtomicI32,
     /// The numbers of beats that were requested and answered: `answered <= requested <= answered + 1`.
     requested: AtomicU64,
     answered: AtomicU64,
-    /// Polls of spawned tasks so far.
-    polls: AtomicU64,
     /// The task that is being polled, as an index into `names`.
     current: AtomicU32,
     names: Mutex<Vec<&'static str>>,
@@ -74,7 +64,6 @@ impl CoreBeat {
             thread: AtomicI32::new(0),
             requested: AtomicU64::new(0),
             answered: AtomicU64::new(0),
-            polls: AtomicU64::new(0),
             current: AtomicU32::new(NO_TASK),
             names: Mutex::new(Vec::new()),
             ended: AtomicBool::new(false),
@@ -89,17 +78,12 @@ impl CoreBeat {
         u32::try_from(names.len() - 1).expect("task names are literals: there are not that many")
     }
 
-    /// Records that a task is being polled. Returns the task that was polled before, for [`CoreBeat::leave`].
-    pub(crate) fn enter(&self, name: u32) -> u32 {
-        // Only the core itself writes this, so no read-modify-write is needed.
-        self.polls.store(self.polls.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
-        let before = self.current.load(Ordering::Relaxed);
+    /// Calls `poll`, and attributes a stall during it to the task `name`.
+    pub(crate) fn within<T>(&self, name: u32, poll: impl FnOnce() -> T) -> T {
         self.current.store(name, Ordering::Relaxed);
-        before
-    }
-
-    pub(crate) fn leave(&self, before: u32) {
-        self.current.store(before, Ordering::Relaxed);
+        let output = poll();
+        self.current.store(NO_TASK, Ordering::Relaxed);
+        output
     }
 
     /// Registers the calling thread, which is about to run the core's executor.
@@ -147,7 +131,6 @@ pub(crate) async fn answer(beat: Arc<CoreBeat>) {
 struct Watched {
     beat: Arc<CoreBeat>,
     requested_at: Instant,
-    polls: u64,
     warned: bool,
 }
 
@@ -156,7 +139,7 @@ pub(crate) fn start(beats: &[Arc<CoreBeat>]) -> std::io::Result<()> {
     signals::allow_interrupts()?;
     let mut cores: Vec<Watched> = beats
         .iter()
-        .map(|beat| Watched { beat: Arc::clone(beat), requested_at: clock::now(), polls: 0, warned: false })
+        .map(|beat| Watched { beat: Arc::clone(beat), requested_at: clock::now(), warned: false })
         .collect();
     thread::Builder::new().name("krita-watchdog".into()).spawn(move || {
         helper::unpin_thread();
@@ -165,18 +148,18 @@ pub(crate) fn start(beats: &[Arc<CoreBeat>]) -> std::io::Result<()> {
             if cores.is_empty() {
                 return;
             }
-            let mut busy = false;
+            let mut is_overdue = false;
             for core in &mut cores {
-                busy |= core.visit();
+                is_overdue |= core.visit();
             }
-            thread::sleep(if busy { BEAT_BUSY } else { BEAT_IDLE });
+            thread::sleep(if is_overdue { BEAT_INTERVAL_OVERDUE } else { BEAT_INTERVAL });
         }
     })?;
     Ok(())
 }
 
 impl Watched {
-    /// Requests a beat, or wakes the core again if it has not answered. Returns whether to visit it again soon.
+    /// Requests a beat, or wakes the core again if it has not answered. Returns whether the answer is overdue.
     fn visit(&mut self) -> bool {
         let now = clock::now();
         let requested = self.beat.requested.load(Ordering::Relaxed);
@@ -192,16 +175,12 @@ impl Watched {
             self.requested_at = now;
             self.beat.requested.store(requested + 1, Ordering::Release);
         }
-        // Wake the core in either case, because its executor may have parked although tasks are ready.
-        match (self.beat.waker().as_ref(), self.beat.thread.load(Ordering::Acquire)) {
-            (Some(waker), _) => waker.wake_by_ref(),
-            (None, thread) if is_overdue && thread != 0 => signals::interrupt(thread),
-            (None, _) => {}
+        self.beat.waker().iter().for_each(Waker::wake_by_ref);
+        let thread = self.beat.thread.load(Ordering::Acquire);
+        if is_overdue && thread != 0 && self.beat.current.load(Ordering::Relaxed) == NO_TASK {
+            signals::interrupt(thread);
         }
-        let polls = self.beat.polls.load(Ordering::Relaxed);
-        let worked = polls - self.polls > BUSY_POLLS;
-        self.polls = polls;
-        is_overdue || worked
+        is_overdue
     }
 
     fn record_stall(&mut self, waiting: Duration) {

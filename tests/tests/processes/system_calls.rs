@@ -31,13 +31,15 @@ struct Calls {
     network: f64,
     /// The executor's calls, which submit I/O, sleep and wake.
     executor: f64,
+    /// Calls of `membarrier`, each of which interrupts every running thread of its process.
+    barriers: f64,
     /// All other system calls.
     others: f64,
 }
 
 const NETWORK: [&str; 4] = ["sendto", "sendmsg", "recvfrom", "recvmsg"];
-const EXECUTOR: [&str; 7] =
-    ["io_uring_enter", "membarrier", "futex", "clock_nanosleep", "timerfd_settime", "read", "write"];
+const EXECUTOR: [&str; 6] =
+    ["io_uring_enter", "futex", "clock_nanosleep", "timerfd_settime", "read", "write"];
 
 /// How many system calls an operation may cost, with TLS.
 ///
@@ -48,27 +50,27 @@ const EXECUTOR: [&str; 7] =
 const CALL_BOUNDS: [(Stage, Calls); 6] = [
     (
         Stage { work: Work::Put, clients: 1, calls_each: 60 },
-        Calls { network: 17.0, executor: 130.0, others: 1.0 },
+        Calls { network: 17.0, executor: 16.0, barriers: 0.0, others: 1.0 },
     ),
     (
         Stage { work: Work::Put, clients: 64, calls_each: 16 },
-        Calls { network: 3.4, executor: 6.0, others: 0.5 },
+        Calls { network: 3.4, executor: 2.0, barriers: 0.0, others: 0.5 },
     ),
     (
         Stage { work: Work::Get, clients: 1, calls_each: 300 },
-        Calls { network: 2.6, executor: 12.0, others: 0.5 },
+        Calls { network: 2.6, executor: 2.0, barriers: 0.0, others: 0.5 },
     ),
     (
         Stage { work: Work::Get, clients: 64, calls_each: 80 },
-        Calls { network: 2.6, executor: 3.0, others: 0.5 },
+        Calls { network: 2.6, executor: 1.0, barriers: 0.0, others: 0.5 },
     ),
     (
         Stage { work: Work::GrpcPut, clients: 64, calls_each: 16 },
-        Calls { network: 4.9, executor: 8.0, others: 0.5 },
+        Calls { network: 4.9, executor: 3.0, barriers: 0.0, others: 0.5 },
     ),
     (
         Stage { work: Work::GrpcGet, clients: 64, calls_each: 40 },
-        Calls { network: 3.7, executor: 5.0, others: 0.5 },
+        Calls { network: 3.7, executor: 2.0, barriers: 0.0, others: 0.5 },
     ),
 ];
 
@@ -96,7 +98,8 @@ fn system_calls_are_within_bounds() {
     }
     let mut exceeded = Vec::new();
     for (stage, max) in CALL_BOUNDS {
-        let mut lowest = Calls { network: f64::MAX, executor: f64::MAX, others: f64::MAX };
+        let mut lowest =
+            Calls { network: f64::MAX, executor: f64::MAX, barriers: f64::MAX, others: f64::MAX };
         for _ in 0..ROUNDS {
             let strace = match Strace::attach(&cluster) {
                 Ok(strace) => strace,
@@ -110,12 +113,21 @@ fn system_calls_are_within_bounds() {
         let name = stage.to_string();
         println!(
             "{name}: {:.2} system calls that send and receive (at most {:.2}), {:.2} of the executor (at most \
-             {:.2}), {:.2} others (at most {:.2})",
-            lowest.network, max.network, lowest.executor, max.executor, lowest.others, max.others
+             {:.2}), {:.2} barriers (at most {:.2}), {:.2} others (at most {:.2})",
+            lowest.network,
+            max.network,
+            lowest.executor,
+            max.executor,
+            lowest.barriers,
+            max.barriers,
+            lowest.others,
+            max.others
         );
         // Zero network calls would mean that strace traced the wrong processes.
-        let is_within =
-            lowest.network <= max.network && lowest.executor <= max.executor && lowest.others <= max.others;
+        let is_within = lowest.network <= max.network
+            && lowest.executor <= max.executor
+            && lowest.barriers <= max.barriers
+            && lowest.others <= max.others;
         if lowest.network == 0.0 || !is_within {
             exceeded.push(name);
         }
@@ -128,11 +140,13 @@ impl Calls {
         let operations = (stage.clients * stage.calls_each) as f64;
         let sum = |names: &[&str]| names.iter().filter_map(|name| counts.get(*name)).sum::<u64>() as f64;
         let (all, network, executor) = (counts.values().sum::<u64>() as f64, sum(&NETWORK), sum(&EXECUTOR));
+        let barriers = sum(&["membarrier"]);
         let besides = OTHERS_EACH_SECOND * took.as_secs_f64();
         Self {
             network: network / operations,
             executor: executor / operations,
-            others: (all - network - executor - besides).max(0.0) / operations,
+            barriers: barriers / operations,
+            others: (all - network - executor - barriers - besides).max(0.0) / operations,
         }
     }
 
@@ -140,6 +154,7 @@ impl Calls {
         Self {
             network: self.network.min(other.network),
             executor: self.executor.min(other.executor),
+            barriers: self.barriers.min(other.barriers),
             others: self.others.min(other.others),
         }
     }

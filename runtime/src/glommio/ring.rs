@@ -1,0 +1,363 @@
+//! The io_uring of one core, which carries its file operations and reports the readiness of its descriptors.
+//!
+//! Tasks only queue operations. [`Ring::turn`] submits them, waits, and collects the completions, all in one system
+//! call. The ring owns whatever the kernel uses until an operation completes, so dropping a future is always safe.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::ffi::CString;
+use std::future::Future;
+use std::io;
+use std::mem;
+use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::atomic::AtomicU64;
+use std::task::{Context, Poll, Waker, ready};
+
+use ::glommio::io::DmaBuffer;
+use io_uring::types::{Fd, FsyncFlags};
+use io_uring::{EnterFlags, IoUring, opcode, squeue};
+use slab::Slab;
+
+/// The user data of an entry whose result does not matter. Other entries carry their key in `operations`.
+const IGNORED: u64 = u64::MAX;
+
+/// The user data of the read of the eventfd with which other threads end a wait.
+const WAKE_UP: u64 = u64::MAX - 1;
+
+/// Receives the counters of all eventfds, and is never read. It is static, so it outlives every ring.
+static DISCARDED: AtomicU64 = AtomicU64::new(0);
+
+/// The ring of one core.
+pub(crate) struct Ring {
+    /// `None` once the core has ended.
+    queues: RefCell<Option<Queues>>,
+    operations: RefCell<Slab<Slot>>,
+}
+
+struct Queues {
+    ring: IoUring,
+    /// Entries that have yet to move to the submission queue. There are at most two for each operation.
+    queued: VecDeque<squeue::Entry>,
+    wake_up: RawFd,
+}
+
+/// Whether [`Ring::turn`] blocks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Wait {
+    No,
+    ForCompletion,
+}
+
+struct Slot {
+    state: State,
+    held: Held,
+}
+
+enum State {
+    InFlight(Option<Waker>),
+    /// In flight, but the [`Operation`] was dropped.
+    Abandoned,
+    Complete(i32),
+}
+
+/// What the kernel uses during an operation, by kind of operation.
+enum Held {
+    Poll,
+    Open { _path: CString },
+    File { _file: Rc<Descriptor>, buffer: Option<DmaBuffer> },
+}
+
+/// An open file, which the ring closes.
+pub(crate) struct Descriptor {
+    ring: Rc<Ring>,
+    raw: RawFd,
+}
+
+impl Ring {
+    /// Creates a ring for the calling thread. A write to the eventfd `wake_up`, which must stay open until
+    /// [`Ring::close`], ends a wait.
+    pub(crate) fn new(depth: u32, wake_up: RawFd) -> io::Result<Self> {
+        // From Linux 5.19, a completion need not interrupt the thread: the next system call processes it.
+        let ring = IoUring::builder().setup_coop_taskrun().build(depth).or_else(|_| IoUring::new(depth))?;
+        let queues = Queues { ring, queued: VecDeque::from([read_wake_up(wake_up)]), wake_up };
+        Ok(Self { queues: RefCell::new(Some(queues)), operations: RefCell::default() })
+    }
+
+    /// Submits the queued operations, and wakes the tasks of those that have completed. A wait may end early.
+    pub(crate) fn turn(&self, wait: Wait) {
+        if let Some(queues) = self.queues.borrow_mut().as_mut() {
+            queues.enter(wait);
+        }
+        while let Some((key, result)) = self.next_completion() {
+            let mut operations = self.operations.borrow_mut();
+            match mem::replace(&mut operations[key].state, State::Complete(result)) {
+                State::InFlight(waker) => waker.into_iter().for_each(Waker::wake),
+                State::Abandoned => operations.remove(key).held.discard(result),
+                State::Complete(_) => unreachable!("an operation completes once"),
+            }
+        }
+    }
+
+    /// Submits what is queued and releases the ring. Operations in flight never complete, and their memory is leaked,
+    /// because the kernel may still use it and a hung disk must not delay the end of a core.
+    pub(crate) fn close(&self) {
+        self.turn(Wait::No);
+        self.queues.take();
+    }
+
+    /// Opens a file with the `flags` of open(2).
+    pub(crate) async fn open(self: &Rc<Self>, path: CString, flags: i32) -> io::Result<OwnedFd> {
+        let entry = opcode::OpenAt::new(Fd(libc::AT_FDCWD), path.as_ptr()).flags(flags).mode(0o666).build();
+        let (raw, _) = self.start(entry, Held::Open { _path: path }).await?;
+        // SAFETY: the kernel has just created the descriptor, and it has no other owner.
+        Ok(unsafe { OwnedFd::from_raw_fd(raw as RawFd) })
+    }
+
+    /// `entry` may point only to memory that `held` owns on the heap.
+    fn start(self: &Rc<Self>, entry: squeue::Entry, held: Held) -> Operation {
+        let key = self.operations.borrow_mut().insert(Slot { state: State::InFlight(None), held });
+        self.queue(entry.user_data(key as u64));
+        Operation { ring: Rc::clone(self), key: Some(key) }
+    }
+
+    /// Returns false if the ring is closed.
+    fn queue(&self, entry: squeue::Entry) -> bool {
+        self.queues.borrow_mut().as_mut().map(|queues| queues.queued.push_back(entry)).is_some()
+    }
+
+    /// The key and the result of the next operation that has completed.
+    fn next_completion(&self) -> Option<(usize, i32)> {
+        let mut queues = self.queues.borrow_mut();
+        let queues = queues.as_mut()?;
+        loop {
+            let completion = queues.ring.completion().next()?;
+            match completion.user_data() {
+                IGNORED => {}
+                WAKE_UP => queues.queued.push_back(read_wake_up(queues.wake_up)),
+                key => return Some((key as usize, completion.result())),
+            }
+        }
+    }
+}
+
+impl Drop for Ring {
+    fn drop(&mut self) {
+        // See `Ring::close`.
+        for slot in self.operations.get_mut().drain() {
+            mem::forget(slot);
+        }
+    }
+}
+
+impl Queues {
+    fn enter(&mut self, wait: Wait) {
+        loop {
+            let mut submission = self.ring.submission();
+            while !submission.is_full()
+                && let Some(entry) = self.queued.pop_front()
+            {
+                // SAFETY: an entry points only to static memory, or to memory that its slot owns until it completes.
+                unsafe { submission.push(&entry) }.expect("the queue is not full");
+            }
+            let entries = submission.len() as u32;
+            drop(submission);
+            let is_last = self.queued.is_empty();
+            let completions = u32::from(is_last && wait == Wait::ForCompletion);
+            let flags = EnterFlags::GETEVENTS.bits();
+            // SAFETY: the call has no argument that points to memory.
+            match unsafe { self.ring.submitter().enter::<()>(entries, completions, flags, None) } {
+                Ok(submitted) if !is_last && submitted > 0 => {}
+                Ok(_) => return,
+                // A signal arrived, or the kernel first needs completions to be collected. The next turn retries.
+                Err(error) => match error.raw_os_error() {
+                    Some(libc::EINTR | libc::EBUSY | libc::EAGAIN | libc::ENOMEM) => return,
+                    _ => panic!("cannot submit to io_uring: {error}"),
+                },
+            }
+        }
+    }
+}
+
+fn read_wake_up(eventfd: RawFd) -> squeue::Entry {
+    opcode::Read::new(Fd(eventfd), DISCARDED.as_ptr().cast(), 8).build().user_data(WAKE_UP)
+}
+
+impl Held {
+    /// Releases the resources of a completed operation whose result no task will take.
+    fn discard(self, result: i32) {
+        if matches!(self, Self::Open { .. }) && result >= 0 {
+            // SAFETY: the kernel has just created the descriptor, and it has no other owner.
+            drop(unsafe { OwnedFd::from_raw_fd(result) });
+        }
+    }
+}
+
+impl Descriptor {
+    pub(crate) fn new(ring: &Rc<Ring>, file: OwnedFd) -> Self {
+        Self { ring: Rc::clone(ring), raw: file.into_raw_fd() }
+    }
+
+    /// Fills the buffer from `position`. Returns it with the number of bytes read.
+    pub(crate) async fn read(
+        self: &Rc<Self>,
+        mut buffer: DmaBuffer,
+        position: u64,
+    ) -> io::Result<(usize, DmaBuffer)> {
+        let entry = opcode::Read::new(Fd(self.raw), buffer.as_mut_ptr(), length_of(&buffer));
+        let (length, buffer) = self.start(entry.offset(position).build(), Some(buffer)).await?;
+        Ok((length, buffer.expect("a read holds a buffer")))
+    }
+
+    /// Returns the number of bytes written.
+    pub(crate) async fn write(self: &Rc<Self>, buffer: DmaBuffer, position: u64) -> io::Result<usize> {
+        let entry = opcode::Write::new(Fd(self.raw), buffer.as_ptr(), length_of(&buffer));
+        Ok(self.start(entry.offset(position).build(), Some(buffer)).await?.0)
+    }
+
+    pub(crate) async fn sync_data(self: &Rc<Self>) -> io::Result<()> {
+        let entry = opcode::Fsync::new(Fd(self.raw)).flags(FsyncFlags::DATASYNC).build();
+        self.start(entry, None).await.map(drop)
+    }
+
+    fn start(self: &Rc<Self>, entry: squeue::Entry, buffer: Option<DmaBuffer>) -> Operation {
+        self.ring.start(entry, Held::File { _file: Rc::clone(self), buffer })
+    }
+}
+
+/// A longer buffer results in a short read or write.
+fn length_of(buffer: &DmaBuffer) -> u32 {
+    buffer.len().min(1 << 30) as u32
+}
+
+impl AsRawFd for Descriptor {
+    fn as_raw_fd(&self) -> RawFd {
+        self.raw
+    }
+}
+
+impl Drop for Descriptor {
+    fn drop(&mut self) {
+        if !self.ring.queue(opcode::Close::new(Fd(self.raw)).build().user_data(IGNORED)) {
+            // SAFETY: this value owns the descriptor.
+            drop(unsafe { OwnedFd::from_raw_fd(self.raw) });
+        }
+    }
+}
+
+/// Completes with an operation's result and buffer. Dropping it cancels a poll, but lets a file operation finish.
+struct Operation {
+    ring: Rc<Ring>,
+    /// `None` once the result has been taken.
+    key: Option<usize>,
+}
+
+impl Future for Operation {
+    type Output = io::Result<(usize, Option<DmaBuffer>)>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let Self { ring, key: own_key } = self.get_mut();
+        let key = own_key.expect("a completed future is not polled");
+        let mut operations = ring.operations.borrow_mut();
+        let result = match &mut operations[key].state {
+            State::InFlight(waker) => {
+                if !waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
+                    *waker = Some(context.waker().clone());
+                }
+                return Poll::Pending;
+            }
+            State::Complete(result) => *result,
+            State::Abandoned => unreachable!("only dropping an operation abandons it"),
+        };
+        *own_key = None;
+        let buffer = match operations.remove(key).held {
+            Held::File { buffer, .. } => buffer,
+            Held::Poll | Held::Open { .. } => None,
+        };
+        let count = usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result));
+        Poll::Ready(count.map(|count| (count, buffer)))
+    }
+}
+
+impl Drop for Operation {
+    fn drop(&mut self) {
+        let Some(key) = self.key else { return };
+        let mut operations = self.ring.operations.borrow_mut();
+        if let State::Complete(result) = mem::replace(&mut operations[key].state, State::Abandoned) {
+            operations.remove(key).held.discard(result);
+        } else if matches!(operations[key].held, Held::Poll) {
+            // A poll keeps its socket open. Entries are submitted in order, so this one cannot cancel a later
+            // operation that reuses the key.
+            self.ring.queue(opcode::PollRemove::new(key as u64).build().user_data(IGNORED));
+        }
+    }
+}
+
+/// Tracks whether a non-blocking descriptor is ready in one direction, for one task at a time.
+///
+/// Each wait is a one-shot poll, which completes at once if the descriptor is already ready. So assuming wrongly that
+/// a descriptor is not ready loses no event.
+pub(crate) struct Readiness {
+    ring: Rc<Ring>,
+    descriptor: RawFd,
+    events: u32,
+    state: Readied,
+}
+
+enum Readied {
+    Maybe,
+    No,
+    Polling(Operation),
+}
+
+impl Readiness {
+    pub(crate) fn readable(ring: &Rc<Ring>, descriptor: &impl AsRawFd) -> Self {
+        Self::new(ring, descriptor.as_raw_fd(), libc::POLLIN)
+    }
+
+    pub(crate) fn writable(ring: &Rc<Ring>, descriptor: &impl AsRawFd) -> Self {
+        Self::new(ring, descriptor.as_raw_fd(), libc::POLLOUT)
+    }
+
+    fn new(ring: &Rc<Ring>, descriptor: RawFd, events: i16) -> Self {
+        Self { ring: Rc::clone(ring), descriptor, events: events as u32, state: Readied::Maybe }
+    }
+
+    /// Records that the descriptor is not ready.
+    pub(crate) fn clear(&mut self) {
+        if matches!(self.state, Readied::Maybe) {
+            self.state = Readied::No;
+        }
+    }
+
+    /// Is ready unless the kernel has reported nothing since [`Readiness::clear`]. An error or a hang-up counts as
+    /// ready.
+    pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if matches!(self.state, Readied::No) {
+            let entry = opcode::PollAdd::new(Fd(self.descriptor), self.events).build();
+            self.state = Readied::Polling(self.ring.start(entry, Held::Poll));
+        }
+        let Readied::Polling(operation) = &mut self.state else { return Poll::Ready(Ok(())) };
+        let result = ready!(Pin::new(operation).poll(context));
+        self.state = Readied::Maybe;
+        Poll::Ready(result.map(drop))
+    }
+
+    /// Repeats a non-blocking system call, waiting for readiness in between, until it no longer fails with
+    /// `WouldBlock`.
+    pub(crate) fn poll_call<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        mut call: impl FnMut() -> io::Result<T>,
+    ) -> Poll<io::Result<T>> {
+        loop {
+            ready!(self.poll(context))?;
+            match call() {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.clear(),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                result => return Poll::Ready(result),
+            }
+        }
+    }
+}
