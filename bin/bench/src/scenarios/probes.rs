@@ -53,6 +53,10 @@ pub(super) async fn p99_ms_over(client: &Client, prefix: &str, period: Duration)
     let (start, latencies) = (Instant::now(), RefCell::new(Latencies::default()));
     let probe = async |probe: u32| {
         for round in 0..(period.as_millis() / PROBE_INTERVAL.as_millis()) as u32 {
+            // An overloaded cluster could otherwise make the period arbitrarily long.
+            if start.elapsed() > period * 2 {
+                break;
+            }
             let due = start + PROBE_INTERVAL * round + PROBE_INTERVAL * probe / PROBES;
             let began = wait_until(due).await;
             let key = format!("{prefix}{probe}/{}", round / 2 % 16);
