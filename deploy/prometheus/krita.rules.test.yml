@@ -147,6 +147,22 @@ tests:
               summary: The prefix acme/ uses 95% of its storage quota
               action: "Have the tenant delete keys, or raise the limit with kritactl quota set."
 
+  - name: a rate alerts if it rejects requests persistently, but not after a burst
+    interval: 1m
+    input_series:
+      - series: 'krita_token_rate_rejections_total{job="krita", instance="a", token="acme"}'
+        values: "0+60x20"
+      - series: 'krita_token_rate_rejections_total{job="krita", instance="a", token="burst"}'
+        values: "0x16 5000x3"
+    alert_rule_test:
+      - eval_time: 19m
+        alertname: KritaTokenRateLimited
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: krita, token: acme }
+            exp_annotations:
+              summary: The token acme has exceeded its request rate for 15 minutes
+              action: "Have the tenant reduce its load, or raise the rate with kritactl rate set."
+
   - name: idempotency keys alert before their limit, and page once they are rejected
     interval: 1m
     input_series:

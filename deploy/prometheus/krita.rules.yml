@@ -76,6 +76,15 @@ groups:
           summary: "The prefix {{ $labels.prefix }} uses {{ $value | humanizePercentage }} of its storage quota"
           action: "Have the tenant delete keys, or raise the limit with kritactl quota set."
 
+      - alert: KritaTokenRateLimited
+        expr: sum by (job, token) (rate(krita_token_rate_rejections_total[5m])) > 0
+        for: 15m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The token {{ $labels.token }} has exceeded its request rate for 15 minutes"
+          action: "Have the tenant reduce its load, or raise the rate with kritactl rate set."
+
       - alert: KritaIdempotencyNearLimit
         expr: max by (job, limit) (krita_idempotency_limit_used_ratio) >= 0.7
         for: 1m
