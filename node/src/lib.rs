@@ -41,7 +41,7 @@
 //! | `cluster` | Bootstrap, gossip, the metadata service and status reports |
 //! | `transfer` | Executes splits and merges: copies a hash range, hands it over, and purges it |
 //! | `hash_tags` | A shard's part in turning on hash tags, and the sampling of large shards |
-//! | `quotas` | Measures the usage of storage quotas, and records it in shard 0 |
+//! | `quotas` | Measures the usage of storage quotas, records it in shard 0, and rejects writes |
 //! | `core` | Builds the components, and drives the replicas: step, tick and emit |
 //! | `requests` | Routes a request to its shard's leader |
 //! | `node` | Startup, messages from other cores, configuration reload and shutdown |

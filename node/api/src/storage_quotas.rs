@@ -5,6 +5,7 @@
 use krita_node_base::failure::Failure;
 use krita_node_meta::Quotas;
 use krita_proto::error::ErrorCode;
+use krita_proto::v1;
 
 use crate::context::MetaView;
 use crate::queue::layout::{Area, parse};
@@ -15,18 +16,21 @@ use crate::request::transaction::Transaction;
 /// How long it takes at most until a healthy cluster has measured a delete, in milliseconds.
 const RETRY_AFTER_MS: u32 = 1_000;
 
-/// The error for operations of which one stores a value under an exceeded quota; `None` if none does.
+/// The first exceeded quota under which one of the operations stores a value.
 #[inline]
-pub fn rejection<'a>(meta: &MetaView, operations: impl Iterator<Item = &'a KeyOperation>) -> Option<Failure> {
+pub fn exceeded<'a>(
+    meta: &MetaView,
+    operations: impl Iterator<Item = &'a KeyOperation>,
+) -> Option<v1::MetaQuota> {
     let state = meta.state();
     let quotas = &state.as_ref()?.quotas;
-    if quotas.is_any_exceeded() { first_rejection(quotas, operations) } else { None }
+    if quotas.is_any_exceeded() { first_exceeded(quotas, operations) } else { None }
 }
 
 impl Transaction {
     /// The operations to which quotas apply. The result that an ack or a nack stores is exempt, because a tenant must
     /// be able to drain its queues. A client's own put of such a key is not.
-    pub fn quota_operations(&self) -> impl Iterator<Item = &KeyOperation> {
+    pub fn quota_operations(&self) -> impl Iterator<Item = &KeyOperation> + Clone {
         self.operations.iter().enumerate().filter_map(|(index, (_, operation))| {
             let is_result = index > 0
                 && self.is_part_of_next(index - 1)
@@ -37,26 +41,29 @@ impl Transaction {
 }
 
 #[inline(never)]
-fn first_rejection<'a>(
+fn first_exceeded<'a>(
     quotas: &Quotas,
     operations: impl Iterator<Item = &'a KeyOperation>,
-) -> Option<Failure> {
+) -> Option<v1::MetaQuota> {
     let mut storing = operations.filter(|operation| operation.action.stores_value());
-    let quota = storing.find_map(|operation| quotas.exceeded_for(&operation.key))?;
+    storing.find_map(|operation| quotas.exceeded_for(&operation.key)).cloned()
+}
+
+/// The error for a write that `quota` rejects.
+pub fn failure(quota: &v1::MetaQuota) -> Failure {
     let message = format!(
         "cannot store a value: the prefix {} uses {} bytes, and its quota is {} bytes; nothing was applied",
         shown(&quota.prefix),
         quota.used_bytes,
         quota.limit_bytes
     );
-    Some(Failure { retry_after_ms: RETRY_AFTER_MS, ..Failure::new(ErrorCode::QuotaExceeded, message) })
+    Failure { retry_after_ms: RETRY_AFTER_MS, ..Failure::new(ErrorCode::QuotaExceeded, message) }
 }
 
 #[cfg(test)]
 mod tests {
     use krita_node_meta::QuotaCommand;
     use krita_proto::placement::KeyPlacement;
-    use krita_proto::v1;
     use krita_proto::v1::operation::Operation as Kind;
 
     use super::*;
@@ -69,7 +76,7 @@ mod tests {
         let (ranges, request) = (Vec::new(), ClientRequest::default());
         let transaction =
             Transaction { operations, ranges, request, position: 0, lock_owner: None, recorded: None };
-        first_rejection(&quotas, transaction.quota_operations()).is_some()
+        first_exceeded(&quotas, transaction.quota_operations()).is_some()
     }
 
     fn job(kind: Kind) -> Vec<(usize, KeyOperation)> {

@@ -46,6 +46,7 @@ use crate::indexing::Indexer;
 use crate::peers::Peers;
 use crate::query::{Coordinator, NodeReader, QueryService};
 use crate::queues::Queues;
+use crate::quotas::Enforcer;
 use crate::repair::Repair;
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
@@ -99,6 +100,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) range_deleter: RangeDeleter<R>,
     pub(crate) sweeper: Rc<Sweeper<R>>,
     pub(crate) queues: Queues<R, QueueHost<R>>,
+    pub(crate) quotas: Enforcer<R>,
     pub(crate) patcher: Rc<Patcher<R>>,
     pub(crate) idempotency: Rc<IdempotencyRecords<R>>,
     pub(crate) divided_batches: DividedBatches<R>,
@@ -205,6 +207,7 @@ impl<R: Runtime> Core<R> {
         let idempotency = Rc::new(IdempotencyRecords::new(&handles, replication.disk_space.clone()));
         let divided_batches = DividedBatches::new(&handles, idempotency.clone());
         let part_executor = PartExecutor::new(&handles, memory.clone(), patcher.clone(), idempotency.clone());
+        let quotas = Enforcer::new(&handles);
         let view_finder = ViewFinder::new(&handles);
         let indexer = Rc::new(Indexer::new(&handles, replication.disk_space.clone()));
         let unique = Unique::new(&handles, patcher.clone(), replication.disk_space.clone());
@@ -259,6 +262,7 @@ impl<R: Runtime> Core<R> {
             replication,
             repair,
             sweeper,
+            quotas,
             patcher,
             idempotency,
             divided_batches,

@@ -12,7 +12,6 @@ use krita_node_api::context::{Lifecycle, MetaView, RunningConfig};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::request::transaction::{ScannedRange, Transaction};
 use krita_node_api::request::{ClientRequest, KeyOperation, KeyOperationExt as _, ShardRequest, Write};
-use krita_node_api::storage_quotas;
 use krita_node_base::budget::Share;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
@@ -166,8 +165,8 @@ impl<R: Runtime> Host for TransactionHost<R> {
         refusal.flatten().map_or(Ok(()), Err)
     }
 
-    fn check_quotas(&self, transaction: &Transaction) -> Result<(), Failure> {
-        storage_quotas::rejection(&self.meta, transaction.quota_operations()).map_or(Ok(()), Err)
+    fn check_quotas(&self, transaction: &Transaction, arrived: Instant) -> Result<(), Failure> {
+        self.core()?.quotas.check_since(arrived, transaction.quota_operations())
     }
 
     async fn earlier_outcome(

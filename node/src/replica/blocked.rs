@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use krita_node_api::rejection::lock_timeout;
-use krita_node_api::request::KeyOperation;
+use krita_node_api::request::{KeyOperation, Write};
 use krita_node_base::failure::Failure;
 use krita_node_base::wire::Payload;
 use krita_node_machine::command::step::{KeyRange, TransactionId};
@@ -144,6 +144,16 @@ impl Blocked {
 }
 
 impl<R: Runtime> Replica<R> {
+    /// Whether a copy of the write is blocked, or is proposed and may still become blocked.
+    pub(crate) fn holds_copy(&self, write: &Write) -> bool {
+        let blocked = self.blocked.requests.iter().filter_map(|blocked| match blocked {
+            Blocked::Write { waiter, .. } => Some(waiter),
+            Blocked::Read { .. } | Blocked::Gets { .. } | Blocked::Postponed { .. } => None,
+        });
+        let identity = write.identity();
+        blocked.chain(self.proposals.waiters()).any(|waiter| waiter.is_copy_of(identity))
+    }
+
     /// Retries the blocked requests if a lock may have been released. Returns true if Raft may have new output.
     pub(crate) fn retry_blocked(&mut self, now: Instant) -> bool {
         let Some(requests) = self.blocked.take_for_retry() else { return false };

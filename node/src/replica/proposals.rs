@@ -63,8 +63,8 @@ impl Proposal {
 /// The recipient of a proposal's outcome.
 #[allow(clippy::large_enum_variant, reason = "boxing the common variant would cost every put an allocation")]
 pub(crate) enum Waiter {
-    /// The sender of a write.
-    Write { responder: Responder, shape: ReplyShape },
+    /// The sender of a write, with its [`Write::identity`].
+    Write { responder: Responder, shape: ReplyShape, identity: u64 },
     /// The sender of a batch with patches.
     Patch(Box<PatchWaiter>),
     /// The sender of a batch whose parts share the entry.
@@ -76,6 +76,11 @@ pub(crate) enum Waiter {
 }
 
 impl Waiter {
+    /// Whether this is the sender of a plain write with this [`Write::identity`].
+    pub(super) fn is_copy_of(&self, write: u64) -> bool {
+        matches!(self, Self::Write { identity, .. } if *identity == write)
+    }
+
     pub(crate) fn fail(self, failure: Failure) {
         match self {
             Self::Write { responder, .. } => responder.fail(&failure),
@@ -258,6 +263,10 @@ impl Proposals {
         for proposal in self.waiting.drain(..) {
             proposal.waiter.fail(Failure::unknown_outcome(reason));
         }
+    }
+
+    pub(super) fn waiters(&self) -> impl Iterator<Item = &Waiter> {
+        self.waiting.iter().map(|proposal| &proposal.waiter)
     }
 
     pub(crate) fn is_empty(&self) -> bool {

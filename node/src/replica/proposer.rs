@@ -48,7 +48,7 @@ impl Proposer<'_> {
         if let Some(failure) = self.lifecycle.stopped_failure() {
             return responder.fail(&failure);
         }
-        let now = stamp.now;
+        let (now, identity) = (stamp.now, write.identity());
         let log_time_ms = self.log_time.next(now, self.machine.log_time_ms(), stamp.clock_ms);
         let gets = write.operations.iter().filter(|operation| matches!(operation.action, Action::Get));
         gets.for_each(|get| self.load.count_key(&get.key));
@@ -60,7 +60,7 @@ impl Proposer<'_> {
             Ok(at) => {
                 self.log_time.proposed(now, log_time_ms);
                 self.load.count_writes(command.operations());
-                self.proposals.push(now, at, deadline, Waiter::Write { responder, shape });
+                self.proposals.push(now, at, deadline, Waiter::Write { responder, shape, identity });
             }
             Err(error) => responder.fail(&self.group.propose_failure(error)),
         }

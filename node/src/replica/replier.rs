@@ -56,7 +56,7 @@ impl<R: Runtime> Replier<'_, R> {
                 let payload = Payload(command.0.clone());
                 self.blocked.push(Blocked::Write { payload, holder, waiter, deadline });
             }
-            (Some(EntryOutcome::Write(outcome)), Waiter::Write { mut responder, shape }) => {
+            (Some(EntryOutcome::Write(outcome)), Waiter::Write { mut responder, shape, .. }) => {
                 if let Some(milestones) = milestones {
                     responder.applied(milestones);
                 }

@@ -33,7 +33,7 @@ impl<R: Runtime> Writes for Rc<Core<R>> {
             self.must_queue(replica, write)
                 || needs_check(replica, write)
                 || self.replication.disk_space.rejection(replica, write.operations.iter()).is_some()
-                || storage_quotas::rejection(&self.meta, write.operations.iter()).is_some()
+                || storage_quotas::exceeded(&self.meta, write.operations.iter()).is_some()
         });
         is_obstructed == Some(false)
     }

@@ -29,6 +29,7 @@ pub(super) fn reject<R: Runtime>(
         let earlier = async {
             // A copy that arrived before the quota was exceeded may still wait for its keys. Queue behind it.
             drop(owned.transactions.locks.acquire_for_write(shard, &write, deadline).await?);
+            owned.quotas.await_copies(shard, &write, deadline).await?;
             let placement = owned.replicas.placement(shard);
             let (request, anchor) = (write.request(placement), write.anchor(placement));
             owned.transactions.host.earlier_outcome(shard, request, anchor, deadline).await

@@ -23,7 +23,8 @@ pub(super) fn write<R: Runtime>(
 ) {
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "unique-write", async move {
-        let lock = async |write: &mut Write| owned.wait_within_quota(shard, write, deadline).await;
+        let lock = async |write: &mut Write| owned.wait_and_resolve(shard, write, deadline).await;
+        let lock = owned.quotas.checking(lock);
         owned.unique.writer.execute(&owned.transactions.host, shard, write, deadline, responder, lock).await;
     });
 }

@@ -6,7 +6,6 @@ use std::rc::Rc;
 use krita_node_api::request::condition::VERSION_NEVER;
 use krita_node_api::request::{Action, Condition, KeyOperation, KeyOperationExt as _, Write};
 use krita_node_api::responder::Responder;
-use krita_node_api::storage_quotas;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
@@ -57,7 +56,7 @@ impl<R: Runtime> Core<R> {
                 None => responder.fail(&failure),
             };
         }
-        if let Some(failure) = storage_quotas::rejection(&self.meta, write.operations.iter()) {
+        if let Err(failure) = self.quotas.check(write.operations.iter()) {
             return super::quotas::reject(self, replica.shard(), write, failure, deadline, responder);
         }
         // A retry of a large write that was already applied need not be replicated again.
@@ -114,7 +113,8 @@ impl<R: Runtime> Core<R> {
             return;
         }
         if write.has_patches() {
-            let lock = async |write: &mut Write| self.wait_within_quota(shard, write, deadline).await;
+            let lock = async |write: &mut Write| self.wait_and_resolve(shard, write, deadline).await;
+            let lock = self.quotas.checking(lock);
             // Boxed, so that other writes do not pay for the size of its future.
             return Box::pin(self.patcher.execute(shard, write, deadline, responder, lock)).await;
         }
@@ -139,18 +139,6 @@ impl<R: Runtime> Core<R> {
         self.leader.with_stamp(shard, |replica, stamp| {
             replica.proposer().propose(stamp, write, deadline, responder)
         });
-    }
-
-    /// Like [`Self::wait_and_resolve`], for a write that releases its keys between attempts. A quota may have rejected
-    /// a retry of it in the meantime, so it must not be applied either.
-    pub(super) async fn wait_within_quota(
-        &self,
-        shard: ShardNumber,
-        write: &mut Write,
-        deadline: Instant,
-    ) -> Result<impl Sized + use<R>, Failure> {
-        let guard = self.wait_and_resolve(shard, write, deadline).await?;
-        storage_quotas::rejection(&self.meta, write.operations.iter()).map_or(Ok(guard), Err)
     }
 
     /// Waits for the write's keys, and resolves its conditions on values. The guard holds the keys until it is dropped.

@@ -68,7 +68,7 @@ impl<H: Host> Attempt<'_, H> {
         if self.ring.shard_at(anchor) != shard {
             return Err(Failure::not_owner().into());
         }
-        self.host.check_quotas(transaction)?;
+        self.host.check_quotas(transaction, self.request.arrived)?;
         if transaction.is_atomic_read() && self.is_inside_one_tag() {
             // The keys are read by one batch, which is atomic without locks.
             return Box::pin(self.read(0)).await;
@@ -108,7 +108,9 @@ impl<H: Host> Attempt<'_, H> {
         };
         let participants = parts.into_keys().collect();
         // Check again: a retry may have been rejected while this copy was prepared, and it must then not commit.
-        match commit.and_then(|commit| Ok(self.host.check_quotas(transaction).map(|()| commit)?)) {
+        match commit.and_then(|commit| {
+            Ok(self.host.check_quotas(transaction, self.request.arrived).map(|()| commit)?)
+        }) {
             Ok(commit) => self.decide(commit, participants, unique.clearance).await,
             Err(error) => {
                 self.finisher.broadcast(self.id, participants, Decision::Abort);

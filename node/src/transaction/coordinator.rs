@@ -87,7 +87,8 @@ impl<H: Host> Coordinator<H> {
             // unknown.
             transaction.request = transaction.request.without_session();
         }
-        let request = Request { shard, transaction, deadline, contended: RefCell::default() };
+        let arrived = self.host.now();
+        let request = Request { shard, transaction, arrived, deadline, contended: RefCell::default() };
         if let Some(outcome) = &request.transaction.recorded {
             self.respond(&request, self.final_result(&request, outcome), responder);
         } else if request.transaction.ranges.is_empty() {

@@ -121,8 +121,9 @@ pub(crate) trait Host: Clone + 'static {
         operations: impl Iterator<Item = &'a KeyOperation>,
     ) -> Result<(), Failure>;
 
-    /// Fails if the transaction stores a value under an exceeded storage quota.
-    fn check_quotas(&self, transaction: &Transaction) -> Result<(), Failure>;
+    /// Fails if the transaction stores a value under a storage quota that is exceeded, or that has rejected a write
+    /// since `arrived`.
+    fn check_quotas(&self, transaction: &Transaction, arrived: Instant) -> Result<(), Failure>;
 
     /// The outcome of an earlier copy of a request, once every entry that has been proposed so far is applied. Fails
     /// unless this replica leads the shard that owns `anchor`.

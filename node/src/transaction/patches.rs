@@ -38,7 +38,7 @@ const BYTES_PER_TURN: usize = 32 << 10;
 /// Runs one attempt of a transaction that has patches.
 pub(super) async fn run_with_patches<H: Host>(attempt: Attempt<'_, H>) -> AttemptResult {
     let Attempt { host, locks, finisher, request, id, ring } = attempt;
-    let Request { shard, ref transaction, deadline, .. } = *request;
+    let Request { shard, ref transaction, .. } = *request;
     let (session, anchor) = (transaction.request, transaction.position);
     if host
         .with_shard(shard, |shard| shard.machine().remembered(anchor, session.id, session.digest))?
@@ -60,7 +60,7 @@ pub(super) async fn run_with_patches<H: Host>(attempt: Attempt<'_, H>) -> Attemp
         })?;
         let operations = resolve(host, transaction, stored, bytes_max(request, ring)).await?;
         let transaction = Transaction { operations, lock_owner: Some(owner), ..transaction.clone() };
-        let resolved = Request { shard, transaction, deadline, contended: request.contended.clone() };
+        let resolved = Request { transaction, contended: request.contended.clone(), ..*request };
         let result = Attempt { host, locks, finisher, request: &resolved, id, ring }.run().await;
         request.contended.swap(&resolved.contended);
         result.map_err(|error| retry_if_changed(&resolved.transaction, error))

@@ -123,15 +123,22 @@ pub fn retry_returns_the_first_outcome() {
     });
 }
 
-/// A put or a transaction waits for a lock while its quota becomes exceeded, and is then retried. Both copies get the
-/// same outcome, and that outcome is true.
+/// A write waits for a lock while its quota becomes exceeded, and is then retried. Both copies get the same outcome,
+/// and that outcome is true, although the quota is raised as soon as the retry has its response.
 pub fn retry_agrees_with_a_copy_that_waits_for_a_lock() {
-    for is_transaction in [false, true] {
+    for kind in ["put", "patch", "transaction"] {
         run(async move |node| {
             set_quota(node, "k".into(), u64::MAX).await;
             let id = new_id(node, 1).await;
-            let request =
-                if is_transaction { transaction(id, [put_operation(key_in(1))]) } else { put(key_in(1), id) };
+            let request = match kind {
+                "put" => put(key_in(1), id),
+                "patch" => {
+                    let patch = v1::OperationPatch { key: key_in(1), patch: "{}".into(), condition: None };
+                    let operations = operations([Operation::Patch(patch)]);
+                    Request::Batch(v1::Batch { shard: 1, operations, request_id: id, ..Default::default() })
+                }
+                _ => transaction(id, [put_operation(key_in(1))]),
+            };
             let get = Operation::Get(v1::OperationGet { key: key_in(1), shared: false });
             let lock = Some(v1::LockRequest { lease_ms: 1_000, ..Default::default() });
             let hold = v1::Batch { shard: 1, operations: operations([get]), lock, ..Default::default() };
@@ -141,12 +148,14 @@ pub fn retry_agrees_with_a_copy_that_waits_for_a_lock() {
                 node.runtime.sleep(SECOND / 10).await;
                 set_quota(node, "k".into(), 0).await;
                 assert_eq!(version_of(node, key_in(1)).await, 0, "the first copy still waits");
-                call(node, request.clone()).await.err()
+                let error = call(node, request.clone()).await.err();
+                set_quota(node, "k".into(), u64::MAX).await;
+                error
             };
             let (first, retry) = join(call(&mut other, request.clone()), retry).await;
-            let expected = is_transaction.then_some(ErrorCode::QuotaExceeded);
-            assert_eq!([first.err(), retry], [expected; 2]);
-            assert_eq!(version_of(node, key_in(1)).await == 0, is_transaction);
+            let expected = (kind != "put").then_some(ErrorCode::QuotaExceeded);
+            assert_eq!([first.err(), retry], [expected; 2], "{kind}");
+            assert_eq!(version_of(node, key_in(1)).await == 0, expected.is_some(), "{kind}");
         });
     }
 }
@@ -164,6 +173,7 @@ pub fn divided_batch_is_rejected_as_a_whole() {
         assert_eq!(post_batch(node, &applied, &batch).await, first);
         let (_, body) = post_batch(node, &rejected, &batch).await;
         assert_eq!(body.matches("QUOTA_EXCEEDED").count(), 2, "{body}");
+        assert!(body.contains("a retry needs a new request ID"), "{body}");
         assert_ne!(version_of(node, key_in(3)).await, 0);
     });
 }

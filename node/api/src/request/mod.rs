@@ -151,6 +151,15 @@ impl Write {
         self.operations.iter().filter(|operation| operation.action.is_patch()).count()
     }
 
+    /// A hash of the request ID or the idempotency key, which all copies of the write share.
+    #[inline]
+    pub fn identity(&self) -> u64 {
+        match &self.receipt {
+            Some(receipt) => u128::from_le_bytes(receipt.id.0) as u64,
+            None => self.request_id.session ^ self.request_id.sequence.rotate_left(32),
+        }
+    }
+
     pub fn is_large(&self) -> bool {
         self.operations
             .iter()

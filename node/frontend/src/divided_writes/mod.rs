@@ -80,9 +80,13 @@ pub(crate) async fn apply<R: Runtime>(
     }
     // Otherwise a quota could reject one part after another has been applied.
     if parts.len() > 1
-        && let Some(failure) = storage_quotas::rejection(gateway.meta(), decoded.iter())
+        && let Some(quota) = storage_quotas::exceeded(gateway.meta(), decoded.iter())
         && !attempt.has_begun(id).await?
     {
+        let mut failure = storage_quotas::failure(&quota);
+        if id.is_some() {
+            failure.message.push_str("; a retry needs a new request ID");
+        }
         return Err(failure);
     }
 

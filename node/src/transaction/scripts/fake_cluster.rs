@@ -370,7 +370,11 @@ impl Host for FakeHost {
         Ok(())
     }
 
-    fn check_quotas(&self, _: &krita_node_api::request::transaction::Transaction) -> Result<(), Failure> {
+    fn check_quotas(
+        &self,
+        _: &krita_node_api::request::transaction::Transaction,
+        _: Instant,
+    ) -> Result<(), Failure> {
         Ok(())
     }
 
