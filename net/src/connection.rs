@@ -265,14 +265,14 @@ impl<R: NetRuntime> FrameReceiver<R> {
     ///
     /// If the future is dropped, the connection cannot be used any more.
     pub async fn receive_within(&mut self, budget: &MemoryBudget) -> Result<Received, ReceiveError> {
-        self.receive_if(budget, &|_| true).await
+        self.receive_if(budget, &|_, _| true).await
     }
 
-    /// Like [`Self::receive_within`], but skips a client's large frame unless `admit` returns true for its size.
+    /// Like [`Self::receive_within`], but skips a client's large frame unless `admit` accepts its kind and size.
     pub async fn receive_if(
         &mut self,
         budget: &MemoryBudget,
-        admit: &dyn Fn(usize) -> bool,
+        admit: &dyn Fn(Option<FrameKind>, usize) -> bool,
     ) -> Result<Received, ReceiveError> {
         loop {
             if let Some(frame) = self.try_next()? {
@@ -295,13 +295,13 @@ impl<R: NetRuntime> FrameReceiver<R> {
     async fn receive_large(
         &mut self,
         budget: &MemoryBudget,
-        admit: &dyn Fn(usize) -> bool,
+        admit: &dyn Fn(Option<FrameKind>, usize) -> bool,
         bytes: usize,
     ) -> Result<Option<Received>, ReceiveError> {
         let (kind, correlation) = self.reader.frame_announced().expect("the header has been received");
         let lane = Lane::of_request(bytes);
         let reservation = match kind {
-            _ if !self.facts.is_node && !admit(bytes) => None,
+            _ if !self.facts.is_node && !admit(kind, bytes) => None,
             _ if !self.facts.is_node => {
                 let reservation = budget.reserve(&self.runtime, lane, bytes, WAIT_MAX).await;
                 // The time spent waiting for memory does not count toward the sender's timeouts.

@@ -247,6 +247,11 @@ impl MemoryBudget {
         self.state().fits(lane, self.owner, bytes)
     }
 
+    /// Whether `bytes` would fit, and be within the owner's share, if the lane could hold only `capacity` bytes.
+    pub fn fits_below(&self, lane: Lane, capacity: usize, bytes: usize) -> bool {
+        self.state().lanes[lane as usize].fits_below(capacity, self.owner, bytes)
+    }
+
     /// Bytes that are reserved in a lane.
     pub fn used_bytes(&self, lane: Lane) -> usize {
         self.state().lanes[lane as usize].used
@@ -282,19 +287,24 @@ impl MemoryBudget {
 
 impl State {
     fn fits(&self, lane: Lane, owner: u64, bytes: usize) -> bool {
-        let (used, own) = (self.lanes[lane as usize].used, self.lanes[lane as usize].used_by(owner));
         let others = Lane::ALL.into_iter().filter(|other| *other != lane);
         let others =
             others.map(|other| self.lanes[other as usize].used.max(other.guaranteed_bytes(self.limit)));
         let capacity = self.limit.saturating_sub(others.sum()).max(lane.guaranteed_bytes(self.limit));
-        let is_within_share = |free: usize| {
-            owner == NO_OWNER || own == 0 || own.saturating_add(bytes) <= free.saturating_mul(SHARE_FACTOR)
-        };
-        used == 0 || capacity.checked_sub(used.saturating_add(bytes)).is_some_and(is_within_share)
+        let state = &self.lanes[lane as usize];
+        state.used == 0 || state.fits_below(capacity, owner, bytes)
     }
 }
 
 impl LaneState {
+    fn fits_below(&self, capacity: usize, owner: u64, bytes: usize) -> bool {
+        let own = self.used_by(owner);
+        let is_within_share = |free: usize| {
+            owner == NO_OWNER || own == 0 || own.saturating_add(bytes) <= free.saturating_mul(SHARE_FACTOR)
+        };
+        capacity.checked_sub(self.used.saturating_add(bytes)).is_some_and(is_within_share)
+    }
+
     fn used_by(&self, owner: u64) -> usize {
         self.owners.get(&owner).map_or(0, |state| state.used)
     }

@@ -85,6 +85,11 @@ impl MemoryOwner {
     pub fn set(&self, owner: u64) {
         self.0.owner.set(owner);
     }
+
+    /// The owner's handle to the core's memory budget, for data that is derived from a body.
+    pub fn budget(&self) -> MemoryBudget {
+        self.0.owned_budget()
+    }
 }
 
 impl BodyRules {
@@ -118,11 +123,6 @@ impl IncomingBody {
     /// allocations.
     pub fn peer(&self) -> HttpPeer {
         self.rules.peer
-    }
-
-    /// The core's memory budget, for data that is derived from the body.
-    pub fn budget(&self) -> &MemoryBudget {
-        &self.rules.budget
     }
 
     /// The owner of the memory of this body and of its response.
@@ -202,18 +202,18 @@ impl IncomingBody {
     /// # Errors
     /// See [`BodyError`].
     pub async fn collect(self, bytes_max: usize) -> Result<Bytes, BodyError> {
-        self.collect_prefixed(bytes_max, |_| None).await
+        self.collect_prefixed(bytes_max, |_| Ok(None)).await
     }
 
     /// Like [`Self::collect`], for a body whose first bytes state its length. `length_of` parses the length from those
-    /// bytes.
+    /// bytes before memory is reserved for it, and may reject the body.
     ///
     /// # Errors
     /// See [`BodyError`].
     pub async fn collect_prefixed(
         mut self,
         bytes_max: usize,
-        length_of: impl Fn(&[u8]) -> Option<usize>,
+        length_of: impl Fn(&[u8]) -> Result<Option<usize>, BodyError>,
     ) -> Result<Bytes, BodyError> {
         let bytes_max = bytes_max.min(self.rules.monitor.options.body_bytes_max);
         let announced = usize::try_from(self.announced_length().unwrap_or(0)).unwrap_or(usize::MAX);
@@ -234,7 +234,7 @@ impl IncomingBody {
             bytes.extend_from_slice(&chunk);
             if length > reservation.as_ref().map_or(UNMETERED_BODY_BYTES, Reservation::bytes) {
                 let guess = if length <= UNKNOWN_LENGTH_BYTES { UNKNOWN_LENGTH_BYTES } else { bytes_max };
-                let stated = length_of(&bytes).filter(|stated| *stated >= length);
+                let stated = length_of(&bytes)?.filter(|stated| *stated >= length);
                 let expected = stated.unwrap_or(guess).min(bytes_max);
                 reservation = Some(self.reserve(expected).await?);
                 if stated.is_some() {

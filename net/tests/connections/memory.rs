@@ -187,6 +187,7 @@ fn one_owner_leaves_memory_for_others() {
     assert_eq!(held.each_ref().map(Vec::len), [18, 4, 1]);
     drop(held);
     assert_eq!(fill(NO_OWNER).len(), 24);
+    assert!(budget.for_owner(1).try_reserve(LARGE, 24 * MIB).is_some(), "a share never limits one message");
 }
 
 #[test]

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use krita_net::{MemoryBudget, Reservation};
 use krita_node_base::budget::{Budget, Share};
 use krita_node_base::spans::{SpanQueue, SpanRecord, Subject};
+use krita_node_base::tenant::Tenant;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Frame, FrameKind};
 use krita_proto::trace_context::{FIELD_BYTES, TraceContext};
@@ -20,6 +21,7 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Notify, Runtime};
 use prost::Message as _;
 
+use crate::access::Caller;
 use crate::metrics::{CoreMetrics, KEY_BYTES_KEPT, is_redirect, is_served};
 use crate::request::receipt::split_receipt;
 use crate::request::{ShardOperation, ShardRequest};
@@ -53,20 +55,29 @@ impl Tracer {
         self.queue.is_enabled()
     }
 
-    /// Begins the span of a request. Returns `None` if the node has reached its rate of traced requests.
+    /// Begins the span of a request. Returns `None` if the node or the tenant has reached its rate of traced requests.
     pub fn begin(
         self: &Rc<Self>,
         parent: TraceContext,
+        tenant: Tenant,
         front_end: &'static str,
         name: Cow<'static, str>,
     ) -> Option<Span> {
         let now = (self.now)();
-        self.queue.admit(now).then(|| self.span(parent, name, Subject::Request { front_end }, now))
+        self.queue.admit(tenant, now).then(|| self.span(parent, name, Subject::Request { front_end }, now))
     }
 
     /// Begins the span of a native request if it carries a context, and replaces that context with the span's.
-    pub fn begin_frame(self: &Rc<Self>, front_end: &'static str, frame: &mut Frame) -> Option<Span> {
-        let span = self.begin(context_of(&frame.body)?, front_end, frame.kind.name().into())?;
+    pub fn begin_frame(
+        self: &Rc<Self>,
+        front_end: &'static str,
+        caller: &Caller,
+        frame: &mut Frame,
+    ) -> Option<Span> {
+        let parent = context_of(&frame.body)?;
+        let tenant =
+            if matches!(caller, Caller::Node) { Tenant::of_forwarded(&frame.body) } else { caller.tenant() };
+        let span = self.begin(parent, tenant, front_end, frame.kind.name().into())?;
         frame.body = with_context(&frame.body, span.record.borrow().context);
         Some(span)
     }
@@ -259,7 +270,7 @@ mod tests {
                 let (queue, tracer) = enabled(&context.runtime, key.is_some());
                 let (mut request, responses) = (shard_request(&get()), Rc::new(Responses::default()));
                 let (span, mut responder) =
-                    (tracer.begin(CLIENT, "rest", "get".into()), responses.responder());
+                    (tracer.begin(CLIENT, Tenant::ADMIN, "rest", "get".into()), responses.responder());
                 assert!(span.unwrap().adopt(&mut request) && request.has_span);
                 tracer.begin_execution(&context.metrics, &mut request, &mut responder);
                 context.runtime.sleep(Duration::from_millis(5)).await;
@@ -279,7 +290,10 @@ mod tests {
     #[test]
     fn one_request_traces_a_limited_number_of_shard_requests() {
         run(async |context| {
-            let span = enabled(&context.runtime, false).1.begin(CLIENT, "rest", "scan".into()).unwrap();
+            let span = enabled(&context.runtime, false)
+                .1
+                .begin(CLIENT, Tenant::ADMIN, "rest", "scan".into())
+                .unwrap();
             let adopted = (0..2 * SHARD_REQUESTS_MAX).filter(|_| span.adopt(&mut shard_request(&get())));
             assert_eq!(adopted.count(), SHARD_REQUESTS_MAX as usize);
         });

@@ -4,7 +4,7 @@
 //! collector.
 
 use std::borrow::Cow;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,8 +13,13 @@ use krita_proto::trace_context::TraceContext;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
+use crate::tenant::Tenant;
+
 /// The most records that wait for the exporter.
 const RECORDS_MAX: usize = 8192;
+
+/// A token may have this many times the traced requests that are left in a second. One token thus gets three quarters.
+const SHARE_FACTOR: u32 = 3;
 
 /// A finished span, with its stages. It contains no value and no error message, which may quote a key.
 #[derive(Clone, Debug)]
@@ -89,12 +94,20 @@ struct Shared {
     /// 0 = tracing is off.
     requests_per_second_max: AtomicU32,
     names_keys: AtomicBool,
-    /// The current second in the high half, and the requests admitted during it in the low half.
-    window: AtomicU64,
+    window: Mutex<Window>,
     records: Mutex<VecDeque<SpanRecord>>,
     exported: AtomicU64,
     dropped: AtomicU64,
     skipped: AtomicU64,
+}
+
+/// The requests that were traced in the current second.
+#[derive(Default, Debug)]
+struct Window {
+    second: u64,
+    total: u32,
+    /// By [`Tenant::owner`]. It has no entry for 0, and no count is 0.
+    by_owner: BTreeMap<u64, u32>,
 }
 
 /// Totals since the node started.
@@ -126,18 +139,24 @@ impl SpanQueue {
         self.0.names_keys.load(Relaxed)
     }
 
-    /// Counts a request against the rate limit, and returns whether it may be traced.
-    pub fn admit(&self, now: Instant) -> bool {
+    /// Counts a request against the rate limit and its tenant's share, and returns whether it may be traced.
+    pub fn admit(&self, tenant: Tenant, now: Instant) -> bool {
         let (second, limit) = (now.since_origin().as_secs(), self.0.requests_per_second_max.load(Relaxed));
-        let admitted = self.0.window.fetch_update(Relaxed, Relaxed, |window| {
-            // Another core may have begun the next second already.
-            let window = window.max(second << 32);
-            ((window as u32) < limit).then_some(window + 1)
-        });
-        if admitted.is_err() {
-            self.0.skipped.fetch_add(1, Relaxed);
+        let mut window = self.0.window.lock().unwrap_or_else(PoisonError::into_inner);
+        // Another core may have begun the next second already.
+        if second > window.second {
+            *window = Window { second, ..Window::default() };
         }
-        admitted.is_ok()
+        let own = window.by_owner.get(&tenant.owner()).copied().unwrap_or(0);
+        if own >= limit.saturating_sub(window.total).saturating_mul(SHARE_FACTOR) {
+            self.0.skipped.fetch_add(1, Relaxed);
+            return false;
+        }
+        window.total += 1;
+        if tenant.owner() != 0 {
+            window.by_owner.insert(tenant.owner(), own + 1);
+        }
+        true
     }
 
     /// Queues a record, or drops it if the queue is full.
@@ -217,10 +236,19 @@ mod tests {
     }
 
     #[test]
+    fn one_token_leaves_traces_for_the_others() {
+        let queue = SpanQueue::default();
+        queue.configure(1_000, false);
+        let flood = |tenant| (0..2_000).filter(|_| queue.admit(tenant, at_us(0))).count();
+        assert_eq!([Tenant::from_wire(7), Tenant::from_wire(8), Tenant::ADMIN].map(flood), [750, 188, 62]);
+    }
+
+    #[test]
     fn traced_requests_are_limited_in_each_second() {
         let queue = SpanQueue::default();
         queue.configure(2, false);
-        let admitted = [0, 1, 999, 1000, 999, 1001].map(|at_ms| queue.admit(at_us(at_ms * 1000)));
+        let admitted =
+            [0, 1, 999, 1000, 999, 1001].map(|at_ms| queue.admit(Tenant::ADMIN, at_us(at_ms * 1000)));
         assert_eq!((admitted, queue.counts().skipped), ([true, true, false, true, true, false], 2));
     }
 }

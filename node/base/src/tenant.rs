@@ -30,6 +30,12 @@ impl Tenant {
         Self(u64::from_le_bytes(digest.first_bytes()))
     }
 
+    /// The tenant's number in a budget that tokens share. Only stored tokens are limited to a share; all other tenants
+    /// have the number 0.
+    pub fn owner(self) -> u64 {
+        if self == Self::ADMIN { 0 } else { self.0 }
+    }
+
     /// The tenant that another node has named in a message.
     pub fn from_wire(number: u64) -> Self {
         Self(number)

@@ -75,7 +75,9 @@ async fn execute_batch<R: Runtime>(
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
     let ring = gateway.ring()?;
-    if let Err(rejection) = gateway.throttle().admit_batch(caller, &request, &ring) {
+    if let Err(rejection) =
+        gateway.throttle().admit_batch(caller, &request.operations, request.lock.as_ref(), &ring)
+    {
         return Err(Box::pin(gateway.throttle().reject(rejection)).await);
     }
     validate(&request)?;

@@ -17,6 +17,7 @@ use krita_node_api::request::ShardRequest;
 use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_api::tracer::Span;
 use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage, RequestMessage};
 use krita_proto::v1;
@@ -176,7 +177,7 @@ impl<R: Runtime> Executor<R> {
                 {
                     Some(request) => {
                         let timeout = limit.map_or(request.timeout(), |limit| limit.min(request.timeout()));
-                        Ok(Authorized::Range { request, kind, body, timeout })
+                        Ok(Authorized::Range { request, kind, body, timeout, tenant: caller.tenant() })
                     }
                     None => {
                         self.authorizer.authorize_node_request(caller, kind)?;
@@ -192,7 +193,8 @@ impl<R: Runtime> Executor<R> {
     fn adopt(&self, span: &Span, request: &mut ShardRequest) {
         if span.adopt(request) && request.body.len() > UNMETERED_BYTES {
             let body = std::mem::take(&mut request.body);
-            request.body = self.memory.charge(Lane::of_request(body.len()), body.len()).attach(body);
+            let memory = self.memory.for_owner(request.tenant.owner());
+            request.body = memory.charge(Lane::of_request(body.len()), body.len()).attach(body);
         }
     }
 
@@ -242,14 +244,15 @@ impl<R: Runtime> Executor<R> {
         left: Duration,
         scope: Scope<'_>,
     ) -> Result<Bytes, Failure> {
-        let (kind, bytes) = match request {
-            Authorized::Shard(ShardRequest { kind, body, .. })
-            | Authorized::Range { kind, body, .. }
-            | Authorized::Node { kind, body, .. } => (*kind, body.len()),
+        let (kind, bytes, tenant) = match request {
+            Authorized::Shard(ShardRequest { kind, body, tenant, .. })
+            | Authorized::Range { kind, body, tenant, .. } => (*kind, body.len(), *tenant),
+            Authorized::Node { kind, body, .. } => (*kind, body.len(), Tenant::default()),
         };
+        let memory = || self.memory.for_owner(tenant.owner());
         let (sink, receiver) = TaskSink::new(
-            matches!(kind, FrameKind::Scan | FrameKind::Query).then(|| self.memory.clone()),
-            (bytes > UNMETERED_BYTES).then(|| self.memory.charge(Lane::of_request(bytes), bytes)),
+            matches!(kind, FrameKind::Scan | FrameKind::Query).then(memory),
+            (bytes > UNMETERED_BYTES).then(|| memory().charge(Lane::of_request(bytes), bytes)),
         );
         match request {
             Authorized::Shard(request) => {
@@ -314,7 +317,7 @@ pub fn decode_failure(body: &Bytes) -> Failure {
 /// A request that has passed authorization.
 enum Authorized {
     Shard(ShardRequest),
-    Range { request: RangeRequest, kind: FrameKind, body: Bytes, timeout: Duration },
+    Range { request: RangeRequest, kind: FrameKind, body: Bytes, timeout: Duration, tenant: Tenant },
     Node { kind: FrameKind, body: Bytes, sees_keys: bool },
 }
 
@@ -411,10 +414,12 @@ impl Drop for AuditGuard<'_> {
 mod tests {
     use futures_util::FutureExt as _;
     use krita_node_api::access::testing::encode;
+    use krita_node_base::auth::TokenDigest;
+    use krita_node_base::shares::ScanMemory;
     use krita_runtime::Clock as _;
 
     use super::*;
-    use crate::testing::{TestServer, run};
+    use crate::testing::{READER_TOKEN, TestServer, run};
 
     async fn put(server: &TestServer) -> Result<Bytes, Failure> {
         let body = encode(&v1::Put { key: "a".into(), ..Default::default() });
@@ -466,6 +471,24 @@ mod tests {
             let delete = v1::DeleteRange { prefix: "shop/".into(), ..Default::default() };
             assert_eq!(server.gateway().execute(&server.admin(), &delete).await.unwrap().deleted, 3);
             assert_eq!(server.records.take(), ["admin native delete range OK"]);
+        });
+    }
+
+    #[test]
+    fn buffered_pages_count_against_the_share_of_their_token() {
+        run("", async |server| {
+            let (gateway, reader) = (server.gateway(), Caller::Token(TokenDigest::of(READER_TOKEN)));
+            let (limit, mut pages) = (gateway.memory().statistics().limit_bytes, Vec::new());
+            let item = v1::ScanItem { value: vec![0; limit / 64].into(), ..Default::default() };
+            let scan =
+                v1::Scan { shard: 1, start: "shop/a".into(), end: "shop/b".into(), ..Default::default() };
+            while gateway.scan_memory(&reader) == ScanMemory::Available {
+                server.backend.respond(&v1::ScanReply { items: vec![item.clone()], ..Default::default() });
+                pages.push(gateway.execute(&reader, &scan).await.unwrap());
+                assert!(pages.len() < 64);
+            }
+            let other = Caller::Token(TokenDigest::of("other"));
+            assert_eq!(gateway.scan_memory(&other), ScanMemory::Available);
         });
     }
 

@@ -136,7 +136,7 @@ impl<R: Runtime> Gateway<R> {
     ) {
         if self.tracer.is_enabled()
             && let Some(parent) = trace_context(headers)
-            && let Some(span) = self.tracer.begin(parent, front_end, name())
+            && let Some(span) = self.tracer.begin(parent, caller.tenant(), front_end, name())
         {
             caller.set_span(span);
         }
@@ -298,9 +298,9 @@ impl<R: Runtime> Gateway<R> {
         Deadline::of(&self.runtime, timeout_ms, self.executor.default_timeout(), limit)
     }
 
-    /// Whether the core's memory budget has capacity for another page of a scan.
-    pub(super) fn scan_memory(&self) -> ScanMemory {
-        match self.memory.has_capacity(Lane::Scans, PAGE_BYTES_MAX) {
+    /// Whether the caller's share of the memory budget has capacity for another page of a scan.
+    pub(super) fn scan_memory(&self, caller: &Caller) -> ScanMemory {
+        match self.memory.for_owner(caller.memory_owner()).has_capacity(Lane::Scans, PAGE_BYTES_MAX) {
             true => ScanMemory::Available,
             false => ScanMemory::Exhausted,
         }

@@ -40,7 +40,7 @@ use crate::range_request::RangeRequest;
 use crate::released_clients::{ReleasedClient, Translator};
 use crate::slice_view::{Adaptation, AdaptingSink};
 use crate::survey::Listers;
-use crate::throttle::{ChargingSink, Throttle};
+use crate::throttle::{ChargingSink, Throttle, Unread};
 use crate::{Handles, long_polls, slice_view};
 
 /// How many frames of one connection are handled before its task yields.
@@ -237,8 +237,10 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
 
     async fn serve_frames(&self, mut receiver: FrameReceiver<R>, mut session: Session, memory: MemoryBudget) {
         let (mut frames, caller, rejection) = (0, session.caller.clone(), Cell::new(None));
-        let admit =
-            |bytes| self.throttle.admit_unread(&caller, bytes).map_err(|it| rejection.set(Some(it))).is_ok();
+        let admit = |kind, bytes| {
+            let admitted = self.throttle.admit_unread(&caller, Unread::of_frame(kind), bytes);
+            admitted.map_err(|it| rejection.set(Some(it))).is_ok()
+        };
         while !self.lifecycle.is_ending() {
             match receiver.receive_if(&memory, &admit).await {
                 Ok(Received::Frame(frame, reservation)) if frame.kind == FrameKind::Bundle => {
@@ -371,7 +373,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
     #[inline(never)]
     fn begin_span(&self, session: &Session, frame: &mut Frame) -> bool {
         let front_end = if session.peer.is_some() { "peer" } else { "native" };
-        let span = self.tracer.begin_frame(front_end, frame).map(Box::new);
+        let span = self.tracer.begin_frame(front_end, &session.caller, frame).map(Box::new);
         let has_span = span.is_some();
         session.span.set(span);
         has_span
@@ -531,7 +533,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
     /// Rejects a request whose token has exceeded its rate. The rejection is not delayed if that could hold up the
     /// connection's other requests, such as the renewal of a lease.
     fn reject_for_rate(&self, session: &Session, kind: FrameKind, correlation: u64, rejection: Rejection) {
-        let (Rejection { delay, mut failure }, metrics) = (rejection, self.metrics.clone());
+        let (delay, metrics) = (rejection.delay, self.metrics.clone());
         let mut sink = session.sink.clone();
         if let Some(span) = session.span.take() {
             sink = span.end_with_response(sink);
@@ -542,13 +544,12 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             responder.measured(metrics.begin(FrontEnd::Native, kind, &Bytes::new())).fail(&failure);
         };
         if delay.is_zero() || session.in_flight.is_crowded() {
-            failure.retry_after_ms += delay.as_millis() as u32;
-            return respond(failure);
+            return respond(rejection.undelayed_failure());
         }
         let runtime = self.runtime.clone();
         self.runtime.spawn(TaskClass::Foreground, "rate-limited", async move {
             runtime.sleep(delay).await;
-            respond(failure);
+            respond(rejection.failure());
         });
     }
 

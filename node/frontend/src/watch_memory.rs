@@ -3,7 +3,8 @@
 //!
 //! Replies with several changes may fill a quarter of the core's budget. Beyond that, watches read so few changes at a
 //! time that they need no reservation. Replies with a single large change may use up to half of the budget. Only when
-//! that half is full too does the node end the watches that hold memory and whose clients are not reading.
+//! that half is full too does the node end the watches that hold memory and whose clients are not reading. Tokens share
+//! both limits as they share the whole budget.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -31,29 +32,29 @@ impl WatchMemory {
         Self { budget, short_at: Cell::new(None) }
     }
 
-    /// Reserves memory for a chunk with this many changes, until the result is dropped. Returns `None` if no memory is
-    /// available.
-    pub(super) fn reserve(&self, chunk: Bytes, changes: usize, now: Instant) -> Option<Bytes> {
+    /// Reserves memory for a chunk with this many changes, until the result is dropped. Returns `None` if `owner` can
+    /// get no more.
+    pub(super) fn reserve(&self, owner: u64, chunk: Bytes, changes: usize, now: Instant) -> Option<Bytes> {
         if chunk.len() <= SMALL_CHUNK_BYTES {
             return Some(chunk);
         }
-        let lane = Lane::of_response(chunk.len());
-        let (used, limit) = (self.budget.used_bytes(lane), self.budget.statistics().limit_bytes);
+        let (budget, lane) = (self.budget.for_owner(owner), Lane::of_response(chunk.len()));
+        let limit = budget.statistics().limit_bytes;
         let fits = match changes {
-            0 | 1 => used == 0 || used + chunk.len() <= limit / 2,
-            _ => used + chunk.len() <= limit / 4,
+            0 | 1 => budget.used_bytes(lane) == 0 || budget.fits_below(lane, limit / 2, chunk.len()),
+            _ => budget.fits_below(lane, limit / 4, chunk.len()),
         };
-        let reservation = fits.then(|| self.budget.try_reserve(lane, chunk.len())).flatten();
+        let reservation = fits.then(|| budget.try_reserve(lane, chunk.len())).flatten();
         if reservation.is_none() && changes <= 1 {
             self.short_at.set(Some(now));
         }
         Some(reservation?.attach(chunk))
     }
 
-    /// Whether there is enough memory for a watch reply of the maximum size.
-    pub(super) fn has_capacity(&self) -> bool {
-        self.budget.used_bytes(Lane::SmallResponses) + PAGE_BYTES_MAX
-            <= self.budget.statistics().limit_bytes / 4
+    /// Whether `owner` can get enough memory for a watch reply of the maximum size.
+    pub(super) fn has_capacity(&self, owner: u64) -> bool {
+        let capacity = self.budget.statistics().limit_bytes / 4;
+        self.budget.for_owner(owner).fits_below(Lane::SmallResponses, capacity, PAGE_BYTES_MAX)
     }
 
     /// Whether some watch is currently waiting for memory.
@@ -70,6 +71,8 @@ pub(super) fn changes_per_small_chunk(changes: usize, bytes: usize) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use krita_net::memory::NO_OWNER;
+
     use super::*;
 
     const MIB: usize = 1 << 20;
@@ -78,16 +81,31 @@ mod tests {
     fn unsent_replies_leave_half_of_the_budget_to_other_responses() {
         let (budget, now) = (MemoryBudget::new(32 * MIB), Instant::from_nanoseconds(0));
         let (memory, chunk) = (WatchMemory::new(budget.clone()), Bytes::from(vec![0; MIB]));
-        let fill =
-            |changes| Vec::from_iter(std::iter::from_fn(|| memory.reserve(chunk.clone(), changes, now)));
+        let fill = |changes| {
+            Vec::from_iter(std::iter::from_fn(|| memory.reserve(NO_OWNER, chunk.clone(), changes, now)))
+        };
         let full_replies = fill(100);
-        assert_eq!((full_replies.len(), memory.has_capacity(), memory.is_short(now)), (8, false, false));
+        assert_eq!(
+            (full_replies.len(), memory.has_capacity(NO_OWNER), memory.is_short(now)),
+            (8, false, false)
+        );
         let single_changes = fill(1);
         assert_eq!((single_changes.len(), memory.is_short(now)), (8, true));
-        assert!(memory.reserve(chunk.slice(..SMALL_CHUNK_BYTES), 100, now).is_some());
+        assert!(memory.reserve(NO_OWNER, chunk.slice(..SMALL_CHUNK_BYTES), 100, now).is_some());
         assert!(budget.has_capacity(Lane::SmallResponses, 8 * MIB));
         drop((full_replies, single_changes));
-        assert!(memory.has_capacity() && !memory.is_short(now + 2 * SHORTAGE_DURATION));
+        assert!(memory.has_capacity(NO_OWNER) && !memory.is_short(now + 2 * SHORTAGE_DURATION));
+    }
+
+    #[test]
+    fn watches_of_one_token_leave_memory_to_those_of_another() {
+        let (memory, now) = (WatchMemory::new(MemoryBudget::new(32 * MIB)), Instant::from_nanoseconds(0));
+        let chunk = Bytes::from(vec![0; MIB]);
+        for (changes, expected) in [(100, 6), (1, 12)] {
+            let held = Vec::from_iter(std::iter::from_fn(|| memory.reserve(7, chunk.clone(), changes, now)));
+            assert_eq!((held.len(), memory.has_capacity(7)), (expected, false));
+            assert!(memory.reserve(8, chunk.clone(), changes, now).is_some());
+        }
     }
 
     #[test]

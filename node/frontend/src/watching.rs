@@ -171,8 +171,10 @@ impl<R: Runtime> Poller<R> {
         };
         let (chunk, changes) = ((self.render)(reply, stage), progress.changes.len());
         let (memory, reduced) = (self.gateway.watch_memory(), changes_per_small_chunk(changes, chunk.len()));
-        let chunk = memory.reserve(chunk, changes, self.gateway.runtime().now());
-        let is_scarce = chunk.is_none() || (self.reduced_changes_max.is_some() && !memory.has_capacity());
+        let owner = self.caller.memory_owner();
+        let chunk = memory.reserve(owner, chunk, changes, self.gateway.runtime().now());
+        let is_scarce =
+            chunk.is_none() || (self.reduced_changes_max.is_some() && !memory.has_capacity(owner));
         self.reduced_changes_max = is_scarce.then_some(reduced);
         let chunk = chunk?;
         self.stage = stage;
@@ -185,6 +187,7 @@ impl<R: Runtime> Poller<R> {
 mod tests {
     use krita_net::Lane;
     use krita_net::http::OutgoingBody;
+    use krita_net::memory::NO_OWNER;
     use krita_runtime::{Clock as _, timeout};
 
     use super::*;
@@ -220,13 +223,13 @@ mod tests {
             let (gateway, runtime) = (server.gateway(), server.runtime());
             let (memory, chunk) = (gateway.watch_memory(), Bytes::from(vec![0; 64 << 10]));
             let (mut sender, _unread) = OutgoingBody::channel();
-            let reserved = memory.reserve(chunk.clone(), 1, runtime.now()).unwrap();
+            let reserved = memory.reserve(NO_OWNER, chunk.clone(), 1, runtime.now()).unwrap();
             let mut sending = pin!(send(&gateway, &mut sender, reserved));
             assert!(timeout(runtime, 60 * PAUSE_MAX, &mut sending).await.is_err());
 
             let held =
                 gateway.memory().charge(Lane::SmallResponses, gateway.memory().statistics().limit_bytes);
-            assert!(memory.reserve(chunk, 1, runtime.now()).is_none());
+            assert!(memory.reserve(NO_OWNER, chunk, 1, runtime.now()).is_none());
             assert_eq!(sending.await, Err(ReaderGone));
             assert_eq!(gateway.memory().used_bytes(Lane::SmallResponses), held.bytes());
         });

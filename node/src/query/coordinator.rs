@@ -189,10 +189,11 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
     }
 
     fn admit(&self, request: &ClientQuery) -> Result<ScanSlot, Failure> {
-        let memory = match self.memory.has_capacity(Lane::Scans, PAGE_BYTES_MAX) {
-            true => ScanMemory::Available,
-            false => ScanMemory::Exhausted,
-        };
+        let memory =
+            match self.memory.for_owner(request.tenant.owner()).has_capacity(Lane::Scans, PAGE_BYTES_MAX) {
+                true => ScanMemory::Available,
+                false => ScanMemory::Exhausted,
+            };
         self.shares.admit(request.tenant, memory).ok_or_else(|| {
             self.metrics.count_limit(Limit::QueriesPerToken);
             Failure::overloaded(
@@ -229,6 +230,7 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
     /// Returns the page without its cursor, and the position of that cursor.
     async fn run(&mut self) -> Result<(v1::QueryReply, Position), Failure> {
         let Coordinator { runtime, memory, .. } = self.coordinator;
+        let memory = memory.for_owner(self.request.tenant.owner());
         let (mut merge, mut groups) = (self.new_merge(), PageGroups::new(&self.request.query));
         let (mut failure, mut failed_rounds, mut _held) = (Failure::deadline(), 0, None);
         loop {

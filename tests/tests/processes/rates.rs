@@ -42,11 +42,16 @@ fn every_front_end_enforces_the_rate_of_a_token() {
         let get = v1::Get { key: "a".into(), ..Default::default() };
         assert_eq!(status_of(&rest, "/krita.v1.Krita/Get", &get), RESOURCE_EXHAUSTED);
     }
+    // This message is rejected by its size, before it can be found to be invalid.
+    let large = v1::Put { value: vec![0; 1 << 20].into(), ..Default::default() };
+    let rest = Rest::of(&cluster, 1).with_token(&secret);
+    assert_eq!(status_of(&rest, "/krita.v1.Krita/SendJobs", &large), RESOURCE_EXHAUSTED);
     let error = client.put("a", "1").unwrap_err();
     assert_eq!(error.code(), ErrorCode::RateLimited);
     assert!(error.detail().retry_after > Some(Duration::from_secs(10)), "{error:?}");
     let command = run(&mut cluster.client_command(2, cluster.cluster_name(), &secret, &["get", "a"]), &[]);
-    assert!(command.expect(5).stderr.contains("RATE_LIMITED"));
+    let stderr = command.expect(5).stderr.clone();
+    assert!(stderr.contains("RATE_LIMITED") && stderr.contains("retry in "), "{stderr}");
     assert_eq!(lock.release(), Ok(true));
 
     let is_reported = || {

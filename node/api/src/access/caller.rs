@@ -4,7 +4,6 @@ use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use krita_net::memory::NO_OWNER;
 use krita_node_base::auth::TokenDigest;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
@@ -126,7 +125,7 @@ impl Caller {
 
     /// The caller's number in the memory budget. Only stored tokens are limited to a share.
     pub fn memory_owner(&self) -> u64 {
-        self.token_digest().map_or(NO_OWNER, |digest| Tenant::of_token(digest).to_wire())
+        self.tenant().owner()
     }
 
     /// The tenant against whose quota the caller's requests count.

@@ -42,7 +42,10 @@ pub enum Class {
     Ordinary,
     /// A request whose cost is mostly unknown until it ends.
     Query,
-    /// A long poll. It is idle most of the time, so its expected cost is not set aside.
+    /// A poll of a watch, which either reads a page at once or is idle. Its expected cost is set aside only for as long
+    /// as the token takes to earn that much.
+    Watch,
+    /// Any other long poll. It is idle most of the time, so its expected cost is not set aside.
     Poll,
     /// A request that keeps or ends what the token already holds. It may use a reserve while the token is in debt.
     Essential,
@@ -62,8 +65,26 @@ pub struct Cost {
 pub struct Rejection {
     /// How long the response must be delayed.
     pub delay: Duration,
-    /// The error. Its `retry_after_ms` counts from the end of the delay, and is not 0.
-    pub failure: Failure,
+    /// When to retry, counted from the end of the delay. It is not 0.
+    pub retry_after_ms: u32,
+    reason: String,
+}
+
+impl Rejection {
+    /// The error to return after the delay.
+    pub fn failure(&self) -> Failure {
+        self.failure_with(self.retry_after_ms)
+    }
+
+    /// The error to return at once, if the response cannot be delayed.
+    pub fn undelayed_failure(&self) -> Failure {
+        self.failure_with(self.retry_after_ms + self.delay.as_millis() as u32)
+    }
+
+    fn failure_with(&self, retry_after_ms: u32) -> Failure {
+        let message = format!("{}; this attempt was not applied: retry in {retry_after_ms} ms", self.reason);
+        Failure { retry_after_ms, ..Failure::new(ErrorCode::RateLimited, message) }
+    }
 }
 
 /// Running totals of one token on one node.
@@ -108,6 +129,7 @@ struct State {
     refilled_at: Instant,
     ordinary: Forecast,
     queries: Forecast,
+    watches: Forecast,
     /// The earliest time at which the next rejected request should return.
     next_retry: Instant,
     /// What may be rejected without a delay. It is negative while rejections are delayed.
@@ -126,8 +148,8 @@ struct State {
 #[derive(Default, Debug)]
 struct Forecast {
     average: f64,
-    /// The sum of [`Charge::expected`] of the requests in progress.
-    pending: u64,
+    /// The sum of [`Charge::expected`] of the requests in progress. That of watches also drains with time.
+    pending: f64,
 }
 
 impl Limiter {
@@ -139,7 +161,7 @@ impl Limiter {
             cluster_balance: rate,
             reserve: rate.max(RESERVE_RATE_MIN),
             refilled_at: now,
-            queries: Forecast { average: FIRST_QUERY_UNITS, pending: 0 },
+            queries: Forecast { average: FIRST_QUERY_UNITS, pending: 0.0 },
             prompt_rejections: PROMPT_REJECTION_RATE,
             reported_at: now,
             active_at: now,
@@ -154,8 +176,9 @@ impl Limiter {
     pub fn admit(&self, cost: Cost, now: Instant) -> Result<(), Box<Rejection>> {
         let mut state = lock(&self.state);
         state.refill(now);
-        let (expected, pending) = state.forecast(cost.class).map_or((0, 0), |it| (it.expected(), it.pending));
-        let missing = pending as f64 - state.balance;
+        let (expected, pending) =
+            state.forecast(cost.class).map_or((0, 0.0), |it| (it.expected(), it.pending));
+        let missing = pending - state.balance;
         if missing < 0.0 {
             return Ok(());
         }
@@ -167,19 +190,16 @@ impl Limiter {
         state.totals.rejected_units += cost.units + expected;
         let wait = match cost.class {
             Class::Essential => seconds(-state.reserve / state.reserve_rate()),
-            Class::Ordinary | Class::Query | Class::Poll => {
+            Class::Ordinary | Class::Query | Class::Watch | Class::Poll => {
                 state.schedule_retry(missing, cost.units + expected)
             }
         };
         let (delay, rate) = (state.delay_rejection(cost.units), state.rate);
         drop(state);
         let retry_after_ms = wait.saturating_sub(delay).as_millis() as u32 + 1;
-        let message = format!(
-            "token {:?} has exceeded its rate of {rate} request units per second; this attempt was not applied",
-            self.token
-        );
-        let failure = Failure { retry_after_ms, ..Failure::new(ErrorCode::RateLimited, message) };
-        Err(Box::new(Rejection { delay, failure }))
+        let reason =
+            format!("token {:?} has exceeded its rate of {rate} request units per second", self.token);
+        Err(Box::new(Rejection { delay, retry_after_ms, reason }))
     }
 
     /// Charges the initial cost of a request, whatever the balance.
@@ -187,7 +207,7 @@ impl Limiter {
         let mut state = lock(&self.state);
         state.spend(cost.units);
         let expected = state.forecast(cost.class).map_or(0, |forecast| {
-            forecast.pending += forecast.expected();
+            forecast.pending += forecast.expected() as f64;
             forecast.expected()
         });
         Charge { limiter: Arc::downgrade(self), class: cost.class, expected, actual: None }
@@ -256,7 +276,7 @@ impl Drop for Charge {
         let (mut state, units) = (lock(&limiter.state), self.actual.unwrap_or(self.expected));
         state.spend(units);
         if let Some(forecast) = state.forecast(self.class) {
-            forecast.pending -= self.expected;
+            forecast.pending = (forecast.pending - self.expected as f64).max(0.0);
             forecast.average += SMOOTHING * (units as f64 - forecast.average);
         }
     }
@@ -281,6 +301,7 @@ impl State {
         match class {
             Class::Ordinary => Some(&mut self.ordinary),
             Class::Query => Some(&mut self.queries),
+            Class::Watch => Some(&mut self.watches),
             Class::Poll | Class::Essential => None,
         }
     }
@@ -292,6 +313,7 @@ impl State {
         self.balance = (self.balance.max(-debt_max * self.share) + elapsed * rate * self.share)
             .min(rate * self.burst_share());
         self.cluster_balance = (self.cluster_balance.max(-debt_max) + elapsed * rate).min(rate);
+        self.watches.pending = (self.watches.pending - elapsed * rate * self.share).max(0.0);
         self.reserve = (self.reserve + elapsed * self.reserve_rate()).min(self.reserve_rate());
         self.prompt_rejections =
             (self.prompt_rejections + elapsed * PROMPT_REJECTION_RATE).min(PROMPT_REJECTION_RATE);

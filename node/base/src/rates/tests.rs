@@ -123,8 +123,8 @@ fn nodes_keep_their_shares_without_a_ledger() {
 fn request_is_admitted_after_the_advised_wait() {
     let mut cluster = Cluster::new(3);
     cluster.begin(0, SMALL).unwrap().finish(4_000);
-    let Rejection { failure, delay } = *cluster.begin(0, SMALL).unwrap_err();
-    assert_eq!((failure.retry_after_ms / 100, delay), (30, Duration::ZERO));
+    let Rejection { retry_after_ms, delay, .. } = *cluster.begin(0, SMALL).unwrap_err();
+    assert_eq!((retry_after_ms / 100, delay), (30, Duration::ZERO));
     cluster.offer(&[0; 3], SMALL, 2_000);
     assert!(cluster.begin(0, SMALL).is_err());
     cluster.offer(&[0; 3], SMALL, 1_200);
@@ -136,7 +136,9 @@ fn rejected_requests_return_in_turn_and_a_flood_of_them_is_delayed() {
     let (cluster, large) = (Cluster::new(1), Cost { units: 500, ..SMALL });
     drop([cluster.begin(0, large).unwrap(), cluster.begin(0, large).unwrap()]);
     let rejections = [(); 6].map(|()| cluster.begin(0, large).unwrap_err());
-    let waits = rejections.map(|it| (it.delay.as_millis() as u32, it.failure.retry_after_ms));
+    assert!(rejections[3].failure().message.ends_with("retry in 1001 ms"));
+    assert!(rejections[3].undelayed_failure().message.ends_with("retry in 1501 ms"));
+    let waits = rejections.map(|it| (it.delay.as_millis() as u32, it.retry_after_ms));
     assert_eq!(waits, [(0, 1), (0, 501), (0, 1_001), (500, 1_001), (1_000, 1_001), (1_000, 1_501)]);
 }
 
@@ -155,12 +157,24 @@ fn expected_cost_of_running_queries_limits_further_ones() {
 }
 
 #[test]
+fn watches_that_read_large_pages_take_turns_but_an_idle_one_holds_nothing() {
+    let (mut cluster, watch) = (Cluster::new(1), Cost { units: 1, class: Class::Watch });
+    let running: Vec<Charge> = (0..32).map(|_| cluster.begin(0, watch).unwrap()).collect();
+    running.into_iter().for_each(|charge| charge.finish(600));
+    cluster.offer(&[0], SMALL, 21_000);
+    let idle: Vec<Charge> = (0..32).map_while(|_| cluster.begin(0, watch).ok()).collect();
+    assert_eq!(idle.len(), 2);
+    cluster.offer(&[0], SMALL, 1_500);
+    assert!(cluster.begin(0, watch).is_ok());
+}
+
+#[test]
 fn essential_requests_have_a_bounded_reserve() {
     let (cluster, renewal) = (Cluster::new(1), Cost { units: 1, class: Class::Essential });
     cluster.begin(0, SMALL).unwrap().finish(1_000_000);
-    assert_eq!(cluster.begin(0, SMALL).unwrap_err().failure.retry_after_ms, 60_001);
+    assert_eq!(cluster.begin(0, SMALL).unwrap_err().retry_after_ms, 60_001);
     assert_eq!((0..5_000).take_while(|_| cluster.begin(0, renewal).is_ok()).count(), 1_000);
-    assert_eq!(cluster.begin(0, renewal).unwrap_err().failure.retry_after_ms, 1);
+    assert_eq!(cluster.begin(0, renewal).unwrap_err().retry_after_ms, 1);
 }
 
 #[test]

@@ -2,12 +2,14 @@
 //!
 //! Each message has a prefix: a compression flag and a four-byte big-endian length. The deadline is a header.
 
+use std::cell::Cell;
 use std::io::Read;
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use krita_net::http::{
-    BodyError, HeaderMap, HeaderName, HeaderValue, IncomingBody, OutgoingBody, Response, StatusCode, header,
+    BodyError, HeaderMap, HeaderName, HeaderValue, IncomingBody, MemoryOwner, OutgoingBody, Response,
+    StatusCode, header,
 };
 use krita_net::{Lane, MemoryBudget};
 use krita_node_base::failure::Failure;
@@ -112,8 +114,8 @@ impl Messages {
             {
                 self.received.advance(PREFIX_BYTES);
                 let message = self.received.split_to(prefix.length).freeze();
-                let memory = self.body.budget().clone();
-                return prefix.read(runtime, self.encoding, message, bytes_max, &memory).await.map(Some);
+                let owner = self.body.memory_owner();
+                return prefix.read(runtime, self.encoding, message, bytes_max, &owner).await.map(Some);
             }
             match self.body.chunk().await.map_err(body_failure)? {
                 Some(chunk) => self.received.extend_from_slice(&chunk),
@@ -130,14 +132,30 @@ pub(super) async fn read_request<R: Runtime>(
     body: IncomingBody,
     bytes_max: usize,
 ) -> Result<Bytes, Status> {
-    let length_of = |start: &[u8]| Some(PREFIX_BYTES + Prefix::of(start, bytes_max).ok()??.length);
-    let mut received =
-        body.collect_prefixed(PREFIX_BYTES + bytes_max, length_of).await.map_err(body_failure)?;
+    let rejection = Cell::new(None);
+    let admit = |bytes| {
+        call.admit_unread(bytes).map_err(|it| {
+            rejection.set(Some(it));
+            BodyError::Overloaded
+        })
+    };
+    let length_of = |start: &[u8]| {
+        let Ok(Some(prefix)) = Prefix::of(start, bytes_max) else { return Ok(None) };
+        admit(prefix.length).map(|()| Some(PREFIX_BYTES + prefix.length))
+    };
+    let collected = match admit(body.announced_length().unwrap_or(0).min(bytes_max as u64) as usize) {
+        Ok(()) => body.collect_prefixed(PREFIX_BYTES + bytes_max, length_of).await,
+        Err(error) => Err(error),
+    };
+    if let Some(rejection) = rejection.take() {
+        return Err(Box::pin(call.gateway.throttle().reject(rejection)).await.into());
+    }
+    let mut received = collected.map_err(body_failure)?;
     let prefix = Prefix::of(&received, bytes_max)?;
     let prefix = prefix.filter(|prefix| received.len() == PREFIX_BYTES + prefix.length);
     let prefix = prefix.ok_or_else(|| Failure::invalid("this method takes exactly one message"))?;
     received.advance(PREFIX_BYTES);
-    prefix.read(call.gateway.runtime(), call.encoding, received, bytes_max, call.gateway.memory()).await
+    prefix.read(call.gateway.runtime(), call.encoding, received, bytes_max, &call.memory_owner).await
 }
 
 /// Reads and decodes a body that must contain exactly one message.
@@ -181,11 +199,11 @@ impl Prefix {
         encoding: Encoding,
         message: Bytes,
         bytes_max: usize,
-        memory: &MemoryBudget,
+        owner: &MemoryOwner,
     ) -> Result<Bytes, Status> {
         match (self.is_compressed, encoding) {
             (false, _) => Ok(message),
-            (true, Encoding::Gzip) => decompressed(runtime, &message, bytes_max, memory).await,
+            (true, Encoding::Gzip) => decompressed(runtime, &message, bytes_max, &owner.budget()).await,
             (true, Encoding::Identity) => {
                 Err(Failure::invalid("a message is compressed, but grpc-encoding names no compression")
                     .into())
@@ -194,7 +212,7 @@ impl Prefix {
     }
 }
 
-/// Decompresses a message. Fails if the result exceeds `bytes_max` or the core's memory budget.
+/// Decompresses a message. Fails if the result exceeds `bytes_max` or the owner's share of the memory budget.
 async fn decompressed<R: Runtime>(
     runtime: &R,
     message: &[u8],

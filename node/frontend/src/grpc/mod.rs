@@ -18,6 +18,7 @@ mod snapshots;
 mod status;
 mod watch;
 
+use std::cell::OnceCell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -28,6 +29,7 @@ use krita_net::http::{
 use krita_node_api::access::{Caller, Origin};
 use krita_node_base::audit::AuditEvent;
 use krita_node_base::failure::Failure;
+use krita_node_base::rates::Rejection;
 use krita_proto::frame::FrameKind;
 use krita_runtime::{Instant, Runtime};
 
@@ -37,6 +39,7 @@ use crate::admission::too_many_connections;
 use crate::gateway::Gateway;
 use crate::http::origin;
 use crate::idempotency;
+use crate::throttle::Unread;
 
 /// The name of Krita's own service.
 const KRITA_SERVICE: &str = "krita.v1.Krita";
@@ -54,6 +57,8 @@ struct Call<R: Runtime> {
     uri: Uri,
     origin: Origin,
     memory_owner: MemoryOwner,
+    /// The client, once it is authenticated, if its token has a rate.
+    limited: OnceCell<Caller>,
     encoding: Encoding,
     /// When the caller stops waiting.
     deadline: Option<Instant>,
@@ -72,7 +77,20 @@ impl<R: Runtime> Call<R> {
         let method = || self.uri.path().trim_start_matches('/').to_owned().into();
         self.gateway.begin_span(&mut caller, &self.headers, "grpc", method);
         self.memory_owner.set(caller.memory_owner());
+        if self.gateway.authorizer().rate_of(&caller).is_some() {
+            self.limited.get_or_init(|| caller.clone());
+        }
         Ok(idempotency::attach_key(&self.gateway, caller, &self.headers)?)
+    }
+
+    /// Applies the token's rate to a message of which only the size is known.
+    fn admit_unread(&self, bytes: usize) -> Result<(), Box<Rejection>> {
+        let Some(caller) = self.limited.get() else { return Ok(()) };
+        let content = match self.uri.path() {
+            "/krita.v1.Krita/Batch" | "/krita.v1.Krita/UpdateJobs" => Unread::MaybeEssential,
+            _ => Unread::Ordinary,
+        };
+        self.gateway.throttle().admit_unread(caller, content, bytes)
     }
 
     /// The time until the deadline, minus a margin for the response to arrive. Without the margin, the client's library
@@ -134,6 +152,7 @@ pub(crate) async fn serve<R: Runtime>(
             uri: head.uri,
             origin: origin(&body),
             memory_owner: body.memory_owner(),
+            limited: OnceCell::new(),
             encoding,
             deadline,
         };

@@ -20,7 +20,6 @@ use krita_net::http::{
     HeaderMap, HeaderValue, IncomingBody, Method, OutgoingBody, Request, Response, StatusCode, Uri, Version,
     header,
 };
-use krita_net::memory::UNMETERED_BYTES;
 use krita_node_api::access::{Caller, Origin};
 use krita_node_base::audit::AuditEvent;
 use krita_node_base::failure::Failure;
@@ -33,11 +32,13 @@ use krita_runtime::{Runtime, TaskClass, timeout};
 use self::dry_run::Action;
 use self::error::RestError;
 use self::query::{Plus, Query, percent_decode};
+use self::queue_routes::QueueEndpoint;
 use self::routes::{Access, Endpoint, Matched, Operation};
 use crate::admission::too_many_connections;
 use crate::gateway::{Gateway, TOKEN_HEADER};
 use crate::http::origin;
 use crate::idempotency;
+use crate::throttle::Unread;
 
 mod access;
 mod access_routes;
@@ -278,9 +279,15 @@ async fn handle<R: Runtime>(
     if let Some(body) = body {
         body.memory_owner().set(caller.memory_owner());
         let bytes = body.announced_length().unwrap_or(0).min(DRAINED_BYTES_MAX) as usize;
-        if bytes > UNMETERED_BYTES
-            && let Err(rejection) = gateway.throttle().admit_unread(&caller, bytes)
-        {
+        let content = match operation.endpoint {
+            Endpoint::Batch
+            | Endpoint::ReleaseLocks
+            | Endpoint::Queue(QueueEndpoint::Ack | QueueEndpoint::Nack | QueueEndpoint::Extend) => {
+                Unread::MaybeEssential
+            }
+            _ => Unread::Ordinary,
+        };
+        if let Err(rejection) = gateway.throttle().admit_unread(&caller, content, bytes) {
             return Err(Box::pin(gateway.throttle().reject(rejection)).await.into());
         }
     }

@@ -190,7 +190,7 @@ impl<R: Runtime> Scanner<R> {
         let meter = gateway.meter(&caller, FrameKind::Scan, [&range.start]);
         meter.observe(gateway.auditor().record_if_denied(&caller, scan, allowed))?;
         let ring = meter.observe(gateway.ring())?;
-        let memory = gateway.scan_memory();
+        let memory = gateway.scan_memory(&caller);
         let slot = meter.observe(gateway.admit_scan(&caller, memory))?;
         let is_empty = !range.end.is_empty() && range.start >= range.end;
         let options = MergeOptions {
@@ -305,7 +305,7 @@ impl<R: Runtime> Scanner<R> {
                     "the scan is waiting for a page that was never requested",
                 ));
             };
-            self.memory = self.gateway.scan_memory();
+            self.memory = self.gateway.scan_memory(&self.caller);
             match reply? {
                 Fetched::Page(page) => {
                     self.replans_until = None;

@@ -65,8 +65,11 @@ pub(super) fn of_request(kind: FrameKind, body: &Bytes, ring: &ShardRing) -> Opt
         }
         FrameKind::PeekJobs => (1, Class::Ordinary),
         FrameKind::Watch => match decode(body) {
-            v1::Watch { from: Some(v1::watch::From::Cursor(_)), .. } => (1, Class::Poll),
-            v1::Watch { start, end, .. } => (shards_of(ring, &start, &end), Class::Poll),
+            v1::Watch { from: Some(v1::watch::From::Cursor(_)), .. } => (1, Class::Watch),
+            v1::Watch { from: Some(v1::watch::From::Initial(_)), start, end, .. } => {
+                (shards_of(ring, &start, &end), Class::Query)
+            }
+            v1::Watch { start, end, .. } => (shards_of(ring, &start, &end), Class::Watch),
         },
         FrameKind::Wait | FrameKind::Acquire | FrameKind::ReceiveJobs => (1, Class::Poll),
         _ => return None,

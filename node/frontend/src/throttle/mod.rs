@@ -16,6 +16,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{MemoryBudget, Reservation};
 use krita_node_api::access::{Authorizer, Caller};
 use krita_node_api::context::{LocalNode, MetaView};
@@ -33,6 +34,26 @@ use crate::Handles;
 /// The pages of a REST or gRPC request wait for the rate once it has cost this much. Below that, a short scan does not
 /// wait for each of its shards.
 const UNPACED_UNITS: u64 = 1_024;
+
+/// A request of up to this size is read before it is rejected if it may be essential. The largest bulk nack fits.
+const ESSENTIAL_BYTES_MAX: usize = 2 << 20;
+
+/// What a request's kind or route says about its body.
+#[derive(Clone, Copy)]
+pub(super) enum Unread {
+    Ordinary,
+    /// It may have only acks, renewals or releases; see [`Class::Essential`].
+    MaybeEssential,
+}
+
+impl Unread {
+    pub(super) fn of_frame(kind: Option<FrameKind>) -> Self {
+        match kind {
+            Some(FrameKind::Batch | FrameKind::Transact) => Self::MaybeEssential,
+            Some(_) | None => Self::Ordinary,
+        }
+    }
+}
 
 /// Finds the limiters of tokens, and admits their requests.
 pub(super) struct Throttle<R: Runtime> {
@@ -90,7 +111,19 @@ impl<R: Runtime> Throttle<R> {
     }
 
     /// Rejects a large request before its body is read, if its token could not run it now.
-    pub(super) fn admit_unread(&self, caller: &Caller, bytes: usize) -> Result<(), Box<Rejection>> {
+    pub(super) fn admit_unread(
+        &self,
+        caller: &Caller,
+        content: Unread,
+        bytes: usize,
+    ) -> Result<(), Box<Rejection>> {
+        let read_bytes_max = match content {
+            Unread::Ordinary => UNMETERED_BYTES,
+            Unread::MaybeEssential => ESSENTIAL_BYTES_MAX,
+        };
+        if bytes <= read_bytes_max {
+            return Ok(());
+        }
         self.limiter(caller)
             .map_or(Ok(()), |limiter| limiter.admit(cost::of_unread(bytes), self.runtime.now()))
     }
@@ -99,11 +132,12 @@ impl<R: Runtime> Throttle<R> {
     pub(super) fn admit_batch(
         &self,
         caller: &Caller,
-        batch: &v1::KeyBatch,
+        operations: &[v1::Operation],
+        lock: Option<&v1::LockRequest>,
         ring: &ShardRing,
     ) -> Result<(), Box<Rejection>> {
         let Some(limiter) = self.limiter(caller).filter(|_| caller.units_spent() == 0) else { return Ok(()) };
-        limiter.admit(cost::of_batch(&batch.operations, batch.lock.as_ref(), ring), self.runtime.now())?;
+        limiter.admit(cost::of_batch(operations, lock, ring), self.runtime.now())?;
         caller.spend(1);
         Ok(())
     }
@@ -135,7 +169,7 @@ impl<R: Runtime> Throttle<R> {
         if !rejection.delay.is_zero() {
             self.runtime.sleep(rejection.delay).await;
         }
-        rejection.failure
+        rejection.failure()
     }
 
     /// Waits until a page is admitted, but leaves it half of its time limit.
@@ -156,7 +190,7 @@ impl<R: Runtime> Throttle<R> {
                     Err(rejection) => rejection,
                 },
             };
-            let wait = rejection.delay + Duration::from_millis(rejection.failure.retry_after_ms.into());
+            let wait = rejection.delay + Duration::from_millis(rejection.retry_after_ms.into());
             if limit.is_some_and(|limit| now.since(began) + wait > limit / 2) {
                 return Err(self.reject(rejection).await);
             }

@@ -6,11 +6,12 @@ use krita_node_base::auth::TokenDigest;
 use krita_node_meta::Rights;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Flags, FrameMessage};
+use krita_proto::placement::KeyPlacement;
 use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::Clock as _;
 
 use super::*;
-use crate::testing::{TestServer, run};
+use crate::testing::{SHARD_COUNT, TestServer, run};
 
 const TOKEN: &str = "limited";
 
@@ -40,7 +41,12 @@ fn requests_are_priced_by_keys_bytes_and_shards() {
     assert_eq!(price(&batch([Kind::Renew(Default::default()), ack()])), Some((2, Class::Essential)));
     assert_eq!(price(&v1::Settle::default()), Some((1, Class::Essential)));
     assert_eq!(price(&v1::Query::default()), Some((4, Class::Query)));
-    assert_eq!([price(&watch("b")), price(&watch("a\0"))], [Some((4, Class::Poll)), Some((1, Class::Poll))]);
+    assert_eq!(
+        [price(&watch("b")), price(&watch("a\0"))],
+        [Some((4, Class::Watch)), Some((1, Class::Watch))]
+    );
+    let initial = v1::Watch { from: Some(v1::watch::From::Initial(true)), ..watch("b") };
+    assert_eq!(price(&initial), Some((4, Class::Query)));
     assert_eq!(price(&v1::ClusterStatus {}), None);
 }
 
@@ -97,5 +103,68 @@ fn watch_pays_for_the_changes_that_its_filter_leaves_out() {
         server.backend.respond(&v1::WatchReply { changes, left_out: 160, ..Default::default() });
         gateway.execute(&caller, &v1::Watch::default()).await.unwrap();
         assert_eq!(caller.units_spent(), 4 + 2 + 10);
+    });
+}
+
+/// Leaves the token with a debt of a minute, on a cluster that supports queues.
+fn exhaust(server: &TestServer) {
+    server.backend.set_ring(Some(ShardRing::plain(SHARD_COUNT).with_placement(KeyPlacement::HashTag)));
+    let limiter = server.gateway().throttle().limiter(&limit(server, 10)).unwrap();
+    limiter.charge(Cost { units: 1_000, class: Class::Ordinary }).finish(0);
+}
+
+/// Nacks of about 1 KiB each, which alternate between this many partitions.
+fn nacks(count: u32, partitions: u32) -> Vec<v1::Operation> {
+    let nack = |claim: u32| {
+        let (receipt, error) = (format!("{}-{claim:018x}-7", claim % partitions), "e".repeat(1_000));
+        Kind::Nack(v1::OperationNack { queue: "q".into(), receipt, error, ..Default::default() })
+    };
+    batch((0..count).map(nack)).operations
+}
+
+#[test]
+fn large_bulk_nack_is_admitted_beyond_the_rate() {
+    run("", async |server| {
+        exhaust(&server);
+        let hello = v1::Hello { cluster_name: "test".into(), token: TOKEN.into(), ..Default::default() };
+        let mut connection = server.connect(hello).await.unwrap();
+        server.backend.respond(&v1::TransactReply::default());
+        let (ring, key) = (server.gateway().ring().unwrap(), krita_proto::queue::partition_prefix("q", 0));
+        let (shard, position) = (ring.slice_of(&key).0, Some(ring.position(&key)));
+        let transact = v1::Transact { shard, position, operations: nacks(500, 1), ..Default::default() };
+        connection.sender().send(Flags::NONE, 1, &transact).unwrap();
+        let reply = connection.receive().await.unwrap();
+        assert_eq!(reply.kind, FrameKind::TransactReply, "{:?}", reply.body);
+    });
+}
+
+#[test]
+fn bulk_update_is_admitted_or_rejected_for_all_partitions() {
+    run("", async |server| {
+        exhaust(&server);
+        let (gateway, request) =
+            (server.gateway(), v1::UpdateJobs { operations: nacks(800, 8), timeout_ms: 0 });
+        let mut results = Vec::new();
+        for _ in 0..3 {
+            (0..8).for_each(|_| server.backend.respond(&v1::TransactReply::default()));
+            let result = crate::queues::update(&gateway, &limit(&server, 10), request.clone(), None).await;
+            results.push((result.err().map(|failure| failure.code), server.backend.executed().len()));
+        }
+        assert_eq!(results, [(None, 8), (None, 16), (Some(ErrorCode::RateLimited), 16)]);
+    });
+}
+
+#[test]
+fn purge_and_redrive_pay_for_each_job() {
+    run("", async |server| {
+        server.backend.set_ring(Some(ShardRing::plain(SHARD_COUNT).with_placement(KeyPlacement::HashTag)));
+        let purge = v1::change_queue::Change::Purge(v1::QueuePurge { scope: v1::PurgeScope::Jobs.into() });
+        for change in [purge, v1::change_queue::Change::Redrive(Default::default())] {
+            let caller = limit(&server, 10_000);
+            server.backend.respond(&v1::ChangeQueueReply { jobs: 300, ..Default::default() });
+            let request = v1::ChangeQueue { queue: "q".into(), change: Some(change), timeout_ms: 0 };
+            server.gateway().execute(&caller, &request).await.unwrap();
+            assert_eq!(caller.units_spent(), 1 + 300);
+        }
     });
 }
