@@ -45,8 +45,8 @@ enum Command {
     Test(test::Options),
     /// Regenerate the types of `krita-proto` from its .proto files.
     Proto,
-    /// Benchmark Krita, etcd, NATS and Redis in turn on this machine, and write a comparison table.
-    Compare(compare::Options),
+    /// Benchmark Krita, etcd, NATS, Redis, MongoDB and PostgreSQL in turn on this machine, and print the results.
+    Compare(Box<compare::Options>),
     /// Measure how Krita scales with clients, value size, shards, data and nodes, and write charts to docs/images/.
     Curves(curves::Options),
     /// Count requests, log entries, sockets and idle messages on simulated clusters, and print a Markdown table.
@@ -57,9 +57,10 @@ enum Command {
     Backup(backup::Options),
     /// Fuzz the parsers: `cargo xtask fuzz`, or `cargo xtask fuzz rest --minutes 60`.
     Fuzz(fuzz::Options),
-    /// Build production binaries with profile-guided optimization. Takes about half an hour.
+    /// Build production binaries with profile-guided optimization. Takes at least half an hour.
     Production(production::Options),
-    /// Build the release files in target/package: an archive, a Debian package and checksums.
+    /// Build the release files in target/package, with profile-guided optimization: an archive, a Debian package and
+    /// checksums.
     Package(package::Options),
     /// Run the cluster simulation over a range of seeds.
     Simulate {

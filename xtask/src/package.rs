@@ -1,6 +1,6 @@
 //! `cargo xtask package`: builds the release files in `target/package`: an archive of the programs and their
-//! documentation, a Debian package with the same contents, and checksums. It needs binutils, and dpkg-dev for the
-//! Debian package.
+//! documentation, a Debian package with the same contents, and checksums. It needs binutils, llvm-profdata for
+//! profile-guided optimization, and dpkg-dev for the Debian package. The container image is built from the archive.
 
 #![allow(clippy::disallowed_methods, reason = "it writes real files and runs the packaging tools")]
 
@@ -11,6 +11,8 @@ use std::process::{Command, Stdio};
 
 use clap::Args;
 
+use crate::production;
+use crate::servers::{BASE_PORT, ServerOptions};
 use crate::steps::{self, Steps, succeed, text_of};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -45,13 +47,19 @@ const MANUAL: [&str; 14] = [
 /// The options of `cargo xtask package`.
 #[derive(Args, Debug)]
 pub(crate) struct Options {
-    /// The Cargo profile to build with.
-    #[arg(long, default_value = "production")]
-    profile: String,
+    /// Build with this Cargo profile, such as production, and without profile-guided optimization.
+    #[arg(long)]
+    profile: Option<String>,
     /// Package kritad, kritaclient and kritactl from this directory instead of building them, for example the output of
     /// `cargo xtask production`.
     #[arg(long, value_name = "FOLDER", conflicts_with = "profile")]
     programs: Option<PathBuf>,
+    /// The path of llvm-profdata (default: that of rustup's component llvm-tools, or one on PATH).
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["profile", "programs"])]
+    llvm_profdata: Option<PathBuf>,
+    /// The first port of the cluster that is profiled.
+    #[arg(long, default_value_t = BASE_PORT, conflicts_with_all = ["profile", "programs"])]
+    base_port: u16,
 }
 
 /// Builds the release files. On failure, prints the reason and returns false.
@@ -79,9 +87,17 @@ pub(crate) fn lint(root: &Path, steps: &mut Steps) {
 }
 
 fn pack(root: &Path, options: &Options) -> Result<Vec<PathBuf>, String> {
-    let programs = match &options.programs {
-        Some(folder) => folder.canonicalize().map_err(|error| format!("{}: {error}", folder.display()))?,
-        None => build(root, &options.profile)?,
+    let programs = match (&options.programs, &options.profile) {
+        (Some(folder), _) => {
+            folder.canonicalize().map_err(|error| format!("{}: {error}", folder.display()))?
+        }
+        (None, Some(profile)) => build(root, profile)?,
+        (None, None) => {
+            let advice = "to package without profile-guided optimization, pass --profile production";
+            let found = production::find_llvm_profdata(root, options.llvm_profdata.as_deref());
+            let llvm_profdata = found.map_err(|reason| format!("{reason}\n{advice}"))?;
+            production::build(root, &llvm_profdata, &ServerOptions::on_port(options.base_port))?
+        }
     };
     pack_into(root, &programs, &steps::target(root).join("package"))
 }

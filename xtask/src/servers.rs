@@ -17,6 +17,9 @@ use serde_json::Value;
 
 use crate::steps;
 
+/// The default of `--base-port`.
+pub(crate) const BASE_PORT: u16 = 20_380;
+
 /// How long a server may take to become ready.
 const READY_MAX: Duration = Duration::from_secs(60);
 
@@ -28,7 +31,7 @@ const NODE_SETTINGS: &str = "disk_reserve_bytes: \"256MiB\"\nmemtable_bytes: \"6
     block_cache_bytes: \"32MiB\"\nfilter_bytes: \"16MiB\"\nvalue_cache_bytes: \"64MiB\"\nlog_file: \"kritad.log\"\n";
 
 /// The options that all benchmark commands share.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub(crate) struct ServerOptions {
     /// The number of cores of each Krita node.
     #[arg(long, default_value_t = 1)]
@@ -41,14 +44,24 @@ pub(crate) struct ServerOptions {
     #[arg(long, value_name = "FOLDER")]
     directory: Option<PathBuf>,
     /// The first port to use.
-    #[arg(long, default_value_t = 20_380)]
+    #[arg(long, default_value_t = BASE_PORT)]
     pub(crate) base_port: u16,
-    /// Take kritad, init, krita-bench and kritactl from this directory instead of building them.
+    /// Take kritad, krita-bench and kritactl from this directory instead of building them.
     #[arg(long, value_name = "FOLDER")]
     programs: Option<PathBuf>,
 }
 
 impl ServerOptions {
+    /// Returns the default options, with this first port.
+    pub(crate) fn on_port(base_port: u16) -> Self {
+        Self { cores: 1, tls: false, directory: None, base_port, programs: None }
+    }
+
+    /// Returns these options with TLS and at least two cores per node, as in most deployments.
+    pub(crate) fn like_a_deployment(&self) -> Self {
+        Self { cores: self.cores.max(2), tls: true, ..self.clone() }
+    }
+
     /// Creates an empty directory for the servers, and returns its absolute path.
     pub(crate) fn empty_directory(&self, root: &Path, name: &str) -> Result<PathBuf, String> {
         // Use a subdirectory, so that the user's other files are never erased.
@@ -63,19 +76,23 @@ impl ServerOptions {
         directory.canonicalize().map_err(failed)
     }
 
-    /// Returns the directory of Krita's programs. Builds them unless `--programs` is set.
+    /// Returns the directory of Krita's programs. Unless `--programs` is set, builds them as `cargo install` does.
     pub(crate) fn programs(&self, root: &Path) -> Result<PathBuf, String> {
+        self.build(root, "release", &["kritad", "kritactl", "krita-bench"])
+    }
+
+    /// Returns the directory of `--programs`, or else builds these programs with a profile, and returns theirs.
+    pub(crate) fn build(&self, root: &Path, profile: &str, names: &[&str]) -> Result<PathBuf, String> {
         if let Some(folder) = &self.programs {
             return folder.canonicalize().map_err(|error| format!("no {}: {error}", folder.display()));
         }
-        let packages = ["-p", "krita", "-p", "krita-init", "-p", "krita-bench"];
-        let mut build = steps::cargo(root, &["build", "--profile=production"]);
-        build.args(packages);
+        let mut build = steps::cargo(root, &["build", "--locked", "-p", "krita", "-p", "krita-bench"]);
+        build.args(["--profile", profile]).args(names.iter().flat_map(|name| ["--bin", name]));
         let built = build.stdout(Stdio::null()).status().map_err(|error| format!("no cargo: {error}"))?;
         if !built.success() {
             return Err("the programs do not build".to_owned());
         }
-        Ok(steps::target(root).join("production"))
+        Ok(steps::target(root).join(profile))
     }
 }
 
@@ -187,8 +204,8 @@ impl Krita {
         ports.iter().try_for_each(|port| check_port_free(*port))?;
         fs::create_dir_all(folder).map_err(|error| format!("cannot make {}: {error}", folder.display()))?;
         let security = if server_options.tls {
-            let mut init = Command::new(programs.join("init"));
-            init.current_dir(folder).args(["--no-examples", "--cluster-name", "measured"]);
+            let mut init = Command::new(programs.join("kritad"));
+            init.current_dir(folder).args(["init", "--no-examples", "--cluster-name", "measured"]);
             let done =
                 init.stdout(Stdio::null()).status().map_err(|error| format!("cannot run init: {error}"))?;
             if !done.success() {
@@ -343,6 +360,10 @@ pub(crate) struct Load<'a> {
     pub(crate) method: Option<&'a str>,
     /// `--ttl`, in seconds.
     pub(crate) ttl: Option<u32>,
+    /// `--follow-hints`.
+    pub(crate) follows_hints: bool,
+    /// `--idempotency-keys`.
+    pub(crate) has_idempotency_keys: bool,
     /// The number of clients.
     pub(crate) clients: u64,
     /// The number of operations that each client has in flight.
@@ -372,6 +393,8 @@ impl<'a> Load<'a> {
             operation,
             method: None,
             ttl: None,
+            follows_hints: false,
+            has_idempotency_keys: false,
             clients,
             pipeline: 1,
             connections: None,
@@ -414,6 +437,8 @@ impl Bench {
         if let Some(rate) = load.rate {
             command.args(["--rate", &rate.to_string()]);
         }
+        command.args(load.follows_hints.then_some("--follow-hints"));
+        command.args(load.has_idempotency_keys.then_some("--idempotency-keys"));
         if !load.loads {
             command.arg("--no-load");
         }

@@ -6,6 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use super::peers::Peer;
 use super::{Options, Target};
 use crate::servers::{Krita, Servers, check_port_free, spawn, wait_for};
 
@@ -13,40 +14,66 @@ use crate::servers::{Krita, Servers, check_port_free, spawn, wait_for};
 const PORTS_EACH: u16 = 20;
 
 /// A running database of the comparison.
-pub(crate) struct Cluster {
-    pub(crate) target: Target,
-    pub(crate) servers: Servers,
+pub(super) struct Cluster {
+    pub(super) target: Target,
+    pub(super) database: Database,
+}
+
+/// The servers of a cluster, by the program that sends their load.
+pub(super) enum Database {
+    /// `krita-bench`.
+    Servers(Servers),
+    /// `benches/peers`.
+    Peer(Peer),
+}
+
+impl Cluster {
+    /// Returns the servers, if `krita-bench` can connect to them.
+    pub(super) fn servers(&self) -> Result<&Servers, String> {
+        match &self.database {
+            Database::Servers(servers) => Ok(servers),
+            Database::Peer(_) => Err(format!("{} runs only payment workloads", self.target.name())),
+        }
+    }
 }
 
 /// Starts all targets, and waits until they are ready.
-pub(crate) fn start(directory: &Path, programs: &Path, options: &Options) -> Result<Vec<Cluster>, String> {
+pub(super) fn start(
+    root: &Path,
+    directory: &Path,
+    programs: &Path,
+    options: &Options,
+) -> Result<Vec<Cluster>, String> {
     let mut started: Vec<Cluster> = Vec::new();
-    for (position, target) in (0u16..).zip(&options.targets) {
+    for (position, &target) in (0u16..).zip(&options.targets) {
         let port = options.server_options.base_port + position * PORTS_EACH;
         (port..port + PORTS_EACH).try_for_each(check_port_free)?;
         let folder = directory.join(target.name());
-        let servers = match target {
-            Target::Krita | Target::KritaGrpc | Target::KritaRest => {
-                let other = started.iter().find(|other| other.target <= Target::KritaRest);
-                match other {
-                    Some(other) => other.servers.share(),
-                    None => {
-                        let shards = (!options.auto_shard).then_some(options.shards);
-                        let krita = Krita { nodes: 3, shards, segment: "64MiB" };
-                        krita.start(&folder, programs, port, &options.server_options)?
-                    }
+        let start_krita = |shards| {
+            let krita = Krita { nodes: 3, shards, segment: "64MiB" };
+            krita.start(&folder, programs, port, &options.server_options)
+        };
+        let database = match target {
+            Target::Krita
+            | Target::KritaGrpc
+            | Target::KritaGrpcHints
+            | Target::KritaRest
+            | Target::KritaRestHints => {
+                match started.iter().find(|other| other.target.database() == Target::Krita) {
+                    Some(other) => Database::Servers(other.servers()?.share()),
+                    None => Database::Servers(start_krita(options.fixed_shards())?),
                 }
             }
-            Target::KritaAuto => {
-                let krita = Krita { nodes: 3, shards: None, segment: "64MiB" };
-                krita.start(&folder, programs, port, &options.server_options)?
+            Target::KritaAuto => Database::Servers(start_krita(None)?),
+            Target::Etcd => Database::Servers(start_etcd(&folder, &options.etcd, port)?),
+            Target::Nats => Database::Servers(start_nats(&folder, &options.nats, port)?),
+            Target::Redis => Database::Servers(start_redis(&folder, &options.redis, port)?),
+            Target::Floor => Database::Servers(start_floor(&folder, &options.floor, port)?),
+            Target::Mongodb | Target::Postgresql => {
+                Database::Peer(Peer::start(root, target, &options.peer_options, directory, port)?)
             }
-            Target::Etcd => start_etcd(&folder, &options.etcd, port)?,
-            Target::Nats => start_nats(&folder, &options.nats, port)?,
-            Target::Redis => start_redis(&folder, &options.redis, port)?,
-            Target::Floor => start_floor(&folder, &options.floor, port)?,
         };
-        started.push(Cluster { target: *target, servers });
+        started.push(Cluster { target, database });
     }
     Ok(started)
 }

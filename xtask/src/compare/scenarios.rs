@@ -225,10 +225,10 @@ fn run_case(
     match run {
         Run::Puts(ttl) => {
             let puts = Load { operation: "put", ttl, clients: 64, seconds: 2, ..load(options, cluster) };
-            comparison.bench.run(&cluster.servers, puts)
+            comparison.run(cluster, puts)
         }
         Run::Scenario(words) => {
-            comparison.bench.run_scenario(&cluster.servers, cluster.target.protocol(), words)
+            comparison.bench.run_scenario(cluster.servers()?, cluster.target.protocol(), words)
         }
     }
 }
