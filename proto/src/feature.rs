@@ -129,6 +129,9 @@ features! {
     StorageQuotas = 19,
     /// Request rates of tokens.
     TokenRates = 19,
+    /// The leader of a single-key write claims its idempotency key: in the write's own log entry if its shard stores
+    /// the claim, and otherwise together with the claims of other writes.
+    LeaderClaims = 20,
 }
 
 /// The lowest feature version that this release supports.

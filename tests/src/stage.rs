@@ -12,6 +12,8 @@ pub enum Work {
     /// Like [`Self::Put`], over gRPC. Clients are spread over the nodes, which forward requests for shards that they do
     /// not lead.
     GrpcPut,
+    /// Like [`Self::GrpcPut`], with a new idempotency key for each put.
+    GrpcKeyedPut,
     /// As [`Self::Get`], over gRPC.
     GrpcGet,
     /// Each client puts two keys of one shard together, by a batch.
@@ -26,7 +28,7 @@ impl Work {
     /// The gRPC method that the clients call; `None` if they use the native protocol.
     pub fn grpc_method(self) -> Option<&'static str> {
         match self {
-            Self::GrpcPut => Some("/krita.v1.Krita/Put"),
+            Self::GrpcPut | Self::GrpcKeyedPut => Some("/krita.v1.Krita/Put"),
             Self::GrpcGet => Some("/krita.v1.Krita/Get"),
             Self::Put | Self::Get | Self::Batch | Self::Transaction | Self::Transfer => None,
         }

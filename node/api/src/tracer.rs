@@ -249,7 +249,7 @@ mod tests {
     use super::*;
     use crate::access::testing::shard_request;
     use crate::context::testing::{Responses, run};
-    use crate::request::receipt::{prepend, receipt_of};
+    use crate::request::receipt::{is_unclaimed, prepend, prepend_unclaimed, receipt_of};
 
     const CLIENT: TraceContext = TraceContext { trace_id: [1; 16], span_id: [2; 8] };
 
@@ -310,5 +310,13 @@ mod tests {
             assert_eq!((receipt_of(&body), context_of(&body)), (expected, Some(own)));
             assert_eq!(v1::Get::decode(body), Ok(get()));
         }
+    }
+
+    #[test]
+    fn context_does_not_hide_that_a_key_is_unclaimed() {
+        let receipt = Receipt::decode(&[7; RECEIPT_BYTES]).unwrap();
+        let body = with_context(&prepend_unclaimed(&receipt, &get().encode_to_vec()), CLIENT);
+        assert_eq!((is_unclaimed(&body), context_of(&body)), (true, Some(CLIENT)));
+        assert_eq!(v1::Get::decode(body), Ok(get()));
     }
 }

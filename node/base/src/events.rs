@@ -19,6 +19,10 @@ pub const TRANSACTION_STEP_SENT: &str = "transaction_step_sent";
 pub const CUT_REQUEST_SENT: &str = "cut_request_sent";
 /// Several requests were sent to another node as one bundle.
 pub const BUNDLE_SENT: &str = "bundle_sent";
+/// A write was proposed together with the claim of its idempotency key.
+pub const CLAIMED_WITH_WRITE: &str = "claimed_with_write";
+/// The claims of several idempotency keys were sent as one request.
+pub const CLAIMS_SHARED: &str = "claims_shared";
 /// A node was asked to merge a part of a query from several of its cores.
 pub const CORES_MERGED: &str = "cores_merged";
 /// An empty replica was created. Field: `replica`.

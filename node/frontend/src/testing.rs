@@ -20,7 +20,7 @@ use krita_node_api::metrics::{CoreMetrics, TracedCore};
 use krita_node_api::readiness::Readiness;
 use krita_node_api::request::ShardRequest;
 use krita_node_api::request::long_poll::LongPoll;
-use krita_node_api::request::receipt::receipt_of;
+use krita_node_api::request::receipt::{is_unclaimed, receipt_of};
 use krita_node_api::responder::Responder;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::auth::TokenDigest;
@@ -258,6 +258,11 @@ impl FakeBackend {
     /// The receipts of the shard requests so far.
     pub(super) fn receipts(&self) -> Vec<Option<Receipt>> {
         self.requests.borrow().iter().map(|request| receipt_of(&request.body)).collect()
+    }
+
+    /// Whether each shard request so far has left the claim of its idempotency key to the leader.
+    pub(super) fn unclaimed(&self) -> Vec<bool> {
+        self.requests.borrow().iter().map(|request| is_unclaimed(&request.body)).collect()
     }
 
     /// The shard requests of one kind so far.

@@ -16,6 +16,7 @@
 //!                 5 (10): like 3 for writes and 4 for steps, and it starts the shard's version clock
 //!                 6 (15): like 5, with a scope
 //!                 7 (15): like 6, with a receipt
+//!                 8 (20): only for writes: like 7, and it also claims the idempotency key
 //!      1     1  kind: 1 = write; 2 = step of a transaction, since feature version 5; others are reserved
 //!      2     8  log time of the leader, milliseconds since 1970
 //!     10     8  request id: session; 0 = the write is not deduplicated
@@ -27,7 +28,7 @@
 //!      -    18  for a step, optionally: a clearance (see `unique`)
 //!      -     -  for a step: the step (see `step`); from format 4 on, then the digest of the whole request (4 bytes)
 //!      -    16  from format 6 on: the scope, as its first and last position
-//!      -    32  in format 7: the receipt (see `receipt`)
+//!      -    32  from format 7 on: the receipt (see `receipt`)
 //!
 //! operation:
 //!      0     1  kind: 1 = put, 2 = delete, 3 = check, which has only a condition (only in steps);
@@ -114,6 +115,9 @@ const FORMAT_SCOPED: u8 = 6;
 /// Like [`FORMAT_SCOPED`], followed by a receipt.
 const FORMAT_RECEIPT: u8 = 7;
 
+/// A format only for writes, with the layout of [`FORMAT_RECEIPT`], in which the write also claims its idempotency key.
+const FORMAT_CLAIMING: u8 = 8;
+
 /// The most operations in one command.
 pub const OPERATIONS_MAX: usize = BATCH_OPERATIONS_MAX;
 
@@ -176,7 +180,7 @@ pub struct RequestId {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
     /// The format is unknown: a newer version of Krita wrote the command.
-    #[error("command format {0} is not supported; this version supports formats up to {FORMAT_RECEIPT}")]
+    #[error("command format {0} is not supported; this version supports formats up to {FORMAT_CLAIMING}")]
     UnknownFormat(u8),
     /// The command's kind is unknown: a newer version of Krita wrote it.
     #[error("command kind {0} is unknown to this version")]
@@ -325,7 +329,7 @@ impl CommandError {
 /// One write as the log carries it. It is within all limits, and its keys are distinct.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteCommand {
-    /// The format version, from [`FORMAT_VERSION`] to [`FORMAT_RECEIPT`]. It determines whether `scope` and `receipt`
+    /// The format version, from [`FORMAT_VERSION`] to [`FORMAT_CLAIMING`]. It determines whether `scope` and `receipt`
     /// are set.
     format: u8,
     log_time_ms: u64,
@@ -541,8 +545,9 @@ impl WriteCommand {
         let format = reader.u8("format version")?;
         let kind = reader.u8("kind")?;
         let newest = if kind == KIND_STEP { FORMAT_STEP_HAS_DIGEST } else { FORMAT_HAS_DIGEST };
-        if !(FORMAT_VERSION..=newest).contains(&format) && !matches!(format, FORMAT_CLOCKED..=FORMAT_RECEIPT)
-        {
+        let is_known = (FORMAT_VERSION..=newest).contains(&format)
+            || matches!((format, kind), (FORMAT_CLOCKED..=FORMAT_RECEIPT, _) | (FORMAT_CLAIMING, KIND_WRITE));
+        if !is_known {
             return Err(CommandError::UnknownFormat(format));
         }
         if kind != KIND_WRITE && kind != KIND_STEP {
@@ -568,7 +573,7 @@ impl WriteCommand {
         let has_digest = step.is_some() && format >= FORMAT_STEP_HAS_DIGEST;
         let request_digest = if has_digest { reader.u32("digest of the request")? } else { 0 };
         let scope = if format >= FORMAT_SCOPED { Some(take_range(&mut reader)?) } else { None };
-        let receipt = match format == FORMAT_RECEIPT {
+        let receipt = match format >= FORMAT_RECEIPT {
             true if allows_receipt(step.as_deref()) => Some(Box::new(take_receipt(&mut reader)?)),
             true => return Err(CommandError::InvalidReceipt),
             false => None,

@@ -45,6 +45,29 @@ impl Proposer<'_> {
     /// Proposes a write whose conditions are all on versions. The client gets its response once the write is applied.
     #[inline]
     pub(crate) fn propose(&mut self, stamp: Stamp, write: Write, deadline: Instant, responder: Responder) {
+        self.propose_as(|command| command, stamp, write, deadline, responder);
+    }
+
+    /// Like [`Self::propose`], in an entry that also claims the write's idempotency key.
+    pub(crate) fn propose_with_claim(
+        &mut self,
+        stamp: Stamp,
+        write: Write,
+        deadline: Instant,
+        responder: Responder,
+    ) {
+        self.propose_as(WriteCommand::with_claim, stamp, write, deadline, responder);
+    }
+
+    #[inline]
+    fn propose_as(
+        &mut self,
+        convert: impl FnOnce(WriteCommand) -> WriteCommand,
+        stamp: Stamp,
+        write: Write,
+        deadline: Instant,
+        responder: Responder,
+    ) {
         if let Some(failure) = self.lifecycle.stopped_failure() {
             return responder.fail(&failure);
         }
@@ -53,7 +76,7 @@ impl Proposer<'_> {
         let gets = write.operations.iter().filter(|operation| matches!(operation.action, Action::Get));
         gets.for_each(|get| self.load.count_key(&get.key));
         let (command, shape) = match build_command(write, log_time_ms, stamp.feature, self.machine) {
-            Ok(built) => built,
+            Ok((command, shape)) => (convert(command), shape),
             Err(failure) => return responder.fail(&failure),
         };
         match self.append(now, Payload(command.encode())) {

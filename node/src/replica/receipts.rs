@@ -24,7 +24,7 @@ pub(crate) async fn read_record<R: Runtime>(
 }
 
 /// The result of [`read_record`], if it needs no I/O.
-pub(super) fn record_in_memory<R: Runtime>(
+pub(crate) fn record_in_memory<R: Runtime>(
     store: &Store<R>,
     shard: ShardId,
     key: RecordKey,

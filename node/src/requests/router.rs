@@ -298,10 +298,9 @@ impl<R: Runtime> Core<R> {
                 let serve = self.waiters.parking.clone().serve(shard, tenant, *round, responder);
                 self.runtime.spawn(TaskClass::Foreground, "waiter", serve);
             }
-            ShardOperation::Claim(receipt) => {
+            ShardOperation::Claim(receipts) => {
                 let claim = async move {
-                    let claimed = core.idempotency.claim(shard, *receipt, deadline).await;
-                    responder.result(claimed.map(|()| v1::BatchReply::default()));
+                    responder.result(core.idempotency.serve_claims(shard, &receipts, deadline).await);
                 };
                 self.runtime.spawn(TaskClass::Foreground, "claim", claim);
             }

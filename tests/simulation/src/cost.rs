@@ -134,7 +134,7 @@ impl Client {
                     Request::Put(v1::Put { key, value: self.value.clone(), ..Default::default() }),
                 ),
                 Work::Get => (CallKind::Read, Request::Get(v1::Get { key, ..Default::default() })),
-                Work::GrpcPut | Work::GrpcGet => {
+                Work::GrpcPut | Work::GrpcKeyedPut | Work::GrpcGet => {
                     self.call_by_grpc(stage.work).await;
                     continue;
                 }
@@ -159,7 +159,10 @@ impl Client {
         }
         let (client, stream) = self.grpc.as_mut().expect("it is connected");
         let (method, key) = (work.grpc_method().expect("it is a gRPC stage"), self.key.clone());
-        if work == Work::GrpcPut {
+        if work == Work::GrpcKeyedPut {
+            client.set_next_idempotency_key(&key);
+        }
+        if work != Work::GrpcGet {
             let put = v1::Put { key, value: self.value.clone(), ..Default::default() };
             client.call(stream, method, &put).await.expect("the put succeeds");
         } else {

@@ -32,9 +32,18 @@ const FIELDS_INDEXED: &[u8] = b"\xc0\xbf\xbe";
 #[derive(Default, Debug)]
 pub struct GrpcClient {
     calls: u32,
+    /// Further HPACK fields for the next call.
+    metadata: Vec<u8>,
 }
 
 impl GrpcClient {
+    /// Gives the next call a new idempotency key. `prefix` must be short, and differ from that of any other client.
+    pub fn set_next_idempotency_key(&mut self, prefix: &[u8]) {
+        let key = [prefix, format!("/{}", self.calls).as_bytes()].concat();
+        let length = u8::try_from(key.len()).expect("the key is short");
+        self.metadata = [&b"\x00\x0fidempotency-key"[..], &[length], &key].concat();
+    }
+
     /// Returns the response's message, or `None` if the call failed. All calls must use the same stream.
     pub async fn call<M: Message>(
         &mut self,
@@ -56,6 +65,7 @@ impl GrpcClient {
         headers.push(u8::try_from(method.len()).expect("a method's name is short"));
         headers.extend_from_slice(method.as_bytes());
         headers.extend_from_slice(fields);
+        headers.append(&mut self.metadata);
         let mut message = vec![0];
         message.extend(u32::try_from(request.encoded_len()).expect("a message is short").to_be_bytes());
         message.extend(request.encode_to_vec());

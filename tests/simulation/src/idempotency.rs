@@ -2,7 +2,7 @@
 //!
 //! A caller sends each request to random nodes until it has a final response, often twice at once, and repeats old
 //! requests. All final responses to one key must be equal, and in the end every counter must have counted each
-//! successful request exactly once.
+//! successful request exactly once. Of two different requests that race for one key, exactly one must be rejected.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join;
+use futures_util::future::{join, join_all};
 use futures_util::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use krita_node::meta::Setting;
 use krita_proto::counter;
@@ -26,6 +26,9 @@ use crate::trace::{self, EventLog};
 
 const CALLERS: usize = 4;
 const COUNTERS: usize = 6;
+
+/// The number of adds that a caller sends at once, so that their claims can share an entry.
+const BURST: usize = 12;
 
 /// The retention of idempotency keys. It exceeds any clock error in the scenario.
 const RETAIN_MS: u64 = 30 * 86_400_000;
@@ -46,7 +49,10 @@ pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
         }
         harness.verdict()
     });
-    Ok([counts?, resharder.counts()].into_iter().sum())
+    let (mut counts, events) = (counts?, event_log.counts());
+    counts.add("writes with their claim", events.claims_with_writes);
+    counts.add("shared claims", events.shared_claims);
+    Ok([counts, resharder.counts()].into_iter().sum())
 }
 
 /// What the callers share.
@@ -69,6 +75,19 @@ struct Request {
     deltas: Vec<(String, i64)>,
     /// Whether an add may exceed its bound.
     is_bounded: bool,
+}
+
+impl Request {
+    fn add(key: String, counter: usize, delta: i64) -> Self {
+        Self {
+            key,
+            target: format!("POST /v1/add/counter/{counter}"),
+            content_type: "application/json",
+            body: format!(r#"{{"delta":{delta}}}"#),
+            deltas: vec![(format!("counter/{counter}"), delta)],
+            is_bounded: false,
+        }
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -106,22 +125,52 @@ impl Ledger {
                 return;
             }
             let request = self.draw(&client, caller, sequence);
-            let response = self.send_with_duplicate(&client, &request).await;
-            match response {
-                Response::Success(_) => {
-                    client.count("successful requests");
-                    for (key, delta) in &request.deltas {
-                        *self.expected.borrow_mut().entry(key.clone()).or_default() += delta;
-                    }
-                }
-                Response::Error(409) if request.is_bounded => client.count("rejected transfers"),
-                Response::Error(status) => client.violation(format!("status {status} for {request:?}")),
+            if client.random().chance(0.1) {
+                let counter = client.random().index(COUNTERS);
+                let adds =
+                    (0..BURST).map(|number| Request::add(format!("{}-{number}", request.key), counter, 1));
+                join_all(adds.map(|add| self.execute(&client, add))).await;
             }
-            self.history.borrow_mut().push((request, response));
+            self.execute(&client, request).await;
             if client.random().chance(0.4) {
                 self.repeat_an_old_request(&client).await;
             }
             client.pause(0, 150).await;
+        }
+    }
+
+    /// Sends a request with a new key, and records its response.
+    async fn execute(&self, client: &Client, request: Request) {
+        let (request, response) = if client.random().chance(0.25) {
+            self.race_for_the_key(client, request).await
+        } else {
+            let response = self.send_with_duplicate(client, &request).await;
+            (request, response)
+        };
+        match response {
+            Response::Success(_) => {
+                client.count("successful requests");
+                for (key, delta) in &request.deltas {
+                    *self.expected.borrow_mut().entry(key.clone()).or_default() += delta;
+                }
+            }
+            Response::Error(409) if request.is_bounded => client.count("rejected transfers"),
+            Response::Error(status) => client.violation(format!("status {status} for {request:?}")),
+        }
+        self.history.borrow_mut().push((request, response));
+    }
+
+    /// Sends a request, and a different one with the same key at the same time. Returns the one that gets the key.
+    async fn race_for_the_key(&self, client: &Client, request: Request) -> (Request, Response) {
+        client.count("races for a key");
+        let other = Request::add(request.key.clone(), client.random().index(COUNTERS), 7);
+        match join(self.send(client, &request), self.send(client, &other)).await {
+            (Response::Error(422), response) => (other, response),
+            (response, Response::Error(422)) => (request, response),
+            (first, second) => {
+                client.violation(format!("{request:?} got {first:?}, and {other:?} got {second:?}"));
+                (request, first)
+            }
         }
     }
 
@@ -200,9 +249,7 @@ impl Ledger {
     async fn repeat_an_old_request(&self, client: &Client) {
         let (mut request, mut expected) = client.pick(&self.history.borrow()[..]);
         if client.random().chance(0.2) {
-            let target = format!("POST /v1/add/counter/{}", client.random().index(COUNTERS));
-            let body = r#"{"delta":1000}"#.to_owned();
-            request = Request { target, body, content_type: "application/json", ..request };
+            request = Request::add(request.key, client.random().index(COUNTERS), 1_000);
             expected = Response::Error(422);
             client.count("reused keys");
         }

@@ -32,6 +32,8 @@ struct Counts {
     dropped: u64,
     missed_removals: u64,
     bundles: u64,
+    claims_with_writes: u64,
+    shared_claims: u64,
     merges_of_cores: u64,
 }
 
@@ -47,6 +49,8 @@ pub(crate) struct EventCounts {
     pub(crate) dropped: u64,
     pub(crate) missed_removals: u64,
     pub(crate) bundles: u64,
+    pub(crate) claims_with_writes: u64,
+    pub(crate) shared_claims: u64,
     pub(crate) merges_of_cores: u64,
     /// Replicas that were created with an empty state more than once.
     pub(crate) opened_again: Vec<u64>,
@@ -76,6 +80,8 @@ impl EventLog {
             dropped: counts.dropped,
             missed_removals: counts.missed_removals,
             bundles: counts.bundles,
+            claims_with_writes: counts.claims_with_writes,
+            shared_claims: counts.shared_claims,
             merges_of_cores: counts.merges_of_cores,
             opened_again: counts.opened.iter().filter(|(_, times)| **times > 1).map(|(id, _)| *id).collect(),
             double_leaders: counts.leads.iter().filter(|(_, times)| **times > 1).map(|(at, _)| *at).collect(),
@@ -96,6 +102,8 @@ impl Counts {
             events::REPLICA_DELETED => self.dropped += 1,
             events::REMOVAL_MISSED => self.missed_removals += 1,
             events::BUNDLE_SENT => self.bundles += 1,
+            events::CLAIMED_WITH_WRITE => self.claims_with_writes += 1,
+            events::CLAIMS_SHARED => self.shared_claims += 1,
             events::CORES_MERGED => self.merges_of_cores += 1,
             _ => {}
         }
@@ -140,8 +148,8 @@ impl<S: Subscriber> Layer<S> for Counter {
 pub(crate) fn listen<T>(event_log: &EventLog, shown: bool, body: impl FnOnce() -> T) -> T {
     // Elections and missed removals are logged at debug level.
     let debug = ["krita_node::replica", "krita_node::replication"].map(|target| (target, LevelFilter::DEBUG));
-    let trace =
-        ["krita_node::context::bundler", "krita_node::query"].map(|target| (target, LevelFilter::TRACE));
+    let trace = ["krita_node::context::bundler", "krita_node::query", "krita_node::writes::idempotency"]
+        .map(|target| (target, LevelFilter::TRACE));
     let wanted = Targets::new().with_default(LevelFilter::INFO).with_targets(debug).with_targets(trace);
     let counter = Counter(event_log.clone()).with_filter(wanted);
     let counting = tracing_subscriber::registry().with(counter);

@@ -190,7 +190,9 @@ async fn work(connections: &Connections, key: String, stage: Stage) {
             Work::GrpcGet => {
                 call(v1::Get { key: key.clone().into(), ..Default::default() }.encode_to_vec()).await
             }
-            Work::Batch | Work::Transaction | Work::Transfer => unreachable!("the stages above have none"),
+            Work::Batch | Work::Transaction | Work::Transfer | Work::GrpcKeyedPut => {
+                unreachable!("the stages above have none")
+            }
             Work::Get => {
                 let entry = client.get(key.clone()).await.expect("the cluster serves");
                 assert!(entry.is_some_and(|entry| entry.value == value));

@@ -43,7 +43,7 @@ pub struct RemoteCaller {
 pub enum Idempotency {
     /// The key that the client sent, which has not been claimed yet.
     Key(ReceiptId, TokenTag),
-    /// The key has been bound to the request, whose writes carry this receipt.
+    /// The request's writes carry this receipt. The key has been claimed, unless a write leaves that to its leader.
     Claimed(Receipt),
 }
 

@@ -178,7 +178,7 @@ fn decode_batch(body: &Bytes, ring: &ShardRing) -> Decoded {
         return lock::decode(batch, lock, ring);
     }
     if let Some(receipt) = receipt.filter(|_| batch.operations.is_empty()) {
-        return Ok(receipt::claim(receipt, ring, batch.timeout_ms));
+        return Ok(receipt::claims(receipt, body, ring, batch.timeout_ms));
     }
     if batch.operations.is_empty() || batch.operations.len() > BATCH_OPERATIONS_MAX {
         return Err(Failure::invalid(format!(

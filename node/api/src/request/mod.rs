@@ -118,8 +118,8 @@ pub enum ShardOperation {
     Snapshot(Box<SnapshotRequest>),
     /// Execute a round of a `Wait` or an `Acquire`.
     Round(Box<Round>),
-    /// Bind an idempotency key to its request.
-    Claim(Box<Receipt>),
+    /// Bind one or more idempotency keys to their requests.
+    Claim(Box<[Receipt]>),
     /// Watch, claim from or change a partition of a queue.
     Queue(Box<v1::QueuePartition>),
     /// Report the shard's usage of the storage quotas.

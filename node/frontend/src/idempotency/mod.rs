@@ -1,5 +1,6 @@
-//! Serves the `Idempotency-Key` of REST and gRPC, on the core that receives the request: claims the key, and attaches
-//! its receipt to each write. `docs/internals/idempotency.md` describes the design.
+//! Serves the `Idempotency-Key` of REST and gRPC, on the core that receives the request: attaches the key's receipt
+//! to each write, and claims the key unless the shard's leader does. `docs/internals/idempotency.md` describes the
+//! design.
 
 use std::mem::take;
 use std::time::Duration;
@@ -7,9 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_net::http::HeaderMap;
 use krita_node_api::access::{Caller, Idempotency};
-use krita_node_api::request::long_poll::{LongPoll, to_milliseconds};
+use krita_node_api::request::long_poll::LongPoll;
 use krita_node_api::request::malformed;
-use krita_node_api::request::receipt::prepend;
+use krita_node_api::request::receipt::{encode_claims, prepend, prepend_unclaimed};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
 use krita_node_meta::Setting;
@@ -49,6 +50,8 @@ struct Summary {
     digest: u64,
     /// Whether the write names a key with a hash tag.
     has_tagged_key: bool,
+    /// Whether the write is one operation, which no split can divide, so that its leader can claim the key.
+    is_single: bool,
     request_id: Option<v1::RequestId>,
     timeout_ms: u32,
 }
@@ -67,7 +70,8 @@ pub(super) fn attach_key<R: Runtime>(
     Ok(caller.with_idempotency(Idempotency::Key(id_of(&name, key_of(headers)?), TokenTag::of(&name))))
 }
 
-/// Claims the caller's key for a write, and attaches the receipt. A read is returned as it is.
+/// Attaches the receipt to a write, and claims the caller's key or leaves that to the leader. A read is returned as it
+/// is.
 pub(super) async fn prepare<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,
@@ -82,9 +86,13 @@ pub(super) async fn prepare<R: Runtime>(
         Some(Idempotency::Key(id, token)) => (*id, *token),
     };
     let Some(summary) = summarize(kind, &body)? else { return unchanged(body) };
-    let (began, deadline) = (gateway.runtime().now(), gateway.deadline(summary.timeout_ms, limit));
     let receipt = receipt_for(gateway, id, token, &summary)?;
-    let (caller, body) = (caller.with_idempotency(Idempotency::Claimed(receipt)), prepend(&receipt, &body));
+    let caller = caller.with_idempotency(Idempotency::Claimed(receipt));
+    if summary.is_single && gateway.feature() >= Feature::LeaderClaims.version() {
+        return Ok(Prepared { caller, body: prepend_unclaimed(&receipt, &body), limit });
+    }
+    let (began, deadline) = (gateway.runtime().now(), gateway.deadline(summary.timeout_ms, limit));
+    let body = prepend(&receipt, &body);
     // Check the request before the claim, so that an invalid or denied request neither consumes its idempotency key nor
     // counts against the limit on keys.
     let claimed = match check(gateway, &caller, kind, &body) {
@@ -115,7 +123,13 @@ pub(super) async fn claim_batch<R: Runtime>(
     // This batch leaves `shard` at 0, so its digest differs from the digests of its parts, which each name a slice.
     let digest =
         digest_of(FrameKind::Batch, &v1::Batch { operations: operations.to_vec(), ..Default::default() });
-    let summary = Summary { digest, has_tagged_key: has_tagged_key(operations), request_id, timeout_ms: 0 };
+    let summary = Summary {
+        digest,
+        has_tagged_key: has_tagged_key(operations),
+        is_single: false,
+        request_id,
+        timeout_ms: 0,
+    };
     let receipt = receipt_for(gateway, *id, *token, &summary)?;
     claim(gateway, &receipt, deadline).await?;
     Ok(caller.with_idempotency(Idempotency::Claimed(receipt)))
@@ -177,6 +191,7 @@ fn hash_to_id(bytes: &[u8]) -> ReceiptId {
 /// Returns the summary of a write, or `None` if the request is not a write.
 fn summarize(kind: FrameKind, body: &Bytes) -> Result<Option<Summary>, Failure> {
     let body = body.clone();
+    let mut is_single = matches!(kind, FrameKind::Put | FrameKind::Delete);
     let (timeout_ms, request_id, digest, has_tagged_key) = match kind {
         FrameKind::Put => {
             let mut put = v1::Put { trace: false, ..v1::Put::decode(body).map_err(malformed)? };
@@ -206,6 +221,7 @@ fn summarize(kind: FrameKind, body: &Bytes) -> Result<Option<Summary>, Failure> 
             if !has_writes(&batch.operations) {
                 return Ok(None);
             }
+            is_single = batch.operations.len() == 1 && batch.parts.is_empty();
             (
                 take(&mut batch.timeout_ms),
                 batch.request_id.take(),
@@ -229,7 +245,7 @@ fn summarize(kind: FrameKind, body: &Bytes) -> Result<Option<Summary>, Failure> 
         FrameKind::DeleteRange => return Err(not_for_range_deletes()),
         _ => return Ok(None),
     };
-    Ok(Some(Summary { digest, has_tagged_key, request_id, timeout_ms }))
+    Ok(Some(Summary { digest, has_tagged_key, is_single, request_id, timeout_ms }))
 }
 
 fn is_tagged(key: &[u8]) -> bool {
@@ -304,7 +320,5 @@ async fn claim<R: Runtime>(
     receipt: &Receipt,
     deadline: Deadline,
 ) -> Result<(), Failure> {
-    let left = deadline.left(gateway.runtime())?;
-    let batch = v1::Batch { timeout_ms: to_milliseconds(left), ..Default::default() };
-    gateway.execute_claim(prepend(receipt, &batch.encode_to_vec())).await
+    gateway.execute_claim(encode_claims(&[*receipt], deadline.left(gateway.runtime())?)).await
 }

@@ -1,9 +1,10 @@
 //! Tests of the requests that the front ends send to the fake backend for a write with an idempotency key.
 
 use krita_net::http::{HeaderName, HeaderValue};
-use krita_node_api::access::testing::encode;
+use krita_node_api::access::testing::{encode, state_with_tokens};
 use krita_node_api::rejection::refusal_of;
 use krita_node_machine::Outcome;
+use krita_node_meta::MetaState;
 use krita_proto::error::ErrorCode;
 
 use super::*;
@@ -22,10 +23,38 @@ fn put_on(slice: u32) -> v1::Operation {
     }
 }
 
+/// Loads the metadata of a cluster whose leaders may be too old to claim keys.
+fn load_metadata_before_leader_claims(server: &TestServer) {
+    let mut state = MetaState::clone(&state_with_tokens(&[]));
+    state.feature = Feature::LeaderClaims.version() - 1;
+    server.gateway().meta().set(state.into());
+}
+
+#[test]
+fn only_a_single_operation_leaves_its_claim_to_the_leader() {
+    run("", async |server| {
+        server.load_newest_metadata();
+        let caller = server.admin().with_idempotency(Idempotency::Key(id_of("admin", "k"), TokenTag(1)));
+        let batch = |operations, parts| encode(&v1::Batch { operations, parts, ..Default::default() });
+        let part = v1::BatchPart { operations: 1, ..Default::default() };
+        let requests = [
+            (FrameKind::Put, encode(&v1::Put { key: "a".into(), ..Default::default() })),
+            (FrameKind::Batch, batch(vec![put_on(1)], Vec::new())),
+            (FrameKind::Batch, batch(vec![put_on(1), put_on(2)], Vec::new())),
+            (FrameKind::Batch, batch(vec![put_on(1)], vec![part])),
+        ];
+        (0..6).for_each(|_| server.backend.respond(&v1::BatchReply::default()));
+        for (kind, body) in requests {
+            server.gateway().execute_encoded(&caller, kind, body, None).await.unwrap();
+        }
+        assert_eq!(server.backend.unclaimed(), [true, true, false, false, false, false]);
+    });
+}
+
 #[test]
 fn write_is_sent_after_its_key_is_claimed_and_carries_the_same_receipt() {
     run("", async |server| {
-        server.load_newest_metadata();
+        load_metadata_before_leader_claims(&server);
         for request in ["PUT /v1/kv/a", "PUT /v1/kv/a?timeout_ms=900", "PUT /v1/kv/b"] {
             server.backend.respond(&v1::BatchReply::default());
             server.backend.respond(&v1::WriteReply::default());
@@ -40,13 +69,14 @@ fn write_is_sent_after_its_key_is_claimed_and_carries_the_same_receipt() {
         assert!(receipts[4].id == receipts[0].id && receipts[4].digest != receipts[0].digest);
         assert_eq!(receipts[0].token, TokenTag::of("admin"));
         assert_eq!(server.records.take().len(), 3, "claims are not audited");
+        assert_eq!(server.backend.unclaimed(), [false; 6]);
     });
 }
 
 #[test]
 fn write_is_not_sent_if_claiming_its_idempotency_key_fails() {
     run("", async |server| {
-        server.load_newest_metadata();
+        load_metadata_before_leader_claims(&server);
         server.backend.respond(&refusal_of(&Outcome::KeyReused, 0).to_wire());
         let headers = format!("token: {ADMIN_TOKEN}\r\nidempotency-key: k\r\n");
         let response = server.http_with_headers("DELETE /v1/kv/a", &headers).await;

@@ -9,9 +9,10 @@
 //!    4  the token's tag; 0 before feature version 16
 //!
 //! size  a step
-//!    1  90 = claim, 91 = sweep
+//!    1  90 = claim, 91 = sweep; since feature version 20: 92 = claims
 //!    8  claim: the number of records from which the shard rejects a token's new key
 //!    -  sweep: number of records (2), then the key of each (24), rising
+//!    -  claims: the limit as for a claim (8), number of receipts (2), then each receipt (32), by rising claim key
 //! ```
 
 use std::ops::RangeInclusive;
@@ -24,7 +25,7 @@ use twox_hash::XxHash3_64;
 use super::step::Step;
 use super::transfer::TransferAction;
 use super::unique::UniqueStep;
-use super::{CommandError, FORMAT_RECEIPT, Reader, WriteCommand};
+use super::{CommandError, FORMAT_CLAIMING, FORMAT_RECEIPT, Reader, WriteCommand};
 use crate::receipts::{RECORD_KEY_BYTES, Record, RecordKey};
 
 /// The length of an encoded [`Receipt`].
@@ -33,13 +34,17 @@ pub const RECEIPT_BYTES: usize = ID_BYTES + 8 + 4 + 4;
 /// The most records that one sweep deletes.
 pub const SWEEP_RECORDS_MAX: usize = 1024;
 
+/// The most idempotency keys that one command claims.
+pub const CLAIMS_MAX: usize = 128;
+
 /// The length of a [`ReceiptId`].
 pub const ID_BYTES: usize = 16;
 
-pub(super) const STEPS: RangeInclusive<u8> = CLAIM..=SWEEP;
+pub(super) const STEPS: RangeInclusive<u8> = CLAIM..=CLAIMS;
 
 const CLAIM: u8 = 90;
 const SWEEP: u8 = 91;
+const CLAIMS: u8 = 92;
 
 /// A hash of an idempotency key and the name of its token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -72,6 +77,14 @@ pub enum ReceiptStep {
     },
     /// Deletes each listed record if it is obsolete. The keys are in ascending order.
     Sweep(Vec<RecordKey>),
+    /// Claims each of these idempotency keys that is new. The outcome has a part for each receipt: `Finished` if this
+    /// command has stored its claim, and `Over` if not.
+    Claims {
+        /// As for [`Self::Claim`].
+        records_max: u64,
+        /// The receipts, in ascending order of their [`Receipt::claim_key`].
+        receipts: Vec<Receipt>,
+    },
 }
 
 impl TokenTag {
@@ -89,6 +102,11 @@ impl Receipt {
     /// The ring position at which the claim of this idempotency key is stored.
     pub fn claim_position(&self) -> u64 {
         u128::from_le_bytes(self.id.0) as u64
+    }
+
+    /// The key of the record that is the claim of this idempotency key.
+    pub fn claim_key(&self) -> RecordKey {
+        RecordKey::new(self.claim_position(), self.id)
     }
 
     /// Appends [`RECEIPT_BYTES`] bytes.
@@ -119,6 +137,21 @@ impl WriteCommand {
         Self { format: FORMAT_RECEIPT, scope, receipt, ..self }
     }
 
+    /// Makes a write with a receipt also claim its idempotency key, whatever the token's limit is. Requires feature
+    /// version 20.
+    #[must_use]
+    pub fn with_claim(self) -> Self {
+        assert!(self.receipt.is_some() && self.step.is_none(), "only a write with a receipt claims its key");
+        Self { format: FORMAT_CLAIMING, ..self }
+    }
+
+    /// The key of the claim that a write stores besides its record. If both have the same key, the record is the claim.
+    #[inline]
+    pub(crate) fn claim_key(&self) -> Option<RecordKey> {
+        let (receipt, key) = self.receipt().filter(|_| self.format == FORMAT_CLAIMING)?;
+        Some(receipt.claim_key()).filter(|claim| *claim != key)
+    }
+
     /// The command's receipt, and the key of its record.
     #[inline]
     pub fn receipt(&self) -> Option<(&Receipt, RecordKey)> {
@@ -129,7 +162,8 @@ impl WriteCommand {
     /// Whether the records that the command reads are those of receipts, and not those of a sweep or an import.
     #[inline]
     pub fn reads_receipts(&self) -> bool {
-        self.receipt.is_some() || matches!(self.step(), Some(Step::Parts(_)))
+        self.receipt.is_some()
+            || matches!(self.step(), Some(Step::Parts(_) | Step::Receipt(ReceiptStep::Claims { .. })))
     }
 
     /// The keys of the idempotency records that the command reads when it is applied, in ascending order. The command
@@ -137,7 +171,10 @@ impl WriteCommand {
     #[inline]
     pub fn record_keys(&self) -> Vec<RecordKey> {
         if let Some((_, key)) = self.receipt() {
-            return vec![key];
+            return self.claim_key().map_or_else(|| vec![key], |claim| vec![key.min(claim), key.max(claim)]);
+        }
+        if let Some(Step::Receipt(ReceiptStep::Claims { receipts, .. })) = self.step() {
+            return receipts.iter().map(Receipt::claim_key).collect();
         }
         if let Some(Step::Receipt(ReceiptStep::Sweep(keys))) = self.step() {
             return keys.clone();
@@ -158,7 +195,14 @@ impl ReceiptStep {
             Self::Sweep(keys) if keys.len() > SWEEP_RECORDS_MAX || !keys.is_sorted_by(|a, b| a < b) => {
                 Err(CommandError::InvalidReceipt)
             }
-            Self::Sweep(_) | Self::Claim { .. } => Ok(()),
+            // Each claim is checked against the state before the command, so a key must not occur twice.
+            Self::Claims { receipts, .. }
+                if receipts.len() > CLAIMS_MAX
+                    || !receipts.is_sorted_by(|a, b| a.claim_key() < b.claim_key()) =>
+            {
+                Err(CommandError::InvalidReceipt)
+            }
+            Self::Sweep(_) | Self::Claim { .. } | Self::Claims { .. } => Ok(()),
         }
     }
 
@@ -167,6 +211,7 @@ impl ReceiptStep {
         match self {
             Self::Claim { .. } => 8,
             Self::Sweep(keys) => 2 + keys.len() * RECORD_KEY_BYTES,
+            Self::Claims { receipts, .. } => 8 + 2 + receipts.len() * RECEIPT_BYTES,
         }
     }
 
@@ -181,12 +226,23 @@ impl ReceiptStep {
                 out.put_u16_le(keys.len() as u16);
                 keys.iter().for_each(|key| out.put_slice(key.as_bytes()));
             }
+            Self::Claims { records_max, receipts } => {
+                out.put_u8(CLAIMS);
+                out.put_u64_le(*records_max);
+                out.put_u16_le(receipts.len() as u16);
+                receipts.iter().for_each(|receipt| receipt.encode(out));
+            }
         }
     }
 
     pub(super) fn decode(kind: u8, reader: &mut Reader<'_>) -> Result<Self, CommandError> {
         if kind == CLAIM {
             return Ok(Self::Claim { records_max: reader.u64("limit of records")? });
+        }
+        if kind == CLAIMS {
+            let records_max = reader.u64("limit of records")?;
+            let receipts = (0..reader.u16("number of receipts")?).map(|_| take_receipt(reader));
+            return Ok(Self::Claims { records_max, receipts: receipts.collect::<Result<_, _>>()? });
         }
         let keys = (0..reader.u16("number of records")?).map(|_| take_record_key(reader));
         keys.collect::<Result<_, _>>().map(Self::Sweep)

@@ -7,15 +7,18 @@
 //! anchor, only the anchor's owner applies them, and records move with their hash range. So at most one copy is applied
 //! until the record expires.
 //!
+//! A *claim* is a record at a position that only the idempotency key determines. It binds the key to one request. A
+//! step stores it before the write, or the write itself does; see [`WriteCommand::with_claim`].
+//!
 //! The records are in a secondary key space. The machine only counts them in its [`Ledger`], and reads those that
 //! [`WriteCommand::record_keys`] names.
 
 use krita_proto::ring::HashRange;
 
-use crate::command::receipt::{ReceiptStep, TokenTag};
+use crate::command::receipt::{Receipt, ReceiptStep, TokenTag};
 use crate::command::transfer::{TransferAction, TransferStep};
 use crate::command::{Action, Expiry, Operation, WriteCommand};
-use crate::{Applied, Changes, KeyVersions, Machine, Outcome};
+use crate::{Applied, Cause, Changes, KeyVersions, Machine, Outcome};
 
 mod ledger;
 mod record;
@@ -41,7 +44,7 @@ impl Machine {
         record.has_expired(now_ms) || !(is_moving || self.ownership.owns(HashRange::at(position)))
     }
 
-    /// The outcome of an earlier command with the same receipt.
+    /// The outcome of an earlier command with the same receipt, or the reason why a write cannot claim its key.
     #[inline]
     pub(super) fn recorded_outcome(
         &self,
@@ -49,10 +52,20 @@ impl Machine {
         stored: &impl KeyVersions,
     ) -> Option<Outcome> {
         let (receipt, key) = command.receipt()?;
+        if let Some(claim) = command.claim_key() {
+            if !self.ownership.owns(HashRange::at(claim.position())) {
+                return Some(Outcome::NotOwner);
+            }
+            let rejection =
+                self.claim_outcome(receipt, stored).filter(|it| !matches!(it, Outcome::Applied(_)));
+            if rejection.is_some() {
+                return rejection;
+            }
+        }
         stored.record(key)?.outcome_for(receipt, self.log_time_ms)
     }
 
-    /// Records the outcome of a command with a receipt, if it is final.
+    /// Records the outcome of a command with a receipt, if it is final. A write's claim is stored in any case.
     #[inline]
     pub(super) fn record_outcome(
         &mut self,
@@ -60,9 +73,11 @@ impl Machine {
         stored: &impl KeyVersions,
         applied: &mut Applied,
     ) {
-        if let Some((receipt, key)) = command.receipt()
-            && is_final(command, &applied.outcome)
-        {
+        let Some((receipt, key)) = command.receipt() else { return };
+        if command.claim_key().is_some() && self.claim_outcome(receipt, stored).is_none() {
+            self.store_claim(receipt, stored, &mut applied.changes);
+        }
+        if is_final(command, &applied.outcome) {
             let record = Record::new(key, receipt, self.log_time_ms, applied.version, &applied.outcome);
             self.store_record(&record, stored, &mut applied.changes);
         }
@@ -80,6 +95,7 @@ impl Machine {
                 Outcome::NoRoom.alone()
             }
             ReceiptStep::Claim { .. } => Outcome::Applied(Vec::new()).alone(),
+            ReceiptStep::Claims { records_max, receipts } => self.claim_all(receipts, *records_max, stored),
             ReceiptStep::Sweep(keys) => {
                 let mut applied = Outcome::Finished.alone();
                 // Check each record again, because its idempotency key may have been reused since the leader read the
@@ -107,6 +123,33 @@ impl Machine {
         if let (TransferAction::Import(import), Outcome::Finished) = (&step.action, &applied.outcome) {
             import.records.iter().for_each(|record| self.store_record(record, stored, &mut applied.changes));
         }
+    }
+
+    fn claim_all(&mut self, receipts: &[Receipt], records_max: u64, stored: &impl KeyVersions) -> Applied {
+        let (mut changes, mut outcomes) =
+            (Changes::with_capacity(receipts.len()), Vec::with_capacity(receipts.len()));
+        for receipt in receipts {
+            let is_new = self.ownership.owns(HashRange::at(receipt.claim_position()))
+                && self.claim_outcome(receipt, stored).is_none()
+                && self.ledger.records_of(receipt.token) < records_max;
+            if is_new {
+                self.store_claim(receipt, stored, &mut changes);
+            }
+            outcomes.push(if is_new { Outcome::Finished } else { Outcome::Over });
+        }
+        Applied { outcome: Outcome::Parts(outcomes), changes, version: 0, cause: Cause::Write }
+    }
+
+    /// The outcome of claiming a receipt's key again; `None` if the key has no live claim.
+    fn claim_outcome(&self, receipt: &Receipt, stored: &impl KeyVersions) -> Option<Outcome> {
+        stored.record(receipt.claim_key())?.outcome_for(receipt, self.log_time_ms)
+    }
+
+    /// Stores the same record as [`ReceiptStep::Claim`] does.
+    fn store_claim(&mut self, receipt: &Receipt, stored: &impl KeyVersions, changes: &mut Changes) {
+        let claim =
+            Record::new(receipt.claim_key(), receipt, self.log_time_ms, 0, &Outcome::Applied(Vec::new()));
+        self.store_record(&claim, stored, changes);
     }
 
     fn store_record(&mut self, record: &Record, stored: &impl KeyVersions, changes: &mut Changes) {

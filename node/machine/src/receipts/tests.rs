@@ -12,7 +12,7 @@ use krita_proto::sharding::ShardNumber;
 use super::*;
 use crate::FailedOperation;
 use crate::command::parts::{Part, Parts};
-use crate::command::receipt::{Receipt, ReceiptId};
+use crate::command::receipt::ReceiptId;
 use crate::command::step::{Step, TransactionId};
 use crate::command::transfer::{Outgoing, TransferId};
 use crate::command::{CommandError, Condition, PutValue, RequestId};
@@ -82,6 +82,25 @@ impl Shard {
         let command =
             WriteCommand::new(START_MS + self.elapsed_ms, RequestId::default(), operations).unwrap();
         self.apply(command.with_receipt(receipt, ANCHOR))
+    }
+
+    /// Applies a write that claims its key, and is recorded at `anchor`.
+    fn claiming_write(&mut self, receipt: Receipt, anchor: u64, operations: Vec<Operation>) -> Outcome {
+        let command =
+            WriteCommand::new(START_MS + self.elapsed_ms, RequestId::default(), operations).unwrap();
+        self.apply(command.with_receipt(receipt, anchor).with_claim())
+    }
+
+    fn claim(&mut self, receipt: Receipt) -> Outcome {
+        let command = self.command(Vec::new(), Step::Receipt(ReceiptStep::Claim { records_max: u64::MAX }));
+        self.apply(command.with_receipt(receipt, receipt.claim_position()))
+    }
+
+    /// Returns whether each claim was stored.
+    fn claim_all(&mut self, receipts: &[Receipt], records_max: u64) -> Vec<bool> {
+        let step = Step::Receipt(ReceiptStep::Claims { records_max, receipts: receipts.to_vec() });
+        let Outcome::Parts(outcomes) = self.apply(self.command(Vec::new(), step)) else { panic!("no parts") };
+        outcomes.iter().map(|outcome| *outcome == Outcome::Finished).collect()
     }
 
     fn command(&self, operations: Vec<Operation>, step: Step) -> WriteCommand {
@@ -185,6 +204,83 @@ fn shard_at_its_record_limit_rejects_only_new_claims() {
     assert_eq!([claim(receipt(2, 1)), claim(receipt(1, 2))], [Outcome::NoRoom, Outcome::KeyReused]);
     assert!(is_applied(&claim(receipt(1, 1))));
     assert!(is_applied(&shard.write(receipt(3, 1), add("a", 1))), "a claimed key's write needs no capacity");
+}
+
+#[test]
+fn write_that_claims_its_key_excludes_a_request_with_another_anchor() {
+    let mut shard = Shard::default();
+    let first = shard.claiming_write(receipt(1, 1), ANCHOR, add("a", 1));
+    assert!(is_applied(&first));
+    assert_eq!(shard.claiming_write(receipt(1, 1), ANCHOR, add("a", 1)), first);
+    assert_eq!(shard.claiming_write(receipt(1, 2), ANCHOR + 1, add("b", 1)), Outcome::KeyReused);
+    assert_eq!(shard.claim(receipt(1, 2)), Outcome::KeyReused);
+    assert_eq!((shard.stored.counter(b"a"), shard.stored.keys.len()), (Some(1), 1));
+    shard.elapsed_ms = RETAIN_MS;
+    assert!(is_applied(&shard.claiming_write(receipt(1, 2), ANCHOR + 1, add("b", 1))));
+    assert_eq!(shard.claim(receipt(1, 1)), Outcome::KeyReused);
+}
+
+/// A retry can take another path than the first attempt, after an upgrade, a split or a merge.
+#[test]
+fn every_way_to_claim_a_key_stores_the_same_record() {
+    let (receipt, mut shards) = (receipt(1, 1), [(); 3].map(|()| Shard::default()));
+    shards[0].claim(receipt);
+    shards[1].claim_all(&[receipt], u64::MAX);
+    let claims = shards.map(|mut shard| {
+        let first = shard.claiming_write(receipt, ANCHOR, add("a", 1));
+        assert!(is_applied(&first) && is_applied(&shard.claim(receipt)));
+        assert_eq!((shard.write(receipt, add("a", 1)), shard.machine.ledger().records()), (first, 2));
+        shard.stored.record(receipt.claim_key()).unwrap()
+    });
+    assert_eq!([&claims[1], &claims[2]], [&claims[0]; 2]);
+}
+
+#[test]
+fn write_that_is_blocked_by_a_lock_still_claims_its_key() {
+    let mut shard = Shard::default();
+    shard.apply(shard.command(add("a", 1), Step::Prepare(transaction(1))));
+    assert_eq!(shard.claiming_write(receipt(1, 1), ANCHOR, add("a", 1)), Outcome::Locked(transaction(1)));
+    assert_eq!((shard.claim(receipt(1, 2)), shard.machine.ledger().records()), (Outcome::KeyReused, 1));
+}
+
+#[test]
+fn write_whose_anchor_is_the_position_of_its_claim_has_one_record() {
+    let (mut shard, anchor) = (Shard::default(), receipt(1, 1).claim_position());
+    let first = shard.claiming_write(receipt(1, 1), anchor, add("a", 1));
+    assert_eq!(shard.claiming_write(receipt(1, 1), anchor, add("a", 1)), first);
+    assert_eq!((shard.claim(receipt(1, 2)), shard.machine.ledger().records()), (Outcome::KeyReused, 1));
+}
+
+#[test]
+fn key_is_not_claimed_once_the_position_of_its_claim_has_moved() {
+    let (mut shard, moved, kept) = (Shard::default(), receipt(0, 1), receipt(1, 1));
+    let range = HashRange::new(0, ANCHOR - 1).unwrap();
+    shard.transfer(TransferAction::Offer(Outgoing { range, target: ShardNumber(2) }));
+    shard.transfer(TransferAction::Seal);
+    assert_eq!(shard.claiming_write(moved, ANCHOR, add("a", 1)), Outcome::NotOwner);
+    assert_eq!(shard.claim_all(&[moved, kept], u64::MAX), [false, true]);
+    assert!(is_applied(&shard.claiming_write(kept, ANCHOR, add("a", 1))));
+}
+
+#[test]
+fn shared_claims_store_only_new_keys_within_the_limit() {
+    let mut shard = Shard::default();
+    assert_eq!(shard.claim_all(&[receipt(1, 1), receipt(2, 1)], 3), [true, true]);
+    let receipts = [receipt(1, 1), receipt(2, 2), receipt(3, 1), receipt(4, 1)];
+    assert_eq!(shard.claim_all(&receipts, 3), [false, false, true, false]);
+    assert!(is_applied(&shard.claim(receipt(2, 1))));
+    let twice = ReceiptStep::Claims { records_max: 9, receipts: vec![receipt(5, 1), receipt(5, 2)] };
+    let command = WriteCommand::of_step(START_MS, RequestId::default(), Vec::new(), Step::Receipt(twice));
+    assert_eq!(command, Err(CommandError::InvalidReceipt));
+}
+
+#[test]
+fn compaction_finds_the_value_of_a_write_that_claims_its_key() {
+    let put = Action::Put(PutValue::new(b"a", "1".into()));
+    let put = Operation { key: "a".into(), condition: Condition::None, action: put };
+    let command = WriteCommand::new(START_MS, RequestId::default(), vec![put]).unwrap();
+    let payload = command.with_receipt(receipt(1, 1), ANCHOR).with_claim().encode();
+    assert!(crate::command::stores_values(&payload) && crate::command::regions_of(&payload).len() == 1);
 }
 
 #[test]

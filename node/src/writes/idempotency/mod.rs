@@ -1,5 +1,6 @@
-//! The leader's work for idempotency keys, on the shards that this core leads: it commits claims, looks up the outcome
-//! of a retry, and deletes obsolete records. `docs/internals/idempotency.md` describes the design.
+//! The leader's work for idempotency keys, on the shards that this core leads: it claims the keys of single-key writes,
+//! commits claims, looks up the outcome of a retry, and deletes obsolete records. `docs/internals/idempotency.md`
+//! describes the design.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -23,11 +24,14 @@ use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime};
 
 use crate::context::{Handles, LeaderHandle, ReplicaSet};
+use crate::replica::Replica;
 use crate::replica::reads::read_failure;
-use crate::replica::receipts::read_record;
+use crate::replica::receipts::{read_record, record_in_memory};
 use crate::replication::disk_space::DiskSpaceMonitor;
 
 mod capacity;
+mod claim_sender;
+mod claims;
 mod retries;
 mod schedule;
 mod sweeper;
@@ -35,6 +39,8 @@ mod sweeper;
 pub(crate) mod tests;
 
 use capacity::{Capacity, Fullest};
+pub(crate) use claim_sender::ClaimRouter;
+use claim_sender::ClaimSender;
 use schedule::Schedule;
 
 /// How often the records are measured, and the shards are checked for a sweep that is due.
@@ -50,6 +56,7 @@ pub(crate) struct IdempotencyRecords<R: Runtime> {
     metrics: Rc<CoreMetrics>,
     disk_space: Rc<DiskSpaceMonitor<R>>,
     capacity: Capacity,
+    sender: Rc<ClaimSender<R>>,
     schedule: RefCell<Schedule>,
     is_sweeping: Cell<bool>,
     check_at: Cell<Instant>,
@@ -66,6 +73,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
             metrics: handles.metrics.clone(),
             disk_space,
             capacity: Capacity::default(),
+            sender: Rc::new(ClaimSender::new(handles.runtime.clone())),
             schedule: RefCell::default(),
             is_sweeping: Cell::new(false),
             check_at: Cell::default(),
@@ -97,8 +105,14 @@ impl<R: Runtime> IdempotencyRecords<R> {
             .replicas
             .inspect(shard, |replica| (replica.source().clone(), replica.state().log_time_now(now)));
         let (source, log_time_ms) = state.ok_or_else(closed)?;
-        let record = read_record(&source.store, source.shard, RecordKey::new(anchor, receipt.id)).await;
-        let record = record.map_err(|error| read_failure(&error))?;
+        let key = RecordKey::new(anchor, receipt.id);
+        let record = match record_in_memory(&source.store, source.shard, key) {
+            Some(record) => record,
+            // Boxed, so that the task of every write does not carry this large future.
+            None => Box::pin(read_record(&source.store, source.shard, key))
+                .await
+                .map_err(|error| read_failure(&error))?,
+        };
         Ok(record.and_then(|record| record.outcome_for(receipt, log_time_ms)))
     }
 
@@ -192,16 +206,20 @@ impl<R: Runtime> IdempotencyRecords<R> {
         receipt: Receipt,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
-        let admitted =
-            self.replicas.inspect(shard, |replica| match self.disk_space.rejection_of_values(replica) {
-                Some(disk_full) => Err(disk_full),
-                None => self.capacity.check_claim(receipt.token, self.disk_space.spare_bytes(replica)),
-            });
+        let admitted = self.replicas.inspect(shard, |replica| self.check_disk_space(replica, receipt.token));
         admitted.ok_or_else(closed)?.inspect_err(|_| self.metrics.idempotency.count_claim(Claim::Full))?;
         let request = ClientRequest { receipt: Some(receipt), ..ClientRequest::default() };
         let request = request.within(HashRange::at(receipt.claim_position()));
         let step = ReceiptStep::Claim { records_max: self.meta.setting(Setting::IdempotencyRecordsMax) };
         self.commit(shard, request, Step::Receipt(step), deadline).await.map_err(not_recorded)
+    }
+
+    /// Fails if the disks have no space for a new claim of this token.
+    fn check_disk_space(&self, replica: &Replica<R>, token: TokenTag) -> Result<(), Failure> {
+        match self.disk_space.rejection_of_values(replica) {
+            Some(disk_full) => Err(disk_full),
+            None => self.capacity.check_claim(token, self.disk_space.spare_bytes(replica)),
+        }
     }
 
     async fn commit(

@@ -7,6 +7,7 @@ use krita_node_api::request::ShardOperation;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
+use krita_node_machine::command::receipt::Receipt;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
@@ -45,7 +46,6 @@ impl<R: Runtime> IdempotencyRecords<R> {
         None
     }
 
-    /// Fails if there is no outcome, and the token has no capacity to store one.
     async fn look_up(
         &self,
         shard: ShardNumber,
@@ -58,8 +58,19 @@ impl<R: Runtime> IdempotencyRecords<R> {
             // A busy lease is reported without a log entry, so the lookup must see the grants of earlier leaders.
             self.replicas.barrier(shard, self.runtime.now(), deadline).await?;
         }
+        self.look_up_at(shard, &receipt, anchor, deadline).await
+    }
+
+    /// Fails if there is no outcome, and the token has no capacity to store one.
+    pub(super) async fn look_up_at(
+        &self,
+        shard: ShardNumber,
+        receipt: &Receipt,
+        anchor: u64,
+        deadline: Instant,
+    ) -> Result<Option<Outcome>, Failure> {
         self.await_current(shard, deadline).await?;
-        let outcome = self.outcome(shard, &receipt, anchor).await?;
+        let outcome = self.outcome(shard, receipt, anchor).await?;
         if outcome.is_none() {
             let spare_bytes = self.replicas.inspect(shard, |replica| self.disk_space.spare_bytes(replica));
             let admitted = self.capacity.check_outcome(receipt.token, spare_bytes.ok_or_else(closed)?);

@@ -46,7 +46,7 @@ pub(super) struct Cluster {
     pub(super) traffic: Rc<Traffic>,
     /// The host of the native clients.
     pub(super) client: HostId,
-    rest_client: HostId,
+    pub(super) rest_client: HostId,
     /// `None` until the cluster is stable.
     layout: Option<Layout>,
 }
@@ -279,7 +279,7 @@ pub(super) async fn connect(runtime: &SimRuntime, to: Endpoint) -> Option<Link> 
     Link::open(runtime, &address(to.host), &greeting, TIMEOUT).await.ok().map(|(link, _)| link)
 }
 
-fn address(node: HostId) -> String {
+pub(super) fn address(node: HostId) -> String {
     format!("node{}:8080", node.0 + 1)
 }
 

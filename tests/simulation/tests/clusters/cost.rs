@@ -31,7 +31,7 @@ const MEASURED_WITH: (&str, &str) = ("rustc 1.95.", "x86_64");
 /// Instruction counts differ slightly between machines, so their bounds have at least 3 % of headroom. The allocation
 /// bounds have about half an allocation of headroom. Another seed may add 3 % to a put and 6 % to a get, and one or two
 /// allocations.
-const BOUNDS: [Bound; 7] = [
+const BOUNDS: [Bound; 8] = [
     Bound {
         stage: Stage { work: Work::Put, clients: 1, calls_each: 100 },
         instructions_max: 234_000.0,
@@ -66,6 +66,11 @@ const BOUNDS: [Bound; 7] = [
         stage: Stage { work: Work::GrpcGet, clients: 64, calls_each: 8 },
         instructions_max: 96_000.0,
         allocations_max: 18.6,
+    },
+    Bound {
+        stage: Stage { work: Work::GrpcKeyedPut, clients: 64, calls_each: 8 },
+        instructions_max: 360_000.0,
+        allocations_max: 130.0,
     },
 ];
 

@@ -39,6 +39,17 @@ fn every_kind_of_batch_costs_one_request_and_one_log_entry_per_shard() {
 }
 
 #[test]
+fn claim_of_an_idempotency_key_shares_an_entry_with_its_write_or_with_other_claims() {
+    use counts::idempotency::{WRITES, measure};
+    let entries = scale::logged(|| measure(1));
+    println!("{entries:?}");
+    // About a third of the puts carry their claim.
+    assert!((WRITES * 3 / 2..=WRITES * 7 / 4).contains(&entries.sequential_puts), "{entries:?}");
+    assert!(entries.concurrent_puts <= WRITES * 3 / 2, "{entries:?}");
+    assert!(entries.retries == 0 && entries.reuses <= WRITES / 2, "{entries:?}");
+}
+
+#[test]
 fn operations_on_every_shard_send_one_request_per_node_and_step() {
     let cores = if seeds::environment("KRITA_LONG").is_some() { 16 } else { 4 };
     let counts = scale::logged(|| counts::fan_out::measure(1, Size { nodes: 3, cores }));

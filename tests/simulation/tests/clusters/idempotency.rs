@@ -12,7 +12,9 @@ fn no_request_with_an_idempotency_key_is_applied_twice() {
     let total: Counts = runs.into_iter().sum();
     println!("{} seeds: {total}", seeds.len());
     if seeds.len() >= 2 {
-        for event in ["successful requests", "retries", "concurrent duplicates", "reused keys", "faults"] {
+        let requests =
+            ["successful requests", "retries", "concurrent duplicates", "reused keys", "races for a key"];
+        for event in requests.into_iter().chain(["writes with their claim", "shared claims", "faults"]) {
             assert!(total.get(event) > 0, "the seeds had no {event}");
         }
     }

@@ -1,0 +1,54 @@
+//! Counts the log entries of REST writes with an idempotency key, on three nodes with one core each. Such a cluster has
+//! three shards, so a third of all claims belong to the shard of their write.
+
+use futures_util::future::join_all;
+
+use super::Size;
+use super::cluster::{Cluster, address};
+use super::operations::entries_of;
+use crate::idempotency::send_http;
+
+/// The number of concurrent writes in each measurement.
+pub const WRITES: u64 = 96;
+
+/// The log entries of [`WRITES`] writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Entries {
+    /// Puts with new keys, one after the other.
+    pub sequential_puts: u64,
+    /// Puts with new keys, all at once.
+    pub concurrent_puts: u64,
+    /// Retries of those puts.
+    pub retries: u64,
+    /// Puts of other database keys that reuse those idempotency keys.
+    pub reuses: u64,
+}
+
+/// Forms the cluster, and measures it.
+///
+/// # Panics
+/// If a write gets a wrong status.
+pub fn measure(seed: u64) -> Entries {
+    let (cluster, _) = Cluster::form(seed, Size { nodes: 3, cores: 1 });
+    let put = |key: &'static str, numbers: std::ops::Range<u64>, status: u16| {
+        let address = address(cluster.leader_of(key).host);
+        let responses = cluster.simulation.block_on(cluster.rest_client, move |runtime| async move {
+            let heads: Vec<String> = numbers
+                .map(|number| format!("PUT /v1/kv/{key} HTTP/1.1\r\nidempotency-key: {number}"))
+                .collect();
+            join_all(heads.iter().map(|head| send_http(&runtime, &address, head, "1"))).await
+        });
+        for response in responses {
+            assert_eq!(response.as_ref().map(|(status, _)| *status), Some(status), "{response:?}");
+        }
+    };
+    let together = || WRITES..2 * WRITES;
+    Entries {
+        sequential_puts: entries_of(&cluster, || {
+            (0..WRITES).for_each(|number| put("a", number..number + 1, 200))
+        }),
+        concurrent_puts: entries_of(&cluster, || put("a", together(), 200)),
+        retries: entries_of(&cluster, || put("a", together(), 200)),
+        reuses: entries_of(&cluster, || put("b", together(), 422)),
+    }
+}
