@@ -51,6 +51,8 @@ pub(crate) struct Leader {
     /// Index and cost of each of this leader's own entries that are not committed yet.
     pending: VecDeque<(Index, usize)>,
     pending_bytes: usize,
+    /// No appends are sent while this is the last index of the log; see [`crate::Raft::hold_appends`].
+    pub(crate) held_at: Option<Index>,
     pub(crate) transfer: Option<Transfer>,
     /// True if `TimeoutNow` was sent in this term. That message may arrive at any time, and the resulting election
     /// overrides the voters' promises. So the leader has no lease for the rest of the term.
@@ -73,6 +75,7 @@ impl Leader {
             reads: Reads::new(),
             pending: VecDeque::new(),
             pending_bytes: 0,
+            held_at: None,
             transfer: None,
             lease_forfeited: false,
             tried_transfer: false,
@@ -222,6 +225,7 @@ impl Leader {
             self.woke_from_pause(core);
         }
         self.heartbeat_due = core.now.after(core.config.heartbeat_interval);
+        self.held_at = None;
         self.update_members(core);
         if core.config.check_quorum && !self.has_recent_quorum(core) {
             return Standing::StepsDown;
@@ -288,6 +292,9 @@ impl Leader {
         if self.reads.want_round() && self.has_committed_in_term(core) {
             self.beat(core, false);
         }
+        if self.holds_appends(core) {
+            return;
+        }
         let mut after = Bound::Unbounded;
         while let Some(id) = self.next_due(core, after) {
             self.replicate(core, id);
@@ -296,6 +303,12 @@ impl Leader {
     }
 
     // ---- replication ---------------------------------------------------------------------------------------
+
+    /// A transfer overrides a hold, because its target needs the whole log.
+    #[inline]
+    pub(crate) fn holds_appends<P: Payload>(&self, core: &Core<P>) -> bool {
+        self.held_at.is_some_and(|held_at| held_at == core.log.last() && self.transfer.is_none())
+    }
 
     /// The next member after `after` to which an append may be sent now.
     fn next_due<P: Payload>(&self, core: &Core<P>, after: Bound<ReplicaId>) -> Option<ReplicaId> {

@@ -297,6 +297,27 @@ impl<P: Payload> Raft<P> {
         }
     }
 
+    /// Makes a leader hold back its appends, so that the entries proposed so far share one with later entries. The hold
+    /// ends with [`Raft::release_appends`], a new entry, a leadership transfer or the next heartbeat. To the other
+    /// members, it looks like a delay in the network.
+    pub fn hold_appends(&mut self) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.held_at = Some(self.core.log.last());
+        }
+    }
+
+    /// Whether [`Raft::hold_appends`] is still in effect.
+    pub fn holds_appends(&self) -> bool {
+        matches!(&self.role, Role::Leader(leader) if leader.holds_appends(&self.core))
+    }
+
+    /// Ends a hold, so that the next Ready has the appends.
+    pub fn release_appends(&mut self) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.held_at = None;
+        }
+    }
+
     /// Requests a linearizable read. The outcome appears in [`Ready::reads`]: immediately under a lease, otherwise
     /// after a quorum has acknowledged a round that started after this call. The lease is checked against `now`, which
     /// must be current.

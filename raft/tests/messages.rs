@@ -285,3 +285,46 @@ fn snapshot_does_not_replace_matching_log() {
     assert!(!follower.snapshot_begin(Time(1), &meta), "entry 3 is acknowledged and must stay");
     assert_eq!((follower.status().last, follower.status().commit), (Index(3), Index(2)));
 }
+
+/// A leader whose followers have its whole log, and which then holds back the appends of two entries.
+fn leader_with_held_entries(now: Time) -> Raft<Vec<u8>> {
+    let mut leader = three(1);
+    leader.tick(now);
+    drain(&mut leader, now);
+    leader.step(now, message(2, 1, 1, Body::PreVoteReply { granted: true }));
+    drain(&mut leader, now);
+    leader.step(now, message(2, 1, 1, Body::VoteReply { granted: true }));
+    drain(&mut leader, now);
+    for from in [2, 3] {
+        leader.step(now, accepted(from, 1));
+    }
+    for _ in 0..2 {
+        leader.propose(now, Vec::new()).expect("it leads");
+        leader.hold_appends();
+        assert_eq!(entries_per_append(&mut leader, now), [0; 0]);
+    }
+    leader
+}
+
+fn entries_per_append(leader: &mut Raft<Vec<u8>>, now: Time) -> Vec<usize> {
+    let length = |message: Message<Vec<u8>>| match message.body {
+        Body::Append { entries, .. } => Some(entries.len()),
+        _ => None,
+    };
+    drain(leader, now).into_iter().filter_map(length).collect()
+}
+
+#[test]
+fn held_entries_share_one_append_when_the_hold_ends() {
+    let now = Time(10_000 * MILLISECOND);
+    let sent_after = |end: fn(&mut Raft<Vec<u8>>, Time)| {
+        let mut leader = leader_with_held_entries(now);
+        end(&mut leader, now);
+        assert!(!leader.holds_appends());
+        entries_per_append(&mut leader, now)
+    };
+    assert_eq!(sent_after(|leader, _| leader.release_appends()), [2, 2]);
+    assert_eq!(sent_after(|leader, now| assert!(leader.propose(now, Vec::new()).is_ok())), [3, 3]);
+    assert_eq!(sent_after(|leader, now| leader.transfer_leadership(now, ReplicaId(2)).unwrap()), [2, 2]);
+    assert_eq!(sent_after(|leader, now| leader.tick(Time(now.0 + 200 * MILLISECOND))), [2, 2]);
+}

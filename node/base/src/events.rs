@@ -15,6 +15,8 @@ pub const CORRUPT_VALUE_READ: &str = "corrupt_value_read";
 pub const INDEX_PAGE_SKIPPED: &str = "index_page_skipped";
 /// A step of a transaction was sent to a shard.
 pub const TRANSACTION_STEP_SENT: &str = "transaction_step_sent";
+/// A step of a transaction waits for a busy log's write before it is replicated.
+pub const APPENDS_HELD: &str = "appends_held";
 /// A request for one round of a snapshot's cut was sent.
 pub const CUT_REQUEST_SENT: &str = "cut_request_sent";
 /// Several requests were sent to another node as one bundle.

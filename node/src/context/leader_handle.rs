@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use krita_node_api::context::MetaView;
 use krita_node_api::request::ClientRequest;
+use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::Operation;
@@ -76,6 +77,34 @@ impl<R: Runtime> LeaderHandle<R> {
         self.with_stamp(shard, |replica, stamp| {
             replica.proposer().propose_step(stamp, request, operations, step, deadline)
         })
+    }
+
+    /// Like [`Self::propose`], but batches the step with others if the shard's log is busy. The entry could not be
+    /// written here before the write in flight completes, so its replication waits for that too. All steps proposed
+    /// meanwhile then share one round, one append per follower, and one burst per peer. Any other proposal ends the wait.
+    pub(crate) fn propose_batched(
+        &self,
+        shard: ShardNumber,
+        request: ClientRequest,
+        operations: Vec<Operation>,
+        step: Step,
+        deadline: Instant,
+    ) -> Option<PendingOutcome> {
+        let (stamp, mut guard) = (self.stamp(), self.replicas.serving_mut());
+        let serving = guard.as_mut()?;
+        let replica = serving.replicas.get_mut(shard)?;
+        let log = &mut serving.logs[replica.log().position()];
+        // A dirty replica may have other entries to send, which must not be delayed.
+        let may_hold = log.is_busy() && (!replica.is_dirty() || replica.raft().holds_appends());
+        let outcome = replica.proposer().propose_step(stamp, request, operations, step, deadline);
+        if may_hold {
+            tracing::trace!(name: events::APPENDS_HELD, shard = shard.0, "holding back appends");
+            replica.raft_mut().hold_appends();
+            log.add_holding(shard);
+        } else {
+            self.replicas.mark_dirty(replica);
+        }
+        Some(outcome)
     }
 
     /// Returns a handle to this replica that is valid for the rest of its current term.

@@ -13,6 +13,9 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::context::compaction::ManualCompaction;
 
+/// A log is busy if its current and its next write have this many entries. A few clients never reach that.
+const BUSY_ENTRIES_MIN: usize = 8;
+
 /// One log of this core.
 pub(crate) struct LogWriter<R: Runtime> {
     pub(crate) store: Store<R>,
@@ -32,6 +35,11 @@ pub(crate) struct LogWriter<R: Runtime> {
     writing_since: Option<Instant>,
     /// The total duration of all completed writes.
     written_for: Duration,
+    /// The numbers of entries in the next write and in the last one that began.
+    next_entries: usize,
+    writing_entries: usize,
+    /// The shards that hold back their appends until the write in flight completes.
+    holding: Vec<ShardNumber>,
 }
 
 /// What a batch contains, which decides whether it may use the disk reserve.
@@ -74,6 +82,9 @@ impl<R: Runtime> LogWriter<R> {
             readies: Vec::new(),
             writing_since: None,
             written_for: Duration::ZERO,
+            next_entries: 0,
+            writing_entries: 0,
+            holding: Vec::new(),
         }
     }
 
@@ -94,6 +105,7 @@ impl<R: Runtime> LogWriter<R> {
             payload: entry.payload.0,
         };
         self.batch.entry(shard, record);
+        self.next_entries += 1;
         self.include(contents);
     }
 
@@ -111,9 +123,28 @@ impl<R: Runtime> LogWriter<R> {
         self.writing_since.is_none() && !self.readies.is_empty()
     }
 
+    /// Whether a write is in flight, and so many entries arrive that it pays to replicate them together.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.writing_since.is_some() && self.writing_entries + self.next_entries >= BUSY_ENTRIES_MIN
+    }
+
+    /// Records that a shard holds back its appends until the write in flight completes.
+    pub(crate) fn add_holding(&mut self, shard: ShardNumber) {
+        assert!(self.writing_since.is_some(), "the end of a write ends the hold");
+        if !self.holding.contains(&shard) {
+            self.holding.push(shard);
+        }
+    }
+
+    /// Takes the shards of [`Self::add_holding`], one at a time.
+    pub(crate) fn pop_holding(&mut self) -> Option<ShardNumber> {
+        self.holding.pop()
+    }
+
     /// Takes the next batch and its readies. No further write is due until [`Self::end_write`].
     pub(crate) fn begin_write(&mut self, now: Instant) -> (Batch, BatchContents, Vec<PendingReady>) {
         self.writing_since = Some(now);
+        self.writing_entries = std::mem::take(&mut self.next_entries);
         let batch = std::mem::replace(&mut self.batch, self.store.batch());
         (batch, std::mem::take(&mut self.contents), std::mem::take(&mut self.readies))
     }

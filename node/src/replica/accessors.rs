@@ -135,6 +135,11 @@ impl<R: Runtime> Replica<R> {
         &mut self.state.hashes
     }
 
+    /// Whether the replica is on the core's list of dirty replicas.
+    pub(crate) fn is_dirty(&self) -> bool {
+        self.is_dirty
+    }
+
     /// Returns true if the replica was not dirty yet, so that the core must add it to its list of dirty replicas.
     pub(crate) fn set_dirty(&mut self) -> bool {
         !std::mem::replace(&mut self.is_dirty, true)

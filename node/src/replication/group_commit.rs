@@ -220,6 +220,11 @@ impl<R: Runtime> GroupCommit<R> {
             self.send(replica, messages_after);
             self.replicas.mark_dirty(replica);
         }
+        while let Some(shard) = serving.logs[position].pop_holding() {
+            let Some(replica) = serving.replicas.get_mut(shard) else { continue };
+            replica.raft_mut().release_appends();
+            self.replicas.mark_dirty(replica);
+        }
         self.replicas.request_round();
     }
 }
