@@ -16,7 +16,7 @@ use bytes::{Bytes, BytesMut};
 use futures_rustls::TlsStream;
 use futures_util::io::{AsyncRead, AsyncReadExt};
 use krita_proto::error::ErrorCode;
-use krita_proto::frame::{self, Flags, FrameError, HELLO_BODY_BYTES_MAX, PROTOCOL_VERSION};
+use krita_proto::frame::{self, Flags, FrameError, FrameReader, HELLO_BODY_BYTES_MAX, PROTOCOL_VERSION};
 use krita_proto::routing::core_of_server_name;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Instant, Stream, timeout};
@@ -383,8 +383,7 @@ async fn peek<S: Stream>(
 /// Returns the requested core once a plain-text hello is complete. An invalid hello is reported later, by the
 /// connection.
 fn peek_hello(received: &[u8]) -> Option<Peeked> {
-    let mut reader = hello_reader();
-    reader.feed(received);
+    let mut reader = FrameReader::of_bytes(HELLO_BODY_BYTES_MAX, received);
     let requested = match reader.next_frame() {
         Ok(None) => return None,
         Ok(Some(frame)) => frame.decode::<v1::Hello>().ok().and_then(|hello| {

@@ -333,6 +333,11 @@ impl FrameReader {
         reader
     }
 
+    /// A reader for parsing only these bytes. Unlike [`FrameReader::feed`], this allocates no space for more.
+    pub fn of_bytes(body_bytes_max: usize, bytes: &[u8]) -> Self {
+        Self { buffer: BytesMut::from(bytes), filled: bytes.len(), ..Self::new(body_bytes_max) }
+    }
+
     /// Changes the maximum body size for the following frames. Connections raise it after the hello.
     pub fn set_body_bytes_max(&mut self, body_bytes_max: usize) {
         self.body_bytes_max = body_bytes_max.min(BODY_BYTES_MAX);
