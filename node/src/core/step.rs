@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use krita_node_api::context::messages::CoreMessage;
 use krita_node_api::metrics;
 use krita_node_base::wire::{GroupMessage, Payload};
-use krita_node_machine::command::{CommandError, WriteCommand, is_sound_put};
+use krita_node_machine::command::{CommandError, WriteCommand, is_sound_put, is_sound_step};
 use krita_node_meta as meta;
 use krita_node_meta::replicated::command_bytes;
 use krita_node_meta::{node_of, shard_of};
@@ -91,8 +91,9 @@ fn verify_commands(message: &Message<Payload>) -> Result<(), meta::CommandError>
 fn verify_values(message: &Message<Payload>) -> Result<(), CommandError> {
     let Body::Append { entries, .. } = &message.body else { return Ok(()) };
     let commands = entries.iter().filter(|entry| entry.kind == EntryKind::Command);
-    // Most commands are simple puts, which need not be decoded.
-    for entry in commands.filter(|entry| !is_sound_put(&entry.payload.0)) {
+    // Most commands have one simple put, and need not be decoded.
+    for entry in commands.filter(|entry| !is_sound_put(&entry.payload.0) && !is_sound_step(&entry.payload.0))
+    {
         match WriteCommand::decode(&entry.payload.0) {
             Ok(command) => command.verify_values()?,
             Err(error) if error.from_newer_version() => {}

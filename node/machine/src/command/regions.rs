@@ -5,10 +5,10 @@ use krita_proto::routing::{ENTRY_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, valu
 
 use super::{
     ADDITION_BYTES, CHECKSUM_BYTES, CONDITION_IF_NOT_VERSION, CONDITION_IF_UNCHANGED, CONDITION_IF_VERSION,
-    CONDITION_NONE, EXPIRY_BYTES, FORMAT_CLAIMING, FORMAT_CLOCKED, FORMAT_HAS_DIGEST, FORMAT_RECEIPT,
-    FORMAT_SCOPED, FORMAT_VERSION, HEADER_BYTES, KIND_STEP, KIND_WRITE, OPERATION_ADD,
+    CONDITION_NONE, DIGEST_BYTES, EXPIRY_BYTES, FORMAT_CLAIMING, FORMAT_CLOCKED, FORMAT_HAS_DIGEST,
+    FORMAT_RECEIPT, FORMAT_SCOPED, FORMAT_VERSION, HEADER_BYTES, KIND_STEP, KIND_WRITE, OPERATION_ADD,
     OPERATION_ADD_EXPIRING, OPERATION_CHECK, OPERATION_DELETE, OPERATION_HEADER_BYTES, OPERATION_PUT,
-    OPERATION_PUT_EXPIRING, OPERATION_RENEW, OPERATION_TOUCH, VALUE_LENGTH_BYTES,
+    OPERATION_PUT_EXPIRING, OPERATION_RENEW, OPERATION_TOUCH, VALUE_LENGTH_BYTES, step,
 };
 
 /// The locations of the keys and values of the puts in an encoded command. For a malformed payload, returns the
@@ -43,25 +43,40 @@ fn operations_of(payload: &[u8]) -> impl Iterator<Item = (u8, Option<KeyRegion>)
 /// Whether a payload is a valid command with one plain put, whose value matches its checksum. This is a fast path: if
 /// it returns false, the payload may still be another valid command.
 pub fn is_sound_put(payload: &[u8]) -> bool {
-    let one = 1_u16.to_le_bytes();
-    let is_one = is_write(payload)
-        && payload[0] < FORMAT_SCOPED
-        && payload.get(HEADER_BYTES - 2..HEADER_BYTES) == Some(&one);
-    let Some((Some(region), end)) = is_one.then(|| region_at(payload, HEADER_BYTES)).flatten() else {
-        return false;
-    };
+    is_write(payload) && payload[0] < FORMAT_SCOPED && after_sound_put(payload).is_some_and(<[u8]>::is_empty)
+}
+
+/// Like [`is_sound_put`], for the prepare, the decision or the commit of a transaction with one put on this shard.
+pub fn is_sound_step(payload: &[u8]) -> bool {
+    let [format @ (FORMAT_CLOCKED | FORMAT_SCOPED), KIND_STEP, ..] = payload else { return false };
+    let scope =
+        after_sound_put(payload).and_then(step::skip_common).and_then(|rest| rest.get(DIGEST_BYTES..));
+    match (*format, scope.map(<[u8]>::as_chunks::<8>)) {
+        (FORMAT_CLOCKED, Some(([], []))) => true,
+        (FORMAT_SCOPED, Some(([first, last], []))) => u64::from_le_bytes(*first) <= u64::from_le_bytes(*last),
+        _ => false,
+    }
+}
+
+/// The bytes after a command's operations, if those are one valid plain put whose value matches its checksum.
+#[inline]
+fn after_sound_put(payload: &[u8]) -> Option<&[u8]> {
+    let is_one = payload.get(HEADER_BYTES - 2..HEADER_BYTES) == Some(&1_u16.to_le_bytes());
+    let (Some(region), end) = is_one.then(|| region_at(payload, HEADER_BYTES))?? else { return None };
     let condition = &payload[HEADER_BYTES + 1..HEADER_BYTES + 10];
     let is_known = condition == [CONDITION_NONE; 9]
         || matches!(condition[0], CONDITION_IF_VERSION | CONDITION_IF_NOT_VERSION | CONDITION_IF_UNCHANGED);
     let (key, value) = (region.key_offset as usize, region.offset as usize);
     let key = &payload[key..key + region.key_length as usize];
     let (checksum, value) = payload[value..end].split_at(CHECKSUM_BYTES);
-    let is_within_limits = (1..=KEY_BYTES_MAX).contains(&key.len()) && value.len() <= VALUE_BYTES_MAX;
-    is_known
+    let is_within_limits = (1..=KEY_BYTES_MAX).contains(&key.len())
+        && value.len() <= VALUE_BYTES_MAX
+        && payload.len() <= ENTRY_BYTES_MAX;
+    let is_sound = is_known
         && payload[HEADER_BYTES] == OPERATION_PUT
         && is_within_limits
-        && end == payload.len()
-        && value_checksum(key, value).to_le_bytes() == checksum
+        && value_checksum(key, value).to_le_bytes() == checksum;
+    if is_sound { payload.get(end..) } else { None }
 }
 
 /// Whether the payload starts like a write in a known format.

@@ -515,6 +515,26 @@ impl Step {
     }
 }
 
+/// The bytes after a valid prepare, or a valid commit or decision with a version. `None` for any other step.
+pub(super) fn skip_common(bytes: &[u8]) -> Option<&[u8]> {
+    let (step, rest) = bytes.split_first()?;
+    if *step == PREPARE {
+        return rest.get(TRANSACTION_BYTES..);
+    }
+    let (version, rest) = rest.split_first_chunk::<VERSION_BYTES>()?;
+    let is_version_valid = (1..=VERSION_MAX).contains(&u64::from_le_bytes(*version));
+    let rest = rest.get(TRANSACTION_BYTES..).filter(|_| is_version_valid)?;
+    match *step {
+        COMMIT_AT => Some(rest),
+        DECIDE_ABOVE => {
+            let (others, rest) = rest.split_first_chunk()?;
+            let others = usize::from(u16::from_le_bytes(*others));
+            rest.get(4 * others..).filter(|_| others <= SHARDS_MAX)
+        }
+        _ => None,
+    }
+}
+
 fn put_versioned(out: &mut BytesMut, step: u8, version: u64) {
     out.put_u8(step);
     out.put_u64_le(version);

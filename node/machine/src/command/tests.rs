@@ -123,6 +123,35 @@ fn fast_path_accepts_only_intact_puts() {
 }
 
 #[test]
+fn fast_path_accepts_only_intact_steps() {
+    let transaction = TransactionId::default();
+    for (step, scope) in [
+        (Step::Prepare(transaction), None),
+        (Step::Decide { transaction, others: vec![ShardNumber(2)], above: 4 }, Some(HashRange::at(9))),
+        (Step::Finish { transaction, decision: step::Decision::Commit { version: 8 } }, None),
+    ] {
+        let put = Operation::put(key("key"), key("value"), Condition::IfVersion(6));
+        let command = WriteCommand::of_step(1, RequestId::default(), vec![put], step).expect("valid");
+        let command = scope.into_iter().fold(command, WriteCommand::with_scope);
+        let sound = command.at_feature(Feature::Sharding.version()).encode();
+        assert!(is_sound_step(&sound), "a step with one put takes the fast path");
+        let agrees = |payload: Vec<u8>| {
+            let payload = Bytes::from(payload);
+            let is_intact =
+                WriteCommand::decode(&payload).is_ok_and(|command| command.verify_values().is_ok());
+            assert!(is_intact || !is_sound_step(&payload), "{payload:?}");
+        };
+        for position in 0..sound.len() * 8 {
+            let mut corrupt = sound.to_vec();
+            corrupt[position / 8] ^= 1 << (position % 8);
+            agrees(corrupt);
+        }
+        (0..sound.len()).for_each(|length| agrees(sound[..length].to_vec()));
+        agrees([&sound[..], b"more"].concat());
+    }
+}
+
+#[test]
 fn newer_formats_are_distinguished_from_corruption() {
     let bytes = one(Operation::delete(key("k"), Condition::None)).expect("valid").encode();
     let with = |position: usize, byte: u8| {
