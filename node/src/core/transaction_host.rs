@@ -143,7 +143,12 @@ impl<R: Runtime> Host for TransactionHost<R> {
         step: Step,
         deadline: Instant,
     ) -> Option<Proposal> {
-        self.leader.propose(shard, request, operations, step, deadline)
+        let spans_shards = matches!(step, Step::Prepare(_) | Step::Finish { .. })
+            || matches!(&step, Step::Decide { others, .. } if !others.is_empty());
+        match spans_shards {
+            true => self.leader.propose_batched(shard, request, operations, step, deadline),
+            false => self.leader.propose(shard, request, operations, step, deadline),
+        }
     }
 
     async fn await_proposals(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure> {
@@ -252,6 +257,15 @@ impl<R: Runtime> Host for TransactionHost<R> {
         tenant: Tenant,
     ) -> impl Future<Output = Result<Bytes, Failure>> {
         self.execute_request(kind, body, tenant, |request| request)
+    }
+
+    async fn send_step(&self, shard: ShardNumber, body: Bytes, timeout: Duration) -> Result<Bytes, Failure> {
+        let core = self.core()?;
+        match core.remote_leader(shard) {
+            Some(node) => core.send_to_leader(node, shard, FrameKind::TransactionStep, &body, timeout).await,
+            // Boxed, so that it does not enlarge the future of the common case.
+            None => Box::pin(self.send(FrameKind::TransactionStep, body, Tenant::default())).await,
+        }
     }
 
     fn fan_out(

@@ -2,6 +2,7 @@
 
 pub(crate) mod ask;
 mod batch_parts;
+mod direct;
 mod divided_batches;
 mod fallback;
 mod fan_out;

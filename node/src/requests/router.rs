@@ -475,7 +475,7 @@ impl<R: Runtime> Core<R> {
 
     /// Completes when two consecutive checks find that `target` is silent and another node leads the shard. A node that
     /// is frozen or partitioned would never respond.
-    async fn await_new_leader(&self, shard: ShardNumber, target: u32) {
+    pub(super) async fn await_new_leader(&self, shard: ShardNumber, target: u32) {
         let mut has_moved = false;
         loop {
             self.runtime.sleep(LEADER_CHECK_INTERVAL).await;
@@ -501,9 +501,12 @@ const HOPS_MAX: usize = 8;
 /// How often a forwarded request checks whether its shard has a new leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How long after a forwarded request's timeout its response may still arrive.
+pub(super) const RESPONSE_TIME: Duration = Duration::from_millis(250);
+
 /// The time limit for a forwarded request: its own timeout, plus time for the response to arrive.
 pub(super) fn limit(request: &ShardRequest) -> Duration {
-    request.timeout + Duration::from_millis(250)
+    request.timeout + RESPONSE_TIME
 }
 
 /// The failure for a shard number that is not in this node's map.
@@ -532,7 +535,7 @@ fn not_leader_hint(frame: &Frame) -> Option<Option<u32>> {
     }
 }
 
-fn leader_lost(node: u32, changes_data: bool) -> Failure {
+pub(super) fn leader_lost(node: u32, changes_data: bool) -> Failure {
     let message = format!("node {node} lost leadership of the shard before it responded");
     if changes_data { Failure::unknown_outcome(message) } else { Failure::unavailable(message) }
 }

@@ -21,6 +21,7 @@ use crate::transaction::host::{Host, HostExt as _, outcome_of, timeout_ms};
 use crate::transaction::lock_manager;
 use crate::transaction::lock_manager::{Guard, LockManager, WaitError, claims_of, conflict, stale_condition};
 use crate::transaction::lock_queue::Priority;
+use crate::transaction::participant::Participant;
 use crate::transaction::prepare::{
     AttemptError, Part, Request, condition_failed, is_rejection, position_of, prepare_all, rejection_in,
     split_by_shard,
@@ -35,6 +36,7 @@ pub(super) struct Attempt<'a, H: Host> {
     pub(super) host: &'a H,
     pub(super) locks: &'a Rc<LockManager<H>>,
     pub(super) finisher: &'a Rc<Finisher<H>>,
+    pub(super) participant: &'a Participant<H>,
     pub(super) request: &'a Request,
     pub(super) id: TransactionId,
     /// The ring by which this attempt is planned. Each shard checks that it owns its part.
@@ -171,7 +173,10 @@ impl<H: Host> Attempt<'_, H> {
         let Request { shard, deadline, .. } = *self.request;
         let above = match parts.is_empty() {
             true => 0,
-            false => prepare_all(self.host, self.request, self.id, self.ring, parts, clearance).await?,
+            false => {
+                prepare_all(self.host, self.participant, self.request, self.id, self.ring, parts, clearance)
+                    .await?
+            }
         };
         let mut operations: Vec<KeyOperation> = own.iter().map(|(_, operation)| operation.clone()).collect();
         let mut guard = None;
@@ -230,7 +235,16 @@ impl<H: Host> Attempt<'_, H> {
         unique: &UniqueValues,
     ) -> Result<Commit<H>, AttemptError> {
         let began = self.host.now();
-        let above = prepare_all(self.host, self.request, self.id, self.ring, parts, unique.clearance).await?;
+        let above = prepare_all(
+            self.host,
+            self.participant,
+            self.request,
+            self.id,
+            self.ring,
+            parts,
+            unique.clearance,
+        )
+        .await?;
         if unique.needs_claims() {
             unique.claim(self.host, self.request).await?;
         }

@@ -32,6 +32,7 @@ use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::lock_manager::{LockManager, conflict};
 use crate::transaction::lock_queue::Priority;
 use crate::transaction::pacing::within_share;
+use crate::transaction::participant::Participant;
 use crate::transaction::patches::run_with_patches;
 use crate::transaction::prepare::{AttemptError, AttemptIds, Request, condition_failed, is_rejection};
 use crate::transaction::range_order::{RangeOrder, RangeState, Turn};
@@ -56,6 +57,7 @@ pub(crate) struct Coordinator<H: Host> {
     host: H,
     locks: Rc<LockManager<H>>,
     finisher: Rc<Finisher<H>>,
+    participant: Rc<Participant<H>>,
     lock_shares: Rc<LockShares>,
     range_order: RangeOrder,
 }
@@ -65,9 +67,10 @@ impl<H: Host> Coordinator<H> {
         host: H,
         locks: Rc<LockManager<H>>,
         finisher: Rc<Finisher<H>>,
+        participant: Rc<Participant<H>>,
         lock_shares: Rc<LockShares>,
     ) -> Self {
-        Self { host, locks, finisher, lock_shares, range_order: RangeOrder::default() }
+        Self { host, locks, finisher, participant, lock_shares, range_order: RangeOrder::default() }
     }
 
     /// Runs a transaction that `shard` coordinates, and sends the response.
@@ -164,7 +167,7 @@ impl<H: Host> Coordinator<H> {
     }
 
     async fn retry(&self, request: &Request) -> TransactResult {
-        let Self { host, locks, finisher, .. } = self;
+        let Self { host, locks, finisher, participant, .. } = self;
         check_feature(host.feature(), &request.transaction)?;
         let owner = request.transaction.lock_owner;
         let retried = Retried::write(request.transaction.request.id);
@@ -178,7 +181,7 @@ impl<H: Host> Coordinator<H> {
             id.read_only =
                 host.feature() >= Feature::Contention.version() && !request.transaction.changes_data();
             let ring = host.ring()?;
-            let attempt = Attempt { host, locks, finisher, request, id, ring: &ring };
+            let attempt = Attempt { host, locks, finisher, participant, request, id, ring: &ring };
             let result = match request.transaction.has_patches() {
                 // Boxed, so that other transactions do not pay for the size of its future.
                 true => Box::pin(run_with_patches(attempt)).await,

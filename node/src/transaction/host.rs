@@ -160,6 +160,9 @@ pub(crate) trait Host: Clone + 'static {
     /// Sends an encoded request to the leader of its shard, on any node, and returns the encoded response.
     async fn send(&self, kind: FrameKind, body: Bytes, tenant: Tenant) -> Result<Bytes, Failure>;
 
+    /// Like [`Self::send`], for an encoded `TransactionStep` with this shard and timeout.
+    async fn send_step(&self, shard: ShardNumber, body: Bytes, timeout: Duration) -> Result<Bytes, Failure>;
+
     /// Like [`Self::send`], for one of many requests that a task starts together. Those for one node share a bundle.
     async fn fan_out(&self, kind: FrameKind, body: Bytes, tenant: Tenant) -> Result<Bytes, Failure> {
         self.send(kind, body, tenant).await
@@ -181,6 +184,11 @@ pub(super) trait HostExt: Host {
     /// Like [`Host::inspect`], but fails if the shard has no replica on this core.
     fn with_shard<T>(&self, shard: ShardNumber, inspect: impl FnOnce(&dyn Shard) -> T) -> Result<T, Failure> {
         self.inspect(shard, inspect).ok_or_else(shard_left)
+    }
+
+    /// Whether the shard's leader is on this core.
+    fn leads(&self, shard: ShardNumber) -> bool {
+        self.inspect(shard, |shard| shard.is_leader()) == Some(true)
     }
 
     fn transactions<T>(&self, shard: ShardNumber, inspect: impl FnOnce(&Transactions) -> T) -> Option<T> {

@@ -77,18 +77,19 @@ impl<H: Host> TransactionService<H> {
         let finisher = Rc::new(finisher::Finisher::new(host.clone(), freezes.clone()));
         let resolver = Rc::new(Resolver::new(host.clone(), finisher.clone()));
         let locks = Rc::new(LockManager::new(host.clone(), resolver.clone()));
-        let participant = Participant::new(
+        let participant = Rc::new(Participant::new(
             host.clone(),
             locks.clone(),
             finisher.clone(),
             resolver.clone(),
             freezes.clone(),
-        );
+        ));
         Self {
             coordinator: Rc::new(Coordinator::new(
                 host.clone(),
                 locks.clone(),
                 finisher.clone(),
+                participant.clone(),
                 lock_shares.clone(),
             )),
             snapshots: Rc::new(SnapshotCoordinator::new(
@@ -97,7 +98,7 @@ impl<H: Host> TransactionService<H> {
                 freezes,
                 lock_shares.clone(),
             )),
-            participant: Rc::new(participant),
+            participant,
             read_for_update: Rc::new(ReadForUpdate::new(host.clone(), locks.clone())),
             locks,
             resolver,

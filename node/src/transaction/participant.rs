@@ -70,7 +70,13 @@ impl<H: Host> Participant<H> {
         responder.result(self.step(shard, request, deadline).await);
     }
 
-    async fn step(&self, shard: ShardNumber, request: StepRequest, deadline: Instant) -> StepResult {
+    /// Executes one step. The future must run to its end, because a prepare holds its keys until it is applied.
+    pub(super) async fn step(
+        &self,
+        shard: ShardNumber,
+        request: StepRequest,
+        deadline: Instant,
+    ) -> StepResult {
         let transaction = request.transaction;
         let scope = || self.scope_of(shard, request.hash_range);
         let finished = || step_reply(TransactionState::Finished, 0);
@@ -90,8 +96,9 @@ impl<H: Host> Participant<H> {
                 ..finished()
             }),
             StepAction::Freeze => self.freeze(shard, transaction, scope()?, deadline).await,
-            StepAction::Finish(decision) => {
-                self.finisher.finish(shard, transaction, decision, deadline).await.map(|()| finished())
+            StepAction::Finish(decisions) => {
+                self.finisher.finish(shard, &decisions, deadline).await?;
+                Ok(v1::TransactionStepReply { more_finished: decisions.len() as u32 - 1, ..finished() })
             }
             StepAction::Settle(if_undecided) => self.settle(shard, transaction, if_undecided, deadline).await,
             StepAction::AdvanceClock(version) => {

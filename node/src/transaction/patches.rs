@@ -37,7 +37,7 @@ const BYTES_PER_TURN: usize = 32 << 10;
 
 /// Runs one attempt of a transaction that has patches.
 pub(super) async fn run_with_patches<H: Host>(attempt: Attempt<'_, H>) -> AttemptResult {
-    let Attempt { host, locks, finisher, request, id, ring } = attempt;
+    let Attempt { host, locks, request, id, ring, .. } = attempt;
     let Request { shard, ref transaction, .. } = *request;
     let (session, anchor) = (transaction.request, transaction.position);
     if host
@@ -45,7 +45,7 @@ pub(super) async fn run_with_patches<H: Host>(attempt: Attempt<'_, H>) -> Attemp
         .is_some()
     {
         // The attempt returns the outcome of the earlier copy, before it looks at any operation.
-        return Attempt { host, locks, finisher, request, id, ring }.run().await;
+        return attempt.run().await;
     }
     host.check_owns(shard, HashRange::at(anchor))?;
 
@@ -61,7 +61,7 @@ pub(super) async fn run_with_patches<H: Host>(attempt: Attempt<'_, H>) -> Attemp
         let operations = resolve(host, transaction, stored, bytes_max(request, ring)).await?;
         let transaction = Transaction { operations, lock_owner: Some(owner), ..transaction.clone() };
         let resolved = Request { transaction, contended: request.contended.clone(), ..*request };
-        let result = Attempt { host, locks, finisher, request: &resolved, id, ring }.run().await;
+        let result = Attempt { request: &resolved, ..attempt }.run().await;
         request.contended.swap(&resolved.contended);
         result.map_err(|error| retry_if_changed(&resolved.transaction, error))
     }

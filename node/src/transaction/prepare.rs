@@ -3,10 +3,11 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use futures_util::future::Either;
+use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use krita_node_api::rejection::lock_timeout;
 use krita_node_api::request::KeyOperation;
-use krita_node_api::request::transaction::Transaction;
+use krita_node_api::request::transaction::{Transaction, step_from_wire};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::patch::PatchError;
 use krita_node_machine::command::step::TransactionId;
@@ -24,6 +25,7 @@ use krita_runtime::{Instant, Rng as _};
 
 use crate::transaction::host::{Host, HostExt as _};
 use crate::transaction::lock_manager::conflict;
+use crate::transaction::participant::Participant;
 use crate::transaction::query_checks::check_queries;
 use crate::transaction::wire::{
     STEP_TIMEOUT, fan_out_step, operation_to_wire, range_to_wire, send_step, step_message,
@@ -142,8 +144,9 @@ impl From<Failure> for AttemptError {
 /// shard's hash range, so that no part of the ring is missed.
 ///
 /// A vote to abort ends the phase at once, because other participants may wait for locks.
-pub(super) async fn prepare_all(
-    host: &impl Host,
+pub(super) async fn prepare_all<H: Host>(
+    host: &H,
+    participant: &Participant<H>,
     request: &Request,
     id: TransactionId,
     ring: &ShardRing,
@@ -156,7 +159,7 @@ pub(super) async fn prepare_all(
     let lock_owner = request.transaction.lock_owner.map_or(0, |owner| owner.id);
     let hash_ranges: BTreeMap<_, _> =
         if ranges.is_empty() { BTreeMap::new() } else { ring.shards().collect() };
-    let votes = parts.iter().map(|(shard, part)| {
+    let mut votes = parts.iter().map(|(shard, part)| {
         let operations = part.iter().map(|(_, operation)| operation_to_wire(operation)).collect();
         let ranges = ranges.iter().map(|(_, range)| range_to_wire(range)).collect();
         let step =
@@ -168,11 +171,19 @@ pub(super) async fn prepare_all(
         async move {
             match hash_range {
                 Some(_) => (part, fan_out_step(host, message).await),
+                // A sole participant on this core needs no request. No other vote can end the phase and cancel it.
+                None if parts.len() == 1 && host.leads(*shard) => match step_from_wire(message) {
+                    Ok(step) => (part, Box::pin(participant.step(*shard, step, host.now() + timeout)).await),
+                    Err(failure) => (part, Err(failure)),
+                },
                 None => (part, send_step(host, message).await),
             }
         }
     });
-    let mut votes: FuturesUnordered<_> = votes.collect();
+    let mut votes = match parts.len() {
+        1 => Either::Left(stream::once(Box::pin(votes.next().expect("there is one part")))),
+        _ => Either::Right(votes.collect::<FuturesUnordered<_>>()),
+    };
     let (mut above, mut unavailable) = (0, None::<Failure>);
     let mut found = vec![RangeDigest::default(); ranges.len()];
     while let Some((part, vote)) = votes.next().await {

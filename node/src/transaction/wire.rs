@@ -57,7 +57,10 @@ pub(crate) async fn send_step(
     step: v1::TransactionStep,
 ) -> Result<v1::TransactionStepReply, Failure> {
     tracing::trace!(name: events::TRANSACTION_STEP_SENT, shard = step.shard, "sending a transaction step");
-    send(host, step, Tenant::default()).await
+    let (shard, timeout) = (ShardNumber(step.shard), Duration::from_millis(step.timeout_ms.into()));
+    let response = host.send_step(shard, step.encode_to_vec().into(), timeout).await?;
+    v1::TransactionStepReply::decode(response)
+        .map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
 }
 
 /// Like [`send_step`], for one of the steps that a task sends to many shards at once.

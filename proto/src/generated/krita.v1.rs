@@ -5411,6 +5411,10 @@ pub struct TransactionStep {
     /// the shard's number.
     #[prost(message, optional, tag = "12")]
     pub hash_range: ::core::option::Option<HashRange>,
+    /// With `commit`: the decisions of further transactions, at most 255. An earlier release ignores them, so the sender
+    /// must check `more_finished` in the reply.
+    #[prost(message, repeated, tag = "74")]
+    pub more_decisions: ::prost::alloc::vec::Vec<TransactionDecision>,
     #[prost(oneof = "transaction_step::Step", tags = "3, 4, 5, 7, 8, 10")]
     pub step: ::core::option::Option<transaction_step::Step>,
 }
@@ -5437,6 +5441,16 @@ pub mod transaction_step {
         #[prost(uint32, tag = "10")]
         ListLocks(u32),
     }
+}
+/// The fields are those of a TransactionStep.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransactionDecision {
+    #[prost(message, optional, tag = "1")]
+    pub transaction: ::core::option::Option<TransactionId>,
+    #[prost(bool, tag = "2")]
+    pub commit: bool,
+    #[prost(uint64, tag = "3")]
+    pub commit_version: u64,
 }
 /// A transaction's operations on one shard.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5474,6 +5488,9 @@ pub struct TransactionStepReply {
     /// With `contended`: the coordinator shard of the lock's holder; 0 = it has none.
     #[prost(uint32, tag = "7")]
     pub blocking_shard: u32,
+    /// The number of `more_decisions` that the shard has applied: all of them, or none in an earlier release.
+    #[prost(uint32, tag = "74")]
+    pub more_finished: u32,
 }
 /// `keys` and `digest` as in OperationCheckRange, for one shard's keys. Counting stops at one more than the expected
 /// total for all shards.

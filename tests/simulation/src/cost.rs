@@ -45,6 +45,11 @@ const UPGRADED_WITHIN: Duration = Duration::from_secs(5);
 /// # Panics
 /// If a call fails.
 pub fn run(stages: &[Stage]) {
+    run_between(stages, |_, _, _| begin_or_end());
+}
+
+/// Like [`run`]. Calls `boundary` before and after each stage, with the clients' host and the nodes' addresses.
+pub(crate) fn run_between(stages: &[Stage], mut boundary: impl FnMut(&Simulation, HostId, &[String])) {
     let mut plan = Plan::draw(&Random::new(SEED));
     (plan.nodes, plan.shards, plan.cores_max, plan.leader_lease) = (3, SHARDS, 1, true);
     (plan.segment_bytes, plan.checkpoint_after_bytes, plan.value_cache_bytes) =
@@ -90,9 +95,9 @@ pub fn run(stages: &[Stage]) {
             clients = run_stage(Stage { calls_each: 2, ..*stage }, &simulation, host, clients);
         }
         simulation.run_for(REST);
-        begin_or_end();
+        boundary(&simulation, host, &options.nodes);
         clients = run_stage(*stage, &simulation, host, clients);
-        begin_or_end();
+        boundary(&simulation, host, &options.nodes);
     }
 }
 

@@ -54,6 +54,7 @@ pub mod contention;
 pub mod corrupt_log;
 pub mod corruption;
 pub mod cost;
+pub mod cost_counts;
 pub mod counts;
 pub mod distant_nodes;
 pub mod expiry_watch;

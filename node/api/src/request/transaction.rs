@@ -22,6 +22,9 @@ use crate::request::{
     batch_operation, check_distinct, check_range, malformed,
 };
 
+/// The most decisions in one step.
+pub const DECISIONS_MAX: usize = 256;
+
 /// Operations on the keys of any shards, which apply atomically.
 #[derive(Clone, Debug)]
 pub struct Transaction {
@@ -117,7 +120,8 @@ pub enum StepAction {
     },
     /// Blocks writes to the shard.
     Freeze,
-    Finish(Decision),
+    /// Applies the decisions of the step's transaction and of any others, in order.
+    Finish(Vec<(TransactionId, Decision)>),
     /// Makes every later version greater than this one. This step does not belong to a transaction.
     AdvanceClock(u64),
     /// Lists at most this many locks. This step does not belong to a transaction.
@@ -202,20 +206,18 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
 }
 
 pub(super) fn decode_step(body: &Bytes) -> Decoded {
-    use v1::transaction_step::Step;
     let message = v1::TransactionStep::decode(body.clone()).map_err(malformed)?;
-    let route = Route::to_shard(ShardNumber(message.shard))?;
+    let (route, timeout_ms) = (Route::to_shard(ShardNumber(message.shard))?, message.timeout_ms);
+    Ok(Checked::new(route, ShardOperation::Step(Box::new(step_from_wire(message)?)), timeout_ms))
+}
+
+/// Validates a step.
+pub fn step_from_wire(message: v1::TransactionStep) -> Result<StepRequest, Failure> {
+    use v1::transaction_step::Step;
     let unknown = || Failure::invalid("the transaction step is not supported by this node");
     let step = message.step.ok_or_else(unknown)?;
     let id = message.transaction.or(matches!(step, Step::ListLocks(_)).then(v1::TransactionId::default));
-    let id = id.ok_or_else(unknown)?;
-    let transaction = TransactionId {
-        deadline_ms: id.deadline_ms,
-        number: id.number,
-        coordinator: ShardNumber(id.home),
-        began_ms: id.began_ms,
-        read_only: id.read_only,
-    };
+    let transaction = id_from_wire(id.ok_or_else(unknown)?);
     let action = match step {
         Step::Prepare(prepare) => StepAction::Prepare {
             clearance: (prepare.checked_index != 0)
@@ -223,8 +225,10 @@ pub(super) fn decode_step(body: &Bytes) -> Decoded {
             operations: without_patches(operations_of(prepare.operations, is_unsupported_in_prepare)?)?,
             ranges: prepare.ranges.into_iter().map(scanned).collect::<Result<_, _>>()?,
         },
-        Step::Commit(true) => StepAction::Finish(Decision::Commit { version: message.commit_version }),
-        Step::Commit(false) => StepAction::Finish(Decision::Abort),
+        Step::Commit(commit) => {
+            let first = (transaction, decision_of(commit, message.commit_version));
+            StepAction::Finish(decisions_of(first, message.more_decisions)?)
+        }
         Step::AdvanceClock(version) => StepAction::AdvanceClock(version),
         Step::Settle(true) => StepAction::Settle(IfUndecided::Abort),
         Step::Settle(false) => StepAction::Settle(IfUndecided::Report),
@@ -232,13 +236,29 @@ pub(super) fn decode_step(body: &Bytes) -> Decoded {
         Step::ListLocks(limit) => StepAction::ListLocks(limit as usize),
     };
     let hash_range = message.hash_range.as_ref().map(Route::hash_range).transpose()?;
-    let operation = ShardOperation::Step(Box::new(StepRequest {
-        transaction,
-        action,
-        hash_range,
-        lock_owner: message.lock_owner,
-    }));
-    Ok(Checked::new(route, operation, message.timeout_ms))
+    Ok(StepRequest { transaction, action, hash_range, lock_owner: message.lock_owner })
+}
+
+fn decision_of(commit: bool, version: u64) -> Decision {
+    if commit { Decision::Commit { version } } else { Decision::Abort }
+}
+
+fn decisions_of(
+    first: (TransactionId, Decision),
+    more: Vec<v1::TransactionDecision>,
+) -> Result<Vec<(TransactionId, Decision)>, Failure> {
+    if more.len() >= DECISIONS_MAX {
+        return Err(Failure::invalid(format!(
+            "a transaction step must have at most {DECISIONS_MAX} decisions"
+        )));
+    }
+    let mut decisions = Vec::with_capacity(1 + more.len());
+    decisions.push(first);
+    for v1::TransactionDecision { transaction, commit, commit_version } in more {
+        let id = transaction.ok_or_else(|| Failure::invalid("a decision must name its transaction"))?;
+        decisions.push((id_from_wire(id), decision_of(commit, commit_version)));
+    }
+    Ok(decisions)
 }
 
 fn scanned(wire: v1::OperationCheckRange) -> Result<ScannedRange, Failure> {
@@ -308,6 +328,16 @@ fn without_patches(operations: Vec<KeyOperation>) -> Result<Vec<KeyOperation>, F
     match operations.iter().any(|operation| operation.action.is_patch()) {
         true => Err(Failure::invalid("a prepare must not contain a patch")),
         false => Ok(operations),
+    }
+}
+
+fn id_from_wire(id: v1::TransactionId) -> TransactionId {
+    TransactionId {
+        deadline_ms: id.deadline_ms,
+        number: id.number,
+        coordinator: ShardNumber(id.home),
+        began_ms: id.began_ms,
+        read_only: id.read_only,
     }
 }
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::Change;
 use krita_node_api::metrics::CoreMetrics;
-use krita_node_api::request::transaction::ScannedRange;
+use krita_node_api::request::transaction::{ScannedRange, StepAction};
 use krita_node_api::request::{
     ClientRequest, KeyOperation, KeyOperationExt as _, ShardOperation, ShardRequest,
 };
@@ -74,6 +74,12 @@ pub(super) struct FakeShard {
     pub(super) is_cut_off: Cell<bool>,
     /// The shard is no longer in the map.
     pub(super) is_removed: Cell<bool>,
+    /// The shard's leader cannot confirm that it has applied its predecessor's entries.
+    pub(super) is_behind: Cell<bool>,
+    /// The shard runs a release that knows only one decision per step.
+    pub(super) is_earlier_release: Cell<bool>,
+    /// The number of steps that were sent to the shard.
+    pub(super) steps: Cell<usize>,
     service: OnceCell<TransactionService<FakeHost>>,
 }
 
@@ -203,7 +209,12 @@ impl FakeCluster {
                     .transact(request.tenant, shard, *transaction, deadline, responder)
                     .await;
             }
-            ShardOperation::Step(step) => {
+            ShardOperation::Step(mut step) => {
+                if let StepAction::Finish(decisions) = &mut step.action
+                    && self.shard(shard.0).is_earlier_release.get()
+                {
+                    decisions.truncate(1);
+                }
                 service.participant.clone().execute(shard, *step, deadline, responder).await
             }
             ShardOperation::Lock(lock) => {
@@ -388,8 +399,11 @@ impl Host for FakeHost {
         unreachable!("no quota is exceeded")
     }
 
-    async fn barrier(&self, _: ShardNumber, _: Instant) -> Result<(), Failure> {
-        Ok(())
+    async fn barrier(&self, shard: ShardNumber, _: Instant) -> Result<(), Failure> {
+        match self.cluster().shard(shard.0).is_behind.get() {
+            true => Err(Failure::deadline()),
+            false => Ok(()),
+        }
     }
 
     async fn resolve_conditions(
@@ -442,6 +456,11 @@ impl Host for FakeHost {
             (FrameKind::Error, body) => Err(Failure::from_wire(v1::Error::decode(body).unwrap())),
             (_, body) => Ok(body),
         }
+    }
+
+    async fn send_step(&self, shard: ShardNumber, body: Bytes, _: Duration) -> Result<Bytes, Failure> {
+        self.cluster().shard(shard.0).steps.update(|steps| steps + 1);
+        self.send(FrameKind::TransactionStep, body, Tenant::default()).await
     }
 
     async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure> {

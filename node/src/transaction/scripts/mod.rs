@@ -49,6 +49,7 @@ use krita_runtime::{Spawn as _, TaskClass};
 use crate::transaction::host::Host as _;
 use crate::transaction::wire::{STEP_TIMEOUT, send, step_message, step_message_for_part};
 
+mod batches;
 mod fake_cluster;
 
 use fake_cluster::{FakeCluster, SHARD_COUNT, digest};

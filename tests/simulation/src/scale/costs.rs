@@ -1,7 +1,5 @@
 //! Measures the cost of the operations that involve every shard. They run one at a time on an idle cluster.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,14 +10,14 @@ use krita_proto::v1::operation::Operation;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
 use kritaclient::core::parts::{SnapshotViews, page_in};
-use tracing::{Event, Subscriber};
 use tracing_subscriber::filter::filter_fn;
-use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
+use tracing_subscriber::layer::{Layer, SubscriberExt};
 
 use super::world::{SLICES, WRITE, World, address_of, owners};
 use crate::background::sum_of_metric;
 use crate::client::node_status;
 use crate::cluster::CLUSTER_NAME;
+use crate::cost_counts::Counter;
 use crate::placement::slice_of;
 use crate::scenario::client::{put, wrap};
 
@@ -86,18 +84,18 @@ struct Meter<'a> {
 
 impl Meter<'_> {
     fn cost_of<T>(&self, operation: impl FnOnce() -> T) -> (Cost, T) {
-        let (before, steps) = (self.totals(), Arc::new(AtomicU64::new(0)));
+        let (before, steps) = (self.totals(), Counter::default());
         let is_step = filter_fn(|event| {
             [events::TRANSACTION_STEP_SENT, events::CUT_REQUEST_SENT].contains(&event.name())
         });
-        let counting = tracing_subscriber::registry().with(Counter(steps.clone()).with_filter(is_step));
+        let counting = tracing_subscriber::registry().with(steps.clone().with_filter(is_step));
         let result = tracing::subscriber::with_default(counting, || {
             let result = operation();
             self.world.run_for(AFTERMATH);
             result
         });
         let after = self.totals();
-        let requests = after.requests - before.requests + steps.load(Ordering::Relaxed);
+        let requests = after.requests - before.requests + steps.get();
         (Cost { requests, log_entries: after.log_entries - before.log_entries }, result)
     }
 
@@ -114,14 +112,5 @@ impl Meter<'_> {
             }
             Cost { requests: sum_of_metric(&runtime, &addresses, "krita_requests_total").await, log_entries }
         })
-    }
-}
-
-/// Counts log events.
-struct Counter(Arc<AtomicU64>);
-
-impl<S: Subscriber> Layer<S> for Counter {
-    fn on_event(&self, _: &Event<'_>, _: Context<'_, S>) {
-        self.0.fetch_add(1, Ordering::Relaxed);
     }
 }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use krita_simulation::cost;
+use krita_simulation::{cost, cost_counts};
 use krita_tests::callgrind;
 use krita_tests::process::run;
 use krita_tests::stage::{Stage, Work};
@@ -107,6 +107,18 @@ fn a_transaction_on_one_shard_costs_little_more_than_a_batch() {
         println!("{}: {transaction:.0} instructions, {times:.2} times a batch's {batch:.0}", stage[1]);
         assert!(batch > 0.0 && times <= TRANSACTION_MAX, "{times:.2} times a batch");
     }
+}
+
+/// Alone, a transfer's three entries take four Raft messages each, and its two steps a request each.
+#[test]
+fn transfers_share_messages_under_load_and_a_lone_one_never_waits() {
+    let busy = Stage { work: Work::Transfer, clients: 64, calls_each: 4 };
+    let counts = cost_counts::count(&[Stage { clients: 1, calls_each: 10, ..busy }, busy]);
+    println!("{counts:#?}");
+    let (lone, busy) = (counts[0], counts[1]);
+    assert!(lone.held_steps == 0.0 && lone.raft_messages >= 8.0, "{lone:?}");
+    assert!(busy.held_steps > 1.0 && (2.5..=3.1).contains(&busy.log_entries), "{busy:?}");
+    assert!(busy.raft_messages <= 5.0 && busy.step_requests <= 1.0, "{busy:?}");
 }
 
 /// The workload that the next test measures. On its own, it checks only that the requests succeed.

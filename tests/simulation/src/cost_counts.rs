@@ -1,0 +1,84 @@
+//! Counts the messages and log entries of the stages of [`crate::cost`]. Unlike instructions, these counts need no
+//! profiler and do not depend on the compiler.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use krita_node::base::events;
+use krita_runtime::sim::SimRuntime;
+use krita_tests::stage::Stage;
+use tracing::{Event, Subscriber};
+use tracing_subscriber::filter::filter_fn;
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
+
+use crate::background::sum_of_metric;
+use crate::client::node_status;
+use crate::cluster::CLUSTER_NAME;
+use crate::cost::run_between;
+
+/// What all nodes did for one call of a stage, on average.
+#[derive(Clone, Copy, Debug)]
+pub struct Counts {
+    /// The entries that data shards committed.
+    pub log_entries: f64,
+    /// The Raft messages that were sent, including heartbeats.
+    pub raft_messages: f64,
+    /// The requests with steps of transactions.
+    pub step_requests: f64,
+    /// The steps that waited for a log write before they were replicated.
+    pub held_steps: f64,
+}
+
+/// Runs the stages, and returns the counts of each.
+pub fn count(stages: &[Stage]) -> Vec<Counts> {
+    let (requests, held) = (Counter::default(), Counter::default());
+    let named = |name: &'static str| filter_fn(move |event| event.name() == name);
+    let counting = tracing_subscriber::registry()
+        .with(requests.clone().with_filter(named(events::TRANSACTION_STEP_SENT)))
+        .with(held.clone().with_filter(named(events::APPENDS_HELD)));
+    let mut totals = Vec::new();
+    tracing::subscriber::with_default(counting, || {
+        run_between(stages, |simulation, host, addresses| {
+            let addresses = addresses.to_vec();
+            let (entries, messages) =
+                simulation.block_on(host, |runtime| entries_and_messages(runtime, addresses));
+            totals.push([entries, messages, requests.get(), held.get()]);
+        });
+    });
+    let counts = totals.chunks(2).zip(stages).map(|(pair, stage)| {
+        let calls = (stage.clients * stage.calls_each) as f64;
+        let [log_entries, raft_messages, step_requests, held_steps] =
+            std::array::from_fn(|count| (pair[1][count] - pair[0][count]) as f64 / calls);
+        Counts { log_entries, raft_messages, step_requests, held_steps }
+    });
+    counts.collect()
+}
+
+async fn entries_and_messages(runtime: SimRuntime, addresses: Vec<String>) -> (u64, u64) {
+    let messages = sum_of_metric(&runtime, &addresses, "krita_raft_messages_total{direction=\"sent\"").await;
+    let mut entries = 0;
+    for address in &addresses {
+        let status = node_status(&runtime, CLUSTER_NAME, address, &mut None, Duration::from_secs(1)).await;
+        let shards = status.expect("every member responds").shards.into_iter();
+        let led = shards.filter(|shard| shard.shard != 0 && shard.role == "leader");
+        entries += led.map(|shard| shard.commit_index).sum::<u64>();
+    }
+    (entries, messages)
+}
+
+/// Counts log events.
+#[derive(Clone, Default)]
+pub(crate) struct Counter(Arc<AtomicU64>);
+
+impl Counter {
+    pub(crate) fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl<S: Subscriber> Layer<S> for Counter {
+    fn on_event(&self, _: &Event<'_>, _: Context<'_, S>) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+}
