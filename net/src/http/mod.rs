@@ -7,9 +7,10 @@
 //!
 //! `server` runs hyper, which implements the protocols; `stream` connects it with our streams; `monitor` enforces the
 //! time limits of one connection, and `multiplex` bounds its HTTP/2 streams; `body` has the two kinds of body,
-//! `options` the limits.
+//! `options` the limits. `cork` combines the writes of HTTP/2.
 
 mod body;
+mod cork;
 mod monitor;
 mod multiplex;
 mod options;
@@ -82,6 +83,9 @@ pub enum HttpEnd {
     /// The peer violated the HTTP protocol, or the stream failed.
     #[error("HTTP protocol error: {0}")]
     Protocol(#[source] hyper::Error),
+    /// A response could not be sent.
+    #[error("cannot write to the connection: {0}")]
+    Write(#[source] std::io::Error),
     /// The headers of a request were not complete in time.
     #[error("timed out waiting for the request headers")]
     SlowHeaders,

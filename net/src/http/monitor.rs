@@ -248,7 +248,10 @@ impl Monitor {
             return;
         }
         self.waiting_bytes.set(self.waiting_bytes.get() - bytes);
-        self.taken_at.set(self.clock.now());
+        // The next backlog sets the time again.
+        if self.waiting_bytes.get() > 0 {
+            self.taken_at.set(self.clock.now());
+        }
         self.chatter.renew();
         self.capacity.wake_all();
     }

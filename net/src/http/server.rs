@@ -16,13 +16,14 @@ use hyper::server::conn::{http1, http2};
 use krita_runtime::{Instant, Notify, TaskClass, timeout};
 
 use super::body::{BodyRules, IncomingBody, OutgoingBody, UNMETERED_HTTP2_BYTES};
+use super::cork::Corked;
 use super::monitor::{Active, DynClock, Monitor};
 use super::multiplex::Multiplex;
-use super::stream::{HttpStream, RequestLine, SCRATCH_BYTES, Scratch};
+use super::stream::{HttpStream, SCRATCH_BYTES, Scratch};
 use super::{HttpConnection, HttpEnd, HttpOptions, HttpPeer, HttpService, HttpVersion};
 use crate::NetRuntime;
 use crate::memory::{Lane, MemoryBudget, NO_OWNER, Reservation, UNMETERED_BYTES, WAIT_MAX};
-use crate::transport::{UPLOAD_LIMITS, linger_within};
+use crate::transport::{Transport, UPLOAD_LIMITS, linger_within};
 
 /// The time limit for closing a connection gracefully.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -145,22 +146,22 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
             )),
         });
         let calls = Calls { server: self.clone(), rules };
-        let stream = HttpStream {
-            transport,
-            received,
-            monitor: monitor.clone(),
-            scratch: self.scratch.clone(),
-            line: RequestLine::default(),
-        };
         match version {
-            HttpVersion::One => self.serve_http1(stream, calls, &monitor).await,
-            HttpVersion::Two => self.serve_http2(stream, calls, &monitor).await,
+            HttpVersion::One => {
+                let stream = HttpStream::new(transport, received, monitor.clone(), self.scratch.clone());
+                self.serve_http1(stream, calls, &monitor).await
+            }
+            HttpVersion::Two => {
+                let stream =
+                    HttpStream::new(Corked::new(transport), received, monitor.clone(), self.scratch.clone());
+                self.serve_http2(stream, calls, &monitor).await
+            }
         }
     }
 
     async fn serve_http1(
         &self,
-        stream: HttpStream<R::Stream>,
+        stream: HttpStream<Transport<R::Stream>>,
         calls: Calls<R, S>,
         monitor: &Monitor,
     ) -> Result<(), HttpEnd> {
@@ -218,7 +219,7 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
 
     async fn serve_http2(
         &self,
-        stream: HttpStream<R::Stream>,
+        stream: HttpStream<Corked<Transport<R::Stream>>>,
         calls: Calls<R, S>,
         monitor: &Monitor,
     ) -> Result<(), HttpEnd> {
@@ -237,6 +238,7 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_send_buf_size(SEND_BUFFER_BYTES);
+        let cork = stream.transport.clone();
         let mut connection = std::pin::pin!(builder.serve_connection(stream, calls));
         let mut shutdown = Shutdown::default();
         poll_fn(|context| {
@@ -245,8 +247,12 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
                 if shutdown.should_close(self, monitor) {
                     connection.as_mut().graceful_shutdown();
                 }
-                if let Poll::Ready(ended) = connection.as_mut().poll(context) {
-                    return Poll::Ready(ended.map_err(HttpEnd::Protocol));
+                match (connection.as_mut().poll(context), cork.poll_uncork(context)) {
+                    (Poll::Ready(ended), _) => return Poll::Ready(ended.map_err(HttpEnd::Protocol)),
+                    (Poll::Pending, Poll::Ready(Err(error))) => {
+                        return Poll::Ready(Err(HttpEnd::Write(error)));
+                    }
+                    (Poll::Pending, Poll::Ready(Ok(())) | Poll::Pending) => {}
                 }
                 match shutdown.poll(self, monitor, context) {
                     Poll::Ready(Some(end)) => return Poll::Ready(Err(end)),

@@ -9,10 +9,8 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use futures_util::io::{AsyncRead, AsyncWrite};
 use hyper::rt::ReadBufCursor;
-use krita_runtime::Stream;
 
 use super::monitor::Monitor;
-use crate::transport::Transport;
 
 /// Size of the buffer that all connections of a core read through.
 pub(super) const SCRATCH_BYTES: usize = 64 * 1024;
@@ -21,18 +19,24 @@ pub(super) const SCRATCH_BYTES: usize = 64 * 1024;
 pub(super) type Scratch = Rc<RefCell<Box<[u8]>>>;
 
 /// A stream for hyper; see the module.
-pub(super) struct HttpStream<S> {
-    pub(super) transport: Transport<S>,
+pub(super) struct HttpStream<T> {
+    pub(super) transport: T,
     /// Bytes that were read to detect the protocol. Reads return them first.
-    pub(super) received: Bytes,
-    pub(super) monitor: Rc<Monitor>,
-    pub(super) scratch: Scratch,
-    pub(super) line: RequestLine,
+    received: Bytes,
+    monitor: Rc<Monitor>,
+    scratch: Scratch,
+    line: RequestLine,
+}
+
+impl<T> HttpStream<T> {
+    pub(super) fn new(transport: T, received: Bytes, monitor: Rc<Monitor>, scratch: Scratch) -> Self {
+        Self { transport, received, monitor, scratch, line: RequestLine::default() }
+    }
 }
 
 /// How much of the current HTTP/1.1 request line has been read.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum RequestLine {
+enum RequestLine {
     #[default]
     Awaited,
     Begun,
@@ -64,7 +68,7 @@ impl RequestLine {
     }
 }
 
-impl<S: Stream> hyper::rt::Read for HttpStream<S> {
+impl<T: AsyncRead + Unpin> hyper::rt::Read for HttpStream<T> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -95,7 +99,7 @@ impl<S: Stream> hyper::rt::Read for HttpStream<S> {
     }
 }
 
-impl<S: Stream> hyper::rt::Write for HttpStream<S> {
+impl<T: AsyncWrite + Unpin> hyper::rt::Write for HttpStream<T> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -39,7 +39,7 @@ impl<R: Runtime> HttpFrontEnd<R> {
     pub(super) async fn serve(&self, connection: HttpConnection<R>) {
         match self.server.serve(connection).await {
             Ok(()) => {}
-            Err(end @ (HttpEnd::Protocol(_) | HttpEnd::Idle | HttpEnd::Closing)) => {
+            Err(end @ (HttpEnd::Protocol(_) | HttpEnd::Write(_) | HttpEnd::Idle | HttpEnd::Closing)) => {
                 tracing::debug!(%end, "HTTP connection ended");
             }
             Err(end) => tracing::info!(%end, "HTTP connection ended"),
