@@ -197,13 +197,14 @@ impl<R: Runtime> Admission<R> {
     /// Authenticates a token. A well-formed but unknown token may have just been created, so this waits briefly for
     /// newer metadata.
     async fn await_token(&self, token: &str) -> Result<Caller, Failure> {
-        let until = self.runtime.now() + NEW_TOKEN_WAIT_MAX;
+        let mut until = None;
         loop {
             match self.authorizer.authenticate(token) {
                 Err(failure)
                     if failure.code == ErrorCode::Unauthenticated
                         && Token::has_form(token)
-                        && self.runtime.now() < until =>
+                        && self.runtime.now()
+                            < *until.get_or_insert_with(|| self.runtime.now() + NEW_TOKEN_WAIT_MAX) =>
                 {
                     self.runtime.sleep(NEW_TOKEN_INTERVAL).await;
                 }

@@ -215,12 +215,12 @@ impl<R: Runtime> Executor<R> {
         let began = self.runtime.now();
         let deadline = began + self.timeout_of(&request);
         let mut leaderless_until = deadline.min(began + RETRY_DURATION_MAX);
+        let mut left = deadline.since(began);
         loop {
-            let failure =
-                match self.attempt(backend, &request, deadline.since(self.runtime.now()), scope).await {
-                    Err(failure) if failure.is_transient() => failure,
-                    result => return result,
-                };
+            let failure = match self.attempt(backend, &request, left, scope).await {
+                Err(failure) if failure.is_transient() => failure,
+                result => return result,
+            };
             let now = self.runtime.now();
             if failure.is_redirect() {
                 leaderless_until = deadline.min(now + RETRY_DURATION_MAX);
@@ -229,6 +229,7 @@ impl<R: Runtime> Executor<R> {
                 return Err(failure);
             }
             self.runtime.sleep(RETRY_INTERVAL).await;
+            left = deadline.since(self.runtime.now());
             if let Authorized::Shard(request) = &mut request
                 && let Some(decoded) = backend.decode(request.kind, &request.body, false, request.timeout)
             {
@@ -285,9 +286,13 @@ impl<R: Runtime> Executor<R> {
     /// answered.
     async fn await_response(
         &self,
-        receiver: oneshot::Receiver<Response>,
+        mut receiver: oneshot::Receiver<Response>,
         read_timeout: Option<Duration>,
     ) -> Result<Response, Failure> {
+        // A leader on this core serves most reads at once, and they need no timer.
+        if let Ok(Some(response)) = receiver.try_recv() {
+            return Ok(response);
+        }
         let response = match read_timeout {
             Some(limit) => {
                 timeout(&self.runtime, limit + READ_GRACE, receiver).await.map_err(|_| Failure::deadline())?

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_net::http::{HeaderMap, Uri, header};
+use krita_net::http::{HeaderMap, HeaderName, Uri, header};
 use krita_net::{Lane, MemoryBudget};
 use krita_node_api::access::{Auditor, Authorizer, Caller, Origin};
 use krita_node_api::context::{Lifecycle, LocalNode, MetaView, RunningConfig};
@@ -37,13 +37,13 @@ use crate::rest::cors::Cors;
 use crate::survey::Listers;
 use crate::throttle::{self, Part, Throttle};
 use crate::watch_memory::WatchMemory;
-use crate::{Handles, host_check, idempotency};
+use crate::{Handles, host_check, idempotency, routing};
 
 /// The header (or gRPC metadata) that carries a token, as an alternative to `authorization: Bearer`.
-pub(super) const TOKEN_HEADER: &str = "token";
+pub(super) const TOKEN_HEADER: HeaderName = HeaderName::from_static("token");
 
 /// The header (or gRPC metadata) in which a client may name the cluster that it expects.
-const CLUSTER_HEADER: &str = "krita-cluster";
+const CLUSTER_HEADER: HeaderName = HeaderName::from_static("krita-cluster");
 
 /// What the HTTP handlers of one core share.
 pub(crate) struct Gateway<R: Runtime> {
@@ -171,7 +171,12 @@ impl<R: Runtime> Gateway<R> {
     ) -> Result<Bytes, Failure> {
         let mut meter = self.metrics.meter_message(kind, &body);
         meter.report_to(caller.span());
-        meter.observe(self.execute_in_scope(caller, kind, body, limit, Scope::Whole(&meter)).await)
+        let reply =
+            meter.observe(self.execute_in_scope(caller, kind, body, limit, Scope::Whole(&meter)).await)?;
+        if let Some(slot) = caller.leader_slot() {
+            slot.set(routing::leader_in(kind, reply.clone()));
+        }
+        Ok(reply)
     }
 
     /// Starts to measure a request that takes several calls of [`Self::execute_part`]. The request is counted as one

@@ -44,6 +44,7 @@ mod queues;
 pub mod range_request;
 mod released_clients;
 mod rest;
+mod routing;
 mod scanning;
 mod settling;
 mod slice_view;

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use krita_node_base::auth::TokenDigest;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
+use krita_proto::v1::ServedBy;
 
 use crate::tracer::Span;
 
@@ -36,6 +37,8 @@ pub struct RemoteCaller {
     span: Option<Rc<Span>>,
     /// See [`Caller::units_spent`].
     units_spent: Cell<u64>,
+    /// See [`Caller::leader_slot`].
+    leader_slot: Option<Rc<Cell<Option<ServedBy>>>>,
 }
 
 /// The idempotency key of a REST or gRPC request.
@@ -67,6 +70,7 @@ impl Caller {
             units_spent: Cell::new(0),
             idempotency: None,
             span: None,
+            leader_slot: None,
         }))
     }
 
@@ -80,6 +84,7 @@ impl Caller {
             units_spent: remote.units_spent.clone(),
             idempotency,
             span: remote.span.clone(),
+            leader_slot: remote.leader_slot.clone(),
         }))
     }
 
@@ -93,6 +98,18 @@ impl Caller {
     #[inline]
     pub fn span(&self) -> Option<&Rc<Span>> {
         if let Self::Remote(remote) = self { remote.span.as_ref() } else { None }
+    }
+
+    /// Requests a routing hint. The caller must have an origin, and must not have been cloned.
+    pub fn set_leader_slot(&mut self, slot: Rc<Cell<Option<ServedBy>>>) {
+        let Self::Remote(remote) = self else { unreachable!("only a client requests routing hints") };
+        Rc::get_mut(remote).expect("the caller has just been admitted").leader_slot = Some(slot);
+    }
+
+    /// Where to record the leader that has served the caller's request, if the caller wants a routing hint.
+    #[inline]
+    pub fn leader_slot(&self) -> Option<&Cell<Option<ServedBy>>> {
+        if let Self::Remote(remote) = self { remote.leader_slot.as_deref() } else { None }
     }
 
     /// The idempotency key of the caller's request.

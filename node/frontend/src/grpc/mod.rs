@@ -39,6 +39,7 @@ use crate::admission::too_many_connections;
 use crate::gateway::Gateway;
 use crate::http::origin;
 use crate::idempotency;
+use crate::routing::Routing;
 use crate::throttle::Unread;
 
 /// The name of Krita's own service.
@@ -62,6 +63,7 @@ struct Call<R: Runtime> {
     encoding: Encoding,
     /// When the caller stops waiting.
     deadline: Option<Instant>,
+    routing: Option<Routing>,
 }
 
 impl<R: Runtime> Call<R> {
@@ -70,10 +72,15 @@ impl<R: Runtime> Call<R> {
         if self.origin.is_surplus {
             return Err(too_many_connections().into());
         }
-        let admitted = self.gateway.authenticate(&self.headers, self.origin).await;
-        let (anonymous, event) = (Caller::Anonymous.at(self.origin), || AuditEvent::new(self.uri.path(), ""));
-        let mut caller =
-            self.gateway.auditor().record_if_denied(&anonymous, event, admitted)?.at(self.origin);
+        let admitted = self.gateway.authenticate(&self.headers, self.origin).await.or_else(|failure| {
+            let (anonymous, event) =
+                (Caller::Anonymous.at(self.origin), || AuditEvent::new(self.uri.path(), ""));
+            self.gateway.auditor().record_if_denied(&anonymous, event, Err(failure))
+        });
+        let mut caller = admitted?.at(self.origin);
+        if let Some(routing) = &self.routing {
+            routing.attach_to(&mut caller);
+        }
         let method = || self.uri.path().trim_start_matches('/').to_owned().into();
         self.gateway.begin_span(&mut caller, &self.headers, "grpc", method);
         self.memory_owner.set(caller.memory_owner());
@@ -146,8 +153,9 @@ pub(crate) async fn serve<R: Runtime>(
         framing::require_protobuf(&head.headers)?;
         let encoding = Encoding::of(&head.headers)?;
         let deadline = framing::timeout(&head.headers)?.map(|timeout| gateway.runtime().now() + timeout);
+        let routing = Routing::requested(&head.headers)?;
         let call = Call {
-            gateway,
+            gateway: gateway.clone(),
             headers: head.headers,
             uri: head.uri,
             origin: origin(&body),
@@ -155,8 +163,13 @@ pub(crate) async fn serve<R: Runtime>(
             limited: OnceCell::new(),
             encoding,
             deadline,
+            routing: routing.clone(),
         };
-        dispatch(call, body).await
+        let mut response = dispatch(call, body).await?;
+        if let Some(routing) = routing {
+            routing.add_hint(&gateway, response.headers_mut());
+        }
+        Ok(response)
     };
     outcome.await.unwrap_or_else(|status: Status| status.trailers_only())
 }

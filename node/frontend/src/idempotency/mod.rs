@@ -6,7 +6,7 @@ use std::mem::take;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_net::http::HeaderMap;
+use krita_net::http::{HeaderMap, HeaderName};
 use krita_node_api::access::{Caller, Idempotency};
 use krita_node_api::request::long_poll::LongPoll;
 use krita_node_api::request::malformed;
@@ -32,7 +32,7 @@ use crate::gateway::Gateway;
 mod tests;
 
 /// The name of the HTTP header or gRPC metadata that carries the idempotency key.
-pub(super) const KEY_HEADER: &str = "idempotency-key";
+pub(super) const KEY_HEADER: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// The longest idempotency key, in bytes.
 pub(super) const KEY_BYTES_MAX: usize = 255;

@@ -1,6 +1,6 @@
 //! Tests of the requests that the front ends send to the fake backend for a write with an idempotency key.
 
-use krita_net::http::{HeaderName, HeaderValue};
+use krita_net::http::HeaderValue;
 use krita_node_api::access::testing::{encode, state_with_tokens};
 use krita_node_api::rejection::refusal_of;
 use krita_node_machine::Outcome;
@@ -137,8 +137,7 @@ fn a_client_cannot_attach_a_receipt_itself() {
 fn idempotency_keys_are_scoped_to_their_token_and_limited_in_length() {
     assert_ne!(id_of("token:a", "k"), id_of("token:b", "k"));
     let parse = |values: &[&str]| {
-        let header =
-            |value: &&str| (HeaderName::from_static(KEY_HEADER), HeaderValue::from_str(value).unwrap());
+        let header = |value: &&str| (KEY_HEADER, HeaderValue::from_str(value).unwrap());
         key_of(&values.iter().map(header).collect::<HeaderMap>()).ok().map(str::to_owned)
     };
     assert_eq!([parse(&["k"]), parse(&["\"k\""])], [Some("k".to_owned()), Some("k".to_owned())]);

@@ -114,8 +114,8 @@ const SHARDS: Operation = Operation {
     endpoint: Endpoint::Shards,
     id: "shards",
     summary: "List shards and their placement",
-    description: "Returns the nodes that hold each shard's replicas, and its leader if this node knows it. Shard \
-                  numbers can have gaps. /v1/cluster/shards adds hash ranges, size and load.",
+    description: "Returns each shard's hash range, the nodes that hold its replicas, and its leader if this node \
+                  knows it. Shard numbers can have gaps. /v1/cluster/shards adds size and load.",
     responses: &[ResponseSpec {
         status: 200,
         description: "All shards.",

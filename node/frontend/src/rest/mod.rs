@@ -38,6 +38,7 @@ use crate::admission::too_many_connections;
 use crate::gateway::{Gateway, TOKEN_HEADER};
 use crate::http::origin;
 use crate::idempotency;
+use crate::routing::Routing;
 use crate::throttle::Unread;
 
 mod access;
@@ -144,10 +145,14 @@ pub(crate) async fn serve<R: Runtime>(
     let mut body = Some(body);
     let page = gateway.cors().page(&head.uri, &head.headers);
     let request = RequestHead { method: &head.method, uri: &head.uri, headers: &head.headers, origin, page };
-    let mut response = match handle(&gateway, request, &mut body).await {
+    let mut routing = None;
+    let mut response = match handle(&gateway, request, &mut body, &mut routing).await {
         Ok(response) => response,
         Err(error) => watch::reconnect_later(request, &error).unwrap_or_else(|| error.response()),
     };
+    if let Some(routing) = routing {
+        routing.add_hint(&gateway, response.headers_mut());
+    }
     gateway.cors().add_headers(page, response.headers_mut());
     if head.method == Method::HEAD {
         // The response to HEAD must have no body, and the HTTP/2 server does not remove it by itself.
@@ -234,10 +239,12 @@ impl RequestHead<'_> {
     }
 }
 
+/// Sets `routing` if the request asks for a hint, which an error response may carry too.
 async fn handle<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     request: RequestHead<'_>,
     body: &mut Option<IncomingBody>,
+    routing: &mut Option<Routing>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let RequestHead { method, uri, headers, origin, page } = request;
     if let Err(failure) = gateway.check_host(uri, headers, origin) {
@@ -275,6 +282,10 @@ async fn handle<R: Runtime>(
     // A client without a token must not be able to create spans.
     if operation.access != Access::Open {
         gateway.begin_span(&mut caller, headers, "rest", || operation.id.into());
+    }
+    *routing = Routing::requested(headers)?;
+    if let Some(routing) = routing {
+        routing.attach_to(&mut caller);
     }
     if let Some(body) = body {
         body.memory_owner().set(caller.memory_owner());

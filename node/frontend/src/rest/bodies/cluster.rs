@@ -50,6 +50,8 @@ impl<'a> Cluster<'a> {
 #[schemars(deny_unknown_fields)]
 pub(crate) struct Shards<'a> {
     epoch: u64,
+    /// Whether a key with a hash tag is placed by that tag.
+    hash_tags: bool,
     shards: Vec<Placement<'a>>,
 }
 
@@ -60,19 +62,26 @@ struct Placement<'a> {
     nodes: &'a [u32],
     leader_node: Option<u32>,
     leader_core: Option<u32>,
+    leader_address: Option<&'a str>,
+    /// Null if the shard owns no keys, as at the start of a split.
+    hash_range: Option<HashRange>,
 }
 
 impl<'a> Shards<'a> {
     pub(crate) fn from_wire(status: &'a v1::ClusterStatusReply) -> Self {
+        let ranges = status.hash_ranges();
+        let member = |number: u32| status.members.iter().find(|member| member.node_number == number);
         let shards = status.places().map(|place| Placement {
             shard: place.shard,
             nodes: &place.nodes,
             leader_node: (place.leader_node != 0).then_some(place.leader_node),
             leader_core: place.leader_core_plus_one.checked_sub(1),
+            leader_address: member(place.leader_node).map(|member| member.address.as_str()),
+            hash_range: ranges.get(&place.shard).copied().map(HashRange::from),
         });
         let mut shards: Vec<Placement<'a>> = shards.collect();
         shards.sort_by_key(|placement| placement.shard);
-        Self { epoch: status.epoch, shards }
+        Self { epoch: status.epoch, hash_tags: status.hash_tags, shards }
     }
 }
 
