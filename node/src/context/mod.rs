@@ -20,6 +20,7 @@ pub(crate) mod bundler;
 pub(crate) mod compaction;
 pub(crate) mod fan_out;
 pub(crate) mod leader_handle;
+pub(crate) mod leader_table;
 mod log_clock;
 pub(crate) mod log_writer;
 mod replica_set;

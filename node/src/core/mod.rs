@@ -33,6 +33,7 @@ use krita_runtime::{Mesh, Runtime};
 use crate::changes::waiters::Waiters;
 use crate::context::bundler::Bundler;
 use crate::context::fan_out::LeaderCache;
+use crate::context::leader_table::LeaderTable;
 use crate::context::{Handles, LeaderHandle, LogClock, ReplicaSet};
 use crate::core::cluster::ClusterServices;
 use crate::core::history::HistoryComponents;
@@ -92,6 +93,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) bundler: Rc<Bundler<R, ShardCores<R>>>,
     /// Where the requests of a fan-out go first.
     pub(crate) shard_leaders: LeaderCache,
+    pub(crate) leader_table: LeaderTable,
     pub(crate) node_reader: NodeReader<R, ShardCores<R>>,
     pub(crate) query_coordinator: Coordinator<R, ShardCores<R>>,
     pub(crate) query_service: Rc<QueryService<R>>,
@@ -227,6 +229,7 @@ impl<R: Runtime> Core<R> {
             shard_cores: shard_cores(core.clone()),
             bundler: Rc::new(Bundler::new(runtime.clone(), shard_cores(core.clone()))),
             shard_leaders: LeaderCache::default(),
+            leader_table: LeaderTable::default(),
             node_reader: NodeReader::new(runtime.clone(), shard_cores(core.clone()), memory.clone()),
             query_coordinator: coordinator(shard_cores(core.clone())),
             query_service,

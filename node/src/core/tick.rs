@@ -36,6 +36,7 @@ impl<R: Runtime> Core<R> {
                 return;
             }
             if is_expire_due {
+                self.share_leaders();
                 self.idempotency.tick(now);
                 self.transfers.tick(&self);
                 self.transfer_driver.tick(&self);
@@ -117,6 +118,19 @@ impl<R: Runtime> Core<R> {
             });
         }
         self.replication.snapshot_receiver.abort_shards(&orphaned);
+    }
+
+    /// Tells the other cores which nodes lead this core's shards, if that has changed.
+    fn share_leaders(&self) {
+        let guard = self.replicas.serving();
+        let Some(serving) = guard.as_ref().filter(|_| self.mesh.cores() > 1) else { return };
+        let leaders = || {
+            let live = serving.replicas.values().filter(|replica| !replica.lifecycle().is_removing());
+            live.map(|replica| (replica.shard(), replica.group().leader_node()))
+        };
+        if let Some(row) = self.leader_table.update_own(self.runtime.core(), leaders) {
+            self.mesh.broadcast(|| CoreMessage::Leaders(row.clone()));
+        }
     }
 
     /// Tells the links which groups this core has, and passes a new summary of core 0 to the other cores.

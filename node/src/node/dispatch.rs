@@ -50,6 +50,9 @@ impl<R: Runtime> Core<R> {
         self.runtime.spawn(TaskClass::Foreground, "emit", core.emit_rounds());
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "mesh", core.receive_from_cores(front_ends));
+        if self.mesh.cores() > 1 {
+            self.runtime.spawn(TaskClass::Foreground, "mesh-rounds", self.mesh.clone().send_rounds());
+        }
         Ok(())
     }
 
@@ -77,6 +80,10 @@ impl<R: Runtime> Core<R> {
                     responder.body(kind, body);
                 }
             }
+            CoreMessage::Batch(batch) => {
+                batch.into_iter().for_each(|message| self.on_core_message(front_ends, message));
+            }
+            CoreMessage::Leaders(row) => self.leader_table.learn(row),
             CoreMessage::Raft { node_number, messages } => self.step_messages(node_number, messages),
             CoreMessage::Promise { node_number, election_timeout } => {
                 self.peers.set_promise(node_number, election_timeout);

@@ -32,6 +32,8 @@ pub(super) struct Link<R: Runtime> {
     remote: Cell<Option<Remote>>,
     /// `Some` if the link is *kept*: it sends keep-alives and stays open.
     pace: Cell<Option<Pace>>,
+    /// Whether the link carries the requests for its core although it is not kept.
+    is_direct: Cell<bool>,
     /// When the last burst was sent; `None` if a keep-alive is due at once.
     sent_at: Cell<Option<Instant>>,
     /// When [`Self::is_expired`] first found the link unused; `None` if it has been used since.
@@ -81,6 +83,7 @@ impl<R: Runtime> Links<R> {
             address,
             remote: Cell::new(None),
             pace: Cell::new(None),
+            is_direct: Cell::new(false),
             sent_at: Cell::new(None),
             idle_since: Cell::new(None),
         });
@@ -119,6 +122,14 @@ impl<R: Runtime> Links<R> {
 impl<R: Runtime> Link<R> {
     pub(super) fn is_kept(&self) -> bool {
         self.pace.get().is_some()
+    }
+
+    pub(super) fn is_direct(&self) -> bool {
+        self.is_direct.get()
+    }
+
+    pub(super) fn set_direct(&self) {
+        self.is_direct.set(true);
     }
 
     /// Sets how often the link sends keep-alives. The peer still waits according to the previous pace, so the new one

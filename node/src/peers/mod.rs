@@ -6,7 +6,7 @@
 //!
 //! - `bursts`: sends and receives Raft messages. `requests`: chooses the link for a request. `relay`: names its core.
 //! - `upkeep`: decides which links exist. `keep_alive`: how often they send. `connecting`: opens them.
-//! - `links`, `express`: the open links. `usage`: their descriptors and metrics.
+//! - `links`, `express`, `direct`: the open links. `usage`: their descriptors and metrics.
 //! - `contacts`: the latest burst of each peer core. `reachability`: whether a node is up, also without a link to it.
 //! - `members`: the nodes' addresses. `directory`: their shards' cores. `log_memory`: their logs' positions.
 //! - `peer_clock`: the estimate of a peer's wall clock.
@@ -37,6 +37,7 @@ use crate::peers::members::Members;
 mod bursts;
 mod connecting;
 mod contacts;
+mod direct;
 mod directory;
 mod express;
 pub(crate) mod free_space;
@@ -107,6 +108,8 @@ struct State<R: Runtime> {
     directories: Directories,
     links: Links<R>,
     express: ExpressLinks<R>,
+    /// How many requests have lacked a direct link since the last refresh, by peer core.
+    demand: BTreeMap<PeerCore, u32>,
     /// Messages of this round, by peer core.
     outgoing: BTreeMap<PeerCore, Vec<Queued>>,
     contacts: Contacts,
@@ -149,6 +152,7 @@ impl<R: Runtime> Peers<R> {
                 directories: Directories::default(),
                 links: Links::new(),
                 express: ExpressLinks::new(),
+                demand: BTreeMap::new(),
                 outgoing: BTreeMap::new(),
                 contacts: Contacts::default(),
                 summary: Arc::default(),

@@ -1,7 +1,7 @@
 //! Sends a core's requests to other nodes.
 //!
-//! A request takes the kept link to its core if there is one. Otherwise it enters the node at another core, and that
-//! node's mesh relays it. It prefers any kept link to the node, so a core opens at most one link per node for requests.
+//! A request takes a kept or direct link to its core if there is one. Otherwise it enters the node at another core, and
+//! that node's mesh relays it. It prefers any kept link to the node, so it opens at most one link per node.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -80,12 +80,17 @@ impl<R: Runtime> Peers<R> {
     /// The route of a request of this size to `core`; `None` means any core. A large request on a link that carries
     /// Raft messages also opens the express link.
     fn route(&self, node_number: u32, core: Option<u16>, bytes: usize) -> Result<Route<R>, RequestError> {
-        let kept = core.and_then(|core| {
+        let is_usable =
+            |link: &&Rc<Link<R>>| link.is_kept() || (link.is_direct() && link.connection.is_connected());
+        let straight = core.and_then(|core| {
             let (state, peer) = (self.state.borrow(), PeerCore { node_number, core });
-            state.links.get(peer).filter(|link| link.is_kept()).map(|link| (peer, link.clone()))
+            state.links.get(peer).filter(is_usable).map(|link| (peer, link.clone()))
         });
-        let (peer, link) = match kept {
-            Some(kept) => kept,
+        let (peer, link) = match straight {
+            Some((peer, link)) => {
+                link.on_use();
+                (peer, link)
+            }
             None => self.entry_link(node_number, core)?,
         };
         if bytes >= LONG_BYTES && link.is_kept() {

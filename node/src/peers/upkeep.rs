@@ -78,6 +78,7 @@ impl<R: Runtime> Peers<R> {
         let own_core = self.runtime.core().0;
         let mut state = self.state.borrow_mut();
         state.refresh_at = Some(now + REFRESH_INTERVAL);
+        state.demand.clear();
         let (own_node, others) = (state.members.cluster()?.node_number, state.members.others());
         let relations = state.relations(own_node, own_core, &others, groups);
         state.contacts.forget_silent(|peer| relations.contains_key(&peer));

@@ -35,7 +35,7 @@ impl<R: Runtime> Core<R> {
         timeout: Duration,
     ) -> Result<Bytes, Failure> {
         let sent = pin!(self.peers.forward(node, shard, kind, body, timeout + RESPONSE_TIME));
-        match select(sent, pin!(self.await_new_leader(shard, node))).await {
+        match select(sent, pin!(self.await_new_leader(shard, node, None))).await {
             Either::Left((Ok(frame), _)) if frame.kind == FrameKind::Error => {
                 Err(decode_failure(&frame.body))
             }

@@ -13,6 +13,7 @@ mod quotas;
 mod range_deletes;
 mod receipts;
 pub(crate) mod router;
+mod shortcuts;
 mod snapshots;
 #[cfg(test)]
 mod tests;

@@ -22,10 +22,12 @@ use krita_proto::v1;
 use krita_runtime::{CoreId, Instant, Runtime, TaskClass};
 use prost::Message as _;
 
+use crate::context::leader_table::Reported;
 use crate::core::Core;
 use crate::replica::Replica;
 use crate::replica::reads::{self, PendingRead, Read};
 use crate::replica::unconfirmed::Unconfirmed;
+use crate::requests::shortcuts::{self, Detour};
 use crate::snapshots::Job;
 use crate::transaction::settle_write;
 use crate::transaction::snapshot_views::Hop;
@@ -38,7 +40,7 @@ pub(crate) struct MeshSink<R: Runtime> {
 
 impl<R: Runtime> ReplySink for MeshSink<R> {
     fn reply(&self, ticket: u64, kind: FrameKind, body: Bytes) {
-        self.core.mesh.send(self.to, CoreMessage::Reply { ticket, kind, body });
+        self.core.mesh.send_in_round(self.to, CoreMessage::Reply { ticket, kind, body });
     }
 }
 
@@ -76,7 +78,7 @@ impl<R: Runtime> Core<R> {
         };
         match owner {
             Some(core) if core == self.runtime.core() => self.submit(request, responder),
-            Some(core) => self.pass_to_core(core, request, responder),
+            Some(core) => shortcuts::dispatch(self, core, request, responder),
             None => self.pass_to_holder(request, responder),
         }
     }
@@ -327,20 +329,15 @@ impl<R: Runtime> Core<R> {
         }
     }
 
-    fn pass_to_core(self: &Rc<Self>, to: CoreId, request: ShardRequest, responder: Responder) {
+    pub(super) fn pass_to_core(self: &Rc<Self>, to: CoreId, request: ShardRequest, responder: Responder) {
         let Some(ticket) = self.mesh.issue_ticket(responder) else { return };
         let message =
             CoreMessage::Request(Box::new(RequestFromCore { from: self.runtime.core(), ticket, request }));
-        if self.mesh.try_send(to, message).is_err()
-            && let Some(responder) = self.mesh.redeem_ticket(ticket)
-        {
-            // The queue was full, so the other core has not seen the request.
-            responder.fail(&Failure::overloaded(format!("{to} is overloaded")));
-        }
+        self.mesh.send_in_round(to, message);
     }
 
     /// Forwards a request for a shard of which this node has no replica. The nodes that have one know its leader.
-    fn pass_to_holder(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
+    pub(super) fn pass_to_holder(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
         let own_number = self.replicas.serving().as_ref().map(|serving| serving.cluster.node_number);
         if let ShardOperation::Scan(scan) = &request.operation
             && Some(scan.held_by) == own_number
@@ -455,6 +452,17 @@ impl<R: Runtime> Core<R> {
 
     /// Forwards the request to the node that leads the shard.
     fn forward(self: &Rc<Self>, node: u32, request: ShardRequest, responder: Responder) {
+        self.forward_with_detour(node, None, request, responder);
+    }
+
+    /// Like [`Self::forward`], but the request takes the detour if it was not sent, or that node is not the leader.
+    pub(super) fn forward_with_detour(
+        self: &Rc<Self>,
+        node: u32,
+        detour: Option<Detour>,
+        request: ShardRequest,
+        responder: Responder,
+    ) {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "forward", async move {
             let _slot = match core.admit_forwarded(&request) {
@@ -463,30 +471,36 @@ impl<R: Runtime> Core<R> {
             };
             let body = request.forwarded_body();
             let sent = core.peers.forward(node, request.shard, request.kind, &body, limit(&request));
-            match select(pin!(sent), pin!(core.await_new_leader(request.shard, node))).await {
-                Either::Left((Ok(frame), _)) => responder.body(frame.kind, frame.body),
-                Either::Left((Err(error), _)) => {
-                    responder.fail(&forward_failure(node, &error, request.changes_data()));
+            let moved = core.await_new_leader(request.shard, node, detour.map(|detour| detour.owner));
+            let response = match select(pin!(sent), pin!(moved)).await {
+                Either::Left((response, _)) => response,
+                Either::Right(_) => return responder.fail(&leader_lost(node, request.changes_data())),
+            };
+            match (detour.filter(|_| had_no_effect(&response)), response) {
+                (Some(Detour { owner, deadline }), _) => {
+                    let timeout = deadline.since(core.runtime.now());
+                    core.pass_to_core(owner, ShardRequest { timeout, ..request }, responder);
                 }
-                Either::Right(_) => responder.fail(&leader_lost(node, request.changes_data())),
+                (None, Ok(frame)) => responder.body(frame.kind, frame.body),
+                (None, Err(error)) => responder.fail(&forward_failure(node, &error, request.changes_data())),
             }
         });
     }
 
     /// Completes when two consecutive checks find that `target` is silent and another node leads the shard. A node that
-    /// is frozen or partitioned would never respond.
-    pub(super) async fn await_new_leader(&self, shard: ShardNumber, target: u32) {
+    /// is frozen or partitioned would never respond. `owner` is set if the local replica is on another core.
+    pub(super) async fn await_new_leader(&self, shard: ShardNumber, target: u32, owner: Option<CoreId>) {
         let mut has_moved = false;
         loop {
             self.runtime.sleep(LEADER_CHECK_INTERVAL).await;
-            let guard = self.replicas.serving();
-            let replica = guard.as_ref().and_then(|serving| serving.replicas.get(shard));
+            let leader = match owner.map(|owner| self.leader_table.get(owner, shard)) {
+                None => self.replicas.inspect(shard, |replica| replica.group().leader_node()).flatten(),
+                Some(Reported::Leader(node)) => Some(node),
+                Some(Reported::NoReplica | Reported::Unknown) => None,
+            };
             let is_silent =
                 self.peers.is_silent_for_shard(target, shard) || self.peers.has_stopped_responding(target);
-            let moves = is_silent
-                && replica
-                    .and_then(|replica| replica.group().leader_node())
-                    .is_some_and(|leader| leader != target);
+            let moves = is_silent && leader.is_some_and(|leader| leader != target);
             if moves && has_moved {
                 return;
             }
@@ -535,6 +549,14 @@ fn not_leader_hint(frame: &Frame) -> Option<Option<u32>> {
     }
 }
 
+/// Whether a forwarded request has certainly not been executed, so that it is safe to send it elsewhere.
+fn had_no_effect(response: &Result<Frame, RequestError>) -> bool {
+    match response {
+        Ok(frame) => not_leader_hint(frame).is_some(),
+        Err(error) => matches!(error, RequestError::NotSent(_)),
+    }
+}
+
 pub(super) fn leader_lost(node: u32, changes_data: bool) -> Failure {
     let message = format!("node {node} lost leadership of the shard before it responded");
     if changes_data { Failure::unknown_outcome(message) } else { Failure::unavailable(message) }
@@ -549,5 +571,25 @@ pub(super) fn forward_failure(node: u32, error: &RequestError, changes_data: boo
     match may_be_applied && changes_data {
         true => Failure::unknown_outcome(format!("no response from node {node}: {error}")),
         false => Failure::unavailable(format!("cannot reach node {node}: {error}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_proto::frame::Flags;
+
+    use super::*;
+
+    #[test]
+    fn request_takes_its_detour_only_if_it_was_certainly_not_executed() {
+        let error = |code| {
+            let body = Failure::new(code, "").to_wire().encode_to_vec().into();
+            Ok(Frame { kind: FrameKind::Error, flags: Flags::NONE, correlation: 0, body })
+        };
+        assert!(had_no_effect(&error(ErrorCode::NotLeader)));
+        assert!(had_no_effect(&Err(RequestError::NotSent(String::new()))));
+        assert!(!had_no_effect(&error(ErrorCode::UnknownOutcome)));
+        assert!(!had_no_effect(&Err(RequestError::Lost(String::new()))));
+        assert!(!had_no_effect(&Err(RequestError::Timeout)));
     }
 }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_base::failure::Failure;
-use krita_runtime::{CoreId, Mesh, MeshFull, Network, Runtime, TaskClass};
+use krita_runtime::{CoreId, Mesh, MeshFull, Network, Notify, Runtime, TaskClass};
 
 use crate::context::Lifecycle;
 use crate::context::messages::CoreMessage;
@@ -20,6 +20,9 @@ const TICKETS_MAX: usize = 48 * 1024;
 /// The interval between attempts to send a message to a full queue.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
+/// The most messages in a batch. A full one leaves at once, so that the other core can start to work.
+const BATCH_MESSAGES_MAX: usize = 64;
+
 type Message<R> = CoreMessage<<R as Network>::Handoff>;
 
 /// Sends and receives [`CoreMessage`]s. A request carries a ticket, which its reply repeats.
@@ -30,11 +33,22 @@ pub struct CoreMesh<R: Runtime> {
     last_ticket: Cell<u64>,
     /// The responders of the requests that await a reply, by ticket; at most [`TICKETS_MAX`].
     tickets: RefCell<BTreeMap<u64, Responder>>,
+    /// The messages that leave at the end of this round, by destination. No list is empty.
+    outgoing: RefCell<BTreeMap<CoreId, Vec<Message<R>>>>,
+    round: Notify,
 }
 
 impl<R: Runtime> CoreMesh<R> {
     pub fn new(runtime: R, endpoint: R::Mesh<Message<R>>, lifecycle: Rc<Lifecycle>) -> Self {
-        Self { runtime, endpoint, lifecycle, last_ticket: Cell::new(0), tickets: RefCell::default() }
+        Self {
+            runtime,
+            endpoint,
+            lifecycle,
+            last_ticket: Cell::new(0),
+            tickets: RefCell::default(),
+            outgoing: RefCell::default(),
+            round: Notify::new(),
+        }
     }
 
     /// How many cores the node has.
@@ -61,6 +75,55 @@ impl<R: Runtime> CoreMesh<R> {
                     }
                 }
             });
+        }
+    }
+
+    /// Sends a request or a reply at the end of this round, in one message with the others for that core. If its queue
+    /// is full, a request fails as overloaded, and a reply is retried as in [`Self::send`].
+    pub fn send_in_round(self: &Rc<Self>, to: CoreId, message: Message<R>) {
+        let mut outgoing = self.outgoing.borrow_mut();
+        let batch = outgoing.entry(to).or_default();
+        batch.push(message);
+        // A core that shuts down may not have another round.
+        let is_due =
+            batch.len() >= BATCH_MESSAGES_MAX || self.lifecycle.is_stopping() || self.lifecycle.is_ending();
+        drop(outgoing);
+        match is_due {
+            true => self.flush(),
+            false => self.round.notify(),
+        }
+    }
+
+    /// Sends the messages of [`Self::send_in_round`] whenever the tasks that were ready before it have run.
+    pub async fn send_rounds(self: Rc<Self>) {
+        loop {
+            self.round.notified().await;
+            self.flush();
+        }
+    }
+
+    fn flush(self: &Rc<Self>) {
+        for (to, mut batch) in self.outgoing.take() {
+            let message = if batch.len() == 1 { batch.swap_remove(0) } else { CoreMessage::Batch(batch) };
+            if let Err(MeshFull(message)) = self.try_send(to, message) {
+                self.on_full_queue(to, message);
+            }
+        }
+    }
+
+    #[cold]
+    fn on_full_queue(self: &Rc<Self>, to: CoreId, message: Message<R>) {
+        match message {
+            CoreMessage::Batch(batch) => {
+                batch.into_iter().for_each(|message| self.on_full_queue(to, message))
+            }
+            CoreMessage::Request(request) => {
+                // The other core has not seen the request, so nothing was applied.
+                if let Some(responder) = self.redeem_ticket(request.ticket) {
+                    responder.fail(&Failure::overloaded(format!("{to} is overloaded")));
+                }
+            }
+            reply => self.send(to, reply),
         }
     }
 
@@ -98,8 +161,61 @@ impl<R: Runtime> CoreMesh<R> {
 
 #[cfg(test)]
 mod tests {
+    use krita_proto::frame::FrameKind;
+    use krita_proto::sharding::ShardRing;
+    use krita_proto::v1;
+    use krita_runtime::{Clock as _, Spawn as _};
+    use prost::Message as _;
+
     use super::*;
+    use crate::context::messages::RequestFromCore;
     use crate::context::testing;
+    use crate::request::ShardRequest;
+
+    fn reply<H>(ticket: u64) -> CoreMessage<H> {
+        CoreMessage::Reply { ticket, kind: FrameKind::GetReply, body: bytes::Bytes::new() }
+    }
+
+    #[test]
+    fn messages_of_one_round_share_bounded_batches() {
+        testing::run(async |context| {
+            context.runtime.spawn(TaskClass::Foreground, "rounds", context.mesh.clone().send_rounds());
+            (0..100).for_each(|ticket| context.mesh.send_in_round(CoreId(1), reply(ticket)));
+            for expected in [BATCH_MESSAGES_MAX, 100 - BATCH_MESSAGES_MAX] {
+                let received = context.other_core.receive().await;
+                assert!(matches!(received, CoreMessage::Batch(batch) if batch.len() == expected));
+            }
+        });
+    }
+
+    #[test]
+    fn batch_for_a_full_queue_fails_its_requests_and_keeps_its_replies() {
+        testing::run(async |context| {
+            context.runtime.spawn(TaskClass::Foreground, "rounds", context.mesh.clone().send_rounds());
+            while context.mesh.try_send(CoreId(1), CoreMessage::Finish).is_ok() {}
+            let responses = Rc::new(testing::Responses::default());
+            let ticket = context.mesh.issue_ticket(responses.responder()).unwrap();
+            let get = v1::Get { key: "a".into(), ..Default::default() }.encode_to_vec().into();
+            let request = ShardRequest::decode(
+                FrameKind::Get,
+                &get,
+                false,
+                &ShardRing::plain(1),
+                Duration::from_secs(1),
+            );
+            let request = RequestFromCore { from: CoreId(0), ticket, request: request.unwrap().unwrap() };
+            context.mesh.send_in_round(CoreId(1), CoreMessage::Request(Box::new(request)));
+            context.mesh.send_in_round(CoreId(1), reply(7));
+            context.runtime.sleep(Duration::from_millis(100)).await;
+            let error = responses.take::<v1::Error>().expect("a rejection");
+            assert_eq!(error.code, krita_proto::error::ErrorCode::Overloaded as u32);
+            let mut received = CoreMessage::Finish;
+            while matches!(received, CoreMessage::Finish) {
+                received = context.other_core.receive().await;
+            }
+            assert!(matches!(received, CoreMessage::Reply { ticket: 7, .. }));
+        });
+    }
 
     #[test]
     fn a_message_for_a_full_queue_is_delivered_later() {
@@ -126,7 +242,7 @@ mod tests {
             let issue = || context.mesh.issue_ticket(responses.responder());
             let tickets: Vec<u64> = (0..TICKETS_MAX).map(|_| issue().expect("below the limit")).collect();
             assert_eq!(issue(), None);
-            let error = responses.take::<krita_proto::v1::Error>().expect("a rejection");
+            let error = responses.take::<v1::Error>().expect("a rejection");
             assert_eq!(error.code, krita_proto::error::ErrorCode::Overloaded as u32);
             assert!(context.mesh.redeem_ticket(tickets[0]).is_some());
             assert!(context.mesh.redeem_ticket(tickets[0]).is_none());

@@ -9,6 +9,7 @@ use krita_node_config::input::Reload;
 use krita_node_meta::MetaState;
 use krita_node_meta::identity::Identity;
 use krita_proto::frame::{Frame, FrameKind};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::CoreId;
 
@@ -53,6 +54,10 @@ pub enum CoreMessage<H> {
         /// The response's body.
         body: Bytes,
     },
+    /// Several [`CoreMessage::Request`]s and [`CoreMessage::Reply`]s of one round, in order.
+    Batch(Vec<CoreMessage<H>>),
+    /// The leaders of the sender's replicas have changed.
+    Leaders(Arc<CoreLeaders>),
     /// Raft messages that arrived at another core, for shards of this core.
     Raft {
         /// The node that sent them.
@@ -104,6 +109,16 @@ pub struct RequestFromCore {
     pub from: CoreId,
     pub ticket: u64,
     pub request: ShardRequest,
+}
+
+/// The replicas of one core, and their leaders.
+#[derive(Debug)]
+pub struct CoreLeaders {
+    pub core: CoreId,
+    /// Increases with each change.
+    pub sequence: u64,
+    /// In ascending order of shards: the number of the leader's node, if the replica knows it.
+    pub leaders: Vec<(ShardNumber, Option<u32>)>,
 }
 
 /// Another node's request, from the core that has the connection to the core that the request names.

@@ -1,0 +1,68 @@
+//! Sends a request for keys from the core that received it straight to the node that leads its shard. Ordinary routing
+//! passes it to the core that owns the shard on this node first, which only forwards it.
+
+use std::rc::Rc;
+
+use krita_node_api::request::{ShardOperation, ShardRequest};
+use krita_node_api::responder::Responder;
+use krita_node_meta::node_of;
+use krita_proto::v1;
+use krita_runtime::{CoreId, Instant, Runtime};
+
+use crate::context::leader_table::Reported;
+use crate::core::Core;
+
+/// Where a request continues if its shortcut has had no effect, and when its caller stops waiting.
+#[derive(Clone, Copy)]
+pub(super) struct Detour {
+    pub(super) owner: CoreId,
+    pub(super) deadline: Instant,
+}
+
+/// Routes a request for a shard that `owner`, another core of this node, owns.
+pub(super) fn dispatch<R: Runtime>(
+    core: &Rc<Core<R>>,
+    owner: CoreId,
+    request: ShardRequest,
+    responder: Responder,
+) {
+    let shard = request.shard;
+    let reported =
+        if needs_leader(&request) { core.leader_table.get(owner, shard) } else { Reported::Unknown };
+    match reported {
+        Reported::Leader(node)
+            if !core.shard_cores.is_local(node) && core.peers.reaches_directly(node, shard) =>
+        {
+            let detour = Detour { owner, deadline: core.runtime.now() + request.timeout };
+            core.forward_with_detour(node, Some(detour), request, responder);
+        }
+        Reported::NoReplica => match preferred_elsewhere(core, &request) {
+            Some(node) => {
+                // The owner has no better link to that node, so the shortcut is worth taking even without a direct one.
+                core.peers.reaches_directly(node, shard);
+                core.pass_to_holder(request, responder);
+            }
+            None => core.pass_to_core(owner, request, responder),
+        },
+        Reported::Leader(_) | Reported::Unknown => core.pass_to_core(owner, request, responder),
+    }
+}
+
+/// Whether the request is a read or a write of keys that a follower would only forward.
+fn needs_leader(request: &ShardRequest) -> bool {
+    let has_keys = matches!(
+        request.operation,
+        ShardOperation::Get { .. } | ShardOperation::Write(_) | ShardOperation::Transact(_)
+    );
+    has_keys && !request.forwarded && request.consistency == v1::Consistency::Linearizable
+}
+
+/// The node of the shard's preferred leader, if the map agrees that this node has no replica. Otherwise the replica is
+/// just being created or removed, and its core knows more than the map.
+fn preferred_elsewhere<R: Runtime>(core: &Core<R>, request: &ShardRequest) -> Option<u32> {
+    let guard = core.replicas.serving();
+    let cluster = &guard.as_ref()?.cluster;
+    let shard = cluster.state.map().shard(request.shard)?;
+    let is_elsewhere = shard.replicas.iter().all(|replica| replica.node().0 != cluster.node_number);
+    is_elsewhere.then(|| node_of(shard.preferred_leader).0)
+}
