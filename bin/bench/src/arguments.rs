@@ -40,6 +40,10 @@ pub struct Arguments {
     /// Send a new Idempotency-Key with each put of the put workload. Requires the target krita-rest.
     #[arg(long)]
     pub idempotency_keys: bool,
+    /// Follow routing hints, and send each call for one key to the core that leads its shard. Requires the target
+    /// krita-grpc or krita-rest.
+    #[arg(long)]
+    pub follow_hints: bool,
     /// Connect to these etcd, NATS or Redis nodes (comma-separated).
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     pub endpoints: Vec<String>,
@@ -199,6 +203,9 @@ impl Arguments {
             return Err(Failure::new(
                 "--idempotency-keys requires the put workload, and the target krita-rest",
             ));
+        }
+        if self.follow_hints && !matches!(self.target, TargetName::KritaGrpc | TargetName::KritaRest) {
+            return Err(Failure::new("--follow-hints requires the target krita-grpc or krita-rest"));
         }
         if self.keys < u64::from(self.threads) {
             return Err(Failure::new("--keys must be at least --threads"));

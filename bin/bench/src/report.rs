@@ -81,12 +81,13 @@ pub fn table(out: &mut impl Write, row: &Row, is_first: bool, arguments: &Argume
     if is_first {
         writeln!(
             out,
-            "{} on {}: {} keys, key size {}, value size {}, {:?}, pipelining {}, {}, {} s each",
+            "{} on {}{}: {} keys, key size {}, value size {}, {:?}, pipelining {}, {}, {} s each",
             match arguments.workload.pattern() {
                 Some(_) => format!("{} by {}", arguments.workload.name(), arguments.method().name()),
                 None => arguments.workload.name().to_owned(),
             },
             arguments.target.name(),
+            if arguments.follow_hints { " with routing hints" } else { "" },
             arguments.keys,
             arguments.key_size,
             arguments.value_size,
@@ -198,6 +199,7 @@ pub fn document(rows: &[Row], arguments: &Arguments) -> Value {
     let rows: Vec<Value> = rows.iter().map(|row| row_json(row, arguments)).collect();
     json!({
         "target": arguments.target.name(),
+        "follow_hints": arguments.follow_hints,
         "operation": arguments.workload.name(),
         "method": arguments.workload.pattern().map(|_| arguments.method().name()),
         "keys": arguments.keys,

@@ -94,8 +94,11 @@ fn discover(arguments: &Arguments) -> Result<(ClientSettings, u32), Failure> {
         preflight(&NodeOptions::default()).map_err(|error| Failure::new(error.to_string()))?;
     }
     let options = arguments.connection.target()?.options()?;
-    let mut settings =
-        ClientSettings { has_idempotency_keys: arguments.idempotency_keys, ..ClientSettings::of(&options) };
+    let mut settings = ClientSettings {
+        has_idempotency_keys: arguments.idempotency_keys,
+        follows_hints: arguments.follow_hints,
+        ..ClientSettings::of(&options)
+    };
     let status = Client::connect(options.clone())?.cluster_status()?;
     settings.log_time = (status.log_time_ms, Instant::now());
     let leads_to_cluster = |address: &String| {

@@ -66,6 +66,7 @@ fn every_workload_and_protocol_reads_correct_values() {
             ["ycsb-a", "ycsb-e", "batch", "batch-get", "cas", "transfer"]
                 .map(|workload| format!("{workload} --clients 4 --target {target}")),
         );
+        lines.push(format!("ycsb-a --clients 4 --target {target} --follow-hints"));
     }
     for line in lines {
         let row = row(&cluster, &line);

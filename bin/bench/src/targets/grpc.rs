@@ -1,11 +1,12 @@
 //! The driver for Krita's gRPC API. It uses only the published service, as a generated client does.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::uri::PathAndQuery;
-use krita_proto::routing::CORE_DOMAIN;
 use krita_proto::v1;
 use tonic::client::Grpc;
 use tonic::metadata::{Ascii, MetadataValue};
@@ -13,6 +14,7 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 
+use super::hints::{Hints, LEADER_HEADER, Leader, ROUTING_HEADER, Route, server_name};
 use super::native::{add_operations, put_if_unchanged, unchanged};
 use super::safe_retries::{Failed, SafeRetries};
 use super::{CONNECT_TIMEOUT, ClientSettings, with_timeout};
@@ -22,8 +24,12 @@ use crate::target::{Change, Found, Problem, Reply, Request, Target};
 
 /// One thread's connections, spread over the nodes. A node forwards requests for the shards that it does not lead.
 pub struct KritaGrpc {
+    settings: ClientSettings,
     channels: Vec<Channel>,
+    /// The connections that follow hints. There are about as many as `channels`, divided among the leaders.
+    to_leaders: RefCell<BTreeMap<(Leader, usize), Channel>>,
     token: Option<MetadataValue<Ascii>>,
+    hints: Hints,
     retries: SafeRetries,
 }
 
@@ -43,16 +49,8 @@ impl KritaGrpc {
             let failed = |error: tonic::transport::Error| {
                 Failure::new(format!("cannot connect to {address} over gRPC: {error}"))
             };
-            let scheme = if settings.ca_pem.is_some() { "https" } else { "http" };
-            let endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).map_err(failed)?;
-            let mut endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true);
-            if let Some(ca_pem) = &settings.ca_pem {
-                let tls = ClientTlsConfig::new()
-                    .ca_certificate(Certificate::from_pem(ca_pem))
-                    .domain_name(format!("any.{CORE_DOMAIN}"));
-                endpoint = endpoint.tls_config(tls).map_err(failed)?;
-            }
-            channels.push(endpoint.connect().await.map_err(failed)?);
+            channels
+                .push(endpoint(settings, address, None).map_err(failed)?.connect().await.map_err(failed)?);
         }
         let token = match settings.token.as_str() {
             "" => None,
@@ -63,12 +61,32 @@ impl KritaGrpc {
                 })?)
             }
         };
-        Ok(Self { channels, token, retries: SafeRetries::new(settings)? })
+        Ok(Self {
+            settings: settings.clone(),
+            channels,
+            to_leaders: RefCell::default(),
+            hints: Hints::new(settings),
+            token,
+            retries: SafeRetries::new(settings)?,
+        })
     }
 
-    async fn client(&self, worker: u32) -> Result<Grpc<Channel>, Problem> {
-        let channel = self.channels[worker as usize % self.channels.len()].clone();
-        let mut client = Grpc::new(channel).max_decoding_message_size(usize::MAX);
+    fn channel(&self, Route { worker, leader }: Route) -> Result<Channel, Problem> {
+        let Some(leader) = leader else {
+            return Ok(self.channels[worker as usize % self.channels.len()].clone());
+        };
+        let slot = (leader, worker as usize % self.channels.len().div_ceil(self.hints.leader_count().max(1)));
+        if let Some(channel) = self.to_leaders.borrow().get(&slot) {
+            return Ok(channel.clone());
+        }
+        let endpoint = endpoint(&self.settings, self.settings.node(leader.node), Some(leader));
+        let channel = endpoint.map_err(|_| Problem::refused("NOT_CONNECTED"))?.connect_lazy();
+        self.to_leaders.borrow_mut().insert(slot, channel.clone());
+        Ok(channel)
+    }
+
+    async fn client(&self, route: Route) -> Result<Grpc<Channel>, Problem> {
+        let mut client = Grpc::new(self.channel(route)?).max_decoding_message_size(usize::MAX);
         client.ready().await.map_err(|_| Problem::refused("NOT_CONNECTED"))?;
         Ok(client)
     }
@@ -78,26 +96,32 @@ impl KritaGrpc {
         if let Some(token) = &self.token {
             request.metadata_mut().insert("authorization", token.clone());
         }
+        if let Some(precision) = self.hints.precision() {
+            request.metadata_mut().insert(ROUTING_HEADER, MetadataValue::from_static(precision));
+        }
         request
     }
 
-    async fn call<Q, A>(&self, worker: u32, path: &'static str, message: Q) -> Result<A, Status>
+    async fn call<Q, A>(&self, route: Route, path: &'static str, message: Q) -> Result<A, Status>
     where
         Q: prost::Message + Send + Sync + 'static,
         A: prost::Message + Default + Send + Sync + 'static,
     {
-        let client = self.client(worker).await;
+        let client = self.client(route).await;
         let mut client = client.map_err(|problem| Status::unavailable(problem.name))?;
         let codec: ProstCodec<Q, A> = ProstCodec::default();
-        let response = client.unary(self.request(message), PathAndQuery::from_static(path), codec).await;
-        response.map(tonic::Response::into_inner)
+        let response = client.unary(self.request(message), PathAndQuery::from_static(path), codec).await?;
+        if let Some(hint) = response.metadata().get(LEADER_HEADER).and_then(|hint| hint.to_str().ok()) {
+            self.hints.learn(hint);
+        }
+        Ok(response.into_inner())
     }
 
-    async fn scan(&self, worker: u32, start: Bytes, items: u32) -> Result<Reply, Problem> {
+    async fn scan(&self, route: Route, start: Bytes, items: u32) -> Result<Reply, Problem> {
         let scan = v1::KeyScan { start, limit: u64::from(items), page_items: items, ..Default::default() };
         let codec: ProstCodec<v1::KeyScan, v1::KeyScanReply> = ProstCodec::default();
         let path = PathAndQuery::from_static("/krita.v1.Krita/Scan");
-        let mut client = self.client(worker).await?;
+        let mut client = self.client(route).await?;
         let stream = client.server_streaming(self.request(scan), path, codec).await;
         let mut stream = stream.map_err(|status| problem(&status))?.into_inner();
         let mut found = Vec::new();
@@ -109,30 +133,30 @@ impl KritaGrpc {
 
     async fn batch(
         &self,
-        worker: u32,
+        route: Route,
         operations: Vec<v1::operation::Operation>,
     ) -> Result<Vec<v1::OperationResult>, Problem> {
         let operation = |operation| v1::Operation { operation: Some(operation) };
         let operations = operations.into_iter().map(operation).collect();
         let batch = v1::KeyBatch { operations, ..Default::default() };
         let reply: v1::KeyBatchReply =
-            self.call(worker, "/krita.v1.Krita/Batch", batch).await.map_err(|status| problem(&status))?;
+            self.call(route, "/krita.v1.Krita/Batch", batch).await.map_err(|status| problem(&status))?;
         results(reply)
     }
 
-    async fn add(&self, worker: u32, postings: &[Posting]) -> Result<Reply, Problem> {
+    async fn add(&self, route: Route, postings: &[Posting]) -> Result<Reply, Problem> {
         if let [Posting { key, delta, at_least }] = postings {
             let add =
                 v1::KeyAdd { key: key.clone(), delta: *delta, at_least: *at_least, ..Default::default() };
             let attempt = async |id| {
                 let add = v1::KeyAdd { request_id: Some(id), ..add.clone() };
-                self.call::<_, v1::KeyAddReply>(worker, "/krita.v1.Krita/Add", add)
+                self.call::<_, v1::KeyAddReply>(route, "/krita.v1.Krita/Add", add)
                     .await
                     .map_err(|it| failed(&it))
             };
-            self.retries.send(worker, attempt).await?;
+            self.retries.send(route.worker, attempt).await?;
         } else if !self
-            .commit(worker, v1::KeyBatch { operations: add_operations(postings), ..Default::default() })
+            .commit(route, v1::KeyBatch { operations: add_operations(postings), ..Default::default() })
             .await?
         {
             return Err(Problem::refused("FailedPrecondition"));
@@ -141,7 +165,7 @@ impl KritaGrpc {
     }
 
     /// Reads the balances for update, and writes them. The caller's timeout bounds the attempts.
-    async fn read_modify_write(&self, worker: u32, postings: &[Posting]) -> Result<Reply, Problem> {
+    async fn read_modify_write(&self, route: Route, postings: &[Posting]) -> Result<Reply, Problem> {
         use v1::operation::Operation as Kind;
         let operation = |kind| v1::Operation { operation: Some(kind) };
         let get = |posting: &Posting| Kind::Get(v1::OperationGet { key: posting.key.clone(), shared: false });
@@ -152,7 +176,7 @@ impl KritaGrpc {
             let operations = postings.iter().map(get).map(operation).collect();
             let read = v1::KeyBatch { operations, lock: Some(lock), ..Default::default() };
             let reply: v1::KeyBatchReply =
-                self.call(worker, "/krita.v1.Krita/Batch", read).await.map_err(|status| problem(&status))?;
+                self.call(route, "/krita.v1.Krita/Batch", read).await.map_err(|status| problem(&status))?;
             let lock_owner = reply.lock_owner;
             began_ms = lock_owner.map_or(0, |owner| owner.began_ms);
             let found = results(reply)?.into_iter().map(|result| {
@@ -162,10 +186,7 @@ impl KritaGrpc {
             let coordinator_key = changes.last().map(|change| change.key.clone()).unwrap_or_default();
             let operations = changes.into_iter().map(put_if_unchanged).map(operation).collect();
             if self
-                .commit(
-                    worker,
-                    v1::KeyBatch { operations, lock_owner, coordinator_key, ..Default::default() },
-                )
+                .commit(route, v1::KeyBatch { operations, lock_owner, coordinator_key, ..Default::default() })
                 .await?
             {
                 return Ok(Reply::Posted { conflicts });
@@ -175,45 +196,45 @@ impl KritaGrpc {
     }
 
     /// Sends a transaction with safe retries. Returns false if a condition failed.
-    async fn commit(&self, worker: u32, batch: v1::KeyBatch) -> Result<bool, Problem> {
+    async fn commit(&self, route: Route, batch: v1::KeyBatch) -> Result<bool, Problem> {
         let attempt = async |id| {
             let batch = v1::KeyBatch { atomic: true, request_id: Some(id), ..batch.clone() };
-            match self.call::<_, v1::KeyBatchReply>(worker, "/krita.v1.Krita/Batch", batch).await {
+            match self.call::<_, v1::KeyBatchReply>(route, "/krita.v1.Krita/Batch", batch).await {
                 Ok(_) => Ok(true),
                 Err(status) if status.code() == Code::FailedPrecondition => Ok(false),
                 Err(status) => Err(failed(&status)),
             }
         };
-        self.retries.send(worker, attempt).await
+        self.retries.send(route.worker, attempt).await
     }
 
-    async fn perform_unbounded(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
+    async fn perform_unbounded(&self, route: Route, request: Request) -> Result<Reply, Problem> {
         use v1::operation::Operation as Kind;
         match request {
             Request::Put { key, value } => {
                 let put = v1::Put { key, value, ..Default::default() };
                 let reply: Result<v1::WriteReply, Status> =
-                    self.call(worker, "/krita.v1.Krita/Put", put).await;
+                    self.call(route, "/krita.v1.Krita/Put", put).await;
                 reply.map(|_| Reply::Done).map_err(|status| problem(&status))
             }
             Request::Get { key } => {
                 let get = v1::Get { key, ..Default::default() };
-                let reply: Result<v1::GetReply, Status> = self.call(worker, "/krita.v1.Krita/Get", get).await;
+                let reply: Result<v1::GetReply, Status> = self.call(route, "/krita.v1.Krita/Get", get).await;
                 let reply = reply.map_err(|status| problem(&status))?;
                 let found = Found { value: reply.value, version: reply.version };
                 Ok(Reply::Value(reply.found.then_some(found)))
             }
             Request::PutExpiring { .. } => Err(Problem::refused("NO_TTL")),
-            Request::Add(postings) => self.add(worker, &postings).await,
-            Request::ReadModifyWrite(postings) => self.read_modify_write(worker, &postings).await,
-            Request::Scan { start, items } => self.scan(worker, start, items).await,
+            Request::Add(postings) => self.add(route, &postings).await,
+            Request::ReadModifyWrite(postings) => self.read_modify_write(route, &postings).await,
+            Request::Scan { start, items } => self.scan(route, start, items).await,
             Request::PutMany(pairs) => {
                 let put = |(key, value)| Kind::Put(v1::OperationPut { key, value, condition: None });
-                self.batch(worker, pairs.into_iter().map(put).collect()).await.map(|_| Reply::Done)
+                self.batch(route, pairs.into_iter().map(put).collect()).await.map(|_| Reply::Done)
             }
             Request::GetMany(keys) => {
                 let get = |key| Kind::Get(v1::OperationGet { key, shared: false });
-                let results = self.batch(worker, keys.into_iter().map(get).collect()).await?;
+                let results = self.batch(route, keys.into_iter().map(get).collect()).await?;
                 let value = |result: v1::OperationResult| result.existed.then_some(result.value);
                 Ok(Reply::Values(results.into_iter().map(value).collect()))
             }
@@ -221,7 +242,7 @@ impl KritaGrpc {
                 let condition = Some(unchanged(found.as_ref()));
                 let put = v1::Put { key, value, condition, ..Default::default() };
                 let reply: Result<v1::WriteReply, Status> =
-                    self.call(worker, "/krita.v1.Krita/Put", put).await;
+                    self.call(route, "/krita.v1.Krita/Put", put).await;
                 match reply {
                     Ok(_) => Ok(Reply::Done),
                     // This is CONDITION_FAILED. WRONG_CLUSTER has the same gRPC code, but this driver sends no cluster
@@ -235,7 +256,7 @@ impl KritaGrpc {
                 let operations = changes.into_iter().map(operation).collect();
                 let batch = v1::KeyBatch { operations, atomic: true, ..Default::default() };
                 let reply: Result<v1::KeyBatchReply, Status> =
-                    self.call(worker, "/krita.v1.Krita/Batch", batch).await;
+                    self.call(route, "/krita.v1.Krita/Batch", batch).await;
                 match reply {
                     Ok(_) => Ok(Reply::Done),
                     Err(status) if status.code() == Code::FailedPrecondition => Ok(Reply::NotSwapped),
@@ -244,6 +265,19 @@ impl KritaGrpc {
             }
         }
     }
+}
+
+fn endpoint(
+    settings: &ClientSettings,
+    address: &str,
+    leader: Option<Leader>,
+) -> Result<Endpoint, tonic::transport::Error> {
+    let scheme = if settings.ca_pem.is_some() { "https" } else { "http" };
+    let endpoint = Endpoint::from_shared(format!("{scheme}://{address}"))?;
+    let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true);
+    let Some(ca_pem) = &settings.ca_pem else { return Ok(endpoint) };
+    let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca_pem));
+    endpoint.tls_config(tls.domain_name(server_name(leader)))
 }
 
 fn results(reply: v1::KeyBatchReply) -> Result<Vec<v1::OperationResult>, Problem> {
@@ -275,7 +309,8 @@ fn problem(status: &Status) -> Problem {
 
 impl Target for KritaGrpc {
     async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
-        with_timeout(self.perform_unbounded(worker, request)).await
+        let route = self.hints.route(worker, &request);
+        with_timeout(self.perform_unbounded(route, request)).await.inspect_err(|_| self.hints.forget(route))
     }
 
     async fn sleep(&self, duration: Duration) {

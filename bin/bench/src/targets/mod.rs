@@ -2,6 +2,7 @@
 
 pub mod etcd;
 pub mod grpc;
+mod hints;
 mod link;
 pub mod native;
 pub mod nats;
@@ -34,6 +35,8 @@ pub struct ClientSettings {
     pub log_time: (u64, Instant),
     /// Whether each put has a new idempotency key; Krita over REST only.
     pub has_idempotency_keys: bool,
+    /// Whether calls follow routing hints; Krita over gRPC or REST only.
+    pub follows_hints: bool,
 }
 
 impl ClientSettings {
@@ -45,6 +48,7 @@ impl ClientSettings {
             cluster_name: options.cluster_name.clone(),
             log_time: (0, Instant::now()),
             has_idempotency_keys: false,
+            follows_hints: false,
             token: options.token.clone(),
             ca_pem: match &options.security {
                 Security::Tls { ca_pem } => Some(ca_pem.clone()),
@@ -62,6 +66,7 @@ impl ClientSettings {
             token: String::new(),
             ca_pem: None,
             has_idempotency_keys: false,
+            follows_hints: false,
             log_time: (0, Instant::now()),
         }
     }

@@ -2,6 +2,7 @@
 //! own, regardless of `--connections`.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,6 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
-use krita_proto::routing::CORE_DOMAIN;
 use krita_proto::v1::RequestId;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use rustls::ClientConfig;
@@ -22,6 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use super::hints::{Hints, LEADER_HEADER, Leader, ROUTING_HEADER, Route, server_name};
 use super::safe_retries::{Failed, SafeRetries};
 use super::{CONNECT_TIMEOUT, ClientSettings, with_timeout};
 use crate::Failure;
@@ -37,6 +38,9 @@ pub struct KritaRest {
     tls: Option<Arc<ClientConfig>>,
     /// One connection per worker. An entry is `None` while its request is in flight, and after a connection error.
     senders: RefCell<Vec<Option<Sender>>>,
+    /// The idle connections that follow hints.
+    to_leaders: RefCell<BTreeMap<Leader, Vec<Sender>>>,
+    hints: Hints,
     retries: SafeRetries,
 }
 
@@ -57,14 +61,17 @@ impl KritaRest {
         };
         let rest = Self {
             retries: SafeRetries::new(&settings)?,
+            hints: Hints::new(&settings),
+            to_leaders: RefCell::default(),
             settings,
             thread,
             tls,
             senders: RefCell::default(),
         };
         for worker in 0..workers {
-            let sender = rest.open(worker).await.map_err(|reason| {
-                let address = rest.settings.node(thread + worker as usize);
+            let route = Route { worker, leader: None };
+            let sender = rest.open(route).await.map_err(|reason| {
+                let address = rest.address(route);
                 Failure::new(format!("cannot connect to {address} over HTTP: {reason}"))
             })?;
             rest.senders.borrow_mut().push(Some(sender));
@@ -72,15 +79,19 @@ impl KritaRest {
         Ok(rest)
     }
 
-    async fn open(&self, worker: u32) -> Result<Sender, String> {
-        let address = self.settings.node(self.thread + worker as usize).to_owned();
+    fn address(&self, route: Route) -> &str {
+        self.settings.node(route.leader.map_or(self.thread + route.worker as usize, |leader| leader.node))
+    }
+
+    async fn open(&self, route: Route) -> Result<Sender, String> {
+        let address = self.address(route).to_owned();
         let connecting = async {
             let tcp = TcpStream::connect(&address).await.map_err(|error| error.to_string())?;
             tcp.set_nodelay(true).map_err(|error| error.to_string())?;
             match &self.tls {
                 None => start(tcp).await,
                 Some(tls) => {
-                    let name = ServerName::try_from(format!("any.{CORE_DOMAIN}"));
+                    let name = ServerName::try_from(server_name(route.leader));
                     let name = name.expect("the server name is valid");
                     let connected = TlsConnector::from(tls.clone()).connect(name, tcp).await;
                     start(connected.map_err(|error| error.to_string())?).await
@@ -92,19 +103,25 @@ impl KritaRest {
             .unwrap_or(Err("the connection timed out".to_owned()))
     }
 
-    /// Sends one request over the worker's connection. Returns the response's status, version and body.
+    /// Sends one request over the route's connection. Returns the response's status, version and body.
     async fn send(
         &self,
-        worker: u32,
+        route: Route,
         request: http::request::Builder,
         body: Bytes,
     ) -> Result<(u16, u64, Bytes), Problem> {
-        let taken = self.senders.borrow_mut().get_mut(worker as usize).and_then(Option::take);
+        let taken = match route.leader {
+            Some(leader) => self.to_leaders.borrow_mut().get_mut(&leader).and_then(Vec::pop),
+            None => self.senders.borrow_mut().get_mut(route.worker as usize).and_then(Option::take),
+        };
         let mut sender = match taken.filter(|sender| !sender.is_closed()) {
             Some(sender) => sender,
-            None => self.open(worker).await.map_err(|_| Problem::refused("NOT_CONNECTED"))?,
+            None => self.open(route).await.map_err(|_| Problem::refused("NOT_CONNECTED"))?,
         };
-        let mut request = request.header("host", self.settings.node(self.thread + worker as usize));
+        let mut request = request.header("host", self.address(route));
+        if let Some(precision) = self.hints.precision() {
+            request = request.header(ROUTING_HEADER, precision);
+        }
         if !self.settings.token.is_empty() {
             request = request.header("authorization", format!("Bearer {}", self.settings.token));
         }
@@ -115,9 +132,16 @@ impl KritaRest {
         let status = response.status().as_u16();
         let etag = response.headers().get("etag").and_then(|tag| tag.to_str().ok());
         let version = etag.and_then(|tag| tag.trim_matches('"').parse().ok()).unwrap_or(0);
+        if let Some(hint) = response.headers().get(LEADER_HEADER).and_then(|hint| hint.to_str().ok()) {
+            self.hints.learn(hint);
+        }
         let body = response.into_body().collect().await.map_err(lost)?.to_bytes();
+        if let Some(leader) = route.leader {
+            self.to_leaders.borrow_mut().entry(leader).or_default().push(sender);
+            return Ok((status, version, body));
+        }
         let mut senders = self.senders.borrow_mut();
-        let slot = worker as usize;
+        let slot = route.worker as usize;
         if senders.len() <= slot {
             senders.resize_with(slot + 1, || None);
         }
@@ -127,7 +151,7 @@ impl KritaRest {
 
     async fn json(
         &self,
-        worker: u32,
+        route: Route,
         method: &str,
         path: &str,
         body: Option<Value>,
@@ -139,13 +163,13 @@ impl KritaRest {
             None => request,
         };
         let body = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
-        match self.send(worker, request, body).await? {
+        match self.send(route, request, body).await? {
             (200, _, body) => serde_json::from_slice(&body).map_err(|_| Problem::unexpected_response()),
             (status, _, _) => Err(problem(status)),
         }
     }
 
-    async fn add(&self, worker: u32, postings: &[Posting]) -> Result<Reply, Problem> {
+    async fn add(&self, route: Route, postings: &[Posting]) -> Result<Reply, Problem> {
         let fields = |Posting { delta, at_least, .. }: &Posting| match at_least {
             Some(at_least) => json!({ "delta": delta, "at_least": at_least }),
             None => json!({ "delta": delta }),
@@ -160,19 +184,19 @@ impl KritaRest {
             });
             ("/v1/batch".to_owned(), json!({ "atomic": true, "operations": operations.collect::<Value>() }))
         };
-        match self.write_once(worker, &path, &body).await? {
+        match self.write_once(route, &path, &body).await? {
             true => Ok(Reply::Posted { conflicts: 0 }),
             false => Err(Problem::unexpected_response()),
         }
     }
 
     /// Reads the balances for update, and writes them. The caller's timeout bounds the attempts.
-    async fn read_modify_write(&self, worker: u32, postings: &[Posting]) -> Result<Reply, Problem> {
+    async fn read_modify_write(&self, route: Route, postings: &[Posting]) -> Result<Reply, Problem> {
         let keys = postings.iter().map(|posting| json!({ "key_base64": STANDARD.encode(&posting.key) }));
         let mut lock = json!({ "keys": keys.collect::<Value>() });
         let mut conflicts = 0;
         loop {
-            let locked = self.json(worker, "POST", "/v1/locks", Some(lock.clone())).await?;
+            let locked = self.json(route, "POST", "/v1/locks", Some(lock.clone())).await?;
             let found =
                 locked["results"].as_array().ok_or_else(Problem::unexpected_response)?.iter().map(|result| {
                     Some(Found {
@@ -189,7 +213,7 @@ impl KritaRest {
             if let Some(token) = locked["lock_token"].as_str() {
                 (commit["lock_token"], lock["previous_lock_token"]) = (token.into(), token.into());
             }
-            if self.write_once(worker, "/v1/batch", &commit).await? {
+            if self.write_once(route, "/v1/batch", &commit).await? {
                 return Ok(Reply::Posted { conflicts });
             }
             conflicts += 1;
@@ -197,7 +221,7 @@ impl KritaRest {
     }
 
     /// Posts a write with safe retries. Returns false if a condition failed.
-    async fn write_once(&self, worker: u32, path: &str, body: &Value) -> Result<bool, Problem> {
+    async fn write_once(&self, route: Route, path: &str, body: &Value) -> Result<bool, Problem> {
         let body = Bytes::from(body.to_string());
         let attempt = async |RequestId {
                                  session,
@@ -211,7 +235,7 @@ impl KritaRest {
                  register_until_ms={register_until_ms}, coordinate_by_key={coordinate_by_key}"
             );
             let post = http::Request::builder().method("POST").uri(path).header("krita-request-id", id);
-            match self.send(worker, post.header("content-type", "application/json"), body.clone()).await {
+            match self.send(route, post.header("content-type", "application/json"), body.clone()).await {
                 Ok((200, ..)) => Ok(true),
                 Ok((412, ..)) => Ok(false),
                 Ok((status, ..)) => Err(Failed {
@@ -221,17 +245,17 @@ impl KritaRest {
                 Err(problem) => Err(Failed { problem, is_retryable: true }),
             }
         };
-        self.retries.send(worker, attempt).await
+        self.retries.send(route.worker, attempt).await
     }
 
-    async fn perform_unbounded(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
+    async fn perform_unbounded(&self, route: Route, request: Request) -> Result<Reply, Problem> {
         match request {
             Request::Put { key, value } => {
                 let mut put = http::Request::builder().method("PUT").uri(path(&key));
                 if self.settings.has_idempotency_keys {
                     put = put.header("idempotency-key", self.retries.new_key());
                 }
-                match self.send(worker, put, value).await? {
+                match self.send(route, put, value).await? {
                     (200..=299, ..) => Ok(Reply::Done),
                     (status, ..) => Err(problem(status)),
                 }
@@ -242,7 +266,7 @@ impl KritaRest {
                     Some(found) => put.header("if-match", format!("\"{}\"", found.version)),
                     None => put.header("if-none-match", "*"),
                 };
-                match self.send(worker, put, value).await? {
+                match self.send(route, put, value).await? {
                     (200..=299, ..) => Ok(Reply::Done),
                     (412, ..) => Ok(Reply::NotSwapped),
                     (status, ..) => Err(problem(status)),
@@ -253,18 +277,18 @@ impl KritaRest {
                 let body = json!({ "operations": operations, "atomic": true }).to_string();
                 let post = http::Request::builder().method("POST").uri("/v1/batch");
                 let post = post.header("content-type", "application/json");
-                match self.send(worker, post, body.into()).await? {
+                match self.send(route, post, body.into()).await? {
                     (200, ..) => Ok(Reply::Done),
                     (412, ..) => Ok(Reply::NotSwapped),
                     (status, ..) => Err(problem(status)),
                 }
             }
             Request::PutExpiring { .. } => Err(Problem::refused("NO_TTL")),
-            Request::Add(postings) => self.add(worker, &postings).await,
-            Request::ReadModifyWrite(postings) => self.read_modify_write(worker, &postings).await,
+            Request::Add(postings) => self.add(route, &postings).await,
+            Request::ReadModifyWrite(postings) => self.read_modify_write(route, &postings).await,
             Request::Get { key } => {
                 let get = http::Request::builder().method("GET").uri(path(&key));
-                match self.send(worker, get, Bytes::new()).await? {
+                match self.send(route, get, Bytes::new()).await? {
                     (200, version, value) => Ok(Reply::Value(Some(Found { value, version }))),
                     (404, ..) => Ok(Reply::Value(None)),
                     (status, ..) => Err(problem(status)),
@@ -273,7 +297,7 @@ impl KritaRest {
             Request::Scan { start, items } => {
                 let start = URL_SAFE_NO_PAD.encode(&start);
                 let path = format!("/v1/scan?key_encoding=base64url&start={start}&limit={items}");
-                let page = self.json(worker, "GET", &path, None).await?;
+                let page = self.json(route, "GET", &path, None).await?;
                 let items =
                     page.get("items").and_then(Value::as_array).ok_or_else(Problem::unexpected_response)?;
                 let pair =
@@ -288,12 +312,12 @@ impl KritaRest {
                 };
                 let operations: Vec<Value> = pairs.iter().map(put).collect();
                 let body = json!({ "operations": operations });
-                self.json(worker, "POST", "/v1/batch", Some(body)).await.map(|_| Reply::Done)
+                self.json(route, "POST", "/v1/batch", Some(body)).await.map(|_| Reply::Done)
             }
             Request::GetMany(keys) => {
                 let get = |key: &Bytes| json!({ "get": { "key_base64": STANDARD.encode(key) } });
                 let body = json!({ "operations": keys.iter().map(get).collect::<Vec<Value>>() });
-                let response = self.json(worker, "POST", "/v1/batch", Some(body)).await?;
+                let response = self.json(route, "POST", "/v1/batch", Some(body)).await?;
                 let results = response
                     .get("results")
                     .and_then(Value::as_array)
@@ -336,7 +360,8 @@ fn problem(status: u16) -> Problem {
 
 impl Target for KritaRest {
     async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
-        with_timeout(self.perform_unbounded(worker, request)).await
+        let route = self.hints.route(worker, &request);
+        with_timeout(self.perform_unbounded(route, request)).await.inspect_err(|_| self.hints.forget(route))
     }
 
     async fn sleep(&self, duration: Duration) {
