@@ -16,6 +16,10 @@ pub enum Work {
     GrpcKeyedPut,
     /// As [`Self::Get`], over gRPC.
     GrpcGet,
+    /// As [`Self::GrpcPut`], by clients that request routing hints and have followed them.
+    RoutedGrpcPut,
+    /// As [`Self::RoutedGrpcPut`], with gets.
+    RoutedGrpcGet,
     /// Each client puts two keys of one shard together, by a batch.
     Batch,
     /// Like [`Self::Batch`], in a transaction.
@@ -28,8 +32,8 @@ impl Work {
     /// The gRPC method that the clients call; `None` if they use the native protocol.
     pub fn grpc_method(self) -> Option<&'static str> {
         match self {
-            Self::GrpcPut | Self::GrpcKeyedPut => Some("/krita.v1.Krita/Put"),
-            Self::GrpcGet => Some("/krita.v1.Krita/Get"),
+            Self::GrpcPut | Self::GrpcKeyedPut | Self::RoutedGrpcPut => Some("/krita.v1.Krita/Put"),
+            Self::GrpcGet | Self::RoutedGrpcGet => Some("/krita.v1.Krita/Get"),
             Self::Put | Self::Get | Self::Batch | Self::Transaction | Self::Transfer => None,
         }
     }

@@ -98,6 +98,12 @@ impl Lane {
         self.shared.borrow().topology.as_ref().map(|topology| topology.ring().clone())
     }
 
+    /// The address of the node that the client's map names for a shard.
+    pub(crate) fn leader_address(&self, shard: u32) -> Option<String> {
+        let now = self.now();
+        Some(self.shared.borrow().topology.as_ref()?.shard_target(shard, None, 0, now)?.address)
+    }
+
     fn known_ring(&self) -> Arc<Ring> {
         self.ring().expect("the map has been fetched")
     }

@@ -76,7 +76,7 @@ pub(crate) fn run_between(stages: &[Stage], mut boundary: impl FnMut(&Simulation
             let other = data::key_on("other", shard, SHARDS, number / SHARDS as usize);
             let remote = data::key_on("remote", shard % SHARDS + 1, SHARDS, number / SHARDS as usize);
             let address = options.nodes[number % options.nodes.len()].clone();
-            Client { lane, address, grpc: None, shard, key, other, remote, value }
+            Client { lane, address, grpc: None, routed: None, shard, key, other, remote, value }
         })
         .collect();
     // The first client fetches the shard map for all clients.
@@ -120,6 +120,8 @@ struct Client {
     /// The address of the node for gRPC calls, and the connection, which the first call opens.
     address: String,
     grpc: Option<(GrpcClient, SimStream)>,
+    /// The connection to the leader of the client's shard.
+    routed: Option<(GrpcClient, SimStream)>,
     shard: u32,
     key: Bytes,
     /// A second key on the shard of the client's main key.
@@ -139,7 +141,11 @@ impl Client {
                     Request::Put(v1::Put { key, value: self.value.clone(), ..Default::default() }),
                 ),
                 Work::Get => (CallKind::Read, Request::Get(v1::Get { key, ..Default::default() })),
-                Work::GrpcPut | Work::GrpcKeyedPut | Work::GrpcGet => {
+                Work::GrpcPut
+                | Work::GrpcKeyedPut
+                | Work::GrpcGet
+                | Work::RoutedGrpcPut
+                | Work::RoutedGrpcGet => {
                     self.call_by_grpc(stage.work).await;
                     continue;
                 }
@@ -158,16 +164,24 @@ impl Client {
     }
 
     async fn call_by_grpc(&mut self, work: Work) {
-        if self.grpc.is_none() {
-            let stream = self.lane.runtime.connect(&self.address, Duration::from_secs(1)).await;
-            self.grpc = Some((GrpcClient::default(), stream.expect("the node listens")));
+        let is_routed = matches!(work, Work::RoutedGrpcPut | Work::RoutedGrpcGet);
+        let connection = if is_routed { &mut self.routed } else { &mut self.grpc };
+        if connection.is_none() {
+            let (client, address) = match is_routed {
+                true => {
+                    (GrpcClient::with_hints(), self.lane.leader_address(self.shard).expect("a known leader"))
+                }
+                false => (GrpcClient::default(), self.address.clone()),
+            };
+            let stream = self.lane.runtime.connect(&address, Duration::from_secs(1)).await;
+            *connection = Some((client, stream.expect("the node listens")));
         }
-        let (client, stream) = self.grpc.as_mut().expect("it is connected");
+        let (client, stream) = connection.as_mut().expect("it is connected");
         let (method, key) = (work.grpc_method().expect("it is a gRPC stage"), self.key.clone());
         if work == Work::GrpcKeyedPut {
             client.set_next_idempotency_key(&key);
         }
-        if work != Work::GrpcGet {
+        if !matches!(work, Work::GrpcGet | Work::RoutedGrpcGet) {
             let put = v1::Put { key, value: self.value.clone(), ..Default::default() };
             client.call(stream, method, &put).await.expect("the put succeeds");
         } else {

@@ -28,15 +28,26 @@ const BEFORE_PATH: &[u8] = b"\x83\x86\x04";
 const FIELDS_LITERAL: &[u8] = b"\x41\x04node\x5f\x10application/grpc\x40\x02te\x08trailers";
 const FIELDS_INDEXED: &[u8] = b"\xc0\xbf\xbe";
 
+/// The same with `krita-routing`.
+const ROUTED_FIELDS_LITERAL: &[u8] =
+    b"\x41\x04node\x5f\x10application/grpc\x40\x02te\x08trailers\x40\x0dkrita-routing\x04node";
+const ROUTED_FIELDS_INDEXED: &[u8] = b"\xc1\xc0\xbf\xbe";
+
 /// The client's state of one HTTP/2 connection.
 #[derive(Default, Debug)]
 pub struct GrpcClient {
     calls: u32,
     /// Further HPACK fields for the next call.
     metadata: Vec<u8>,
+    wants_hints: bool,
 }
 
 impl GrpcClient {
+    /// A client that requests routing hints. It does not read them.
+    pub fn with_hints() -> Self {
+        Self { wants_hints: true, ..Self::default() }
+    }
+
     /// Gives the next call a new idempotency key. `prefix` must be short, and differ from that of any other client.
     pub fn set_next_idempotency_key(&mut self, prefix: &[u8]) {
         let key = [prefix, format!("/{}", self.calls).as_bytes()].concat();
@@ -51,13 +62,17 @@ impl GrpcClient {
         method: &str,
         request: &M,
     ) -> Option<Vec<u8>> {
+        let (literal, indexed) = match self.wants_hints {
+            true => (ROUTED_FIELDS_LITERAL, ROUTED_FIELDS_INDEXED),
+            false => (FIELDS_LITERAL, FIELDS_INDEXED),
+        };
         let (setup, fields) = match self.calls {
             0 => {
                 let window = frame(WINDOW_UPDATE, 0, 0, &WINDOW_BYTES.to_be_bytes());
-                ([PREFACE.to_vec(), frame(SETTINGS, 0, 0, &[]), window].concat(), FIELDS_LITERAL)
+                ([PREFACE.to_vec(), frame(SETTINGS, 0, 0, &[]), window].concat(), literal)
             }
-            1 => (frame(SETTINGS, ACK, 0, &[]), FIELDS_INDEXED),
-            _ => (Vec::new(), FIELDS_INDEXED),
+            1 => (frame(SETTINGS, ACK, 0, &[]), indexed),
+            _ => (Vec::new(), indexed),
         };
         let id = 2 * self.calls + 1;
         self.calls += 1;

@@ -190,7 +190,12 @@ async fn work(connections: &Connections, key: String, stage: Stage) {
             Work::GrpcGet => {
                 call(v1::Get { key: key.clone().into(), ..Default::default() }.encode_to_vec()).await
             }
-            Work::Batch | Work::Transaction | Work::Transfer | Work::GrpcKeyedPut => {
+            Work::Batch
+            | Work::Transaction
+            | Work::Transfer
+            | Work::GrpcKeyedPut
+            | Work::RoutedGrpcPut
+            | Work::RoutedGrpcGet => {
                 unreachable!("the stages above have none")
             }
             Work::Get => {

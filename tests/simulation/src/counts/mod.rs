@@ -9,12 +9,14 @@
 //! - `operations`: scans, queries, batches and transactions. `watches`: open polls. `snapshots`: the delay of puts.
 //! - [`batches`]: every kind of batch, in a scenario of its own.
 //! - [`fan_out`]: a scenario of its own, for the other operations that involve every shard.
+//! - [`hops`]: the forwards and mesh messages of gRPC and REST calls.
 //! - [`idempotency`]: writes with an idempotency key.
 //! - [`tags`]: every operation inside one hash tag, also while all other shards are down.
 
 pub mod batches;
 mod cluster;
 pub mod fan_out;
+pub mod hops;
 pub mod idempotency;
 mod operations;
 mod snapshots;

@@ -42,6 +42,8 @@ struct Recording {
     requests: Vec<Request>,
     /// The positions in `requests` of those without a reply, by connection and correlation ID.
     unanswered: BTreeMap<(u64, u64), usize>,
+    /// The nodes' writes to the REST clients.
+    http_responses: u64,
 }
 
 /// Numbers of messages of one core.
@@ -99,7 +101,23 @@ impl Traffic {
         self.count("requests", prefix, self.recording.borrow().requests.iter())
     }
 
-    /// How many of those are open polls now.
+    /// The number of native requests that contain `prefix`.
+    pub(super) fn frames_with(&self, prefix: &'static str) -> u64 {
+        self.recording.borrow().requests.iter().filter(|request| request.prefixes.contains(&prefix)).count()
+            as u64
+    }
+
+    /// The number of mesh messages on all nodes.
+    pub(super) fn mesh_messages(&self) -> u64 {
+        self.recording.borrow().messages.values().map(|core| core.mesh).sum()
+    }
+
+    /// The number of the nodes' writes to HTTP connections.
+    pub(super) fn http_responses(&self) -> u64 {
+        self.recording.borrow().http_responses
+    }
+
+    /// How many of the operation's requests are open polls now.
     pub(super) fn open_polls(&self, prefix: &str) -> usize {
         let (recording, now) = (self.recording.borrow(), self.simulation.now());
         let unanswered = recording.unanswered.values().map(|position| &recording.requests[*position]);
@@ -166,7 +184,9 @@ impl Tap for Traffic {
         if socket.local.host == self.rest_client {
             let request = Request { kind: None, prefixes: Vec::new(), sent_at: self.simulation.now() };
             self.recording.borrow_mut().requests.push(request);
-        } else if socket.remote.host != self.rest_client {
+        } else if socket.remote.host == self.rest_client {
+            self.recording.borrow_mut().http_responses += 1;
+        } else {
             let direction = (socket.connection, socket.is_outbound);
             let mut partial_frames = self.partial_frames.borrow_mut();
             let joined = partial_frames.remove(&direction).map(|start| [&start[..], bytes].concat());

@@ -31,7 +31,7 @@ const MEASURED_WITH: (&str, &str) = ("rustc 1.95.", "x86_64");
 /// Instruction counts differ slightly between machines, so their bounds have at least 3 % of headroom. The allocation
 /// bounds have about half an allocation of headroom. Another seed may add 3 % to a put and 6 % to a get, and one or two
 /// allocations.
-const BOUNDS: [Bound; 8] = [
+const BOUNDS: [Bound; 10] = [
     Bound {
         stage: Stage { work: Work::Put, clients: 1, calls_each: 100 },
         instructions_max: 234_000.0,
@@ -71,6 +71,16 @@ const BOUNDS: [Bound; 8] = [
         stage: Stage { work: Work::GrpcKeyedPut, clients: 64, calls_each: 8 },
         instructions_max: 360_000.0,
         allocations_max: 130.0,
+    },
+    Bound {
+        stage: Stage { work: Work::RoutedGrpcPut, clients: 64, calls_each: 8 },
+        instructions_max: 175_000.0,
+        allocations_max: 44.0,
+    },
+    Bound {
+        stage: Stage { work: Work::RoutedGrpcGet, clients: 64, calls_each: 8 },
+        instructions_max: 85_000.0,
+        allocations_max: 16.0,
     },
 ];
 

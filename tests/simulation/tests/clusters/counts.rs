@@ -66,6 +66,25 @@ fn operations_on_every_shard_send_one_request_per_node_and_step() {
 }
 
 #[test]
+fn grpc_and_rest_calls_take_the_fewest_hops() {
+    // With four nodes, each lacks a replica of some shards.
+    let counts = scale::logged(|| counts::hops::measure(1, Size { nodes: 4, cores: 3 }));
+    println!("{counts:#?}");
+    for remote in [counts.remote_puts, counts.remote_gets] {
+        assert_eq!(remote.forwards, remote.calls, "{remote:?}");
+        // Only the nodes' upkeep uses the mesh.
+        assert!(remote.mesh_messages <= remote.calls / 10, "{remote:?}");
+    }
+    assert_eq!(counts.remote_gets.writes, counts.remote_gets.calls, "a response is one write");
+    let (alone, together) = (counts.local_gets, counts.concurrent_local_gets);
+    assert_eq!((alone.forwards, together.forwards), (0, 0));
+    assert!(alone.mesh_messages <= 2 * alone.calls, "{alone:?}");
+    // Two thirds of these calls arrive at another core, so without batches they would take 1.33 messages each.
+    assert!(together.mesh_messages <= together.calls, "{together:?}");
+    assert_eq!(counts.hinted_gets.forwards, counts.remote_shards, "one call per shard learns its leader");
+}
+
+#[test]
 fn operations_inside_a_tag_need_only_its_shard() {
     scale::logged(|| counts::tags::operations_inside_a_tag_need_only_its_shard(1));
 }
