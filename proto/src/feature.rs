@@ -132,6 +132,8 @@ features! {
     /// The leader of a single-key write claims its idempotency key: in the write's own log entry if its shard stores
     /// the claim, and otherwise together with the claims of other writes.
     LeaderClaims = 20,
+    /// The adds of concurrent transactions share their keys, on participants too.
+    Escrow = 20,
 }
 
 /// The lowest feature version that this release supports.

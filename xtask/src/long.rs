@@ -21,6 +21,7 @@ const SIMULATIONS: [(&str, &[&str], u64); 11] = [
     ("queries", &["-p", "krita-simulation", "queries::"], 150),
     ("sharding", &["-p", "krita-simulation", "sharding::every"], 60),
     ("unique indexes", &["-p", "krita-simulation", "unique::"], 100),
+    ("escrow", &["-p", "krita-simulation", "escrow::bounded"], 100),
     ("queues", &["-p", "krita-simulation", "queues::"], 100),
     ("idempotency keys", &["-p", "krita-simulation", "idempotency::"], 100),
     ("groups", &["-p", "krita-raft", "--test", "simulated_group"], 4_000),

@@ -17,6 +17,8 @@ pub const INDEX_PAGE_SKIPPED: &str = "index_page_skipped";
 pub const TRANSACTION_STEP_SENT: &str = "transaction_step_sent";
 /// A step of a transaction waits for a busy log's write before it is replicated.
 pub const APPENDS_HELD: &str = "appends_held";
+/// A leader wrote committed adds that had waited in escrow for the end of another transaction.
+pub const HELD_ADDS_RELEASED: &str = "held_adds_released";
 /// A request for one round of a snapshot's cut was sent.
 pub const CUT_REQUEST_SENT: &str = "cut_request_sent";
 /// Several requests were sent to another node as one bundle.

@@ -28,9 +28,11 @@ pub(super) struct Evaluation<'a> {
 
 /// The state of a key before an operation. The version is 0 if the key is absent or expired, or if the write is blind.
 #[derive(Clone, Copy, Default)]
-struct FoundKey {
-    version: u64,
-    deadline: Deadline,
+pub(super) struct FoundKey {
+    pub(super) version: u64,
+    pub(super) deadline: Deadline,
+    /// Whether the key is still stored, but has expired.
+    pub(super) has_expired: bool,
 }
 
 /// Whether applying the operation depends on the state of its key. A condition does, and so does a delete, which
@@ -56,26 +58,35 @@ impl Evaluation<'_> {
     ) -> Result<Vec<OperationOutcome>, Outcome> {
         let mut results = Vec::with_capacity(operations.len());
         for (position, operation) in operations.iter().enumerate() {
-            let position = || {
-                FailedOperation::Index(
-                    u16::try_from(position).expect("a command has at most OPERATIONS_MAX operations"),
-                )
-            };
-            let found =
-                if needs_version(operation) { self.find(&operation.key, keys)? } else { FoundKey::default() };
-            if !holds(operation, found) {
-                if matches!(operation.condition, Condition::IfUnchanged(_)) {
-                    return Err(Outcome::LostRace);
-                }
-                return Err(Outcome::ConditionFailed {
-                    operation: position(),
-                    current_version: found.version,
-                });
-            }
-            let result = self.perform(operation, found, keys, changes);
-            results.push(result.map_err(|error| Outcome::AddFailed { operation: position(), error })?);
+            results.push(self.run_one(position, operation, keys, changes)?.0);
         }
         Ok(results)
+    }
+
+    /// Like [`Self::run`], for the operation at one position. Also returns the earlier state of its key.
+    #[inline]
+    pub(super) fn run_one(
+        &self,
+        position: usize,
+        operation: &Operation,
+        keys: &impl KeyVersions,
+        changes: &mut Changes,
+    ) -> Result<(OperationOutcome, FoundKey), Outcome> {
+        let found =
+            if needs_version(operation) { self.find(&operation.key, keys)? } else { FoundKey::default() };
+        if !holds(operation, found) {
+            if matches!(operation.condition, Condition::IfUnchanged(_)) {
+                return Err(Outcome::LostRace);
+            }
+            return Err(Outcome::ConditionFailed {
+                operation: failed_at(position),
+                current_version: found.version,
+            });
+        }
+        match self.perform(operation, found, keys, changes) {
+            Ok(result) => Ok((result, found)),
+            Err(error) => Err(Outcome::AddFailed { operation: failed_at(position), error }),
+        }
     }
 
     fn find(&self, key: &[u8], keys: &impl KeyVersions) -> Result<FoundKey, Outcome> {
@@ -86,12 +97,12 @@ impl Evaluation<'_> {
         );
         let deadline = keys.deadline(key);
         if !has_expired(deadline, self.expiry_time_ms) {
-            return Ok(FoundKey { version, deadline });
+            return Ok(FoundKey { version, deadline, has_expired: false });
         }
         // A transaction that locked the key before its deadline must commit before any request sees the key as expired.
         match self.transactions.oldest_lock(key).filter(|lock| lock.precedes(deadline)) {
             Some(lock) => Err(Outcome::Locked(lock.holder)),
-            None => Ok(FoundKey::default()),
+            None => Ok(FoundKey { has_expired: true, ..FoundKey::default() }),
         }
     }
 
@@ -164,6 +175,11 @@ impl Evaluation<'_> {
         let decided_ms = (self.version / VERSIONS_PER_MS).max(self.expiry_time_ms);
         if matches!(expiry, Expiry::Lease { .. }) { self.now_ms } else { self.now_ms.min(decided_ms) }
     }
+}
+
+/// Names the operation at this position of a command.
+pub(super) fn failed_at(position: usize) -> FailedOperation {
+    FailedOperation::Index(u16::try_from(position).expect("a command has at most OPERATIONS_MAX operations"))
 }
 
 /// Whether the operation's condition holds. For a renewal, the key must also be a lease.

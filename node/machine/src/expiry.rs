@@ -145,7 +145,13 @@ impl Machine {
             changes.push(Change::Trim { space: queue.space(), below: sweep.below.clone() });
         }
         changes.iter().for_each(|change| self.record_change(version, change));
-        Applied { outcome: Outcome::Applied(results), changes, version, cause: Cause::Expiry }
+        Applied {
+            outcome: Outcome::Applied(results),
+            changes,
+            version,
+            cause: Cause::Expiry,
+            sums: Vec::new(),
+        }
     }
 
     /// Whether a sweep must keep the key because a lock holder may depend on it. A reader that locked the key after its

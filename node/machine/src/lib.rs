@@ -9,6 +9,7 @@
 //! A transaction over several shards takes several commands; see [`crate::transactions`]. For keys that
 //! expire, see [`expiry`]. For splits and merges, see [`ownership`]. For idempotency keys, see [`receipts`].
 //! For the placement of keys on the ring, see [`tags`]. For unique indexes, see [`unique`].
+//! For concurrent adds of transactions, see [`escrow`].
 //!
 //! One command is atomic: all conditions are checked against the state before it, then all of its operations apply
 //! or none. No key occurs twice in a command, so operations cannot see one another. The exception is a command with the
@@ -23,6 +24,7 @@ use twox_hash::XxHash3_64;
 use crate::command::patch::PatchError;
 use crate::command::step::{Decision, Step, TransactionId};
 use crate::command::{Operation, WriteCommand};
+use crate::escrow::{Escrow, Sum};
 use crate::evaluate::Evaluation;
 use crate::history::{HISTORY_BYTES_MAX, History};
 use crate::indexes::{INDEXES_BYTES_MAX, IndexId, Indexes};
@@ -37,6 +39,7 @@ use crate::unique::UniqueIndexes;
 use crate::versions::VersionClock;
 
 pub mod command;
+pub mod escrow;
 mod evaluate;
 pub mod expiry;
 mod failed_operation;
@@ -85,6 +88,7 @@ pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
     + receipts::SECTION_BYTES_MAX
     + tags::SECTION_BYTES_MAX
     + unique::SECTION_BYTES_MAX
+    + escrow::SECTION_BYTES_MAX
     + SESSIONS_BYTES_MAX
     + TRANSACTIONS_BYTES_MAX;
 
@@ -138,6 +142,8 @@ pub struct Machine {
     clock: VersionClock,
     sessions: Sessions,
     transactions: Transactions,
+    /// Has a reservation for exactly the adds that `transactions` has prepared.
+    escrow: Escrow,
     history: History,
     indexes: Indexes,
     unique: UniqueIndexes,
@@ -163,6 +169,8 @@ pub struct Applied {
     pub version: u64,
     /// Why the keys changed.
     pub cause: Cause,
+    /// The adds that the command has released from escrow. Their changes come first, and each has its sum's version.
+    pub sums: Vec<Sum>,
 }
 
 /// Why a command changed keys.
@@ -248,7 +256,7 @@ pub enum Outcome {
 impl Outcome {
     /// Wraps the outcome in an [`Applied`] that changes no key.
     fn alone(self) -> Applied {
-        Applied { outcome: self, changes: SmallVec::new(), version: 0, cause: Cause::Write }
+        Applied { outcome: self, changes: SmallVec::new(), version: 0, cause: Cause::Write, sums: Vec::new() }
     }
 }
 
@@ -308,6 +316,9 @@ impl Machine {
         if !self.history.recordings().is_empty() && command.transfer().is_none() {
             self.add_to_history(command, versions, &mut applied);
         }
+        if !applied.sums.is_empty() {
+            self.write_sums(&mut applied);
+        }
         if !self.indexes.live().is_empty() {
             self.add_to_indexes(&mut applied.changes);
         }
@@ -358,7 +369,13 @@ impl Machine {
         match self.evaluation(version, expiry_time_ms).run(operations, versions, &mut changes) {
             Ok(results) => {
                 changes.iter().for_each(|change| self.record_change(version, change));
-                Applied { outcome: Outcome::Applied(results), changes, version, cause: Cause::Write }
+                Applied {
+                    outcome: Outcome::Applied(results),
+                    changes,
+                    version,
+                    cause: Cause::Write,
+                    sums: Vec::new(),
+                }
             }
             Err(outcome) => outcome.alone(),
         }
@@ -416,6 +433,7 @@ impl Machine {
             history: self.history.encode(),
             indexes: self.indexes.encode(),
             unique: self.unique.encode(),
+            escrow: self.escrow.encode(),
             ownership: self.ownership.encode(),
             receipts: self.ledger.encode(),
             hash_tags: tags::encode(self.placement(), self.tag_check()),
@@ -493,6 +511,7 @@ impl Machine {
             state_hash,
             clock,
             sessions,
+            escrow: Escrow::decode(sections.escrow.as_ref(), &transactions)?,
             transactions,
             history,
             indexes: Indexes::decode(sections.indexes.as_ref())?,

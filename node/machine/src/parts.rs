@@ -6,7 +6,7 @@
 
 use crate::command::WriteCommand;
 use crate::command::parts::Parts;
-use crate::{Applied, Cause, Changes, KeyVersions, Machine, Outcome};
+use crate::{Applied, Changes, KeyVersions, Machine, Outcome};
 
 impl Machine {
     #[inline(never)]
@@ -24,7 +24,7 @@ impl Machine {
             changes.extend(applied.changes);
             outcomes.push(applied.outcome);
         }
-        Applied { outcome: Outcome::Parts(outcomes), changes, version: self.version(), cause: Cause::Write }
+        Applied { changes, version: self.version(), ..Outcome::Parts(outcomes).alone() }
     }
 
     fn apply_part(&mut self, index: u64, part: &WriteCommand, versions: &impl KeyVersions) -> Applied {

@@ -5,7 +5,7 @@
 //! size  field, little-endian
 //!    1  number of sections, at least 1; then for each, by rising tag:
 //!    1  tag: 1 = expiry, 2 = history, 3 = indexes, 4 = ownership, 5 = idempotency records, 6 = hash tags,
-//!       7 = unique indexes
+//!       7 = unique indexes, 8 = escrow
 //!    4  length
 //!    -  the section
 //! ```
@@ -22,10 +22,11 @@ const TAG_OWNERSHIP: u8 = 4;
 const TAG_RECEIPTS: u8 = 5;
 const TAG_HASH_TAGS: u8 = 6;
 const TAG_UNIQUE: u8 = 7;
+const TAG_ESCROW: u8 = 8;
 const SECTION_HEADER_BYTES: usize = 1 + 4;
 
 /// The most bytes that the encoding takes in addition to the sections' contents.
-pub(super) const SECTIONS_OVERHEAD_BYTES_MAX: usize = 1 + 7 * SECTION_HEADER_BYTES;
+pub(super) const SECTIONS_OVERHEAD_BYTES_MAX: usize = 1 + 8 * SECTION_HEADER_BYTES;
 
 /// The encoded state of each feature that the shard has used.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -37,6 +38,7 @@ pub(super) struct Sections {
     pub(super) receipts: Option<Bytes>,
     pub(super) hash_tags: Option<Bytes>,
     pub(super) unique: Option<Bytes>,
+    pub(super) escrow: Option<Bytes>,
 }
 
 impl Sections {
@@ -78,6 +80,7 @@ impl Sections {
                 TAG_RECEIPTS => &mut sections.receipts,
                 TAG_HASH_TAGS => &mut sections.hash_tags,
                 TAG_UNIQUE => &mut sections.unique,
+                TAG_ESCROW => &mut sections.escrow,
                 _ => return Err(MachineError("it has a section that is unknown to this version")),
             };
             (*field, previous_tag) = (Some(Bytes::copy_from_slice(section)), tag);
@@ -94,6 +97,7 @@ impl Sections {
             (TAG_RECEIPTS, &self.receipts),
             (TAG_HASH_TAGS, &self.hash_tags),
             (TAG_UNIQUE, &self.unique),
+            (TAG_ESCROW, &self.escrow),
         ];
         all.into_iter().filter_map(|(tag, section)| Some((tag, section.as_ref()?)))
     }

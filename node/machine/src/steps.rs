@@ -34,15 +34,22 @@ impl Machine {
             }
             Step::Finish { transaction, decision } => {
                 let expiry_time_ms = self.expiry_time_of(transaction);
+                let sums = match transaction.escrow {
+                    true => self.finish_in_escrow(transaction, *decision),
+                    false => Vec::new(),
+                };
                 let was_prepared = self.transactions.finish(*transaction, now_ms);
                 self.mix_step(index, transaction, decision.commits());
                 let version = match decision {
                     Decision::Commit { version: 0 } if was_prepared => self.version(),
                     Decision::Commit { version } if was_prepared => *version,
-                    Decision::Commit { .. } | Decision::Abort => return Outcome::Finished.alone(),
+                    Decision::Commit { .. } | Decision::Abort => {
+                        return Applied { sums, ..Outcome::Finished.alone() };
+                    }
                 };
                 Applied {
                     outcome: Outcome::Finished,
+                    sums,
                     ..self.change(version, expiry_time_ms, operations, versions)
                 }
             }
@@ -124,6 +131,10 @@ impl Machine {
         if self.transactions.has_ended(&transaction, self.log_time_ms) {
             return Outcome::Over.alone();
         }
+        if transaction.escrow && self.transactions.is_prepared(&transaction) {
+            // No coordinator proposes this. The decision would release the locks, but not end the reservations.
+            return Outcome::Over.alone();
+        }
         if !self.transactions.can_decide(others) {
             return Outcome::NoRoom.alone();
         }
@@ -138,6 +149,9 @@ impl Machine {
             || (command.clearance().is_some() && self.transactions.is_prepared(&transaction));
         let applied = match holds_locks {
             true => self.write_unlocked(command, self.expiry_time_of(&transaction), versions),
+            false if transaction.escrow => {
+                self.decide_in_escrow(transaction, !others.is_empty(), command, versions)
+            }
             false => self.write(command, versions),
         };
         if remembered.is_none() && matches!(applied.outcome, Outcome::Applied(_)) {
@@ -171,24 +185,46 @@ impl Machine {
         if self.transactions.has_ended(&transaction, self.log_time_ms) {
             return Outcome::Over;
         }
-        if let Some(holder) = self.transactions.locks().conflict(operations) {
-            return Outcome::Locked(holder);
-        }
-        let mut changes = Changes::new();
-        if let Err(refused) =
-            self.evaluation(version, self.log_time_ms).run(operations, versions, &mut changes)
-        {
+        let locked = match step {
+            Step::Prepare(_) if transaction.escrow => {
+                self.prepare_in_escrow(transaction, step, operations, versions)
+            }
+            _ => self.lock_keys(transaction, step, operations, versions),
+        };
+        if let Err(refused) = locked {
             return refused;
-        }
-        // Record the time only if the shard has deadlines: replicas of older releases record no time, and all replicas
-        // must encode the same state.
-        let lock =
-            LockTime { at_ms: if self.has_deadlines { self.log_time_ms } else { 0 }, holder: transaction };
-        if !self.transactions.prepare(lock, step, &adds_as_puts(operations, &changes)) {
-            return Outcome::NoRoom;
         }
         self.mix_step(index, &transaction, true);
         Outcome::Prepared { version }
+    }
+
+    /// Checks the operations of a prepare, and locks their keys.
+    fn lock_keys(
+        &mut self,
+        transaction: TransactionId,
+        step: &Step,
+        operations: &[Operation],
+        versions: &impl KeyVersions,
+    ) -> Result<(), Outcome> {
+        if let Some(holder) = self.transactions.locks().conflict(operations) {
+            return Err(Outcome::Locked(holder));
+        }
+        let mut changes = Changes::new();
+        self.evaluation(self.version(), self.log_time_ms).run(operations, versions, &mut changes)?;
+        match self.transactions.prepare(
+            self.lock_time(transaction),
+            step,
+            &adds_as_puts(operations, &changes),
+        ) {
+            true => Ok(()),
+            false => Err(Outcome::NoRoom),
+        }
+    }
+
+    /// The time of the locks that a transaction takes now. It is recorded only if the shard has deadlines: replicas of
+    /// older releases record no time, and all replicas must encode the same state.
+    pub(super) fn lock_time(&self, holder: TransactionId) -> LockTime {
+        LockTime { at_ms: if self.has_deadlines { self.log_time_ms } else { 0 }, holder }
     }
 
     fn mix_step(&mut self, index: u64, transaction: &TransactionId, commits: bool) {
@@ -196,20 +232,19 @@ impl Machine {
     }
 }
 
-/// Replaces each add with a put of its sum. The lock keeps the sum valid, and the commit then cannot fail.
-fn adds_as_puts<'a>(operations: &'a [Operation], changes: &[Change]) -> Cow<'a, [Operation]> {
-    let adds = (0..operations.len()).filter(|position| operations[*position].action.is_add());
-    let sums = changes.iter().filter_map(|change| {
-        let Change::Computed { key, value, deadline, .. } = change else { return None };
+/// Replaces each add that has a change with a put of its sum. The lock keeps the sum valid, and the commit then cannot
+/// fail.
+pub(super) fn adds_as_puts<'a>(operations: &'a [Operation], changes: &[Change]) -> Cow<'a, [Operation]> {
+    let (mut prepared, mut positions) = (Cow::Borrowed(operations), 0..operations.len());
+    for change in changes {
+        let Change::Computed { key, value, deadline, .. } = change else { continue };
+        let position = positions.find(|position| operations[*position].key == *key);
         let value = PutValue::new(key, value.clone());
-        Some(match deadline.at_ms {
-            0 => Action::Put(value),
-            at_ms => Action::PutExpiring(value, Expiry::At { at_ms }),
-        })
-    });
-    let mut operations = Cow::Borrowed(operations);
-    for (position, put) in adds.zip(sums) {
-        operations.to_mut()[position].action = put;
+        prepared.to_mut()[position.expect("the changes are in the order of the operations")].action =
+            match deadline.at_ms {
+                0 => Action::Put(value),
+                at_ms => Action::PutExpiring(value, Expiry::At { at_ms }),
+            };
     }
-    operations
+    prepared
 }

@@ -15,6 +15,8 @@
 //! contain what the transaction saw. Applying an entry therefore never reads a range, and all replicas agree. The
 //! decision releases the coordinator's own locks.
 //!
+//! The adds of different transactions can share a key; see [`crate::escrow`].
+//!
 //! Below feature version 17, a snapshot is a transaction that **freezes** every shard: until it ends, only transactions
 //! that prepared earlier can write.
 //!
@@ -64,7 +66,7 @@ use lock_table::{RANGES_MAX, Span};
 pub const ATTEMPT_TTL_MS: u64 = 5_000;
 
 /// The maximum total size of the prepared commands on one shard, in bytes.
-const PREPARED_BYTES_MAX: usize = 4 << 20;
+pub(super) const PREPARED_BYTES_MAX: usize = 4 << 20;
 
 /// The maximum total size of the commit decisions, in bytes.
 const DECIDED_BYTES_MAX: usize = 1 << 20;
@@ -123,7 +125,7 @@ impl LockTime {
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Transactions {
     /// The prepare command of each prepared transaction, without its conditions. The command's log time is the
-    /// transaction's [`LockTime`].
+    /// transaction's [`LockTime`]. It has an add only if that is in escrow.
     prepared: BTreeMap<TransactionId, WriteCommand>,
     /// The locks of the transactions in `prepared`, and no others.
     locks: LockTable,
@@ -171,10 +173,19 @@ impl Transactions {
         self.locks.holders(key, true).filter_map(|holder| self.lock_time(&holder)).min()
     }
 
-    /// The writes that a commit of the transaction applies; `None` if it is not prepared.
+    /// The operations that the transaction has prepared; none if it is not prepared.
+    pub(super) fn prepared_operations(&self, transaction: &TransactionId) -> &[Operation] {
+        self.prepared.get(transaction).map_or(&[], WriteCommand::operations)
+    }
+
+    /// The writes that the entry of a commit must carry, which excludes adds in escrow; `None` if the transaction is not
+    /// prepared.
     pub fn prepared_writes(&self, transaction: &TransactionId) -> Option<Vec<Operation>> {
         let command = self.prepared.get(transaction)?;
-        let writes = command.operations().iter().filter(|operation| operation.action != Action::Check);
+        let writes = command
+            .operations()
+            .iter()
+            .filter(|operation| operation.action != Action::Check && !operation.action.is_add());
         Some(writes.cloned().collect())
     }
 
@@ -339,7 +350,7 @@ impl Transactions {
                 Some(step @ Step::PrepareRanges { transaction, ranges }) => (step, transaction, &ranges[..]),
                 _ => return Err(MachineError("a prepared transaction holds a step that is not a prepare")),
             };
-            let is_free = transactions.locks.conflict_ignoring_freezes(command.operations()).is_none()
+            let is_free = transactions.locks.can_lock(command.operations())
                 && transactions.locks.range_conflict(ranges).is_none();
             let lock = LockTime { at_ms: command.log_time_ms(), holder: *transaction };
             if !is_free || !transactions.prepare(lock, step, command.operations()) {

@@ -336,6 +336,10 @@ impl<R: Runtime> Shard for DataShard<'_, R> {
         !self.replica.blocked().is_empty()
     }
 
+    fn has_waiter_for(&self, key: &[u8]) -> bool {
+        self.replica.blocked().is_waiting_for(key)
+    }
+
     fn has_starving_scan(&self, operations: &[KeyOperation], now: Instant) -> bool {
         self.replica.blocked().has_starving_scan(operations, now)
     }

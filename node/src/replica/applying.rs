@@ -4,6 +4,7 @@
 //! once [`super::read_ahead`] has it. Other shards continue meanwhile.
 
 use krita_engine::Change;
+use krita_node_base::events;
 use krita_node_base::wire::Payload;
 use krita_node_machine::Machine;
 use krita_node_machine::command::WriteCommand;
@@ -252,15 +253,19 @@ impl<R: Runtime> Replica<R> {
                     }
                     change
                 });
-                let mut imported = command.imported_versions();
-                let mut next_version = || krita_engine::Index(imported.next().unwrap_or(applied.version));
+                let mut leading =
+                    command.imported_versions().chain(applied.sums.iter().map(|sum| sum.version));
+                let mut next_version = || krita_engine::Index(leading.next().unwrap_or(applied.version));
                 store.apply_versioned(shard, index, changes.map(|change| (next_version(), change)));
                 let version_before = source.machine_version.replace(machine.version());
                 if command.step().is_some() {
                     source.set_ownership(Some(machine.ownership()));
                     if let Some(role) = &mut self.role {
                         role.usage.check_range(source);
-                        role.cuts.on_step(&self.state, entry.index, &command, version_before);
+                        role.cuts.on_step(&self.state, entry.index, &command, &applied.sums, version_before);
+                        if applied.sums.iter().any(|sum| sum.version != applied.version) {
+                            tracing::trace!(name: events::HELD_ADDS_RELEASED, "released adds that escrow had held");
+                        }
                     }
                 }
                 Some(EntryOutcome::Write(applied.outcome))

@@ -8,6 +8,7 @@ use krita_node_api::rejection::lock_timeout;
 use krita_node_api::request::{KeyOperation, Write};
 use krita_node_base::failure::Failure;
 use krita_node_base::wire::Payload;
+use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::{KeyRange, TransactionId};
 use krita_node_machine::transactions::Transactions;
 use krita_runtime::{Instant, Runtime};
@@ -68,6 +69,11 @@ impl BlockedRequests {
         })
     }
 
+    /// Whether a blocked request reads or writes the key.
+    pub(crate) fn is_waiting_for(&self, key: &[u8]) -> bool {
+        self.requests.iter().any(|blocked| blocked.needs(key))
+    }
+
     /// Adds a request, or fails it if too many are blocked.
     pub(super) fn push(&mut self, blocked: Blocked) {
         if self.requests.len() < BLOCKED_MAX {
@@ -119,6 +125,20 @@ impl Blocked {
         }
     }
 
+    fn needs(&self, wanted: &[u8]) -> bool {
+        match self {
+            Self::Write { payload, .. } => has_key(payload, |key| key == wanted),
+            Self::Read { read, .. } => match &read.read {
+                Read::Get { key, .. } => key[..] == *wanted,
+                Read::Scan { scan, .. } => scan.range().contains(wanted),
+                Read::Range(read) => read.range.contains(wanted),
+                Read::Barrier(_) => false,
+            },
+            Self::Gets { gets, .. } => gets.gets.iter().any(|(_, key)| key[..] == *wanted),
+            Self::Postponed { .. } => false,
+        }
+    }
+
     fn deadline(&self) -> Instant {
         match self {
             Self::Write { deadline, .. } | Self::Gets { deadline, .. } => *deadline,
@@ -143,6 +163,18 @@ impl Blocked {
     }
 }
 
+/// Whether some key of an encoded command satisfies the predicate.
+fn has_key(payload: &Payload, predicate: impl Fn(&[u8]) -> bool) -> bool {
+    WriteCommand::decode(&payload.0)
+        .is_ok_and(|command| command.operations().iter().any(|it| predicate(&it.key)))
+}
+
+/// Whether a blocked write would still find a lock. In escrow, other transactions can outlast `holder`.
+fn is_still_locked(machine: &ShardMachine, holder: &TransactionId, payload: &Payload) -> bool {
+    machine.is_prepared(holder)
+        || machine.data().is_some_and(|machine| has_key(payload, |key| machine.escrow().has_account(key)))
+}
+
 impl<R: Runtime> Replica<R> {
     /// Whether a copy of the write is blocked, or is proposed and may still become blocked.
     pub(crate) fn holds_copy(&self, write: &Write) -> bool {
@@ -162,7 +194,9 @@ impl<R: Runtime> Replica<R> {
                 Blocked::Read { read, since } => self.replier().serve_or_block(read, Some(since), Basis::Now),
                 Blocked::Gets { gets, .. } => self.replier().serve_gets(gets, Basis::Now),
                 Blocked::Postponed { read, postponed } => self.replier().resume_or_block(*read, postponed),
-                Blocked::Write { holder, .. } if self.state.machine.is_prepared(&holder) => {
+                Blocked::Write { holder, ref payload, .. }
+                    if is_still_locked(&self.state.machine, &holder, payload) =>
+                {
                     self.blocked.push(blocked)
                 }
                 Blocked::Write { payload, waiter, deadline, .. } => {

@@ -13,12 +13,14 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_engine::{Slot, SlotContent};
 use krita_node_api::request::ClientRequest;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use krita_node_machine::command::{Operation, WriteCommand};
+use krita_node_machine::escrow::Sum;
 use krita_node_machine::expiry::has_expired;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -174,21 +176,29 @@ impl<R: Runtime> Cuts<R> {
         state: &ShardState<R>,
         index: Index,
         command: &WriteCommand,
+        sums: &[Sum],
         version_before: u64,
     ) {
         if !self.cuts.is_empty() {
-            self.advance(state, index, command, version_before);
+            self.advance(state, index, command, sums, version_before);
         }
     }
 
     #[inline(never)]
-    fn advance(&mut self, state: &ShardState<R>, index: Index, command: &WriteCommand, version_before: u64) {
+    fn advance(
+        &mut self,
+        state: &ShardState<R>,
+        index: Index,
+        command: &WriteCommand,
+        sums: &[Sum],
+        version_before: u64,
+    ) {
         let machine = state.machine.data().expect("only a data shard applies steps");
         for cut in &mut self.cuts {
             if cut.marker == index {
                 cut.pinned = Some(PinnedCut::new(state, machine, &cut.plan, cut.part, version_before));
             } else if let Some(Ok(pinned)) = &mut cut.pinned
-                && let Err(failure) = pinned.observe(state, machine, command)
+                && let Err(failure) = pinned.observe(state, machine, command, sums)
             {
                 cut.pinned = Some(Err(failure));
             }
@@ -297,7 +307,14 @@ impl<R: Runtime> PinnedCut<R> {
         state: &ShardState<R>,
         machine: &Machine,
         command: &WriteCommand,
+        sums: &[Sum],
     ) -> Result<(), Failure> {
+        // Escrow holds a sum only for a transaction that was prepared below its version, which is in `undecided`.
+        for sum in sums {
+            if sum.version <= self.view.version && self.view.range.contains(&sum.key) {
+                self.add_sum(sum);
+            }
+        }
         if let Some(Step::Finish { transaction, decision: Decision::Commit { version } }) = command.step()
             && *version <= self.view.version
             && let Some(keys) = self.undecided.remove(transaction)
@@ -319,6 +336,19 @@ impl<R: Runtime> PinnedCut<R> {
             self.undecided.remove(transaction);
         }
         Ok(())
+    }
+
+    /// Adds a sum from escrow. The store may already have a later one. A counter has no index entries.
+    fn add_sum(&mut self, sum: &Sum) {
+        let slot = Slot {
+            version: krita_engine::Index(sum.version),
+            checksum: sum.checksum(),
+            content: SlotContent::Inline(sum.value[..].into()),
+            deadline: sum.deadline,
+        };
+        self.view
+            .keys
+            .write(sum.key.clone(), Some(slot).filter(|_| !has_expired(sum.deadline, self.log_time_ms)));
     }
 
     /// Copies the result of a write that the store has just applied. The key has been locked since the marker, so no

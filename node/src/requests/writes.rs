@@ -15,6 +15,7 @@ use krita_runtime::{Instant, Runtime, TaskClass};
 use crate::core::Core;
 use crate::replica::Replica;
 use crate::replica::reads::{self, AsOf};
+use crate::transaction::Adds;
 use crate::unique::needs_check;
 
 /// How often a write checks whether a transaction still has its key locked.
@@ -86,8 +87,9 @@ impl<R: Runtime> Core<R> {
     /// after its writes were applied, they would see a later state. A new leader does not know all locks yet.
     #[inline]
     pub(super) fn must_queue(&self, replica: &Replica<R>, write: &Write) -> bool {
-        let is_contended =
-            |machine| self.transactions.locks.is_contended(replica.shard(), machine, &write.operations);
+        let is_contended = |machine| {
+            self.transactions.locks.is_contended(replica.shard(), machine, &write.operations, Adds::Exclusive)
+        };
         replica.machine().data().is_some_and(is_contended)
             || (write.is_batch
                 && !write.operations.iter().all(KeyOperation::is_write)

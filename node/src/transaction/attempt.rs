@@ -19,7 +19,9 @@ use crate::transaction::finisher::Finisher;
 use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, outcome_of, timeout_ms};
 use crate::transaction::lock_manager;
-use crate::transaction::lock_manager::{Guard, LockManager, WaitError, claims_of, conflict, stale_condition};
+use crate::transaction::lock_manager::{
+    Adds, Guard, LockManager, WaitError, claims_of, conflict, stale_condition,
+};
 use crate::transaction::lock_queue::Priority;
 use crate::transaction::participant::Participant;
 use crate::transaction::prepare::{
@@ -56,7 +58,7 @@ struct Commit<H: Host> {
 }
 
 impl<H: Host> Attempt<'_, H> {
-    pub(super) async fn run(self) -> AttemptResult {
+    pub(super) async fn run(mut self) -> AttemptResult {
         let Request { shard, ref transaction, .. } = *self.request;
         let (session, anchor) = (self.session(), transaction.position);
         let remembered = self
@@ -90,6 +92,8 @@ impl<H: Host> Attempt<'_, H> {
             }
         }
         let unique = UniqueValues::of(self.host, self.request, self.ring).await?;
+        // A transaction with claims prepares on its coordinator, which escrow does not support.
+        self.id.escrow &= !unique.needs_claims();
         let is_distributed_read =
             transaction.is_atomic_read() || (!transaction.changes_data() && !parts.is_empty());
         let commit = match is_distributed_read || !transaction.ranges.is_empty() || unique.needs_claims() {
@@ -181,9 +185,9 @@ impl<H: Host> Attempt<'_, H> {
         let mut operations: Vec<KeyOperation> = own.iter().map(|(_, operation)| operation.clone()).collect();
         let mut guard = None;
         if operations.iter().any(KeyOperation::has_value_condition)
-            || self
-                .host
-                .with_shard(shard, |replica| self.locks.is_contended(shard, replica.machine(), &operations))?
+            || self.host.with_shard(shard, |replica| {
+                self.locks.is_contended(shard, replica.machine(), &operations, Adds::of(&self.id))
+            })?
         {
             let holding = (!parts.is_empty()).then_some(self.id);
             guard = Some(Box::pin(self.acquire(own, &operations, holding)).await?);
@@ -207,7 +211,8 @@ impl<H: Host> Attempt<'_, H> {
     ) -> Result<Guard<H>, AttemptError> {
         let Request { shard, ref transaction, deadline, .. } = *self.request;
         let id = transaction.lock_owner.map_or(self.id.number, |owner| owner.id);
-        let (priority, claims) = (Priority { began_ms: self.id.began_ms, id }, claims_of(operations, []));
+        let (priority, claims) =
+            (Priority { began_ms: self.id.began_ms, id }, claims_of(operations, [], Adds::of(&self.id)));
         let request =
             lock_manager::Request { shard, priority, claims, conditions: operations, holding, deadline };
         let guard = self.locks.acquire(request).await.map_err(|error| match error {
@@ -310,6 +315,7 @@ impl<H: Host> Attempt<'_, H> {
                 return Err(not_applied_if_read_only(self.request, failure).into());
             }
         };
+        self.request.lost_races.update(|count| count + u32::from(matches!(outcome, Outcome::Locked(_))));
         // Without a recorded commit, this attempt wrote nothing on other shards, even if an earlier copy of the request
         // did.
         let state = self.host.transactions(*shard, |known| (known.commit_of(&id), known.is_prepared(&id)));

@@ -1,7 +1,7 @@
 //! Coordinates a client's transaction on the leader of its coordinator shard. An attempt that loses a conflict, or
 //! meets a moving hash range, is planned again and retried with the same priority until the deadline.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -50,6 +50,10 @@ const RETRY_MARGIN_MAX: Duration = Duration::from_millis(100);
 /// the order of two transactions from the same millisecond.
 const OWNER_BITS: u64 = u64::MAX << 32;
 
+/// Near a bound, an add in escrow can lose to the adds in flight, which its leader does not check. After this many
+/// losses a transaction locks its keys exclusively, so that it cannot starve.
+const LOST_RACES_MAX: u32 = 3;
+
 /// The result of a transaction. If it committed, this holds the results of the gets.
 type TransactResult = Result<Vec<v1::OperationResult>, Failure>;
 
@@ -90,8 +94,8 @@ impl<H: Host> Coordinator<H> {
             // unknown.
             transaction.request = transaction.request.without_session();
         }
-        let arrived = self.host.now();
-        let request = Request { shard, transaction, arrived, deadline, contended: RefCell::default() };
+        let (arrived, contended) = (self.host.now(), RefCell::default());
+        let request = Request { shard, transaction, arrived, deadline, contended, lost_races: Cell::new(0) };
         if let Some(outcome) = &request.transaction.recorded {
             self.respond(&request, self.final_result(&request, outcome), responder);
         } else if request.transaction.ranges.is_empty() {
@@ -180,6 +184,7 @@ impl<H: Host> Coordinator<H> {
             id.number = owner.map_or(id.number, |owner| (owner.id & OWNER_BITS) | (id.number & !OWNER_BITS));
             id.read_only =
                 host.feature() >= Feature::Contention.version() && !request.transaction.changes_data();
+            id.escrow = uses_escrow(host.feature(), request);
             let ring = host.ring()?;
             let attempt = Attempt { host, locks, finisher, participant, request, id, ring: &ring };
             let result = match request.transaction.has_patches() {
@@ -328,6 +333,15 @@ impl<H: Host> Coordinator<H> {
             AttemptError::Stale { .. } | AttemptError::Violation { .. } => conflict(),
         })
     }
+}
+
+/// Whether the next attempt shares the keys of its adds. A transaction with ranges prepares on its coordinator, which
+/// escrow does not support.
+fn uses_escrow(feature: u32, Request { transaction, lost_races, .. }: &Request) -> bool {
+    feature >= Feature::Escrow.version()
+        && transaction.has_adds()
+        && transaction.ranges.is_empty()
+        && lost_races.get() < LOST_RACES_MAX
 }
 
 fn check_feature(feature: u32, transaction: &Transaction) -> Result<(), Failure> {

@@ -4,6 +4,9 @@
 //! aborts a younger transaction that holds such a lock, and waits for an older one. This is wound-wait (Rosenkrantz,
 //! Stearns and Lewis, ACM TODS 1978): the oldest request never waits for one that can wait for it, so there is no
 //! deadlock, and every request eventually becomes the oldest.
+//!
+//! An add in escrow passes the reservations on its key if the state machine would admit or reject it, and no read waits
+//! for them. Otherwise they are locks like any other, so the same rule rules out deadlocks.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,7 +19,7 @@ use krita_node_api::request::{Condition, KeyOperation, Write, request_id};
 use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::command::step::{KeyRange, TransactionId};
-use krita_node_machine::transactions::LockTable;
+use krita_node_machine::escrow::Verdict;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Notify, timeout};
 
@@ -50,6 +53,19 @@ pub(super) struct Request<'a> {
     /// The transaction, if it holds or is taking replicated locks on other shards.
     pub(super) holding: Option<TransactionId>,
     pub(super) deadline: Instant,
+}
+
+/// How a request's adds use their keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Adds {
+    Exclusive,
+    InEscrow,
+}
+
+impl Adds {
+    pub(super) fn of(transaction: &TransactionId) -> Self {
+        if transaction.escrow { Self::InEscrow } else { Self::Exclusive }
+    }
 }
 
 /// Why a request did not get its keys.
@@ -107,6 +123,7 @@ impl<H: Host> LockManager<H> {
         shard: ShardNumber,
         machine: &Machine,
         operations: &[KeyOperation],
+        adds: Adds,
     ) -> bool {
         let (queues, locks) = (self.queues.borrow(), machine.transactions().locks());
         if queues.is_empty() && locks.is_empty() {
@@ -114,9 +131,10 @@ impl<H: Host> LockManager<H> {
         }
         let queue = queues.get(&shard);
         operations.iter().any(|operation| {
-            let mode = mode_of(operation);
+            let mode = mode_of(operation, adds);
             queue.is_some_and(|queue| queue.is_claimed(&operation.key, mode))
-                || locks.holders(&operation.key, mode == Mode::Write).next().is_some()
+                || (locks.holders(&operation.key, mode != Mode::Read).next().is_some()
+                    && !(mode == Mode::Add && passes_reservations(machine, operation, shard)))
         })
     }
 
@@ -132,7 +150,7 @@ impl<H: Host> LockManager<H> {
             began_ms: self.seniority.resume(retried, self.host.clock_ms()),
             id: Priority::ANONYMOUS,
         };
-        let claims = claims_of(&write.operations, []);
+        let claims = claims_of(&write.operations, [], Adds::Exclusive);
         let request = Request { shard, priority, claims, conditions: &[], holding: None, deadline };
         self.acquire(request).await.map_err(|error| {
             self.seniority.suspend(retried, priority.began_ms);
@@ -246,7 +264,10 @@ impl<H: Host> LockManager<H> {
             return Ok(None);
         }
         let queued = self.with_queue(guard.shard, |queue| queue.blocked_claim(guard.ticket)).flatten();
-        let obstacle = queued.map(|index| Obstacle::Queue { index }).or_else(|| lock_obstacle(locks, claims));
+        let coordinator = holding.map_or(guard.shard, |id| id.coordinator);
+        let obstacle = queued
+            .map(|index| Obstacle::Queue { index })
+            .or_else(|| lock_obstacle(shard, claims, conditions, coordinator));
         let Some(Obstacle::Queue { index } | Obstacle::Locks { index, .. }) = obstacle else {
             return Ok(None);
         };
@@ -382,9 +403,13 @@ pub(super) fn conflict() -> Failure {
 }
 
 /// The claims of a write, a prepare or a decision.
-pub(super) fn claims_of(operations: &[KeyOperation], ranges: impl IntoIterator<Item = KeyRange>) -> Claims {
+pub(super) fn claims_of(
+    operations: &[KeyOperation],
+    ranges: impl IntoIterator<Item = KeyRange>,
+    adds: Adds,
+) -> Claims {
     Claims {
-        keys: operations.iter().map(|operation| (operation.key.clone(), mode_of(operation))).collect(),
+        keys: operations.iter().map(|operation| (operation.key.clone(), mode_of(operation, adds))).collect(),
         ranges: ranges.into_iter().map(|range| (range, Mode::Read)).collect(),
     }
 }
@@ -408,20 +433,43 @@ pub(super) fn stale_condition<'a>(
     })
 }
 
-fn mode_of(operation: &KeyOperation) -> Mode {
-    if operation.action.is_exclusive() { Mode::Write } else { Mode::Read }
+fn mode_of(operation: &KeyOperation, adds: Adds) -> Mode {
+    match operation.action.is_exclusive() {
+        true if adds == Adds::InEscrow && operation.action.is_add() => Mode::Add,
+        true => Mode::Write,
+        false => Mode::Read,
+    }
+}
+
+/// Whether an add's key has reservations, and the state machine would decide on the add without waiting for them.
+fn passes_reservations(machine: &Machine, add: &KeyOperation, coordinator: ShardNumber) -> bool {
+    match machine.escrow().verdict(&add.key, &add.action, coordinator, machine.log_time_ms()) {
+        Some(Verdict::Admit | Verdict::Reject(_)) => true,
+        Some(Verdict::Wait(_)) | None => false,
+    }
 }
 
 /// Finds the replicated locks that conflict with the claims. An advisory lock conflicts like a read, because it only
 /// needs a current value.
-fn lock_obstacle(locks: &LockTable, claims: &Claims) -> Option<Obstacle> {
+fn lock_obstacle(
+    shard: &dyn Shard,
+    claims: &Claims,
+    operations: &[KeyOperation],
+    coordinator: ShardNumber,
+) -> Option<Obstacle> {
+    let (machine, locks) = (shard.machine(), shard.machine().transactions().locks());
     let (mut first, mut holders) = (None, Vec::new());
     let mut record = |index: usize, conflicting: &mut dyn Iterator<Item = TransactionId>| {
         holders.extend(conflicting);
         first = first.or((!holders.is_empty()).then_some(index));
     };
     for (index, (key, mode)) in claims.keys.iter().enumerate() {
-        record(index, &mut locks.holders(key, *mode == Mode::Write));
+        let shares_key = *mode == Mode::Add
+            && operations.get(index).is_some_and(|add| passes_reservations(machine, add, coordinator))
+            && !shard.has_waiter_for(key);
+        if !shares_key {
+            record(index, &mut locks.holders(key, matches!(mode, Mode::Write | Mode::Add)));
+        }
     }
     for (index, (range, _)) in (claims.keys.len()..).zip(&claims.ranges) {
         record(index, &mut locks.writers_within(&range.start, &range.end));

@@ -4,6 +4,9 @@
 //! update. A request may proceed once no older request in the queue conflicts with it. So a writer is not overtaken by
 //! later readers, and a wide transaction is not overtaken by narrow ones.
 //!
+//! Adds in escrow do not block each other once they are running. A waiting one counts as a write, so that later adds
+//! cannot starve it.
+//!
 //! An advisory lock is an entry that stays in the queue. It blocks only younger requests, which is wound-wait: an older
 //! request proceeds, and the holder's commit then fails validation. Safety never depends on the queue.
 
@@ -59,6 +62,8 @@ pub(super) enum Mode {
     /// Validates or reads the key or range, under a replicated shared lock if necessary.
     Read,
     Write,
+    /// An add of a transaction that uses escrow.
+    Add,
     /// An advisory lock that excludes writers.
     Shared,
     /// An advisory lock that also excludes other advisory locks.
@@ -68,7 +73,8 @@ pub(super) enum Mode {
 impl Mode {
     fn conflicts_with(self, other: Self) -> bool {
         match (self, other) {
-            (Self::Write, _) | (_, Self::Write) => true,
+            (Self::Add, Self::Add) => false,
+            (Self::Write | Self::Add, _) | (_, Self::Write | Self::Add) => true,
             // Reads do not conflict with advisory locks: such a lock has changed nothing yet, and a read cannot
             // invalidate it.
             (Self::Read, _) | (_, Self::Read) | (Self::Shared, Self::Shared) => false,
@@ -126,8 +132,17 @@ struct Entry {
 struct KeyIndex(BTreeMap<(Bytes, Ticket), Mode>);
 
 impl KeyIndex {
+    /// Adds the claims of a waiting entry.
     fn insert(&mut self, ticket: Ticket, claims: &Claims) {
-        self.0.extend(claims.keys.iter().map(|(key, mode)| ((key.clone(), ticket), *mode)));
+        let while_waiting = |mode| if mode == Mode::Add { Mode::Write } else { mode };
+        self.0.extend(claims.keys.iter().map(|(key, mode)| ((key.clone(), ticket), while_waiting(*mode))));
+    }
+
+    /// Lets other adds share the keys of a running entry's adds. Returns whether it has any.
+    fn share_adds(&mut self, ticket: Ticket, claims: &Claims) -> bool {
+        let adds = claims.keys.iter().filter(|(_, mode)| *mode == Mode::Add);
+        self.0.extend(adds.clone().map(|(key, mode)| ((key.clone(), ticket), *mode)));
+        adds.count() > 0
     }
 
     fn remove(&mut self, ticket: Ticket, claims: &Claims) {
@@ -241,6 +256,9 @@ impl LockQueue {
             self.parked_by_key.remove(ticket, &claims);
             self.by_key.insert(ticket, &claims);
         }
+        if state == State::Running && self.by_key.share_adds(ticket, &claims) && self.waiting > 0 {
+            self.wake_unblocked(&claims);
+        }
     }
 
     /// The index of a claim for which the entry must wait for another entry.
@@ -309,7 +327,7 @@ impl LockQueue {
     fn wake_unblocked(&self, released: &Claims) {
         let mut candidates = BTreeSet::new();
         for (key, mode) in &released.keys {
-            for (ticket, claimed) in self.by_key.claims_on(key) {
+            for (ticket, claimed) in self.by_key.claims_on(key).filter(|(_, claimed)| *claimed != Mode::Add) {
                 let state = self.entries[&ticket].state;
                 if state == State::Queued && claimed.conflicts_with(*mode) {
                     candidates.insert(ticket);
@@ -436,6 +454,20 @@ mod tests {
         assert_eq!(queue.blocked_claim(older.ticket), Some(0));
         queue.remove(younger.ticket);
         assert!(older.was_woken());
+    }
+
+    #[test]
+    fn adds_wait_for_older_waiting_entries_but_not_for_running_adds() {
+        let mut queue = LockQueue::default();
+        let [first, second, reader, last] = [(1, Mode::Add), (2, Mode::Add), (3, Mode::Read), (4, Mode::Add)]
+            .map(|(ms, mode)| enqueue(&mut queue, began(ms), keys(&["a"], mode)));
+        assert_eq!(queue.blocked_claim(second.ticket), Some(0));
+        queue.set_state(first.ticket, State::Running);
+        assert!(second.was_woken() && queue.blocked_claim(second.ticket).is_none());
+        queue.set_state(second.ticket, State::Running);
+        assert_eq!([&reader, &last].map(|waiter| queue.blocked_claim(waiter.ticket)), [Some(0); 2]);
+        [first, second].into_iter().for_each(|add| queue.remove(add.ticket));
+        assert_eq!((reader.was_woken(), last.was_woken()), (true, false));
     }
 
     #[test]

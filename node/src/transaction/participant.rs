@@ -22,7 +22,7 @@ use crate::transaction::finisher::Finisher;
 use crate::transaction::freezes::{Freezes, is_frozen_first};
 use crate::transaction::host::{Host, HostExt as _, part_moved};
 use crate::transaction::listing::list_locks;
-use crate::transaction::lock_manager::{LockManager, Request, WaitError, claims_of};
+use crate::transaction::lock_manager::{Adds, LockManager, Request, WaitError, claims_of};
 use crate::transaction::lock_queue::Priority;
 use crate::transaction::resolver::Resolver;
 use crate::transaction::wire::step_reply;
@@ -158,7 +158,7 @@ impl<H: Host> Participant<H> {
         if self.would_prolong_lease(shard, &operations, &ranges) || self.would_delay_transfer(shard, locks) {
             return Ok(conflict());
         }
-        let claims = claims_of(&operations, ranges.iter().cloned());
+        let claims = claims_of(&operations, ranges.iter().cloned(), Adds::of(&transaction));
         // Pass the conditions only if the feature is enabled: a coordinator of an older release would retry a stale
         // prepare until its deadline.
         let conditions =
@@ -224,7 +224,8 @@ impl<H: Host> Participant<H> {
                 let message = "the shard's log time is past the transaction's deadline".to_owned();
                 Err(Failure { message, ..failure })
             }
-            Outcome::Locked(_) | Outcome::LostRace | Outcome::Over | Outcome::NoRoom => Ok(conflict()),
+            Outcome::Locked(_) => Ok(v1::TransactionStepReply { lost_race: true, ..conflict() }),
+            Outcome::LostRace | Outcome::Over | Outcome::NoRoom => Ok(conflict()),
             Outcome::NotOwner => Err(part_moved()),
             _ => Err(failure),
         }

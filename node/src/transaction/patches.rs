@@ -60,9 +60,11 @@ pub(super) async fn run_with_patches<H: Host>(attempt: Attempt<'_, H>) -> Attemp
         })?;
         let operations = resolve(host, transaction, stored, bytes_max(request, ring)).await?;
         let transaction = Transaction { operations, lock_owner: Some(owner), ..transaction.clone() };
-        let resolved = Request { transaction, contended: request.contended.clone(), ..*request };
+        let (contended, lost_races) = (request.contended.clone(), request.lost_races.clone());
+        let resolved = Request { transaction, contended, lost_races, ..*request };
         let result = Attempt { request: &resolved, ..attempt }.run().await;
         request.contended.swap(&resolved.contended);
+        request.lost_races.swap(&resolved.lost_races);
         result.map_err(|error| retry_if_changed(&resolved.transaction, error))
     }
     .await;

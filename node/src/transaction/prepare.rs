@@ -1,6 +1,6 @@
 //! The coordinator's side of the first phase: splits a transaction by shard, and collects the participants' votes.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::Either;
@@ -43,6 +43,8 @@ pub(super) struct Request {
     pub(super) deadline: Instant,
     /// The positions of the operations that have waited for a lock, in any attempt.
     pub(super) contended: RefCell<BTreeSet<u32>>,
+    /// How many attempts had an entry that found a key locked, after the leader had let it pass.
+    pub(super) lost_races: Cell<u32>,
 }
 
 impl Request {
@@ -102,7 +104,13 @@ impl AttemptIds {
     pub(super) fn next(&self, host: &impl Host, coordinator: ShardNumber) -> TransactionId {
         let number = host.runtime().random_u64();
         let deadline_ms = host.log_time_ms(coordinator).max(self.reported_ms) + ATTEMPT_TTL_MS;
-        TransactionId { deadline_ms, number, coordinator, began_ms: self.began_ms, read_only: false }
+        TransactionId {
+            deadline_ms,
+            number,
+            coordinator,
+            began_ms: self.began_ms,
+            ..TransactionId::default()
+        }
     }
 }
 
@@ -231,6 +239,7 @@ pub(super) async fn prepare_all<H: Host>(
 }
 
 fn conflict_of(request: &Request, part: &Part, reply: &v1::TransactionStepReply) -> AttemptError {
+    request.lost_races.update(|count| count + u32::from(reply.lost_race));
     match (reply.stale, reply.contended) {
         (Some(index), _) => AttemptError::Stale { position: position_of(part, index as usize) },
         (None, Some(index)) => request.blocked(

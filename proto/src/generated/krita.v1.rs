@@ -5390,6 +5390,9 @@ pub struct TransactionId {
     /// The transaction writes nothing on any shard, so its locks expire without the coordinator's decision.
     #[prost(bool, tag = "5")]
     pub read_only: bool,
+    /// The transaction's adds share their keys with those of other such transactions. Since feature version 20.
+    #[prost(bool, tag = "70")]
+    pub escrow: bool,
 }
 /// One step of two-phase commit, executed by a shard's leader. docs/internals/transactions.md describes the order of the
 /// steps.
@@ -5491,6 +5494,9 @@ pub struct TransactionStepReply {
     /// The number of `more_decisions` that the shard has applied: all of them, or none in an earlier release.
     #[prost(uint32, tag = "74")]
     pub more_finished: u32,
+    /// The leader proposed the prepare, but an entry that was still in flight took a conflicting lock first.
+    #[prost(bool, tag = "70")]
+    pub lost_race: bool,
 }
 /// `keys` and `digest` as in OperationCheckRange, for one shard's keys. Counting stops at one more than the expected
 /// total for all shards.

@@ -78,6 +78,7 @@ const TRANSACTION: TransactionId = TransactionId {
     coordinator: ShardNumber(2),
     began_ms: 1_000,
     read_only: false,
+    escrow: false,
 };
 
 /// Example commands: writes, and each step of a transaction.

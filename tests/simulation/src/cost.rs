@@ -227,7 +227,7 @@ impl Client {
     }
 }
 
-fn steady_world() -> SimulationOptions {
+pub(crate) fn steady_world() -> SimulationOptions {
     let micros = |micros| Latency::fixed(Duration::from_micros(micros));
     SimulationOptions {
         poll_time: micros(2),

@@ -21,6 +21,7 @@
 //!   watchers; [`queries`], indexes, queries, patches and range deletes.
 //! - [`sharding`]: those workloads while shards split and merge. [`scale`]: automatic sharding as nodes come and go.
 //! - [`unique`]: writers that race for the values of a unique index, while shards split and merge.
+//! - [`escrow`]: concurrent bounded adds on several shards, while shards split and merge.
 //! - [`queues`]: producers and workers of a queue, while shards split and merge.
 //! - [`quotas`]: storage quotas through failures, transfers and retries.
 //! - [`hash_tags`]: turning on hash tags, and tags that outgrow a shard. `placement`: the slice of a key.
@@ -57,6 +58,7 @@ pub mod cost;
 pub mod cost_counts;
 pub mod counts;
 pub mod distant_nodes;
+pub mod escrow;
 pub mod expiry_watch;
 pub mod failover;
 pub mod gossip;

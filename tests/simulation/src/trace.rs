@@ -27,6 +27,7 @@ struct Counts {
     handoffs: u64,
     corruptions: u64,
     unchecked_index_entries: u64,
+    releases_of_held_adds: u64,
     /// How many times each replica was created empty. Creating it a second time would lose its votes and entries.
     opened: BTreeMap<u64, u32>,
     dropped: u64,
@@ -68,6 +69,11 @@ impl EventLog {
         self.lock().unchecked_index_entries
     }
 
+    /// The entries that wrote adds which had waited in escrow for another transaction.
+    pub(crate) fn releases_of_held_adds(&self) -> u64 {
+        self.lock().releases_of_held_adds
+    }
+
     pub(crate) fn counts(&self) -> EventCounts {
         let counts = self.lock();
         EventCounts {
@@ -98,6 +104,7 @@ impl Counts {
             events::LOGS_ADDED => self.handoffs += 1,
             events::CORRUPT_VALUE_READ => self.corruptions += 1,
             events::INDEX_PAGE_SKIPPED => self.unchecked_index_entries += fields.entries,
+            events::HELD_ADDS_RELEASED => self.releases_of_held_adds += 1,
             events::REPLICA_CREATED => *self.opened.entry(fields.replica).or_default() += 1,
             events::REPLICA_DELETED => self.dropped += 1,
             events::REMOVAL_MISSED => self.missed_removals += 1,
@@ -148,8 +155,13 @@ impl<S: Subscriber> Layer<S> for Counter {
 pub(crate) fn listen<T>(event_log: &EventLog, shown: bool, body: impl FnOnce() -> T) -> T {
     // Elections and missed removals are logged at debug level.
     let debug = ["krita_node::replica", "krita_node::replication"].map(|target| (target, LevelFilter::DEBUG));
-    let trace = ["krita_node::context::bundler", "krita_node::query", "krita_node::writes::idempotency"]
-        .map(|target| (target, LevelFilter::TRACE));
+    let trace = [
+        "krita_node::context::bundler",
+        "krita_node::query",
+        "krita_node::writes::idempotency",
+        "krita_node::replica::applying",
+    ]
+    .map(|target| (target, LevelFilter::TRACE));
     let wanted = Targets::new().with_default(LevelFilter::INFO).with_targets(debug).with_targets(trace);
     let counter = Counter(event_log.clone()).with_filter(wanted);
     let counting = tracing_subscriber::registry().with(counter);

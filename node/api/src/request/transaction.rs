@@ -338,6 +338,7 @@ fn id_from_wire(id: v1::TransactionId) -> TransactionId {
         coordinator: ShardNumber(id.home),
         began_ms: id.began_ms,
         read_only: id.read_only,
+        escrow: id.escrow,
     }
 }
 
@@ -349,5 +350,6 @@ pub fn id_to_wire(transaction: &TransactionId) -> v1::TransactionId {
         home: transaction.coordinator.0,
         began_ms: transaction.began_ms,
         read_only: transaction.read_only,
+        escrow: transaction.escrow,
     }
 }

@@ -36,7 +36,8 @@
 //! a transaction:
 //!      0     8  deadline: the last log time at which it can be prepared or decided, in milliseconds
 //!      8     8  number: random
-//!     16     4  the coordinator shard; since feature version 11, bit 31 marks a read-only transaction
+//!     16     4  the coordinator shard; since feature version 11, bit 31 marks a read-only transaction;
+//!               since feature version 20, bit 30 marks one that uses escrow
 //!     20     8  when the client's request began, in milliseconds since 1970
 //! ```
 
@@ -83,6 +84,9 @@ const VERSION_BYTES: usize = 8;
 /// The bit that marks a read-only transaction in its encoded coordinator shard.
 const READ_ONLY: u32 = 1 << 31;
 
+/// The bit that marks a transaction that uses escrow.
+const ESCROW: u32 = 1 << 30;
+
 /// The length of an encoded [`TransactionId`].
 pub(crate) const TRANSACTION_BYTES: usize = 28;
 
@@ -99,6 +103,9 @@ pub struct TransactionId {
     pub began_ms: u64,
     /// True if the transaction writes nothing on any shard, so that its locks may expire without a decision.
     pub read_only: bool,
+    /// True if the transaction's adds may share their keys with other adds; see [`crate::escrow`]. Such a transaction
+    /// does not prepare on its coordinator.
+    pub escrow: bool,
 }
 
 impl TransactionId {
@@ -106,7 +113,8 @@ impl TransactionId {
     pub fn encode(&self, out: &mut BytesMut) {
         out.put_u64_le(self.deadline_ms);
         out.put_u64_le(self.number);
-        out.put_u32_le(self.coordinator.0 | if self.read_only { READ_ONLY } else { 0 });
+        let flags = if self.read_only { READ_ONLY } else { 0 } | if self.escrow { ESCROW } else { 0 };
+        out.put_u32_le(self.coordinator.0 | flags);
         out.put_u64_le(self.began_ms);
     }
 
@@ -120,9 +128,10 @@ impl TransactionId {
         Ok(Self {
             deadline_ms,
             number,
-            coordinator: ShardNumber(coordinator & !READ_ONLY),
+            coordinator: ShardNumber(coordinator & !(READ_ONLY | ESCROW)),
             began_ms,
             read_only,
+            escrow: coordinator & ESCROW != 0,
         })
     }
 }

@@ -201,6 +201,7 @@ fn step_digest_counts_towards_the_entry_limit() {
         deadline_ms: 0,
         began_ms: 0,
         read_only: false,
+        escrow: false,
     };
     let of = |second: usize| {
         let second = Operation::put(key("b"), vec![0; second].into(), Condition::None);

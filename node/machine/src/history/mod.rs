@@ -11,6 +11,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Change;
+use krita_proto::counter;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::VALUE_BYTES_MAX;
 use smallvec::SmallVec;
@@ -18,9 +19,10 @@ use smallvec::SmallVec;
 use crate::command::history::HistoryStep;
 use crate::command::step::{KeyRange, Step};
 use crate::command::{CommandError, Reader, WriteCommand};
+use crate::escrow::Sum;
 use crate::spaces::HISTORY;
 use crate::versions::version_at;
-use crate::{Applied, Cause, KeyVersions, Machine, MachineError, Outcome};
+use crate::{Applied, Cause, Changes, KeyVersions, Machine, MachineError, Outcome};
 
 mod buckets;
 mod flatten;
@@ -50,6 +52,10 @@ pub(super) const HISTORY_BYTES_MAX: usize =
 /// the lost replicas knew. The next recording must start above that version, even if versions run ahead of the real
 /// time.
 const RECOVERY_SKIP_MS: u64 = 60_000;
+
+/// The ordinal of a sum from escrow is this plus the position of its add. It can be recorded later than the other
+/// changes of its transaction, whose ordinals are all lower.
+const FIRST_SUM_ORDINAL: u16 = 1 << 15;
 
 /// The bit of the encoded ceiling that stores [`History::is_archived`]. No version has it.
 const ARCHIVED: u64 = 1 << 63;
@@ -292,8 +298,34 @@ impl Machine {
             applied.changes.extend(inserts);
             bytes += size;
         }
-        self.history.buckets.add(applied.version, bytes, self.log_time_ms);
-        self.history.periods.on_recorded(applied.version);
+        self.count_records(applied.version, count, bytes);
+    }
+
+    /// Appends the history's inserts for a sum that has been released from escrow.
+    pub(super) fn add_sum_to_history(&mut self, sum: &Sum, changes: &mut Changes) {
+        if !self.history.recordings.contains(&sum.key) {
+            return;
+        }
+        let position = Position {
+            version: sum.version,
+            transaction: sum.transaction.max(1),
+            imported: None,
+            ordinal: FIRST_SUM_ORDINAL + sum.position,
+        };
+        let previous = match self.history.previous_recordings.contains(&sum.key) {
+            true => sum.previous.map_or(Previous::Absent, |value| Previous::Value(counter::format(value))),
+            false => Previous::Unknown,
+        };
+        let event = Event::Put { value: Some(sum.value.clone()), deadline: sum.deadline };
+        let (inserts, bytes) = record::inserts(position, &sum.key, &event, &previous);
+        changes.extend(inserts);
+        self.count_records(sum.version, 1, bytes);
+    }
+
+    /// Accounts for `count` changes at one version, whose records have this size.
+    fn count_records(&mut self, version: u64, count: usize, bytes: u64) {
+        self.history.buckets.add(version, bytes, self.log_time_ms);
+        self.history.periods.on_recorded(version);
         self.history.changes_total += count as u64;
         // The size is not hashed, because it can differ: a replica whose copy of a value is corrupt records a touch
         // without the value.

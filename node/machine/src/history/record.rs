@@ -5,7 +5,8 @@
 //! key, big-endian:
 //!      0     8  version
 //!      8     8  transaction id, not 0
-//!     16     2  ordinal: counts the transaction's recorded changes on this shard, in key order
+//!     16     2  ordinal: counts the transaction's recorded changes on this shard, in key order; since feature
+//!               version 20, for an add in escrow: 0x8000 plus its position among the operations
 //!     18     1  chunk, from 0
 //!
 //! key of a record that was imported from another shard, since feature version 15:

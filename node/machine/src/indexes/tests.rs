@@ -18,6 +18,7 @@ const TRANSACTION: TransactionId = TransactionId {
     coordinator: ShardNumber(2),
     began_ms: NOW_MS,
     read_only: false,
+    escrow: false,
 };
 
 /// A machine with a model of its store.

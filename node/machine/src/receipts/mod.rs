@@ -18,7 +18,7 @@ use krita_proto::ring::HashRange;
 use crate::command::receipt::{Receipt, ReceiptStep, TokenTag};
 use crate::command::transfer::{TransferAction, TransferStep};
 use crate::command::{Action, Expiry, Operation, WriteCommand};
-use crate::{Applied, Cause, Changes, KeyVersions, Machine, Outcome};
+use crate::{Applied, Changes, KeyVersions, Machine, Outcome};
 
 mod ledger;
 mod record;
@@ -137,7 +137,7 @@ impl Machine {
             }
             outcomes.push(if is_new { Outcome::Finished } else { Outcome::Over });
         }
-        Applied { outcome: Outcome::Parts(outcomes), changes, version: 0, cause: Cause::Write }
+        Applied { changes, ..Outcome::Parts(outcomes).alone() }
     }
 
     /// The outcome of claiming a receipt's key again; `None` if the key has no live claim.

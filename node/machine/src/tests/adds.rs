@@ -12,6 +12,7 @@ const TRANSACTION: TransactionId = TransactionId {
     coordinator: ShardNumber(1),
     began_ms: NOW,
     read_only: false,
+    escrow: false,
 };
 
 fn add(key: &'static str, delta: i64, at_least: Option<i64>) -> Operation {

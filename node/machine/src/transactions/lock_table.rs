@@ -4,6 +4,7 @@
 //! |---|---|---|---|
 //! | shared lock on the key | allowed | conflict | allowed |
 //! | exclusive lock on the key | conflict | conflict | conflict |
+//! | escrow lock on the key | conflict | conflict, unless it is an add in escrow | conflict |
 //! | range lock that covers the key | allowed | conflict | allowed |
 //! | freeze | allowed | conflict | allowed |
 //!
@@ -32,6 +33,19 @@ enum KeyLock {
     Exclusive(TransactionId),
     /// A shared lock with its holders. The set is never empty.
     Shared(BTreeSet<TransactionId>),
+    /// The transactions that have [reserved](crate::escrow) an add. The set is never empty.
+    Escrow(BTreeSet<TransactionId>),
+}
+
+impl KeyLock {
+    fn writers(&self) -> impl Iterator<Item = TransactionId> {
+        let (writer, adders) = match self {
+            Self::Exclusive(holder) => (Some(holder), None),
+            Self::Escrow(adders) => (None, Some(adders)),
+            Self::Shared(_) => (None, None),
+        };
+        writer.into_iter().chain(adders.into_iter().flatten()).copied()
+    }
 }
 
 /// A shared lock on many keys, whether they exist or not.
@@ -79,8 +93,17 @@ impl LockTable {
         self.conflict_ignoring_freezes(operations)
     }
 
-    pub(super) fn conflict_ignoring_freezes(&self, operations: &[Operation]) -> Option<TransactionId> {
+    /// Whether the operations of a prepared command, whose adds are in escrow, fit the locks on keys and ranges.
+    pub(super) fn can_lock(&self, operations: &[Operation]) -> bool {
+        operations.iter().all(|operation| {
+            (operation.action.is_add() && matches!(self.keys.get(&operation.key), Some(KeyLock::Escrow(_))))
+                || self.conflict_ignoring_freezes(std::slice::from_ref(operation)).is_none()
+        })
+    }
+
+    fn conflict_ignoring_freezes(&self, operations: &[Operation]) -> Option<TransactionId> {
         operations.iter().find_map(|operation| match (self.keys.get(&operation.key), is_write(operation)) {
+            (Some(KeyLock::Escrow(adders)), _) => adders.first().copied(),
             (Some(KeyLock::Exclusive(holder)), _) => Some(*holder),
             (Some(KeyLock::Shared(_)) | None, false) => None,
             (Some(KeyLock::Shared(readers)), true) => readers.first().copied(),
@@ -95,25 +118,23 @@ impl LockTable {
 
     /// All transactions that conflict with reading a key or, if `is_write`, with writing it.
     pub fn holders(&self, key: &[u8], is_write: bool) -> impl Iterator<Item = TransactionId> {
-        let (writer, readers) = match self.keys.get(key) {
+        let (writer, sharers) = match self.keys.get(key) {
             Some(KeyLock::Exclusive(holder)) => (Some(*holder), None),
+            Some(KeyLock::Escrow(adders)) => (None, Some(adders.iter().copied())),
             Some(KeyLock::Shared(readers)) if is_write => (None, Some(readers.iter().copied())),
             Some(KeyLock::Shared(_)) | None => (None, None),
         };
         let spans = is_write.then(|| self.freezers().chain(self.range_holders(key)));
-        writer.into_iter().chain(readers.into_iter().flatten()).chain(spans.into_iter().flatten())
+        writer.into_iter().chain(sharers.into_iter().flatten()).chain(spans.into_iter().flatten())
     }
 
-    /// The transaction that holds the key's exclusive lock. It may have committed already, so the stored value may be
-    /// outdated.
+    /// A transaction that holds a write lock on the key, exclusively or in escrow. It may have committed already, so
+    /// the stored value may be outdated.
     pub fn writer(&self, key: &[u8]) -> Option<TransactionId> {
-        match self.keys.get(key)? {
-            KeyLock::Exclusive(holder) => Some(*holder),
-            KeyLock::Shared(_) => None,
-        }
+        self.keys.get(key)?.writers().next()
     }
 
-    /// The holder of an exclusive lock on some key from `start` up to `end` (exclusive; empty = to the last key). See
+    /// The holder of a write lock on some key from `start` up to `end` (exclusive; empty = to the last key). See
     /// [`Self::writer`].
     pub fn writer_within(&self, start: &[u8], end: &[u8]) -> Option<TransactionId> {
         self.writers_within(start, end).next()
@@ -140,7 +161,7 @@ impl LockTable {
         locked + span.ranges().len() <= RANGES_MAX
     }
 
-    /// Locks the keys of `operations`, and `span`.
+    /// Locks the keys of `operations`, and `span`. An add takes an escrow lock.
     ///
     /// # Panics
     /// If another transaction holds a conflicting lock on one of the keys.
@@ -148,14 +169,19 @@ impl LockTable {
         self.spans.extend(span.map(|span| (transaction, span)));
         for operation in operations {
             let key = operation.key.clone();
-            if is_write(operation) {
+            let is_add = operation.action.is_add();
+            if is_write(operation) && !is_add {
                 let before = self.keys.insert(key, KeyLock::Exclusive(transaction));
                 assert_eq!(before, None, "an exclusive lock has one holder");
                 continue;
             }
-            match self.keys.entry(key).or_insert_with(|| KeyLock::Shared(BTreeSet::new())) {
-                KeyLock::Shared(readers) => drop(readers.insert(transaction)),
-                KeyLock::Exclusive(holder) => unreachable!("{holder:?} holds an exclusive lock on the key"),
+            let empty =
+                if is_add { KeyLock::Escrow(BTreeSet::new()) } else { KeyLock::Shared(BTreeSet::new()) };
+            match (self.keys.entry(key).or_insert(empty), is_add) {
+                (KeyLock::Shared(holders), false) | (KeyLock::Escrow(holders), true) => {
+                    holders.insert(transaction);
+                }
+                (lock, _) => unreachable!("the key has the conflicting lock {lock:?}"),
             }
         }
     }
@@ -164,9 +190,11 @@ impl LockTable {
     pub(super) fn unlock(&mut self, transaction: &TransactionId, operations: &[Operation]) {
         self.spans.remove(transaction);
         for operation in operations {
-            if let Some(KeyLock::Shared(readers)) = self.keys.get_mut(&operation.key) {
-                readers.remove(transaction);
-                if !readers.is_empty() {
+            if let Some(KeyLock::Shared(holders) | KeyLock::Escrow(holders)) =
+                self.keys.get_mut(&operation.key)
+            {
+                holders.remove(transaction);
+                if !holders.is_empty() {
                     continue;
                 }
             }
@@ -179,14 +207,11 @@ impl LockTable {
         self.spans.iter().filter(move |(_, span)| covers_key(span)).map(|(transaction, _)| *transaction)
     }
 
-    /// The holders of all exclusive locks from `start` up to `end`.
+    /// The holders of all write locks from `start` up to `end`.
     pub fn writers_within(&self, start: &[u8], end: &[u8]) -> impl Iterator<Item = TransactionId> {
         let from_start = self.keys.range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
         let within = from_start.take_while(move |(key, _)| end.is_empty() || key[..] < *end);
-        within.filter_map(|(_, lock)| match lock {
-            KeyLock::Exclusive(holder) => Some(*holder),
-            KeyLock::Shared(_) => None,
-        })
+        within.flat_map(|(_, lock)| lock.writers())
     }
 }
 

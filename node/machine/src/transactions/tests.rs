@@ -93,6 +93,7 @@ fn transaction(number: u64) -> TransactionId {
         coordinator: COORDINATOR,
         began_ms: NOW,
         read_only: false,
+        escrow: false,
     }
 }
 
@@ -370,6 +371,7 @@ fn number_of_remembered_aborts_is_limited() {
             coordinator: COORDINATOR,
             began_ms: NOW,
             read_only: false,
+            escrow: false,
         };
         assert!(!transactions.finish(transaction, NOW));
     }

@@ -89,6 +89,7 @@ const TRANSACTION: TransactionId = TransactionId {
     coordinator: ShardNumber(1),
     began_ms: NOW,
     read_only: false,
+    escrow: false,
 };
 
 fn put() -> Vec<Operation> {

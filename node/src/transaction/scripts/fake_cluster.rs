@@ -178,10 +178,11 @@ impl FakeCluster {
         for (command, proposer) in shard.log.take() {
             let ShardState { machine, store, .. } = &mut *shard.state.borrow_mut();
             let applied = machine.apply(machine.applied_index() + 1, &command, store);
+            let mut versions = applied.sums.iter().map(|sum| sum.version);
             for change in applied.changes {
                 match change {
                     Change::Put { key, value, .. } | Change::Computed { key, value, .. } => {
-                        store.0.insert(key, (value, applied.version))
+                        store.0.insert(key, (value, versions.next().unwrap_or(applied.version)))
                     }
                     Change::Delete { key } => store.0.remove(&key),
                     Change::Touch { .. }
@@ -498,6 +499,10 @@ impl Shard for ShardState {
     }
 
     fn has_waiters(&self) -> bool {
+        false
+    }
+
+    fn has_waiter_for(&self, _: &[u8]) -> bool {
         false
     }
 

@@ -433,6 +433,7 @@ macro_rules! scripts {
 
 scripts! {
     adds_share_a_coordinator,
+    adds_share_a_participant,
     advance_waits_for_range_in_transit,
     batch_gets_see_the_state_of_its_writes,
     commit,

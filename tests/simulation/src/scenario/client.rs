@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_proto::keys::{prefix_end, successor};
 use krita_proto::routing::coordinator_key;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
@@ -139,6 +140,66 @@ impl Client {
         let shard = self.shard_of(key.expect("each operation has a key"));
         let request = Request::Transact(v1::Transact { shard, operations, ..Default::default() });
         self.write(shard, request).await.map(drop)
+    }
+
+    /// Takes a snapshot of a prefix, through the leader of a random slice.
+    pub(crate) async fn take_snapshot(&mut self, prefix: &'static str) -> Option<v1::MomentReply> {
+        let shard = self.random().between(1, self.world.shard_count.into()) as u32;
+        let (start, end) = (Bytes::from(prefix), prefix_end(prefix.as_bytes()));
+        let request = Request::Moment(v1::Moment { shard, start, end, ..v1::Moment::default() });
+        let Response::Moment(snapshot) = self.read(shard, request).await.ok()? else {
+            panic!("unexpected response to a snapshot request");
+        };
+        Some(snapshot)
+    }
+
+    /// Reads a prefix from a snapshot, and releases the snapshot.
+    pub(crate) async fn read_snapshot(
+        &mut self,
+        snapshot: &v1::MomentReply,
+        prefix: &'static str,
+    ) -> Option<Vec<v1::ScanItem>> {
+        let items = self.scan_snapshot(snapshot, prefix).await;
+        for shard in 1..=self.world.shard_count {
+            let release = v1::Scan { shard, scan_id: snapshot.scan_id, release: true, ..v1::Scan::default() };
+            // If the release fails, the view expires.
+            let _ = self.worker.lane.run_within(CallKind::Read, shard, Request::Scan(release), 200).await;
+        }
+        items
+    }
+
+    async fn scan_snapshot(
+        &mut self,
+        snapshot: &v1::MomentReply,
+        prefix: &'static str,
+    ) -> Option<Vec<v1::ScanItem>> {
+        let mut items = Vec::new();
+        for (shard, (applied_index, held_by)) in
+            (1..).zip(snapshot.applied_index.iter().zip(&snapshot.held_by))
+        {
+            let mut scan = v1::Scan {
+                shard,
+                start: prefix.into(),
+                end: prefix_end(prefix.as_bytes()),
+                scan_id: snapshot.scan_id,
+                applied_index: *applied_index,
+                held_by: *held_by,
+                of_moment: true,
+                keep: true,
+                ..v1::Scan::default()
+            };
+            loop {
+                let Response::Scan(page) = self.read(shard, Request::Scan(scan.clone())).await.ok()? else {
+                    panic!("unexpected response to a scan");
+                };
+                scan.start = page.items.last().map_or(scan.start, |last| successor(&last.key));
+                items.extend(page.items);
+                if !page.more {
+                    break;
+                }
+            }
+        }
+        Some(items)
     }
 
     /// Reports a violation unless a fault explains the error.

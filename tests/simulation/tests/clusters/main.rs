@@ -8,6 +8,7 @@ mod contention;
 mod corruption;
 mod cost;
 mod counts;
+mod escrow;
 mod expiry_watch;
 mod failover;
 mod gossip;

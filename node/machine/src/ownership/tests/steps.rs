@@ -17,6 +17,7 @@ const TRANSACTION: TransactionId = TransactionId {
     coordinator: ShardNumber(9),
     began_ms: 0,
     read_only: false,
+    escrow: false,
 };
 
 fn halves(range: HashRange) -> (HashRange, HashRange) {

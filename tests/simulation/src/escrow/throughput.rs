@@ -1,0 +1,130 @@
+//! Counts the payments that a healthy cluster completes in a fixed span of virtual time. Every delay is constant, so
+//! the count shows how many payments run in parallel.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_proto::counter::Addition;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
+use krita_runtime::sim::{Random, Simulation};
+use krita_tests::data::key_on;
+use kritaclient::RetryPolicy;
+use kritaclient::core::call::CallKind;
+use kritaclient::core::message::Request;
+
+use crate::client::{ClientOptions, Lane, Shared};
+use crate::cluster::{CLUSTER_NAME, Cluster};
+use crate::cost::steady_world;
+use crate::plan::Plan;
+use crate::scenario::client::wrap;
+
+const SEED: u64 = 1;
+const SHARDS: u32 = 3;
+const CLIENTS: usize = 24;
+const WARM_UP: Duration = Duration::from_millis(10);
+const COUNTED: Duration = Duration::from_millis(30);
+
+/// Which accounts the payments credit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Load {
+    /// Each client has its own merchant and fee account.
+    Distinct,
+    /// All clients share them.
+    Hot,
+    /// Like [`Self::Hot`], while one more client reads the fee account without a pause.
+    HotWithReader,
+}
+
+/// The requests that have completed.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Completed {
+    /// The payments of all clients.
+    pub payments: u64,
+    /// The gets of the reader.
+    pub reads: u64,
+}
+
+/// Runs each load in turn. A payment has three bounded adds on three shards, which take turns as its coordinator.
+///
+/// # Panics
+/// If a request fails.
+pub fn run<const N: usize>(loads: [Load; N]) -> [Completed; N] {
+    let plan = Plan {
+        nodes: 3,
+        shards: SHARDS,
+        cores_max: 1,
+        leader_lease: true,
+        segment_bytes: 4 << 20,
+        checkpoint_after_bytes: 256 << 20,
+        ..Plan::draw(&Random::new(SEED))
+    };
+    let simulation = Simulation::new(SEED, steady_world());
+    let cluster = Cluster::new(&simulation, &plan);
+    (0..plan.nodes).for_each(|position| cluster.boot(position));
+    let host = simulation.add_host("clients");
+    simulation.run_for(Duration::from_secs(15));
+    let options = Rc::new(ClientOptions {
+        cluster_name: CLUSTER_NAME.to_owned(),
+        nodes: cluster.addresses(),
+        policy: RetryPolicy::default(),
+        timeout: Duration::from_secs(30),
+    });
+    let shared = Shared::new(&simulation.runtime(host));
+    let lane = || Lane::new(simulation.runtime(host), simulation.random(), options.clone(), shared.clone());
+    loads.map(|load| {
+        let stage = Rc::new(Stage { load, completed: Cell::default(), is_over: Cell::new(false) });
+        for client in 0..CLIENTS {
+            let (stage, lane) = (stage.clone(), lane());
+            simulation.spawn_on(host, move |_| stage.pay(lane, client));
+        }
+        if load == Load::HotWithReader {
+            let (stage, lane) = (stage.clone(), lane());
+            simulation.spawn_on(host, move |_| stage.read(lane));
+        }
+        simulation.run_for(WARM_UP);
+        stage.completed.take();
+        simulation.run_for(COUNTED);
+        stage.is_over.set(true);
+        let completed = stage.completed.get();
+        simulation.run_for(Duration::from_secs(1));
+        completed
+    })
+}
+
+struct Stage {
+    load: Load,
+    completed: Cell<Completed>,
+    is_over: Cell<bool>,
+}
+
+impl Stage {
+    async fn pay(self: Rc<Self>, mut lane: Lane, client: usize) {
+        let payee = if self.load == Load::Distinct { client } else { 0 };
+        let add =
+            |key, delta| Wire::Add(Addition::new(delta, Some(-1_000_000), Some(1_000_000)).to_wire(key));
+        let payer = key_on("payer", 1, SHARDS, client);
+        let merchant = key_on("merchant", 2, SHARDS, payee);
+        let operations = wrap([add(payer, -10), add(merchant, 9), add(fees(payee), 1)]);
+        for shard in (1..=SHARDS).cycle().skip(client).take_while(|_| !self.is_over.get()) {
+            let payment = v1::Transact { shard, operations: operations.clone(), ..Default::default() };
+            let kind = CallKind::Write { condition_is_remembered: true };
+            lane.run(kind, shard, Request::Transact(payment)).await.expect("the payment commits");
+            self.completed.update(|done| Completed { payments: done.payments + 1, ..done });
+        }
+    }
+
+    async fn read(self: Rc<Self>, mut lane: Lane) {
+        while !self.is_over.get() {
+            let get = Request::Get(v1::Get { key: fees(0), ..Default::default() });
+            lane.run(CallKind::Read, SHARDS, get).await.expect("the get succeeds");
+            self.completed.update(|done| Completed { reads: done.reads + 1, ..done });
+        }
+    }
+}
+
+fn fees(number: usize) -> Bytes {
+    key_on("fees", SHARDS, SHARDS, number)
+}

@@ -1,0 +1,31 @@
+//! Concurrent adds of transactions: see `krita_simulation::escrow` for what is checked.
+
+use krita_simulation::escrow::throughput::{self, Load};
+use krita_simulation::{Counts, escrow};
+use krita_tests::seeds;
+
+#[test]
+fn bounded_adds_stay_correct_under_faults_splits_and_merges() {
+    let seeds = seeds::chosen(0..4);
+    let runs = seeds::all(&seeds, ("escrow::bounded", "KRITA_SEED"), |seed| {
+        escrow::run(*seed, seeds::one().is_some())
+    });
+    let total: Counts = runs.into_iter().sum();
+    println!("{} seeds: {total}", seeds.len());
+    if seeds.len() >= 4 {
+        let of_clients =
+            ["commits", "adds out of bounds", "gets", "atomic reads", "snapshots", "watched changes"];
+        for event in ["releases of held adds", "splits", "merges"].into_iter().chain(of_clients) {
+            assert!(total.get(event) > 0, "the seeds had no {event}");
+        }
+    }
+}
+
+#[test]
+fn payments_to_hot_accounts_run_in_parallel_and_starve_no_reader() {
+    let [distinct, hot, with_reader] = throughput::run([Load::Distinct, Load::Hot, Load::HotWithReader]);
+    let counts = format!("distinct: {distinct:?}; hot: {hot:?}; with a reader: {with_reader:?}");
+    println!("{counts}");
+    assert!(distinct.payments >= 100 && 10 * hot.payments >= 9 * distinct.payments, "{counts}");
+    assert!(with_reader.reads >= 5 && 4 * with_reader.payments >= distinct.payments, "{counts}");
+}
