@@ -161,6 +161,7 @@ function connectionState(session, signal, main) {
     patch(age, isLost && `The last response from ${node} was ${duration(heartbeat.ageMs)} ago. Reconnecting…`);
     banner.classList.toggle('shown', isLost);
     main.classList.toggle('stale', isLost);
+    main.classList.toggle('no-quorum', !session.hasQuorum);
   }
   heartbeat.subscribe(signal, draw);
   overview?.subscribe(signal, draw);

@@ -133,6 +133,11 @@ await scenario(
     await see('replace_after_ms', timeline);
     await open(page, '/settings');
     await see('as the node last knew them');
+    for (const route of ['/settings', '/nodes', '/shards', '/jobs', '/tokens', '/quotas']) {
+      await page.evaluate((hash) => (location.hash = hash), route);
+      await page.locator(`nav [aria-current][href="#${route}"]`).waitFor({ state: 'attached' });
+      assert.equal(await main.getByRole('button', { name: /^(Edit|Rebalance|New )/ }).count(), 0, route);
+    }
     await open(page, '/key?key=shop/cart');
     await see('may be out of date');
     await see(BIG);

@@ -7,7 +7,7 @@
 import { call, path } from '../lib/api.js';
 import { command } from '../lib/command.js';
 import { openAction } from '../widgets/action.js';
-import { button } from '../widgets/basics.js';
+import { button, changeButton } from '../widgets/basics.js';
 
 /**
  * A request that supports `dry_run`, as the parts of an action.
@@ -102,7 +102,7 @@ export function rebalanceButton(session) {
       }),
       done: () => session.overview.refresh(),
     });
-  return session.identity.may_administer && button('Rebalance', open);
+  return session.identity.may_administer && changeButton('Rebalance', open);
 }
 
 const SHARD_ACTIONS = [

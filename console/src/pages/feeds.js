@@ -11,7 +11,7 @@ import { InputError } from '../lib/errors.js';
 import { exactDuration, parseDuration } from '../lib/format.js';
 import { link } from '../lib/router.js';
 import { openAction } from '../widgets/action.js';
-import { button, empty, pageHeader } from '../widgets/basics.js';
+import { changeButton, empty, pageHeader } from '../widgets/basics.js';
 import { textField } from '../widgets/forms.js';
 import { live } from '../widgets/live.js';
 import { table } from '../widgets/table.js';
@@ -28,7 +28,7 @@ export function feedsPage({ session, signal }) {
     const prefix = fromBase64(feed.prefix_base64);
     return [
       h('a', { class: 'button quiet', href: link('/tail', { prefix: showKey(prefix), run: 1 }) }, 'Tail'),
-      button('Edit', () => editFeed(feed, done), { kind: 'quiet', about: nameOf(prefix) }),
+      changeButton('Edit', () => editFeed(feed, done), { kind: 'quiet', about: nameOf(prefix) }),
       deleteButton(prefix, done),
     ];
   }
@@ -43,7 +43,7 @@ export function feedsPage({ session, signal }) {
         { title: 'Actions', kind: 'actions', cell: buttons },
       ],
     });
-  const create = button('New feed', () => createFeed(session, poll.data?.feeds ?? [], done), { kind: 'primary' });
+  const create = changeButton('New feed', () => createFeed(session, poll.data?.feeds ?? [], done), { kind: 'primary' });
   return [
     pageHeader('Feeds', 'Prefixes whose changes are always recorded, so that watches can catch up.', create),
     live(signal, poll, ({ feeds }) =>

@@ -12,7 +12,7 @@ import { count, plural } from '../lib/format.js';
 import { splitFields } from '../lib/queries.js';
 import { link } from '../lib/router.js';
 import { openAction } from '../widgets/action.js';
-import { button, code, detail, empty, pageHeader, progress, status } from '../widgets/basics.js';
+import { changeButton, code, detail, empty, pageHeader, progress, status } from '../widgets/basics.js';
 import { checkbox, required, textField } from '../widgets/forms.js';
 import { live } from '../widgets/live.js';
 import { table } from '../widgets/table.js';
@@ -48,7 +48,8 @@ export function indexesPage({ session, signal }) {
         { title: 'Actions', kind: 'actions', cell: buttons },
       ],
     });
-  const create = session.may('admin') && button('New index', () => createIndex(session, done), { kind: 'primary' });
+  const create =
+    session.may('admin') && changeButton('New index', () => createIndex(session, done), { kind: 'primary' });
   return [
     pageHeader('Indexes', 'Queries use an index to filter and order by JSON fields.', create),
     live(signal, poll, ({ indexes }) =>

@@ -3,7 +3,7 @@
 import { call } from '../lib/api.js';
 import { Poll } from '../lib/poll.js';
 import { openAction } from '../widgets/action.js';
-import { button } from '../widgets/basics.js';
+import { changeButton } from '../widgets/basics.js';
 
 const INTERVAL_MS = 5000;
 
@@ -28,5 +28,5 @@ export const performing =
  */
 export function removeButton({ verb, kind, name, description, done }, prepared) {
   const action = { title: `${verb} the ${kind}`, verb, description, confirmName: name, prepare: () => prepared, done };
-  return button(verb, () => openAction(action), { kind: 'quiet', about: name });
+  return changeButton(verb, () => openAction(action), { kind: 'quiet', about: name });
 }

@@ -13,7 +13,7 @@ import { h } from '../lib/dom.js';
 import { InputError } from '../lib/errors.js';
 import { bytes, count, exactBytes, parseBytes, rate } from '../lib/format.js';
 import { openAction } from '../widgets/action.js';
-import { button, empty, muted, pageHeader, progress, section, status } from '../widgets/basics.js';
+import { changeButton, empty, muted, pageHeader, progress, section, status } from '../widgets/basics.js';
 import { required, textField } from '../widgets/forms.js';
 import { live } from '../widgets/live.js';
 import { table } from '../widgets/table.js';
@@ -43,7 +43,7 @@ function storageSection({ session, signal }) {
   /** @param {Quota} quota */
   function buttons(quota) {
     const prefix = fromBase64(quota.prefix_base64);
-    const edit = button('Edit', () => editQuota(quota, done), { kind: 'quiet', about: nameOf(prefix) });
+    const edit = changeButton('Edit', () => editQuota(quota, done), { kind: 'quiet', about: nameOf(prefix) });
     return [edit, deleteQuotaButton(prefix, done)];
   }
   /** @type {(Column<Quota> | false)[]} */
@@ -60,7 +60,11 @@ function storageSection({ session, signal }) {
       ? table({ name: 'Storage quotas', rows, key: (quota) => quota.prefix_base64, columns })
       : empty('No storage quotas', 'A quota limits the size of the keys and values under a prefix.'),
   );
-  return section('Storage', mayChange && button('New quota', () => createQuota(poll.data?.quotas ?? [], done)), list);
+  return section(
+    'Storage',
+    mayChange && changeButton('New quota', () => createQuota(poll.data?.quotas ?? [], done)),
+    list,
+  );
 }
 
 /** @param {number} used @param {number} limit */
@@ -137,7 +141,7 @@ function ratesSection({ session, signal }) {
   const mayChange = session.identity.may_administer;
   /** @param {Rate} row */
   const buttons = (row) => [
-    button('Edit', () => editRate(row, done), { kind: 'quiet', about: row.token }),
+    changeButton('Edit', () => editRate(row, done), { kind: 'quiet', about: row.token }),
     deleteRateButton(row.token, done),
   ];
   /** @type {(Column<Rate> | false)[]} */
@@ -157,7 +161,7 @@ function ratesSection({ session, signal }) {
         ]
       : empty('No request rates', 'A rate limits the requests of a token across the whole cluster.'),
   );
-  return section('Request rates', mayChange && button('New rate', () => editRate(null, done)), list);
+  return section('Request rates', mayChange && changeButton('New rate', () => editRate(null, done)), list);
 }
 
 /** @param {Rate} row */

@@ -8,7 +8,7 @@ import { command } from '../lib/command.js';
 import { h } from '../lib/dom.js';
 import { InputError } from '../lib/errors.js';
 import { openAction } from '../widgets/action.js';
-import { button, empty, pageHeader } from '../widgets/basics.js';
+import { changeButton, empty, pageHeader } from '../widgets/basics.js';
 import { checkbox, required, textField } from '../widgets/forms.js';
 import { live } from '../widgets/live.js';
 import { table } from '../widgets/table.js';
@@ -22,8 +22,9 @@ export function rolesPage({ session, signal }) {
   const done = () => poll.refresh();
   /** @param {Role} role */
   const buttons = (role) => [
-    button('Grant', () => grant(session, role, done), { kind: 'quiet', about: `to ${role.role}` }),
-    role.grants.length > 0 && button('Revoke', () => revoke(role, done), { kind: 'quiet', about: `from ${role.role}` }),
+    changeButton('Grant', () => grant(session, role, done), { kind: 'quiet', about: `to ${role.role}` }),
+    role.grants.length > 0 &&
+      changeButton('Revoke', () => revoke(role, done), { kind: 'quiet', about: `from ${role.role}` }),
     deleteButton(role, done),
   ];
   const list = (/** @type {Role[]} */ rows) =>
@@ -37,7 +38,7 @@ export function rolesPage({ session, signal }) {
         { title: 'Actions', kind: 'actions', cell: buttons },
       ],
     });
-  const create = button('New role', () => createRole(session, done), { kind: 'primary' });
+  const create = changeButton('New role', () => createRole(session, done), { kind: 'primary' });
   return [
     pageHeader('Roles', 'Sets of permissions that tokens can share.', create),
     live(signal, poll, ({ roles }) =>

@@ -9,7 +9,7 @@ import { ApiError, InputError, isTransient } from '../lib/errors.js';
 import { bytes, count, duration, exactBytes, exactDuration, parseBytes, parseDuration } from '../lib/format.js';
 import { Poll } from '../lib/poll.js';
 import { openAction } from '../widgets/action.js';
-import { button, code, detail, muted, notice, pageHeader } from '../widgets/basics.js';
+import { changeButton, code, detail, muted, notice, pageHeader } from '../widgets/basics.js';
 import { selectField, textField } from '../widgets/forms.js';
 import { live } from '../widgets/live.js';
 import { table } from '../widgets/table.js';
@@ -21,7 +21,7 @@ const INTERVAL_MS = 5000;
 export function settingsPage({ session, signal }) {
   const poll = new Poll(signal, INTERVAL_MS, readSettings);
   const edit = (/** @type {Setting} */ setting) =>
-    button('Edit', () => editSetting(setting, () => poll.refresh()), { kind: 'quiet', about: setting.name });
+    changeButton('Edit', () => editSetting(setting, () => poll.refresh()), { kind: 'quiet', about: setting.name });
   return [
     pageHeader('Settings', 'A change takes effect on all nodes immediately.'),
     live(signal, poll, ({ settings, isLocal }) => [

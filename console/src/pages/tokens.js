@@ -11,7 +11,7 @@ import { InputError } from '../lib/errors.js';
 import { count, date, duration, exactDuration, parseDuration } from '../lib/format.js';
 import { link } from '../lib/router.js';
 import { openAction } from '../widgets/action.js';
-import { button, copyable, detail, empty, muted, notice, pageHeader, status } from '../widgets/basics.js';
+import { changeButton, copyable, detail, empty, muted, notice, pageHeader, status } from '../widgets/basics.js';
 import { checkbox, required, textField } from '../widgets/forms.js';
 import { live } from '../widgets/live.js';
 import { table } from '../widgets/table.js';
@@ -32,7 +32,7 @@ export function tokensPage({ session, signal }) {
   const done = () => poll.refresh();
   /** @param {Token} token */
   const buttons = (token) => [
-    button('Rotate', () => rotate(token, done), { kind: 'quiet', about: token.token }),
+    changeButton('Rotate', () => rotate(token, done), { kind: 'quiet', about: token.token }),
     revokeButton(token, done),
   ];
   const list = (/** @type {Token[]} */ rows) =>
@@ -50,7 +50,9 @@ export function tokensPage({ session, signal }) {
         { title: 'Actions', kind: 'actions', cell: buttons },
       ],
     });
-  const create = button('New token', () => createToken(session, roles.data?.roles ?? [], done), { kind: 'primary' });
+  const create = changeButton('New token', () => createToken(session, roles.data?.roles ?? [], done), {
+    kind: 'primary',
+  });
   return [
     pageHeader('Tokens', 'Give each application and each person a separate token.', create),
     live(signal, poll, ({ tokens }) =>

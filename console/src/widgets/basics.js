@@ -48,6 +48,16 @@ export function button(text, click, { kind, about } = {}) {
   return h('button', { ...attributes, on: { click } }, text);
 }
 
+/**
+ * A button that changes the cluster's metadata. The shell hides it while there is no quorum.
+ * @param {Parameters<typeof button>} parameters
+ */
+export function changeButton(...parameters) {
+  const element = button(...parameters);
+  element.classList.add('needs-quorum');
+  return element;
+}
+
 /** @param {import('./icons.js').IconName} name @param {string} text @param {(event: MouseEvent) => unknown} click */
 export const iconButton = (name, text, click) =>
   h('button', { type: 'button', class: 'icon-button', 'aria-label': text, title: text, on: { click } }, icon(name));
