@@ -26,7 +26,7 @@ imagePullSecrets: []
 
 # More node settings, such as `log_format: json`; see docs/reference/configuration.md. A change restarts the pods.
 config: {}
-# More environment variables for the nodes. Use them for secret settings, such as KRITA_TRACE_HEADERS.
+# More environment variables for the nodes.
 env: []
 
 # A node runs one core for each whole CPU of its limit, and sizes its caches from the memory limit.
@@ -108,6 +108,15 @@ monitoring:
     interval: 15s
   rules:
     enabled: false
+
+# The export of traces; see docs/operate/tracing.md. A change restarts the pods.
+tracing:
+  # The OTLP/HTTP URL of an OpenTelemetry collector, such as http://otel-collector.monitoring:4318. Empty: no tracing.
+  endpoint: ""
+  # A secret whose key `headers` has the collector's credentials, as name=value,name=value.
+  headersSecret: ""
+  # A secret whose key `ca.crt` verifies an https collector. Empty: the image's CA certificates.
+  caSecret: ""
 
 # Continuous backup; see docs/operate/continuous_backup.md.
 backup:

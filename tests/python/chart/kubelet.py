@@ -34,6 +34,11 @@ def ip(words):
     subprocess.run(['ip', *words.split()], check=True)
 
 
+def expand(text, variables):
+    """Replaces $(NAME) with a variable that is set, and $$ with $."""
+    return re.sub(r'\$\$|\$\((\w+)\)', lambda it: variables.get(it[1], it[0]) if it[1] else '$', text)
+
+
 def background(function):
     """Runs a function in a thread. An exception ends the whole test."""
 
@@ -292,7 +297,7 @@ class Pod:
         variables = {}
         for variable in container.get('env', []):
             if 'value' in variable:
-                value = re.sub(r'\$\((\w+)\)', lambda it: variables.get(it[1], it[0]), variable['value'])
+                value = expand(variable['value'], variables)
             else:
                 field = variable['valueFrom']['fieldRef']['fieldPath']
                 label = re.fullmatch(r"metadata\.labels\['(.*)'\]", field)
@@ -334,5 +339,6 @@ class Pod:
 
     def start(self, container):
         with open(self.log, 'a') as log:
-            command = self.launcher(container, container['command'])
+            variables = self.environment(container)
+            command = self.launcher(container, [expand(word, variables) for word in container['command']])
             return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)

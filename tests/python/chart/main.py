@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 
 from control_plane import ControlPlane, wait_until
-from kubelet import Kubelet, background
+from kubelet import Kubelet, background, expand
 
 SCENARIO, CHART, PROGRAMS, DIRECTORY = sys.argv[1], *map(Path, sys.argv[2:])
 NAMESPACE = '/api/v1/namespaces/db'
@@ -30,7 +30,13 @@ ALL_OPTIONS = {
     'formNewCluster': False,
     'image': {'repository': 'registry.example/krita', 'tag': '1'},
     'imagePullSecrets': [{'name': 'registry'}],
-    'config': {'log_format': 'json', 'connections_max': 1000000, 'cors_origins': ['https://a', 'https://b']},
+    'config': {
+        'log_format': 'json',
+        'log_level': None,
+        'connections_max': 1000000,
+        'cors_origins': ['https://a', 'https://b'],
+    },
+    'tracing': {'endpoint': 'https://collector/$(KRITA_ZONE)', 'headersSecret': '1', 'caSecret': 'true'},
     'env': [{'name': 'RUST_LOG', 'value': 'debug'}],
     'resources': {'limits': {'cpu': None}},
     'storage': {'size': '1Ti', 'className': 'fast'},
@@ -54,7 +60,7 @@ ALL_OPTIONS = {
     },
     'backup': {
         'enabled': True,
-        'location': 's3://bucket/bank',
+        'location': "s3://bucket/$$ 'bank'",
         'recipients': ['age1example'],
         'keep': '30d',
         'tokenSecret': 'backup',
@@ -69,6 +75,7 @@ OWN_RESOURCES = {
     'seccomp': {'localhostProfile': 'krita.json'},
     # A key without a value removes the default.
     **dict.fromkeys(['config', 'nodeSelector', 'podLabels', 'podAnnotations', 'podSecurityContext', 'resources']),
+    'tracing': None,
 }
 
 # Bad values, and what the error must say.
@@ -77,6 +84,11 @@ MISTAKES = {
     'replicas=5': 'replicas',
     'storage.size=large': 'size',
     'config.insecure=true': 'config.insecure must not be set',
+    'config.log_level.krita=debug': 'log_level',
+    'config.trace_headers=a': 'use tracing.headersSecret',
+    'tracing.endpoint=collector:4318': 'endpoint',
+    'tracing.endpoint=http://a,config.trace_endpoint=http://b': 'must not both be set',
+    'podSecurityContext.fsGroup=null': 'fsGroup must be set',
     'backup.enabled=true': 'backup.location must be',
     'backup.enabled=true,backup.existingClaim=a,backup.location=/backups/../b': 'backup.location must be',
     'monitoring.podMonitor.enabled=true': 'tokenSecret must name a secret',
@@ -129,7 +141,14 @@ def accepted(api):
     pod = resources['StatefulSet', name]['spec']['template']['spec']
     assert 'KRITA_CORES' in [it['name'] for it in pod['containers'][0]['env']], 'there is no CPU limit'
     flags = ['--set=connections_max=1000000', '--set=cors_origins=https://a,https://b', '--set=log_format=json']
-    assert pod['containers'][0]['command'][2:] == flags
+    node, archiver = pod['containers'][0], resources['Deployment', f'{name}-backup']['spec']['template']['spec']
+    variables = {it['name']: it.get('value', it.get('valueFrom')) for it in node['env']}
+    command = [expand(word, {'KRITA_ZONE': 'a'}) for word in node['command']]
+    assert command[2:] == [f'--set=trace_endpoint={ALL_OPTIONS["tracing"]["endpoint"]}', *flags], command
+    assert expand(archiver['containers'][0]['command'][3], {}) == ALL_OPTIONS['backup']['location']
+    assert variables['KRITA_TRACE_HEADERS'] == {'secretKeyRef': {'name': '1', 'key': 'headers'}}
+    (authority,) = pod['volumes'][0]['projected']['sources'][3]['secret']['items']
+    assert variables['SSL_CERT_FILE'] == f'/etc/krita/{authority["path"]}'
     secret = resources['Certificate', name]['spec']['secretName']
     assert pod['volumes'][0]['projected']['sources'][2]['secret']['name'] == secret
     config = resources['ConfigMap', name]['data']['krita.yaml']
@@ -141,6 +160,8 @@ def accepted(api):
     for values, message in MISTAKES.items():
         result = api.attempt('helm', 'template', 'krita', CHART, '--set', values)
         assert result.returncode != 0 and message in result.stderr, (values, result.stderr)
+    for release, message in {f'{longest}a': 'too long', 'a.b': 'no dot', '1st': 'start with a letter'}.items():
+        assert message in api.attempt('helm', 'template', release, CHART).stderr, release
 
 
 class Release:
@@ -281,7 +302,8 @@ def upgrade(release):
 
     background(count_ready)
     token = release.secret('krita-admin', 'token')
-    release.change('upgrade', image={'tag': 'next'}, config={**release.values['config'], 'log_format': 'json'})
+    config, tracing = {**release.values['config'], 'log_format': 'json'}, {'endpoint': 'http://127.0.0.1:4318'}
+    release.change('upgrade', image={'tag': 'next'}, config=config, tracing=tracing)
     is_done.set()
     assert fewest == [2] and [pod.exit_codes for pod in before] == [[0]] * 3
     assert release.secret('krita-admin', 'token') == token
@@ -310,6 +332,18 @@ def add_a_host_name_and_backups(release):
     for pod in before:
         wait_until('the certificate is reloaded', lambda: release.request(pod, 'GET', 'shop/a', host='db.example'))
     assert release.nodes() == before
+
+
+def lose_the_secret_of_the_ca(release):
+    certificate = release.secret('krita-tls', 'tls.crt')
+    release.api.run('kubectl', 'delete', 'secret', 'krita-ca')
+    assert 'krita-ca is missing' in release.helm('upgrade').stderr
+    release.change('upgrade', tls={'existingSecret': 'krita-tls'})
+    assert release.secret('krita-tls', 'tls.crt') == certificate
+
+
+def collect_a_support_bundle(release):
+    release.control('support-bundle', '/var/lib/krita/bundle.tar.gz')
 
 
 def scale_up(release):
@@ -381,6 +415,8 @@ def lifecycle(api):
         lose_a_volume,
         check_the_backups,
         reinstall,
+        lose_the_secret_of_the_ca,
+        collect_a_support_bundle,
     )
     for step in steps:
         started = time.monotonic()

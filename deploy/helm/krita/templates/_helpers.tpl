@@ -4,6 +4,9 @@
 {{- if gt (len $name) 44 -}}
 {{- fail (printf "the release name %s is too long: it must have at most 38 characters" .Release.Name) -}}
 {{- end -}}
+{{- if not (regexMatch "^[a-z][-a-z0-9]*$" $name) -}}
+{{- fail (printf "the release name %s must start with a letter and contain no dot, because it names a service" .Release.Name) -}}
+{{- end -}}
 {{- $name -}}
 {{- end }}
 
@@ -72,6 +75,9 @@ nodeSelector: {{ merge (dict) (default dict .Values.nodeSelector) (dict "kuberne
 {{- end }}
 
 {{- define "krita.podSecurityContext" -}}
+{{- if and (.Values.podSecurityContext).runAsUser (not (hasKey .Values.podSecurityContext "fsGroup")) -}}
+{{- fail "podSecurityContext.fsGroup must be set together with runAsUser: the pods read their secrets through that group" -}}
+{{- end -}}
 {{- $fixed := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") -}}
 {{- merge (dict) (default dict .Values.podSecurityContext) $fixed | toJson -}}
 {{- end }}

@@ -1,6 +1,7 @@
 {{/* The pod template of the nodes. It must not depend on replicaCount, so that scaling restarts no pod. */}}
 {{- define "krita.nodeTemplate" -}}
 {{- $selector := include "krita.selector" (list . "node") | fromYaml -}}
+{{- $tracing := default dict .Values.tracing -}}
 metadata:
   labels: {{ merge (dict) $selector (default dict .Values.podLabels) | toJson }}
   annotations: {{ toJson .Values.podAnnotations }}
@@ -33,9 +34,15 @@ spec:
       command:
         - kritad
         - --config=/etc/krita/krita.yaml
+        {{- with $tracing.endpoint }}
+        - {{ printf "--set=trace_endpoint=%s" . | replace "$" "$$" | toJson }}
+        {{- end }}
         {{- range $key, $value := .Values.config }}
+        {{- if not (kindIs "invalid" $value) }}
         {{- $text := kindIs "slice" $value | ternary (join "," $value) (kindIs "string" $value | ternary $value (toJson $value)) }}
-        - {{ printf "--set=%s=%s" $key $text | toJson }}
+        {{- /* The kubelet expands $(NAME) and $$ in a command. */}}
+        - {{ printf "--set=%s=%s" $key $text | replace "$" "$$" | toJson }}
+        {{- end }}
         {{- end }}
       env:
         - name: KRITA_NODE_ID
@@ -56,6 +63,15 @@ spec:
         - name: KRITA_CORES
           valueFrom:
             resourceFieldRef: {resource: requests.cpu}
+        {{- end }}
+        {{- with $tracing.headersSecret }}
+        - name: KRITA_TRACE_HEADERS
+          valueFrom:
+            secretKeyRef: {name: {{ quote . }}, key: headers}
+        {{- end }}
+        {{- if $tracing.caSecret }}
+        - name: SSL_CERT_FILE
+          value: /etc/krita/collector-ca.crt
         {{- end }}
         {{- range .Values.env }}
         - {{ toJson . }}
@@ -100,4 +116,9 @@ spec:
                 - {key: ca.crt, path: certs/ca.crt}
                 - {key: tls.crt, path: certs/node.crt}
                 - {key: tls.key, path: certs/node.key}
+          {{- with $tracing.caSecret }}
+          - secret:
+              name: {{ quote . }}
+              items: [{key: ca.crt, path: collector-ca.crt}]
+          {{- end }}
 {{- end }}

@@ -18,7 +18,7 @@ spec:
   containers:
     - name: {{ $component }}
       {{- include "krita.image" $root | nindent 6 }}
-      command: {{ concat (list "kritactl" "backup") (last .) | toJson }}
+      command: {{ concat (list "kritactl" "backup") (last .) | toJson | replace "$" "$$" }}
       env: {{ prepend (default list $backup.env) (dict "name" "KRITA_PROFILE" "value" "/etc/krita") | toJson }}
       envFrom: {{ toJson $backup.envFrom }}
       resources: {{ toJson $backup.resources }}

@@ -28,6 +28,9 @@ spec:
   isCA: true
   commonName: Krita CA of {{ $name }}
   secretName: {{ $name }}-issuer
+  secretTemplate:
+    labels:
+      {{- include "krita.selector" (list . "node") | nindent 6 }}
   duration: 87600h
   # A renewal keeps the key, so that the nodes and their clients keep trusting each other.
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never}
@@ -54,6 +57,9 @@ metadata:
 spec:
   commonName: Krita node
   secretName: {{ include "krita.tlsSecret" . }}
+  secretTemplate:
+    labels:
+      {{- include "krita.selector" (list . "node") | nindent 6 }}
   duration: {{ quote .Values.tls.certManager.duration }}
   dnsNames:
     {{- include "krita.hosts" . | nindent 4 }}

@@ -5,6 +5,12 @@
 {{- fail (printf "config.%s must not be set: the chart manages this key" .) }}
 {{- end }}
 {{- end }}
+{{- if (.Values.config).trace_headers }}
+{{- fail "config.trace_headers must not be set, because a pod's command is not secret: use tracing.headersSecret" }}
+{{- end }}
+{{- if and (.Values.config).trace_endpoint (.Values.tracing).endpoint }}
+{{- fail "config.trace_endpoint and tracing.endpoint must not both be set" }}
+{{- end }}
 {{- with dig "data" "client.yaml" "" (lookup "v1" "ConfigMap" .Release.Namespace $name) }}
 {{- if ne (fromYaml .).cluster_name $clusterName }}
 {{- fail (printf "clusterName must stay %s: the nodes' volumes belong to that cluster" (fromYaml .).cluster_name) }}

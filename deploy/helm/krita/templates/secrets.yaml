@@ -29,6 +29,9 @@ data:
 {{- with (lookup "v1" "Secret" .Release.Namespace $caName).data }}
 {{- $ca = buildCustomCert (get . "tls.crt") (get . "tls.key") }}
 {{- else }}
+{{- if lookup "v1" "Secret" .Release.Namespace (include "krita.tlsSecret" .) }}
+{{- fail (printf "the secret %s is missing, and no client would trust a new CA: restore it, or keep the certificate with --set tls.existingSecret=%s" $caName (include "krita.tlsSecret" .)) }}
+{{- end }}
 {{- $ca = genCA (printf "Krita CA of %s" (include "krita.name" .)) 3650 }}
 {{- end }}
 ---

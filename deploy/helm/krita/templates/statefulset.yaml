@@ -11,10 +11,12 @@ would be down at once. If only the highest pods are not ready, as after a bad up
 {{- range $ordinal := until (int $running.spec.replicas) }}
 {{- $pod := printf "%s-%d" $name $ordinal }}
 {{- $isReady := false }}
-{{- range dig "status" "conditions" list (lookup "v1" "Pod" $.Release.Namespace $pod) }}
+{{- $found := lookup "v1" "Pod" $.Release.Namespace $pod }}
+{{- range dig "status" "conditions" list $found }}
 {{- $isReady = or $isReady (and (eq .type "Ready") (eq .status "True")) }}
 {{- end }}
-{{- if not $isReady }}
+{{- /* A pod that is shutting down counts as ready until its probes fail. */}}
+{{- if or (not $isReady) (dig "metadata" "deletionTimestamp" "" $found) }}
 {{- $unready = $pod }}
 {{- else if $unready }}
 {{- fail (printf "cannot restart %s while %s is not ready: wait until it is, or accept an outage with --set allowUnsafeRestart=true" $pod $unready) }}
