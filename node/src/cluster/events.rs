@@ -34,7 +34,11 @@ pub(crate) fn annotation(
 }
 
 /// Logs the event of a command, if the command took effect. The log has it even before the cluster records events.
-pub(crate) fn log(event: &v1::ClusterEvent, outcome: &Outcome) {
+pub(crate) fn log(command: &Command, event: &v1::ClusterEvent, outcome: &Outcome) {
+    // This event stands in for that of the command which raised the version, and which has been logged.
+    if matches!(command, Command::RecordProcesses(_)) && event.kind == EventKind::FeatureRaised.name() {
+        return;
+    }
     let job = match outcome {
         Err(_) | Ok(Effect::Unchanged | Effect::AlreadyMember { .. }) => return,
         Ok(Effect::Changed | Effect::Joined { .. }) => (event.job != 0).then_some(event.job),

@@ -2,7 +2,8 @@
 //! up to a node's failure or restart. Runs on core 0.
 //!
 //! The keeper requests the intervals that it lacks, so its own restart or a lost message needs no special handling.
-//! That costs each node two small requests per interval, at any cluster size.
+//! That costs each node two small requests per interval, at any cluster size. The replies also carry the start
+//! times of the cluster's waits, which thus reach every member; see [`krita_node_meta::planner::explain::WaitBoard`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,9 +11,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use krita_node_api::context::Lifecycle;
-use krita_node_api::metrics::history::{History, keepers};
+use krita_node_api::context::{Lifecycle, MetaView};
+use krita_node_api::metrics::history::{HISTORY_MS, History, keepers};
 use krita_node_api::metrics::interval::INTERVAL_MS;
+use krita_node_meta::NodeNumber;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
@@ -30,7 +32,8 @@ pub(crate) struct MetricsCopies<R: Runtime> {
     clock: Rc<LogClock<R>>,
     replicas: Rc<ReplicaSet<R>>,
     peers: Rc<Peers<R>>,
-    /// By node number. It contains only the members whose keeper this node is.
+    meta: Rc<MetaView>,
+    /// By node number. It contains only members whose keeper this node is, or was.
     copies: RefCell<BTreeMap<u32, History>>,
 }
 
@@ -42,6 +45,7 @@ impl<R: Runtime> MetricsCopies<R> {
             clock: handles.clock.clone(),
             replicas: handles.replicas.clone(),
             peers: handles.peers.clone(),
+            meta: handles.meta.clone(),
             copies: RefCell::default(),
         }
     }
@@ -51,9 +55,8 @@ impl<R: Runtime> MetricsCopies<R> {
         while !self.lifecycle.is_ending() {
             let pause_ms = INTERVAL_MS - self.clock.now_ms() % INTERVAL_MS + DELAY_MS;
             self.runtime.sleep(Duration::from_millis(pause_ms)).await;
-            let sources = self.sources();
-            self.copies.borrow_mut().retain(|node, _| sources.contains(node));
-            let connected = sources.into_iter().filter(|node| self.peers.is_connected(*node));
+            self.copies.borrow_mut().retain(|node, copy| self.is_needed(*node, copy));
+            let connected = self.sources().into_iter().filter(|node| self.peers.is_connected(*node));
             join_all(connected.map(|node| self.update(node))).await;
         }
     }
@@ -73,8 +76,18 @@ impl<R: Runtime> MetricsCopies<R> {
             .is_some_and(|cluster| cluster.node_number == request.metrics_of_node)
         {
             reply.metrics = own();
+            reply.wait_starts = self.meta.waits().starts();
         }
         reply
+    }
+
+    /// Whether a copy can still be charted. It outlasts this node's time as a keeper, because a member that joins
+    /// cannot fetch the metrics of a node that is down or has restarted.
+    fn is_needed(&self, node: u32, copy: &History) -> bool {
+        let Some(cluster) = self.replicas.cluster() else { return false };
+        let last_ms = copy.last_until(u64::MAX).map_or(0, |interval| interval.at_ms);
+        let is_recent = self.clock.now_ms().saturating_sub(last_ms) < HISTORY_MS;
+        cluster.state.member(NodeNumber(node)).is_some_and(|member| is_recent || member.is_down())
     }
 
     /// The members whose keeper this node is.
@@ -96,6 +109,9 @@ impl<R: Runtime> MetricsCopies<R> {
         };
         // After a failure, the next request fetches these intervals too.
         if let Ok(reply) = self.peers.request_any_core(node, &request, REQUEST_TIMEOUT).await {
+            if let Some(starts) = reply.wait_starts {
+                self.meta.waits().receive(starts, self.clock.now_ms());
+            }
             let mut copies = self.copies.borrow_mut();
             let copy = copies.entry(node).or_default();
             reply.metrics.into_iter().for_each(|interval| copy.push(interval));

@@ -2,6 +2,7 @@
 //! node and the process. For a core that does not respond, it repeats the last sample.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use krita_raft::RoleKind;
 use krita_runtime::{CoreId, Runtime};
 
 use crate::cluster::host::CoreRequests;
+use crate::cluster::status::StatusReporter;
 use crate::context::{Handles, LogClock, ReplicaSet, Serving};
 use crate::peers::Peers;
 use crate::replica::Replica;
@@ -47,13 +49,14 @@ pub(crate) struct Scraper<R: Runtime> {
     metrics: Rc<CoreMetrics>,
     views: Rc<Views<R>>,
     memory: MemoryBudget,
+    status: Rc<StatusReporter<R>>,
     mesh: Rc<CoreMesh<R>>,
     samples_taken: Cell<u64>,
     last_samples: RefCell<LastSamples>,
 }
 
 impl<R: Runtime> Scraper<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>, memory: MemoryBudget) -> Self {
+    pub(crate) fn new(handles: &Handles<'_, R>, memory: MemoryBudget, status: Rc<StatusReporter<R>>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             cores: handles.mesh.cores(),
@@ -67,6 +70,7 @@ impl<R: Runtime> Scraper<R> {
             metrics: handles.metrics.clone(),
             views: handles.views.clone(),
             memory,
+            status,
             mesh: handles.mesh.clone(),
             samples_taken: Cell::new(0),
             last_samples: RefCell::new(LastSamples::new(handles.mesh.cores())),
@@ -113,6 +117,7 @@ impl<R: Runtime> Scraper<R> {
         let mut sample = CoreSample::numbered(self.samples_taken.get());
         self.metrics.sample(&mut sample);
         self.sample_core(&mut sample);
+        self.sample_waits(&mut sample);
         if let Some(serving) = self.replicas.serving().as_ref() {
             sample_shards(serving, shards, &mut sample);
             self.sample_history(serving, &mut sample);
@@ -166,6 +171,19 @@ impl<R: Runtime> Scraper<R> {
         // means a restart.
         if self.node.is_first_core() {
             sample.add_fraction(Id::ProcessStart, &[], self.node.started_wall().0 as f64 / 1e3);
+        }
+    }
+
+    /// Only core 0 knows the cluster's waits.
+    fn sample_waits(&self, sample: &mut CoreSample) {
+        let Some(cluster) = self.replicas.cluster().filter(|_| self.node.is_first_core()) else { return };
+        let mut longest_ms: BTreeMap<String, u64> = BTreeMap::new();
+        for wait in self.status.waits(&cluster) {
+            let longest = longest_ms.entry(wait.kind).or_default();
+            *longest = wait.waited_ms.max(*longest);
+        }
+        for (kind, waited_ms) in longest_ms {
+            sample.add_fraction(Id::ClusterWait, &[&kind], waited_ms as f64 / 1e3);
         }
     }
 

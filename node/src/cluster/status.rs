@@ -257,7 +257,7 @@ impl<R: Runtime> StatusReporter<R> {
     }
 
     /// What the cluster waits for. If shard 0 has no quorum, every other wait depends on that, and is omitted.
-    fn waits(&self, cluster: &Cluster) -> Vec<v1::ClusterWait> {
+    pub(super) fn waits(&self, cluster: &Cluster) -> Vec<v1::ClusterWait> {
         let (now, age) = (self.runtime.now(), self.metadata_age());
         let is_reachable = |node: NodeNumber| {
             node.0 == cluster.node_number

@@ -73,7 +73,7 @@ impl<R: Runtime> ClusterServices<R> {
             recovery: ShardRecovery::new(handles, metadata.clone()),
             recent_metrics: Rc::new(RecentMetrics::new(handles, status.clone())),
             metrics_copies: Rc::new(MetricsCopies::new(handles)),
-            scraper: Scraper::new(handles, memory),
+            scraper: Scraper::new(handles, memory, status.clone()),
             compactor: Rc::new(Compactor::new(handles)),
             duplicates,
             gossip,
@@ -115,7 +115,7 @@ impl<R: Runtime> MetaGroup for Rc<Core<R>> {
             Err(Failure::unknown_outcome("shard 0 (cluster metadata) was closed on this node"))
         })?;
         if let Some(event) = event {
-            events::log(&event, &outcome);
+            events::log(command, &event, &outcome);
         }
         Ok(outcome)
     }

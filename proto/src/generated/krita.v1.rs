@@ -2422,6 +2422,24 @@ pub struct NamedValue {
     #[prost(string, tag = "2")]
     pub value: ::prost::alloc::string::String,
 }
+/// When the waits began that the leader of shard 0 knew at some time. Nodes pass this on, for the next leader.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WaitStarts {
+    /// Log time, in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "1")]
+    pub at_ms: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub waits: ::prost::alloc::vec::Vec<WaitStart>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WaitStart {
+    /// Identifies the wait. It may differ between releases.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Log time, in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "2")]
+    pub since_ms: u64,
+}
 /// Something that the cluster waits for.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterWait {
@@ -2546,6 +2564,9 @@ pub struct NodeStatusReply {
     /// planner and of jobs.
     #[prost(message, repeated, tag = "56")]
     pub waits: ::prost::alloc::vec::Vec<ClusterWait>,
+    /// Only with `metrics_of_node`: the newest start times that the node knows.
+    #[prost(message, optional, tag = "90")]
+    pub wait_starts: ::core::option::Option<WaitStarts>,
     /// Only if it was requested. Nodes of earlier releases do not set it.
     #[prost(message, optional, tag = "57")]
     pub diagnostics: ::core::option::Option<NodeDiagnostics>,

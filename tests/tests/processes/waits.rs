@@ -44,6 +44,13 @@ fn waits_are_explained_until_the_quorum_is_lost() {
         assert_eq!(await_wait("no_destination", || rest.get(&path).expect(200).json())["message"], message);
     }
 
+    let has_metric = |cluster: &Cluster, node, kind: &str| {
+        let metrics = Rest::of(cluster, node).get("/metrics").expect(200).body;
+        String::from_utf8_lossy(&metrics).contains(&format!("krita_cluster_wait_seconds{{kind=\"{kind}\"}} "))
+    };
+    let is_exported = || (1..=3).find(|node| has_metric(&cluster, *node, "no_destination"));
+    wait_until("the leader of shard 0 exports the wait", LIMIT, is_exported).unwrap();
+
     cluster.kill(2);
     let wait = await_wait("replacement_delay", || status(&cluster));
     assert!((200_000..=300_000).contains(&wait["remaining_ms"].as_u64().expect("a timer runs")), "{wait}");
@@ -51,6 +58,7 @@ fn waits_are_explained_until_the_quorum_is_lost() {
     cluster.kill(3);
     let recover = "kritactl shard recover --lost node2 --lost node3 --dry-run";
     assert_eq!(await_wait("no_quorum", || status(&cluster))["command"], recover);
+    assert!(has_metric(&cluster, 1, "no_quorum") && !has_metric(&cluster, 1, "no_destination"));
     let text = cluster.control(1, &["status"]).expect(10).text();
     assert!(text.contains("disaster_recovery.md") && text.matches("waiting for ").count() <= 2, "{text}");
     assert_eq!(status(&cluster)["waits"].as_array().map(Vec::len), Some(1));

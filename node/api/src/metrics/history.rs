@@ -51,6 +51,12 @@ pub fn keepers(members: &[u32], node: u32) -> impl Iterator<Item = u32> {
     later.chain(earlier).copied().take(KEEPERS)
 }
 
+/// The members that may have a copy of a node's history: its keepers, and those that were until more members joined.
+/// A new member has the highest number, so it can displace only the first members.
+pub fn holders(members: &[u32], node: u32) -> impl Iterator<Item = u32> {
+    keepers(members, node).chain(members.iter().copied().filter(move |it| *it != node).take(KEEPERS))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -83,5 +89,14 @@ mod tests {
         let of = |members: &[u32], node| Vec::from_iter(keepers(members, node));
         assert_eq!([1, 5, 9].map(|node| of(&[1, 2, 5, 9], node)), [[2, 5], [9, 1], [1, 2]]);
         assert_eq!((of(&[1, 2], 2), of(&[1], 1)), (vec![1], vec![]));
+    }
+
+    #[test]
+    fn former_keepers_remain_holders_as_the_cluster_grows() {
+        let members = Vec::from_iter(1..=7);
+        for (size, node) in (1..=7).flat_map(|size| (1..=size).map(move |node| (size as usize, node))) {
+            let now = Vec::from_iter(holders(&members, node));
+            assert!(keepers(&members[..size], node).all(|keeper| now.contains(&keeper)), "{node} of {size}");
+        }
     }
 }

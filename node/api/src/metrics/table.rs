@@ -246,6 +246,8 @@ metrics! {
     QuotaUsed, Gauge, "krita_quota_used_bytes", ["prefix"],
         "Bytes of keys and values under a prefix with a storage quota. Every node reports it; take the maximum.";
     QuotaLimit, Gauge, "krita_quota_limit_bytes", ["prefix"], "Limit of the storage quota. Puts are rejected while the usage is at least this.";
+    ClusterWait, Gauge, "krita_cluster_wait_seconds", ["kind"],
+        "How long the oldest wait of this kind has lasted; absent if there is none. Take the maximum of all nodes.";
     LastBackup, Gauge, "krita_last_backup_timestamp_seconds", [], "Unix time at which the last backup of the cluster completed; 0 if none has.";
     RecoveryPointAge, Gauge, "krita_recovery_point_age_seconds", [], "Age of the last restorable time, or of the archiver; 0 if disabled.";
     LastArchiveGap, Gauge, "krita_last_archive_gap_timestamp_seconds", [], "Unix time at which continuous backup last lost changes; 0 if it has not.";

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
-use krita_node_api::metrics::history::{HISTORY_MS, keepers};
+use krita_node_api::metrics::history::{HISTORY_MS, holders};
 use krita_node_api::topology::cluster::Cluster;
 use krita_proto::v1;
 use krita_runtime::Runtime;
@@ -59,7 +59,7 @@ pub(crate) async fn collect<R: Runtime>(
     CollectedMetrics { intervals, missing: own.missing, time_ms }
 }
 
-/// The intervals of a member that its keepers hold, with duplicates.
+/// The intervals of a member that its present and former keepers hold, with duplicates.
 async fn copies<R: Runtime>(
     gateway: &Gateway<R>,
     cluster: &Cluster,
@@ -67,8 +67,8 @@ async fn copies<R: Runtime>(
     since_ms: u64,
 ) -> Vec<v1::MetricsInterval> {
     let numbers: Vec<u32> = cluster.members().map(|member| member.number).collect();
-    let holders = cluster.members().filter(|member| keepers(&numbers, node).any(|it| it == member.number));
+    let asked = cluster.members().filter(|member| holders(&numbers, node).any(|it| it == member.number));
     let request = v1::NodeStatus { metrics_since_ms: since_ms, metrics_of_node: node, ..Default::default() };
-    let reports = survey(gateway, holders, request).await.reports;
+    let reports = survey(gateway, asked, request).await.reports;
     reports.into_iter().flat_map(|(_, status)| status.copied_metrics).collect()
 }

@@ -17,6 +17,9 @@ use crate::{JobNumber, META_SHARD, MemberState, MetaState, NodeNumber, Role};
 /// A message names at most this many nodes or shards.
 const NAMED_MAX: usize = 4;
 
+/// Older start times are ignored, because a wait may have ended and begun again since.
+const STARTS_AGE_MS_MAX: u64 = 5 * 60_000;
+
 const RECOVER: &str = "Start the nodes that are down, or repair the network: that loses no data. Only if their disks \
                        are permanently lost, follow \"Loss of a majority\" in docs/operate/disaster_recovery.md.";
 const FREE_SPACE: &str = "Delete keys, enlarge the disks, or add a node.";
@@ -33,25 +36,74 @@ pub enum Source {
     Upgrade,
 }
 
-/// The current waits, and when each was first seen. It is not replicated, so a new leader of shard 0 starts the times
-/// again, unless the metadata shows when a wait began.
+/// The current waits, and when each was first seen.
+///
+/// The times are not replicated. Instead, the nodes pass on the leader's [`Self::starts`], so that a new leader of
+/// shard 0 continues the times of the waits that it finds too.
 #[derive(Default, Debug)]
-pub struct WaitBoard(BTreeMap<Source, Waits>);
+pub struct WaitBoard {
+    waits: BTreeMap<Source, Waits>,
+    /// This node's own while it plans, and otherwise the newest that it has received.
+    starts: Option<v1::WaitStarts>,
+}
 
 impl WaitBoard {
     /// Replaces the waits of one source. `now_ms` is the log time.
     pub fn update(&mut self, source: Source, mut waits: Waits, now_ms: u64) {
-        let known = self.0.entry(source).or_default();
         for (wait, extent) in &mut waits.0 {
-            extent.since_ms = extent.since_ms.or_else(|| known.0.get(wait)?.since_ms).or(Some(now_ms));
+            let known = || self.waits.get(&source)?.0.get(wait)?.since_ms;
+            extent.since_ms =
+                extent.since_ms.or_else(known).or_else(|| self.inherited(wait, now_ms)).or(Some(now_ms));
         }
-        *known = waits;
+        self.waits.insert(source, waits);
+        if self.is_planning() {
+            let starts = self.all().into_iter().take(WAITS_MAX).map(|(wait, extent)| v1::WaitStart {
+                id: id(wait),
+                since_ms: extent.since_ms.unwrap_or(now_ms),
+            });
+            self.starts = Some(v1::WaitStarts { at_ms: now_ms, waits: starts.collect() });
+        }
+    }
+
+    /// Discards the waits that only the leader of shard 0 keeps up to date.
+    pub fn step_down(&mut self) {
+        self.waits.retain(|source, _| *source == Source::Upgrade);
+    }
+
+    /// The start times to pass on to other nodes.
+    pub fn starts(&self) -> Option<v1::WaitStarts> {
+        self.starts.clone()
+    }
+
+    /// Keeps another node's start times, if they are newer than those that this node knows.
+    pub fn receive(&mut self, starts: v1::WaitStarts, now_ms: u64) {
+        let known = self.starts.as_ref().filter(|known| is_recent(known, now_ms));
+        let is_newer = known.is_none_or(|known| known.at_ms < starts.at_ms);
+        if !self.is_planning() && is_recent(&starts, now_ms) && is_newer {
+            self.starts = Some(starts);
+        }
+    }
+
+    fn is_planning(&self) -> bool {
+        self.waits.contains_key(&Source::Planner)
+    }
+
+    /// When an earlier leader first saw this wait.
+    fn inherited(&self, wait: &Wait, now_ms: u64) -> Option<u64> {
+        let starts =
+            self.starts.as_ref().filter(|starts| !self.is_planning() && is_recent(starts, now_ms))?;
+        let id = id(wait);
+        starts.waits.iter().find(|start| start.id == id).map(|start| start.since_ms.min(now_ms))
+    }
+
+    /// All waits, most urgent first.
+    fn all(&self) -> BTreeMap<&Wait, &Extent> {
+        self.waits.values().flat_map(|waits| &waits.0).collect()
     }
 
     /// Describes the waits, most urgent first.
     pub fn report(&self, state: &MetaState, now_ms: u64) -> Vec<v1::ClusterWait> {
-        let all: BTreeMap<&Wait, &Extent> = self.0.values().flat_map(|waits| &waits.0).collect();
-        let described = all.into_iter().filter_map(|(wait, extent)| {
+        let described = self.all().into_iter().filter_map(|(wait, extent)| {
             let (describer, mut nodes) = (Describer { state, extent }, extent.nodes.clone());
             let (kind, message, advice, command) = describer.describe(*wait)?;
             nodes.extend(subject(*wait).iter().chain(extent.obstacles.keys()));
@@ -68,6 +120,16 @@ impl WaitBoard {
         });
         described.take(WAITS_MAX).collect()
     }
+}
+
+/// Identifies a wait among nodes. If a release changes the text, the wait's time only starts again.
+fn id(wait: &Wait) -> String {
+    format!("{wait:?}")
+}
+
+/// A time far in the future comes from a wrong clock.
+fn is_recent(starts: &v1::WaitStarts, now_ms: u64) -> bool {
+    starts.at_ms.abs_diff(now_ms) <= STARTS_AGE_MS_MAX
 }
 
 /// The wait for a quorum of shard 0, if its reachable voters are no majority. It holds up every job.

@@ -67,9 +67,7 @@ impl<R: Runtime> Observer<R> {
     pub(super) fn forget(&self) {
         self.meta.update_observed(|observed| *observed = Observed::default());
         self.meta.set_splits_waiting(Vec::new());
-        for source in [Source::Planner, Source::Jobs] {
-            self.meta.waits().update(source, Waits::default(), self.clock.now_ms());
-        }
+        self.meta.waits().step_down();
     }
 
     /// Polls the shards that are due, and updates the nodes' free disk space.

@@ -93,7 +93,8 @@ fn an_isolated_node_is_not_ready() {
 fn a_scrape_has_the_series_of_the_cores_that_respond() {
     run(async |fixture| {
         serve_isolated(&fixture).await;
-        let scraper = Scraper::new(&fixture.handles(), MemoryBudget::new(1 << 20));
+        let scraper =
+            Scraper::new(&fixture.handles(), MemoryBudget::new(1 << 20), Rc::new(reporter(&fixture)));
         let followers = "krita_shards{role=\"follower\"}";
         let value = async |series: &str| {
             let text = scraper.render(&fixture.host, false).await;
@@ -111,7 +112,8 @@ fn a_scrape_has_the_series_of_the_cores_that_respond() {
 fn a_scrape_repeats_the_last_sample_of_a_stalled_core() {
     run(async |fixture| {
         serve_isolated(&fixture).await;
-        let scraper = Scraper::new(&fixture.handles(), MemoryBudget::new(1 << 20));
+        let scraper =
+            Scraper::new(&fixture.handles(), MemoryBudget::new(1 << 20), Rc::new(reporter(&fixture)));
         fixture.metrics.transactions.count_commit();
         (0..2).for_each(|core| fixture.host.set_core_reply(core, &scraper.core_sample(true)));
         let text = scraper.render(&fixture.host, true).await;

@@ -219,6 +219,51 @@ fn metrics_of_a_node_outlive_its_crash_and_its_restart() {
 }
 
 #[test]
+fn metrics_of_a_dead_node_outlive_the_arrival_of_new_keepers() {
+    const OF_THIRD: &str = "/v1/cluster/metrics?node=node3";
+    let (simulation, hosts, client) = running_cluster(7);
+    simulation.crash(hosts[2]);
+    simulation.run_for(Duration::from_secs(10));
+    let before = numbers(&get(&simulation, client, 1, OF_THIRD), "at_ms");
+    for node in [4, 5] {
+        let text = format!(
+            "cluster_name: simulated\nnode_id: node{node}\njoin:\n  - address: \"{}\"\ndata_directory: /data\n\
+             port: {PORT}\nadvertised_address: \"{}\"\ninsecure: true\nsegment_bytes: 4MiB\n",
+            address(1),
+            address(node),
+        );
+        let host = simulation.add_host(&format!("node{node}"));
+        process::start_infallible(&simulation, host, 1, process::config(&text), node as u64);
+    }
+    simulation.run_for(Duration::from_secs(30));
+    get(&simulation, client, 4, "/v1/cluster/metrics?node=node5");
+    let after = numbers(&get(&simulation, client, 5, OF_THIRD), "at_ms");
+    assert!(before.len() >= 10 && after == before, "{before:?}: {after:?}");
+}
+
+#[test]
+fn time_of_a_wait_outlives_every_leader_of_shard_0() {
+    let (simulation, hosts, client) = running_cluster(9);
+    let drain =
+        "POST /v1/nodes/node3/drain HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+    let response = simulation.block_on(client, move |runtime| async move { http1(&runtime, 1, drain).await });
+    assert!(response.starts_with("HTTP/1.1 2"), "{response}");
+    simulation.run_for(Duration::from_secs(20));
+    // The drained node does not stay the leader, so one of these was.
+    for node in [1, 2] {
+        simulation.kill(hosts[node - 1]);
+        simulation.run_for(Duration::from_secs(5));
+        boot(&simulation, node, hosts[node - 1]);
+        simulation.run_for(Duration::from_secs(25));
+    }
+    let series = "krita_cluster_wait_seconds{kind=\"no_destination\"} ";
+    let metrics = [1, 2, 3].map(|node| get(&simulation, client, node, "/metrics")).concat();
+    let waited: Vec<f64> =
+        metrics.lines().filter_map(|line| line.strip_prefix(series)?.parse().ok()).collect();
+    assert!(matches!(waited[..], [seconds] if (70.0..90.0).contains(&seconds)), "{waited:?}");
+}
+
+#[test]
 fn node_may_stop_only_while_the_other_two_run() {
     let (simulation, hosts, client) = running_cluster(8);
     let check = |node: &str| get(&simulation, client, 1, &format!("/v1/nodes/{node}/may-stop"));

@@ -321,6 +321,29 @@ fn paused_split_is_reported_with_its_cause_only_if_one_is_due() {
 }
 
 #[test]
+fn due_split_waits_for_hash_tags_and_for_the_statistics_of_all_shards() {
+    let mut model = Model::new(3, 1);
+    model.bytes = 40 * GIB;
+    model.cluster.state.tag_switch.attempt = 1;
+    model.settle();
+    assert_eq!(model.cluster.wait_kinds(), ["hash_tags"]);
+    model.cluster.state.tag_switch.attempt = 0;
+    // Only shard 1 has reported to a new leader.
+    let (report, now_ms) = (model.report(ShardNumber(1)), model.cluster.now_ms);
+    model.cluster.observed.statistics = Statistics::default();
+    for at_ms in [now_ms - 2 * TICK_MS, now_ms - TICK_MS, now_ms] {
+        model.cluster.observed.statistics.update(
+            &model.cluster.state,
+            &[(ShardNumber(1), report.clone())],
+            at_ms,
+        );
+    }
+    assert_eq!(model.cluster.wait_kinds(), ["statistics"]);
+    model.settle();
+    assert!(model.count(TransferCause::Size) > 0 && model.cluster.waits().is_empty());
+}
+
+#[test]
 fn one_huge_value_does_not_cause_endless_splits() {
     let mut model = Model::new(3, 1);
     model.cluster.set(Setting::ClientLevelMin, 2);

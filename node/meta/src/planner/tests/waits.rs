@@ -165,3 +165,49 @@ fn upgrade_waits_for_the_older_nodes_since_it_was_first_seen() {
     assert_eq!(upgrade(2, 700), Some(("n3".to_owned(), 600)));
     assert_eq!(upgrade(3, 900), None);
 }
+
+#[test]
+fn removal_of_a_voter_waits_while_the_others_have_no_majority() {
+    let mut cluster = Cluster::new(3, 7, 1);
+    cluster.settle();
+    drain(&mut cluster, 3);
+    cluster.settle();
+    cluster.kill(2);
+    set_state(&mut cluster.state, 3, MemberState::Decommissioning).unwrap();
+    cluster.settle();
+    let wait = cluster.waits().into_iter().find(|wait| wait.kind == "meta_voters").unwrap();
+    assert_eq!(wait.message, "The removal of n3 waits for enough other voters of shard 0.");
+    assert_eq!(wait.jobs.len(), 1);
+    cluster.revive(2);
+    cluster.settle();
+    assert!(cluster.state.member(NodeNumber(3)).is_none() && cluster.waits().is_empty());
+}
+
+#[test]
+fn new_leader_continues_the_times_of_recent_waits() {
+    let mut cluster = settled(3);
+    drain(&mut cluster, 3);
+    cluster.settle();
+    let plan = |board: &mut WaitBoard, now_ms| {
+        board.update(Source::Planner, cluster.plan().waits, now_ms);
+        board.report(&cluster.state, now_ms)[0].waited_ms
+    };
+    let mut old = WaitBoard::default();
+    assert_eq!([plan(&mut old, 0), plan(&mut old, 60 * MINUTE_MS)], [0, 60 * MINUTE_MS]);
+    let lasting = old.starts().unwrap();
+    old.update(Source::Planner, Waits::default(), 61 * MINUTE_MS);
+    let ended = old.starts().unwrap();
+    for (received, now, waited) in
+        [(vec![&lasting], 62, 62), (vec![&lasting], 70, 0), (vec![&ended, &lasting], 62, 0)]
+    {
+        let mut new = WaitBoard::default();
+        received.into_iter().for_each(|starts| new.receive(starts.clone(), 61 * MINUTE_MS));
+        // A new leader drives jobs before it plans.
+        new.update(Source::Jobs, Waits::default(), now * MINUTE_MS);
+        assert_eq!(plan(&mut new, now * MINUTE_MS), waited * MINUTE_MS);
+    }
+    old.receive(lasting, 62 * MINUTE_MS);
+    assert_eq!(plan(&mut old, 62 * MINUTE_MS), 0, "the wait has begun again");
+    old.step_down();
+    assert_eq!(old.report(&cluster.state, 62 * MINUTE_MS), []);
+}
