@@ -1,26 +1,33 @@
-//! The [W3C trace context](https://www.w3.org/TR/trace-context/) of a request: as a `traceparent` header, and in the
-//! native protocol.
+//! The [W3C trace context](https://www.w3.org/TR/trace-context/) of a request: as the headers `traceparent` and
+//! `tracestate`, and in the native protocol.
 //!
 //! A native request carries its context as protobuf field 1002, before all fields of its message. So a node finds the
 //! context with one comparison, and an earlier release skips it. Only the contexts of sampled traces are sent.
 
+use std::sync::Arc;
+
 use bytes::BytesMut;
+use prost::encoding::{decode_varint, encode_varint};
 
 use crate::frame::HEADER_BYTES;
 
-/// The size of the protobuf field.
-pub const FIELD_BYTES: usize = FIELD_HEADER.len() + 24;
+/// The longest `tracestate` that is passed on, as the W3C recommends.
+pub const STATE_BYTES_MAX: usize = 512;
 
-/// The tag of field 1002, and its length.
-const FIELD_HEADER: [u8; 3] = [0xd2, 0x3e, 24];
+/// The tag of field 1002. Its value is the trace's id, the span's id and the state.
+const FIELD_TAG: [u8; 2] = [0xd2, 0x3e];
+
+const ID_BYTES: usize = 24;
 
 /// A span of a sampled trace. The spans of a request that carries this context become its children.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TraceContext {
     /// Identifies the trace. It is not all zeros.
     pub trace_id: [u8; 16],
     /// Identifies the span. It is not all zeros.
     pub span_id: [u8; 8],
+    /// The `tracestate`: printable ASCII, and at most [`STATE_BYTES_MAX`] long.
+    pub state: Option<Arc<str>>,
 }
 
 /// The text is not a `traceparent`.
@@ -40,31 +47,54 @@ impl TraceContext {
         if is_valid { Ok(context.filter(|_| flags & 1 == 1)) } else { Err(InvalidTraceparent) }
     }
 
+    /// Sets the `tracestate`, without the entries that exceed the limit. Text that is not printable ASCII is ignored.
+    #[must_use]
+    pub fn with_state(self, tracestate: &str) -> Self {
+        let text =
+            Some(tracestate.trim()).filter(|text| text.bytes().all(|byte| matches!(byte, b' '..=b'~')));
+        let kept = text.and_then(|text| match text.get(..=STATE_BYTES_MAX) {
+            Some(start) => Some(start.rsplit_once(',')?.0),
+            None => Some(text),
+        });
+        Self { state: kept.filter(|text| !text.is_empty()).map(Arc::from), ..self }
+    }
+
     /// Reads the field from the front of an encoded message.
     #[inline]
     pub fn of_message(message: &[u8]) -> Option<Self> {
-        let (trace_id, rest) = message.strip_prefix(&FIELD_HEADER)?.split_first_chunk()?;
-        Self::new(*trace_id, *rest.first_chunk()?)
+        let (trace_id, rest) = Self::split_field(message)?.0.split_first_chunk()?;
+        let (span_id, state) = rest.split_first_chunk()?;
+        Some(Self::new(*trace_id, *span_id)?.with_state(str::from_utf8(state).unwrap_or_default()))
+    }
+
+    /// Divides an encoded message that begins with the field into the field's value and the rest.
+    #[inline]
+    pub fn split_field(message: &[u8]) -> Option<(&[u8], &[u8])> {
+        let mut rest = message.strip_prefix(&FIELD_TAG)?;
+        let length = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
+        rest.split_at_checked(length).filter(|_| length <= ID_BYTES + STATE_BYTES_MAX)
     }
 
     /// The encoded field, which must precede the message.
     pub fn field(&self) -> Vec<u8> {
-        [&FIELD_HEADER[..], &self.trace_id, &self.span_id].concat()
+        let (mut header, state) = (FIELD_TAG.to_vec(), self.state.as_deref().unwrap_or_default());
+        encode_varint((ID_BYTES + state.len()) as u64, &mut header);
+        [&header[..], &self.trace_id, &self.span_id, state.as_bytes()].concat()
     }
 
     /// Adds the field to the last frame in `outgoing`, which begins at `start`. The caller checks that the frame stays
     /// within its size limit.
     pub fn insert_into_frame(&self, outgoing: &mut BytesMut, start: usize) {
-        let (body, end) = (start + HEADER_BYTES, outgoing.len());
-        outgoing.resize(end + FIELD_BYTES, 0);
-        outgoing.copy_within(body..end, body + FIELD_BYTES);
-        outgoing[body..body + FIELD_BYTES].copy_from_slice(&self.field());
+        let (body, end, field) = (start + HEADER_BYTES, outgoing.len(), self.field());
+        outgoing.resize(end + field.len(), 0);
+        outgoing.copy_within(body..end, body + field.len());
+        outgoing[body..body + field.len()].copy_from_slice(&field);
         let length = outgoing[start..].first_chunk_mut().expect("a frame begins with its length");
-        *length = (u32::from_le_bytes(*length) + FIELD_BYTES as u32).to_le_bytes();
+        *length = (u32::from_le_bytes(*length) + field.len() as u32).to_le_bytes();
     }
 
     fn new(trace_id: [u8; 16], span_id: [u8; 8]) -> Option<Self> {
-        (trace_id != [0; 16] && span_id != [0; 8]).then_some(Self { trace_id, span_id })
+        (trace_id != [0; 16] && span_id != [0; 8]).then_some(Self { trace_id, span_id, state: None })
     }
 }
 
@@ -86,6 +116,7 @@ mod tests {
     const CONTEXT: TraceContext = TraceContext {
         trace_id: 0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10_u128.to_be_bytes(),
         span_id: 0xff_u64.to_be_bytes(),
+        state: None,
     };
 
     #[test]
@@ -115,15 +146,34 @@ mod tests {
     }
 
     #[test]
+    fn tracestate_loses_the_entries_beyond_its_limit() {
+        let state = |text: &str| CONTEXT.with_state(text).state.map(|state| state.to_string());
+        let long = "b".repeat(STATE_BYTES_MAX);
+        assert_eq!(state(" a=1, b=2 ").as_deref(), Some("a=1, b=2"));
+        assert_eq!(state(&format!("a=1,{long},c=3")).as_deref(), Some("a=1"));
+        assert_eq!(["", "a=\n1", "a=é", &format!("a={long}")].map(state), [None, None, None, None]);
+    }
+
+    #[test]
+    fn truncated_field_is_no_context() {
+        let field = CONTEXT.with_state("a=1").field();
+        assert!((0..field.len()).all(|end| TraceContext::of_message(&field[..end]).is_none()));
+        assert_eq!(TraceContext::of_message(&[&FIELD_TAG[..], &[3, 1, 1, 1]].concat()), None);
+    }
+
+    #[test]
     fn frame_with_a_context_decodes_to_the_same_message() {
         let (get, mut outgoing) = (v1::Get { key: "a".into(), ..Default::default() }, BytesMut::new());
         frame::encode(&mut outgoing, Flags::NONE, 1, &get).unwrap();
-        let start = outgoing.len();
-        frame::encode(&mut outgoing, Flags::NONE, 2, &get).unwrap();
-        CONTEXT.insert_into_frame(&mut outgoing, start);
+        let contexts = [CONTEXT, CONTEXT.with_state("a=1"), CONTEXT.with_state(&"a".repeat(STATE_BYTES_MAX))];
+        for context in &contexts {
+            let start = outgoing.len();
+            frame::encode(&mut outgoing, Flags::NONE, 2, &get).unwrap();
+            context.insert_into_frame(&mut outgoing, start);
+        }
         let mut reader = FrameReader::new(BODY_BYTES_MAX);
         reader.feed(&outgoing);
-        for context in [None, Some(CONTEXT)] {
+        for context in [None].into_iter().chain(contexts.map(Some)) {
             let frame = reader.next_frame().unwrap().unwrap();
             assert_eq!((TraceContext::of_message(&frame.body), frame.decode()), (context, Ok(get.clone())));
         }

@@ -20,6 +20,7 @@ def described(span, resource):
         "trace": span.trace_id.hex(),
         "id": span.span_id.hex(),
         "parent": span.parent_span_id.hex(),
+        "state": span.trace_state,
         "name": span.name,
         "kind": Span.SpanKind.Name(span.kind),
         "status": Status.StatusCode.Name(span.status.code),

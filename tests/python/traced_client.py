@@ -3,11 +3,12 @@
 import asyncio
 
 from kritaclient import AsyncKritaClient, KritaClient
-from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags, use_span
+from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags, TraceState, use_span
 
 
 def trace(number, flags=TraceFlags.SAMPLED):
-    return use_span(NonRecordingSpan(SpanContext(number, 7, is_remote=False, trace_flags=TraceFlags(flags))))
+    context = SpanContext(number, 7, False, TraceFlags(flags), TraceState([("a", "1"), ("b", "2")]))
+    return use_span(NonRecordingSpan(context))
 
 
 async def main():

@@ -225,6 +225,8 @@ impl ConnectionArguments {
             known: self.known(Path::new(""))?,
             is_traced: self.trace,
             traceparent,
+            // The variable belongs to the trace in TRACEPARENT.
+            tracestate: std::env::var("TRACESTATE").ok().filter(|_| self.traceparent.is_none()),
             client: OnceCell::new(),
         })
     }
@@ -235,6 +237,7 @@ pub struct Target {
     known: Profile,
     is_traced: bool,
     traceparent: Option<String>,
+    tracestate: Option<String>,
     client: OnceCell<Client>,
 }
 
@@ -268,7 +271,9 @@ impl Target {
             options = options.trace(note::say);
         }
         if let Some(traceparent) = self.traceparent.clone() {
-            options = options.traceparent(move || Some(traceparent.clone()));
+            let tracestate = self.tracestate.clone();
+            options =
+                options.traceparent(move || Some(traceparent.clone())).tracestate(move || tracestate.clone());
         }
         Ok(options)
     }

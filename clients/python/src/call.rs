@@ -40,15 +40,15 @@ impl Call {
 
     /// Takes the call, as a part of the trace that is current in Python.
     fn take(&self, py: Python<'_>) -> PyResult<(&'static Process, Running)> {
-        let traceparent = traceparent::current(py)?;
+        let context = traceparent::current(py)?;
         let call = self.call.lock().unwrap_or_else(PoisonError::into_inner).take();
         let call = call.ok_or_else(|| PyRuntimeError::new_err("the call has already been started"))?;
         let process = call.process();
         let running = call.into_inner();
         let running = running
             .ok_or_else(|| PyRuntimeError::new_err("cannot run a call that was created before a fork"))?;
-        let running: Running = match traceparent {
-            Some(traceparent) => Box::pin(kritaclient::with_traceparent(&traceparent, running)),
+        let running: Running = match context {
+            Some((parent, state)) => Box::pin(kritaclient::with_trace_context(&parent, &state, running)),
             None => running,
         };
         Ok((process, running))

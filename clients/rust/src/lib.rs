@@ -122,7 +122,7 @@ pub use snapshot::{Snapshot, SnapshotPage};
 #[cfg(feature = "tokio")]
 pub use trace::{Trace, TraceAttempt};
 #[cfg(feature = "tokio")]
-pub use traceparent::with_traceparent;
+pub use traceparent::{with_trace_context, with_traceparent};
 #[cfg(feature = "tokio")]
 pub use transaction::{AtomicBatch, Transaction, TransactionAttempt};
 #[cfg(feature = "tokio")]

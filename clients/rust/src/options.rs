@@ -126,7 +126,14 @@ impl Options {
     /// ignored. `callback` runs on the caller's task and should not block. See also [`crate::with_traceparent`].
     #[cfg(feature = "tokio")]
     pub fn traceparent(mut self, callback: impl Fn() -> Option<String> + Send + Sync + 'static) -> Self {
-        self.trace_source.0 = Some(std::sync::Arc::new(callback));
+        self.trace_source.traceparent = Some(std::sync::Arc::new(callback));
+        self
+    }
+
+    /// Calls `callback` for the W3C `tracestate` of each request that [`Options::traceparent`] has traced.
+    #[cfg(feature = "tokio")]
+    pub fn tracestate(mut self, callback: impl Fn() -> Option<String> + Send + Sync + 'static) -> Self {
+        self.trace_source.tracestate = Some(std::sync::Arc::new(callback));
         self
     }
 

@@ -18,14 +18,33 @@ pub fn with_traceparent<F: Future>(traceparent: &str, future: F) -> impl Future<
     CURRENT.scope(parse(traceparent), future)
 }
 
-/// The callback of [`Options::traceparent`](crate::Options::traceparent), if there is one.
+/// Like [`with_traceparent`], and also passes a W3C `tracestate`, which the nodes copy into their spans.
+pub fn with_trace_context<F: Future>(
+    traceparent: &str,
+    tracestate: &str,
+    future: F,
+) -> impl Future<Output = F::Output> + use<F> {
+    CURRENT.scope(parse(traceparent).map(|context| context.with_state(tracestate)), future)
+}
+
+type Callback = Arc<dyn Fn() -> Option<String> + Send + Sync>;
+
+/// The callbacks of [`Options::traceparent`](crate::Options::traceparent) and
+/// [`Options::tracestate`](crate::Options::tracestate).
 #[derive(Clone, Default)]
-pub(crate) struct TraceSource(pub(crate) Option<Arc<dyn Fn() -> Option<String> + Send + Sync>>);
+pub(crate) struct TraceSource {
+    pub(crate) traceparent: Option<Callback>,
+    pub(crate) tracestate: Option<Callback>,
+}
 
 impl TraceSource {
     /// The context for a request of the running task.
     pub(crate) fn current(&self) -> Option<TraceContext> {
-        CURRENT.try_with(|context| *context).unwrap_or_else(|_| parse(&self.0.as_ref()?()?))
+        CURRENT.try_with(Clone::clone).unwrap_or_else(|_| {
+            let context = parse(&self.traceparent.as_ref()?()?)?;
+            let state = self.tracestate.as_ref().and_then(|callback| callback());
+            Some(context.with_state(&state.unwrap_or_default()))
+        })
     }
 
     /// Passes the running task's context to a future that another task will run.

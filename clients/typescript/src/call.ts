@@ -1,6 +1,7 @@
 // One call of the API: its deadline, its cancellation, and the backoff between its attempts.
 
 import { KritaError } from './errors.js';
+import type { TraceHeaders } from './tracing.js';
 
 /** The options of every call. */
 export interface CallOptions {
@@ -46,11 +47,11 @@ export class Call {
   readonly #deadline: number;
   #failures = 0;
 
-  /** `timeoutMs` may be infinite. Any of `signals` cancels the call. `traceparent` is set if it is traced. */
+  /** `timeoutMs` may be infinite. Any of `signals` cancels the call. `trace` is set if it is traced. */
   constructor(
     readonly timeoutMs: number,
     readonly signals: readonly AbortSignal[],
-    readonly traceparent?: string,
+    readonly trace?: TraceHeaders,
   ) {
     this.#deadline = performance.now() + timeoutMs;
   }
@@ -61,7 +62,7 @@ export class Call {
 
   /** Returns a call with the same limits and a deadline of its own, for one of many requests. */
   renewed(): Call {
-    return new Call(this.timeoutMs, this.signals, this.traceparent);
+    return new Call(this.timeoutMs, this.signals, this.trace);
   }
 
   /** The attempts that have failed so far. */

@@ -82,6 +82,8 @@ export interface ClientOptions {
   coalesce?: boolean;
   /** Returns the W3C `traceparent` for a call. Default: that of the active OpenTelemetry span, if there is one. */
   traceparent?: () => string | undefined;
+  /** Returns the W3C `tracestate` that belongs to the result of `traceparent`. */
+  tracestate?: () => string | undefined;
   /** Send requests with this function. It must trust the cluster's CA by itself. */
   fetch?: Fetch;
   /** Node.js only: the path of `ca.crt`, its directory, or PEM text. */

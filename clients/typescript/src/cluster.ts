@@ -13,11 +13,11 @@ import {
   errorOf,
 } from './errors.js';
 import { Nodes } from './nodes.js';
-import { sampledTraceparent } from './tracing.js';
+import { type TraceSource, traceHeaders } from './tracing.js';
 import type { Exchange, HttpResponse, Transport, Wire } from './transport.js';
 
 /** @internal */
-export interface Settings {
+export interface Settings extends TraceSource {
   /** Base URLs. */
   nodes: string[];
   transport: Transport;
@@ -26,7 +26,6 @@ export interface Settings {
   timeout?: number;
   discover: boolean;
   coalesce?: boolean;
-  traceparent?: () => string | undefined;
 }
 
 /** @internal */
@@ -96,7 +95,7 @@ export class Cluster {
   readonly resources = new Set<Resource>();
   readonly #nodes: Nodes;
   readonly #discovers: boolean;
-  readonly #traceparent: Settings['traceparent'];
+  readonly #traceSource: TraceSource;
   readonly #headers: Record<string, string> = {};
   readonly #closing = new AbortController();
   readonly #closed = new AbortController();
@@ -111,12 +110,13 @@ export class Cluster {
   #freeSlots = REQUESTS_AT_ONCE;
   readonly #waitingForSlot = new Set<() => void>();
 
-  constructor({ nodes, transport, token, clusterName, timeout = DEFAULT_TIMEOUT, discover, traceparent }: Settings) {
+  constructor(settings: Settings) {
+    const { nodes, transport, token, clusterName, timeout = DEFAULT_TIMEOUT, discover } = settings;
     this.timeoutMs = milliseconds(timeout, 'timeout');
     this.transport = transport;
     this.#nodes = new Nodes(nodes);
     this.#discovers = discover;
-    this.#traceparent = traceparent;
+    this.#traceSource = { traceparent: settings.traceparent, tracestate: settings.tracestate };
     if (token && /[^!-~]/.test(token)) throw new ConfigurationError('a token must be ASCII text without spaces');
     if (token) this.#headers.authorization = `Bearer ${token}`;
     if (clusterName) this.#headers['krita-cluster'] = clusterName;
@@ -140,7 +140,7 @@ export class Cluster {
     this.closing.throwIfAborted();
     const timeoutMs = options.timeout === undefined ? this.timeoutMs : milliseconds(options.timeout, 'timeout');
     const endings = [...(options.signal ? [options.signal] : []), ...signals, this.#closed.signal];
-    const call = new Call(timeoutMs, endings, sampledTraceparent(this.#traceparent));
+    const call = new Call(timeoutMs, endings, traceHeaders(this.#traceSource));
     call.throwIfCanceled();
     return this.#track(body(call));
   }
@@ -164,7 +164,7 @@ export class Cluster {
     const timeoutMs = timeout === undefined ? this.timeoutMs : milliseconds(timeout, 'timeout');
     const signals = signal ? [signal] : [];
     if (this.#closed.signal.aborted) return body(new Call(Math.min(timeoutMs, CLOSE_MS), signals));
-    const call = new Call(timeoutMs, [...signals, this.#closed.signal], sampledTraceparent(this.#traceparent));
+    const call = new Call(timeoutMs, [...signals, this.#closed.signal], traceHeaders(this.#traceSource));
     return this.#track(body(call));
   }
 
@@ -323,7 +323,7 @@ export class Cluster {
       value === undefined ? [] : `${name}=${encodeURIComponent(value)}`,
     );
     const headers = { ...this.#headers, ...request.headers, ...extraHeaders };
-    if (call.traceparent) headers.traceparent = call.traceparent;
+    if (call.trace) Object.assign(headers, call.trace);
     const body = request.json ?? request.body;
     if (body !== undefined) headers['content-type'] = `application/${request.json ? 'json' : 'octet-stream'}`;
     const node = this.#nodes.current;

@@ -60,7 +60,7 @@ export class Coalescer {
   /** Returns the operation's result, or `undefined` if it was not applied and the caller must send it alone. */
   async submit(call: Call, operation: Encoded): Promise<Wire['Result'] | undefined> {
     // A request belongs to one trace.
-    if (call.traceparent) return undefined;
+    if (call.trace) return undefined;
     await this.#cluster.ready(call);
     if (call.remainingMs < REMAINING_MS_MIN) return undefined;
     let member!: Member;

@@ -84,7 +84,7 @@ export class Claims<T> {
     await cluster.ready(call);
     call.throwIfCanceled();
     const polled = cluster
-      .attempt(new Call(call.remainingMs, [cluster.closing], call.traceparent), { ...request, waitUntil, attemptMs })
+      .attempt(new Call(call.remainingMs, [cluster.closing], call.trace), { ...request, waitUntil, attemptMs })
       .then((reply) => reply.json<Wire['QueueJobsReceived']>().jobs.map(this.#jobOf));
     try {
       return await call.race(polled);

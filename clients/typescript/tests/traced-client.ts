@@ -16,11 +16,12 @@ Object.assign(globalThis, { [Symbol.for('opentelemetry.js.api.1')]: { context } 
 const db = await new Krita().connect();
 await Promise.all(
   [1, 2, 3].map((trace) => {
-    const span = { spanContext: () => ({ traceId: traceId(trace), spanId, traceFlags: trace === 3 ? 0 : 1 }) };
+    const [traceFlags, traceState] = [trace === 3 ? 0 : 1, { serialize: () => 'a=1,b=2' }];
+    const span = { spanContext: () => ({ traceId: traceId(trace), spanId, traceFlags, traceState }) };
     const active = new Map([[Symbol.for('OpenTelemetry Context Key SPAN'), span]]);
     return contexts.run(active, () => db.put(`key/${trace}`, 'value'));
   }),
 );
-const explicit = new Krita({ traceparent: () => `00-${traceId(4)}-${spanId}-01` });
+const explicit = new Krita({ traceparent: () => `00-${traceId(4)}-${spanId}-01`, tracestate: () => 'a=1,b=2' });
 await explicit.get('key/1');
 await Promise.all([db.close(), explicit.close()]);

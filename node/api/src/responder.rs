@@ -17,6 +17,7 @@ use prost::Message;
 use prost::encoding::message as field;
 
 use crate::metrics::{Measured, Milestones, TracedCore};
+use crate::tracer::StageRecorder;
 
 /// How long a response waits for buffer space if the request has no deadline.
 const SPACE_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -37,6 +38,11 @@ pub trait ReplySink {
 
     /// Receives the stage durations of an attempt or a traced request, just before its response.
     fn record_stages(&self, _stages: v1::Stages) {}
+
+    /// Returns the recorder of the span that ends with the response, if the request is traced.
+    fn stage_recorder(&self) -> StageRecorder {
+        StageRecorder::default()
+    }
 
     /// Whether a response can still be delivered.
     fn is_open(&self) -> bool {
@@ -153,6 +159,11 @@ impl Responder {
     pub(crate) fn report_stages(&mut self, measure: impl FnOnce() -> Option<Measured>) -> Option<Instant> {
         self.measured = self.measured.take().or_else(measure);
         self.measured.as_mut().map(Measured::report_stages)
+    }
+
+    /// Returns the recorder for the stages of a transaction, a query or a long poll.
+    pub fn stage_recorder(&self) -> StageRecorder {
+        self.sink.as_ref().map(|sink| sink.stage_recorder()).unwrap_or_default()
     }
 
     /// Replaces the sink with one that wraps it.

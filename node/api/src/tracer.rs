@@ -2,21 +2,22 @@
 //!
 //! A front end begins a [`Span`] for the request, and writes that span's context into the encoded message. The context
 //! therefore reaches the shard's leader on any core or node, and no other structure has to carry it. The leader adds a
-//! child span with the stages that the request's [`Responder`] measures anyway.
+//! child span with the stages that the request's [`Responder`] measures anyway. Transactions, queries and long polls
+//! report their stages to a [`StageRecorder`] instead.
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::fmt;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
 use krita_net::{MemoryBudget, Reservation};
 use krita_node_base::budget::{Budget, Share};
-use krita_node_base::spans::{SpanQueue, SpanRecord, Subject};
+use krita_node_base::spans::{STAGES_MAX, SpanQueue, SpanRecord, Subject};
 use krita_node_base::tenant::Tenant;
 use krita_proto::error::ErrorCode;
-use krita_proto::frame::{Frame, FrameKind};
-use krita_proto::trace_context::{FIELD_BYTES, TraceContext};
+use krita_proto::frame::{BODY_BYTES_MAX, Frame, FrameKind};
+use krita_proto::trace_context::TraceContext;
 use krita_proto::v1;
 use krita_runtime::{Instant, Notify, Runtime};
 use prost::Message as _;
@@ -27,7 +28,7 @@ use crate::request::receipt::split_receipt;
 use crate::request::{ShardOperation, ShardRequest};
 use crate::responder::{ReplySink, Responder};
 
-/// The most shard requests that are traced for one REST or gRPC request, such as a long scan.
+/// The most shard requests, pages and polls that are traced for one REST or gRPC request, such as a long scan.
 const SHARD_REQUESTS_MAX: u32 = 256;
 
 /// Begins spans, which it queues for export when they end.
@@ -78,7 +79,7 @@ impl Tracer {
         let tenant =
             if matches!(caller, Caller::Node) { Tenant::of_forwarded(&frame.body) } else { caller.tenant() };
         let span = self.begin(parent, tenant, front_end, frame.kind.name().into())?;
-        frame.body = with_context(&frame.body, span.record.borrow().context);
+        frame.body = with_context(&frame.body, &span.record.borrow().context);
         Some(span)
     }
 
@@ -109,9 +110,10 @@ impl Tracer {
         subject: Subject,
         began: Instant,
     ) -> Span {
+        let span_id = ((self.random)() & !STAGES_MAX).max(STAGES_MAX + 1).to_be_bytes();
         let record = SpanRecord {
-            context: TraceContext { span_id: ((self.random)() & !7).max(8).to_be_bytes(), ..parent },
             parent_id: parent.span_id,
+            context: TraceContext { span_id, ..parent },
             name,
             subject,
             core: self.core,
@@ -120,6 +122,7 @@ impl Tracer {
             error: None,
             has_failed: false,
             stages: v1::Stages::default(),
+            entered: Vec::new(),
         };
         Span { tracer: self.clone(), record: RefCell::new(record), shard_requests: Cell::new(0) }
     }
@@ -129,19 +132,43 @@ impl Tracer {
 pub struct Span {
     tracer: Rc<Tracer>,
     record: RefCell<SpanRecord>,
-    /// The number of requests that [`Self::adopt`] has adopted.
+    /// The number of children, at most [`SHARD_REQUESTS_MAX`].
     shard_requests: Cell<u32>,
 }
 
 impl Span {
     /// Makes this span the parent of a request's spans, and returns whether it did. This copies the request's body.
     pub fn adopt(&self, request: &mut ShardRequest) -> bool {
-        if self.shard_requests.get() == SHARD_REQUESTS_MAX {
-            return false;
+        let Some(context) = self.context_for_child() else { return false };
+        let body = with_context(&request.body, &context);
+        // The request may have to be forwarded.
+        let fits = body.len() <= BODY_BYTES_MAX;
+        if fits {
+            (request.body, request.has_span) = (body, true);
         }
-        self.shard_requests.update(|count| count + 1);
-        (request.body, request.has_span) = (with_context(&request.body, self.record.borrow().context), true);
-        true
+        fits
+    }
+
+    /// Begins a child span for one page or poll that this core executes. Returns `sink`, wrapped to end that span.
+    #[cold]
+    pub fn trace_part(&self, sink: Rc<dyn ReplySink>) -> Rc<dyn ReplySink> {
+        let Some(context) = self.context_for_child() else { return sink };
+        self.tracer
+            .span(context, "execute".into(), Subject::Part, (self.tracer.now)())
+            .end_with_response(sink)
+    }
+
+    /// Counts a child, and returns this span's context unless it has too many children.
+    fn context_for_child(&self) -> Option<TraceContext> {
+        (self.shard_requests.get() < SHARD_REQUESTS_MAX).then(|| {
+            self.shard_requests.update(|count| count + 1);
+            self.record.borrow().context.clone()
+        })
+    }
+
+    #[cold]
+    fn enter(&self, stage: &'static str) {
+        self.record.borrow_mut().enter(stage, (self.tracer.now)());
     }
 
     /// Sets the outcome; `None` is a success.
@@ -154,13 +181,27 @@ impl Span {
     /// Returns a sink that ends this span with the response's outcome, and passes the response to `inner`.
     #[cold]
     pub fn end_with_response(self, inner: Rc<dyn ReplySink>) -> Rc<dyn ReplySink> {
-        Rc::new(TracedSink { inner, span: RefCell::new(Some(self)) })
+        Rc::new(TracedSink { inner, span: RefCell::new(Some(Rc::new(self))) })
     }
 }
 
 impl Drop for Span {
     fn drop(&mut self) {
         self.tracer.queue.push(SpanRecord { ended: (self.tracer.now)(), ..self.record.get_mut().clone() });
+    }
+}
+
+/// Records the stages of a request in the span that ends with its response. Without such a span, it does nothing.
+#[derive(Clone, Default, Debug)]
+pub struct StageRecorder(Weak<Span>);
+
+impl StageRecorder {
+    /// Ends the current stage, and begins this one.
+    #[inline]
+    pub fn enter(&self, stage: &'static str) {
+        if let Some(span) = self.0.upgrade() {
+            span.enter(stage);
+        }
     }
 }
 
@@ -177,10 +218,10 @@ pub(crate) fn context_of(body: &[u8]) -> Option<TraceContext> {
 
 /// Returns an encoded request with this trace context. A receipt stays in front, where every release expects it. A
 /// context is never just removed, because that could move a client's forged receipt to the front.
-pub(crate) fn with_context(body: &[u8], context: TraceContext) -> Bytes {
+pub(crate) fn with_context(body: &[u8], context: &TraceContext) -> Bytes {
     let (receipt, message) = split_receipt(body);
-    let replaced = if TraceContext::of_message(message).is_some() { FIELD_BYTES } else { 0 };
-    [receipt, &context.field(), &message[replaced..]].concat().into()
+    let message = TraceContext::split_field(message).map_or(message, |(_, rest)| rest);
+    [receipt, &context.field(), message].concat().into()
 }
 
 fn only_key(operation: &ShardOperation) -> Option<&Bytes> {
@@ -195,7 +236,7 @@ fn only_key(operation: &ShardOperation) -> Option<&Bytes> {
 struct TracedSink {
     inner: Rc<dyn ReplySink>,
     /// `None` once the response has been sent.
-    span: RefCell<Option<Span>>,
+    span: RefCell<Option<Rc<Span>>>,
 }
 
 impl ReplySink for TracedSink {
@@ -215,6 +256,10 @@ impl ReplySink for TracedSink {
             }
         }
         self.inner.record_stages(stages);
+    }
+
+    fn stage_recorder(&self) -> StageRecorder {
+        StageRecorder(self.span.borrow().as_ref().map_or_else(Weak::new, Rc::downgrade))
     }
 
     fn is_open(&self) -> bool {
@@ -251,7 +296,7 @@ mod tests {
     use crate::context::testing::{Responses, run};
     use crate::request::receipt::{is_unclaimed, prepend, prepend_unclaimed, receipt_of};
 
-    const CLIENT: TraceContext = TraceContext { trace_id: [1; 16], span_id: [2; 8] };
+    const CLIENT: TraceContext = TraceContext { trace_id: [1; 16], span_id: [2; 8], state: None };
 
     fn get() -> v1::Get {
         v1::Get { key: "a".into(), ..Default::default() }
@@ -288,6 +333,23 @@ mod tests {
     }
 
     #[test]
+    fn recorder_adds_stages_until_the_response_ends_the_span() {
+        run(async |context| {
+            let (queue, tracer) = enabled(&context.runtime, false);
+            let span = tracer.begin(CLIENT.with_state("a=1"), Tenant::ADMIN, "rest", "query".into()).unwrap();
+            let responder = Responder::new(span.trace_part(Rc::new(Responses::default())), 0, false);
+            let stages = responder.stage_recorder();
+            stages.enter("plan");
+            stages.enter("read");
+            responder.message(&v1::QueryReply::default());
+            stages.enter("late");
+            let [part] = <[_; 1]>::try_from(queue.take(9)).unwrap();
+            assert_eq!(Vec::from_iter(part.stage_spans().iter().map(|stage| stage.0)), ["plan", "read"]);
+            assert_eq!(part.context.state.as_deref(), Some("a=1"));
+        });
+    }
+
+    #[test]
     fn one_request_traces_a_limited_number_of_shard_requests() {
         run(async |context| {
             let span = enabled(&context.runtime, false)
@@ -304,10 +366,10 @@ mod tests {
         let receipt = Receipt::decode(&[7; RECEIPT_BYTES]).unwrap();
         let with_receipt = prepend(&receipt, &get().encode_to_vec());
         let forged = [&CLIENT.field()[..], &with_receipt].concat();
-        let own = TraceContext { span_id: [3; 8], ..CLIENT };
+        let own = TraceContext { span_id: [3; 8], ..CLIENT }.with_state("a=1");
         for (body, expected) in [(&with_receipt[..], Some(receipt)), (&forged[..], None)] {
-            let body = with_context(body, own);
-            assert_eq!((receipt_of(&body), context_of(&body)), (expected, Some(own)));
+            let body = with_context(body, &own);
+            assert_eq!((receipt_of(&body), context_of(&body)), (expected, Some(own.clone())));
             assert_eq!(v1::Get::decode(body), Ok(get()));
         }
     }
@@ -315,7 +377,7 @@ mod tests {
     #[test]
     fn context_does_not_hide_that_a_key_is_unclaimed() {
         let receipt = Receipt::decode(&[7; RECEIPT_BYTES]).unwrap();
-        let body = with_context(&prepend_unclaimed(&receipt, &get().encode_to_vec()), CLIENT);
+        let body = with_context(&prepend_unclaimed(&receipt, &get().encode_to_vec()), &CLIENT);
         assert_eq!((is_unclaimed(&body), context_of(&body)), (true, Some(CLIENT)));
         assert_eq!(v1::Get::decode(body), Ok(get()));
     }

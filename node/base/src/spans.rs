@@ -21,10 +21,13 @@ const RECORDS_MAX: usize = 8192;
 /// A token may have this many times the traced requests that are left in a second. One token thus gets three quarters.
 const SHARE_FACTOR: u32 = 3;
 
+/// The most stages of a span. As a mask, it selects the bits of a span's id that number them.
+pub const STAGES_MAX: u64 = 31;
+
 /// A finished span, with its stages. It contains no value and no error message, which may quote a key.
 #[derive(Clone, Debug)]
 pub struct SpanRecord {
-    /// The trace, and the span's own id. The low three bits of that id are 0, so that they can number the stages.
+    /// The trace, and the span's own id. The bits of [`STAGES_MAX`] in that id are 0.
     pub context: TraceContext,
     /// The id of the parent span.
     pub parent_id: [u8; 8],
@@ -42,8 +45,10 @@ pub struct SpanRecord {
     pub error: Option<&'static str>,
     /// True if the error is the cluster's fault, unlike a failed condition or a redirect.
     pub has_failed: bool,
-    /// The durations of the stages, which follow each other from `began`.
+    /// The durations of the stages of a read or a write, which follow each other from `began`.
     pub stages: v1::Stages,
+    /// The stages of any other request, and when each began. Each lasts until the next, or until the span ends.
+    pub entered: Vec<(&'static str, Instant)>,
 }
 
 /// What a span covers.
@@ -54,6 +59,8 @@ pub enum Subject {
         /// `native`, `rest`, `grpc`, or `peer` for a forwarded request.
         front_end: &'static str,
     },
+    /// The execution of one page or poll of a REST or gRPC request, by the core that has received it.
+    Part,
     /// The execution of a request by a shard's leader.
     Shard {
         /// The shard's number.
@@ -64,8 +71,20 @@ pub enum Subject {
 }
 
 impl SpanRecord {
-    /// The spans of the stages, in order: name, start and end. The last stage is the reply.
+    /// Begins a stage, unless it is the current one. The last that fits is named `other`, and covers all later ones.
+    pub fn enter(&mut self, stage: &'static str, now: Instant) {
+        let count = self.entered.len() as u64;
+        if count < STAGES_MAX && self.entered.last().is_none_or(|(current, _)| *current != stage) {
+            self.entered.push((if count + 1 == STAGES_MAX { "other" } else { stage }, now));
+        }
+    }
+
+    /// The spans of the stages, in order: name, start and end.
     pub fn stage_spans(&self) -> Vec<(&'static str, Instant, Instant)> {
+        if !self.entered.is_empty() {
+            let ends = self.entered[1..].iter().map(|(_, start)| *start).chain([self.ended]);
+            return self.entered.iter().zip(ends).map(|((name, start), end)| (*name, *start, end)).collect();
+        }
         let mut stages = self.stages.passed();
         if !stages.is_empty() {
             stages.push(("reply", u32::MAX));
@@ -205,7 +224,7 @@ mod tests {
     /// A span from 10 to 20 microseconds, of a read that waited `confirm_us`.
     fn read(confirm_us: u32) -> SpanRecord {
         SpanRecord {
-            context: TraceContext { trace_id: [1; 16], span_id: [8; 8] },
+            context: TraceContext { trace_id: [1; 16], span_id: [8; 8], state: None },
             parent_id: [2; 8],
             name: "execute".into(),
             subject: Subject::Shard { number: 1, key: None },
@@ -215,6 +234,7 @@ mod tests {
             error: None,
             has_failed: false,
             stages: v1::Stages { confirm_us, ..Default::default() },
+            entered: Vec::new(),
         }
     }
 
@@ -225,6 +245,20 @@ mod tests {
             assert_eq!(read(confirm_us).stage_spans(), expected);
         }
         assert_eq!(read(0).stage_spans(), []);
+    }
+
+    #[test]
+    fn entered_stages_are_bounded_and_fill_their_span() {
+        let mut record = read(0);
+        for (stage, at) in [("read", 11), ("read", 12), ("wait", 13)] {
+            record.enter(stage, at_us(at));
+        }
+        assert_eq!(record.stage_spans(), [("read", at_us(11), at_us(13)), ("wait", at_us(13), at_us(20))]);
+        for stage in ["read", "wait"].repeat(100) {
+            record.enter(stage, at_us(14));
+        }
+        assert_eq!(record.span_count(), 1 + STAGES_MAX);
+        assert_eq!(record.stage_spans().pop(), Some(("other", at_us(14), at_us(20))));
     }
 
     #[test]

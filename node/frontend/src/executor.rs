@@ -177,7 +177,8 @@ impl<R: Runtime> Executor<R> {
                 {
                     Some(request) => {
                         let timeout = limit.map_or(request.timeout(), |limit| limit.min(request.timeout()));
-                        Ok(Authorized::Range { request, kind, body, timeout, tenant: caller.tenant() })
+                        let (tenant, span) = (caller.tenant(), caller.span().cloned());
+                        Ok(Authorized::Range { request, kind, body, timeout, tenant, span })
                     }
                     None => {
                         self.authorizer.authorize_node_request(caller, kind)?;
@@ -263,8 +264,10 @@ impl<R: Runtime> Executor<R> {
                 let responder = responder.measured(self.metrics.attempt(kind));
                 backend.execute(request, responder);
             }
-            Authorized::Range { request, .. } => {
-                let responder = Responder::new(sink.clone(), 0, request.changes_data());
+            Authorized::Range { request, span, .. } => {
+                let sink: Rc<dyn ReplySink> = sink.clone();
+                let sink = if let Some(span) = span { span.trace_part(sink) } else { sink };
+                let responder = Responder::new(sink, 0, request.changes_data());
                 backend.execute_on_range(request.clone(), left, responder);
             }
             Authorized::Node { kind, body, sees_keys } => {
@@ -322,8 +325,19 @@ pub fn decode_failure(body: &Bytes) -> Failure {
 /// A request that has passed authorization.
 enum Authorized {
     Shard(ShardRequest),
-    Range { request: RangeRequest, kind: FrameKind, body: Bytes, timeout: Duration, tenant: Tenant },
-    Node { kind: FrameKind, body: Bytes, sees_keys: bool },
+    Range {
+        request: RangeRequest,
+        kind: FrameKind,
+        body: Bytes,
+        timeout: Duration,
+        tenant: Tenant,
+        span: Option<Rc<Span>>,
+    },
+    Node {
+        kind: FrameKind,
+        body: Bytes,
+        sees_keys: bool,
+    },
 }
 
 fn execute_on_node(

@@ -395,7 +395,9 @@ impl<R: Runtime> Gateway<R> {
 }
 
 fn trace_context(headers: &HeaderMap) -> Option<TraceContext> {
-    TraceContext::parse(headers.get("traceparent")?.to_str().ok()?).ok()?
+    let context = TraceContext::parse(headers.get("traceparent")?.to_str().ok()?).ok()??;
+    let state: Vec<&str> = headers.get_all("tracestate").iter().filter_map(|it| it.to_str().ok()).collect();
+    Some(context.with_state(&state.join(",")))
 }
 
 fn token(headers: &HeaderMap) -> Option<&str> {

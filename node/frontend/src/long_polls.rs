@@ -18,6 +18,7 @@ use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::operation::OperationKind;
 use krita_node_api::request::long_poll::{LONG_POLL_LIMITS, LongPoll, reject};
 use krita_node_api::responder::{ReplySink, Responder};
+use krita_node_api::tracer::StageRecorder;
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::{Quota, QuotaSlot};
 use krita_proto::error::ErrorCode;
@@ -134,7 +135,11 @@ impl<R: Runtime> LongPolls<R> {
         received: Received<'_>,
     ) -> Result<Bytes, Failure> {
         let (sender, receiver) = oneshot::channel();
-        let number = self.begin(backend, received, Rc::new(TaskSink(RefCell::new(Some(sender)))), 0);
+        let mut sink: Rc<dyn ReplySink> = Rc::new(TaskSink(RefCell::new(Some(sender))));
+        if let Some(span) = received.caller.span() {
+            sink = span.trace_part(sink);
+        }
+        let number = self.begin(backend, received, sink, 0);
         let mut awaited = Awaited { polls: self, number, receiver };
         match (&mut awaited.receiver).await.expect("a responder responds even when it is dropped") {
             (FrameKind::Error, body) => Err(decode_failure(&body)),
@@ -268,6 +273,10 @@ impl<R: Runtime> ReplySink for OpenPoll<R> {
         // The backend knows that the poll was abandoned, but not why, so replace its error with the actual reason.
         let reason = self.may_wait().err().filter(|_| failure.code != ErrorCode::UnknownOutcome);
         self.fail(&reason.unwrap_or(failure));
+    }
+
+    fn stage_recorder(&self) -> StageRecorder {
+        self.sink.stage_recorder()
     }
 
     fn is_open(&self) -> bool {

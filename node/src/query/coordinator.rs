@@ -18,6 +18,7 @@ use krita_node_api::range::planning::Plan;
 use krita_node_api::range::position::Position;
 use krita_node_api::range::query::ClientQuery;
 use krita_node_api::topology::cluster::Cluster;
+use krita_node_api::tracer::StageRecorder;
 use krita_node_base::failure::Failure;
 use krita_node_base::shares::{ScanMemory, ScanShares, ScanSlot};
 use krita_node_machine::command::step::KeyRange;
@@ -60,6 +61,7 @@ pub(crate) struct Coordinator<R: Runtime, H> {
 struct Page<'a, R: Runtime, H> {
     coordinator: &'a Coordinator<R, H>,
     request: &'a ClientQuery,
+    stages: &'a StageRecorder,
     node_number: u32,
     level: Level,
     /// The parts of the page's plan.
@@ -137,7 +139,9 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
         &self,
         request: &ClientQuery,
         timeout: Duration,
+        stages: &StageRecorder,
     ) -> Result<v1::QueryReply, Failure> {
+        stages.enter("plan");
         let cluster = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?;
         let state = self.meta.state().clone().filter(|state| state.feature().0 >= Feature::Queries.version());
         let state = state.ok_or_else(|| Failure::needs_upgrade("queries"))?;
@@ -166,6 +170,7 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
             let page = Page {
                 coordinator: self,
                 request,
+                stages,
                 node_number: cluster.node_number,
                 level: if feature >= Feature::NodeFanOut.version() { Level::Nodes } else { Level::Shards },
                 parts: parts.clone(),
@@ -240,6 +245,7 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
             let Some(round) = merge.next_round() else { break };
             // The first failure usually names the new leader, so its retry does not wait.
             if failed_rounds > 1 {
+                self.stages.enter("backoff");
                 runtime
                     .sleep(
                         RETRY_BACKOFF.delay(failed_rounds - 1).min(self.times.deadline.since(runtime.now())),
@@ -249,7 +255,9 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
             if runtime.now() >= self.times.deadline {
                 return Err(failure);
             }
+            self.stages.enter("read");
             let responses = self.send(&round).await;
+            self.stages.enter("merge");
             self.failures.values_mut().for_each(|failed| *failed = Failed::Earlier);
             let mut last_failure = None;
             for response in responses {

@@ -213,7 +213,9 @@ impl<R: Runtime, Q: Requests> Receivers<R, Q> {
         let limit = grace.min(ROUND_TIMEOUT);
         queue.arrivals.update(|arrivals| arrivals + 1);
         let (arrival, wake) = (queue.arrivals.get(), Notify::new());
+        let stages = client.stage_recorder();
         if is_outdated {
+            stages.enter("probe");
             // The watches find whatever this misses.
             let _ = timeout(&self.runtime, FIRST_PROBE_WAIT, Box::pin(self.probe(queue, limit))).await;
         }
@@ -224,18 +226,21 @@ impl<R: Runtime, Q: Requests> Receivers<R, Q> {
             self.start_watches(queue);
             queue.wake_next();
             if !shares.is_empty() {
+                stages.enter("claim");
                 let (jobs, failure) = self.claim(queue, shares, request.visibility_ms, limit).await;
                 if !jobs.is_empty() || self.runtime.now() >= until + grace / 2 {
                     return failure.filter(|_| jobs.is_empty()).map_or(Ok(jobs), Err);
                 }
                 probed = probed.map(|earlier| failure.or(earlier));
             } else if now < until {
+                stages.enter("wait");
                 queue.parked.borrow_mut().insert(arrival, wake.clone());
                 let (woken, abandoned) = (pin!(wake.notified()), pin!(client.abandoned()));
                 // The next round finds out which of the three has happened.
                 let _ = timeout(&self.runtime, until.since(now), select(woken, abandoned)).await;
                 queue.parked.borrow_mut().remove(&arrival);
             } else if request.wait_ms < SHORT_WAIT_MS && probed.is_none() {
+                stages.enter("probe");
                 probed = Some(Box::pin(self.probe(queue, limit)).await);
             } else {
                 return probed.unwrap_or_else(|| queue.outage()).map_or(Ok(Vec::new()), Err);

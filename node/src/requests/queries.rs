@@ -33,7 +33,9 @@ pub(super) fn serve<R: Runtime>(
     let (owned, responder) = (core.clone(), responder.until(core.runtime.now() + timeout));
     core.runtime.spawn(TaskClass::Foreground, "query", async move {
         let page = async {
-            let page = owned.query_coordinator.page(&query, timeout).await?;
+            let stages = responder.stage_recorder();
+            let page = owned.query_coordinator.page(&query, timeout, &stages).await?;
+            stages.enter("reply");
             responder.reserve_space(&owned.runtime, page.encoded_len() as u64).await?;
             Ok(page)
         };

@@ -36,13 +36,16 @@ pub(super) fn serve<R: Runtime>(core: &Rc<Core<R>>, request: v1::Watch, responde
     };
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "watch", async move {
-        let result =
-            match select(pin!(owned.history.hub.poll(&owned, cluster, request)), pin!(responder.abandoned()))
-                .await
-            {
-                Either::Left((result, _)) => result,
-                Either::Right(_) => return,
-            };
+        let stages = responder.stage_recorder();
+        let result = match select(
+            pin!(owned.history.hub.poll(&owned, cluster, request, &stages)),
+            pin!(responder.abandoned()),
+        )
+        .await
+        {
+            Either::Left((result, _)) => result,
+            Either::Right(_) => return,
+        };
         match result {
             Ok(reply) => responder.body(FrameKind::WatchReply, reply),
             Err(failure) => responder.fail(&failure),

@@ -61,6 +61,7 @@ impl<H: Host> Attempt<'_, H> {
     pub(super) async fn run(mut self) -> AttemptResult {
         let Request { shard, ref transaction, .. } = *self.request;
         let (session, anchor) = (self.session(), transaction.position);
+        self.request.stages.enter("prepare");
         let remembered = self
             .host
             .with_shard(shard, |shard| shard.machine().remembered(anchor, session.id, session.digest))?;
@@ -274,6 +275,7 @@ impl<H: Host> Attempt<'_, H> {
         let template = v1::Batch { timeout_ms, transaction, ..v1::Batch::default() };
         let keys: Vec<_> = self.request.transaction.operations.iter().map(|(_, get)| &get.key).collect();
         let host = self.host;
+        self.request.stages.enter("read");
         match get_all(self.ring, &keys, template, |batch| async move { host.get(&batch).await }).await {
             Ok(reply) if reply.stale => Err(AttemptError::Retry(Failure::unavailable(
                 "no quorum confirmed the read on one of the shards",
@@ -294,6 +296,7 @@ impl<H: Host> Attempt<'_, H> {
         mut participants: Vec<ShardNumber>,
         clearance: Option<Clearance>,
     ) -> AttemptResult {
+        self.request.stages.enter("decide");
         let Commit { operations, writers, above, guard, results } = commit;
         let (Request { shard, deadline, .. }, id) = (self.request, self.id);
         let operations = operations.into_iter().filter_map(command_operation).collect();

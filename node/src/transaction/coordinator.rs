@@ -95,12 +95,14 @@ impl<H: Host> Coordinator<H> {
             transaction.request = transaction.request.without_session();
         }
         let (arrived, contended) = (self.host.now(), RefCell::default());
-        let request = Request { shard, transaction, arrived, deadline, contended, lost_races: Cell::new(0) };
+        let (lost_races, stages) = (Cell::new(0), responder.stage_recorder());
+        let request = Request { shard, transaction, arrived, deadline, contended, lost_races, stages };
         if let Some(outcome) = &request.transaction.recorded {
             self.respond(&request, self.final_result(&request, outcome), responder);
         } else if request.transaction.ranges.is_empty() {
             self.respond(&request, self.retry(&request).await, responder);
         } else {
+            request.stages.enter("queue");
             let run = async |responder| self.respond(&request, self.run_in_order(&request).await, responder);
             within_share(&self.host, &self.lock_shares, tenant, deadline, responder, run).await;
         }
@@ -227,6 +229,7 @@ impl<H: Host> Coordinator<H> {
             }
             ids.observe(&failure);
             host.metrics().transactions.count_retry();
+            request.stages.enter("backoff");
             host.runtime().sleep(pause).await;
         }
     }
@@ -318,6 +321,7 @@ impl<H: Host> Coordinator<H> {
         if !transaction.request.is_recorded() {
             return Err(failure);
         }
+        request.stages.enter("decide");
         let outcome = self.host.execute(shard, transaction.request, Vec::new(), step, deadline).await;
         let outcome = outcome.map_err(|failure| not_applied_if_read_only(request, failure))?;
         self.final_result(request, &outcome)

@@ -52,6 +52,7 @@ pub(super) async fn run_with_patches<H: Host>(attempt: Attempt<'_, H>) -> Attemp
     let owner =
         transaction.lock_owner.unwrap_or(v1::LockOwner { began_ms: id.began_ms, id: id.number.max(1) });
     let result = async {
+        request.stages.enter("lock");
         let stored = read_for_update(host, request, ring, owner).await?;
         // Do not wait for memory: waiters would hold the values that they have read, and locks that others need.
         let bytes = stored.iter().map(|stored| stored.value.len()).sum();
@@ -61,7 +62,8 @@ pub(super) async fn run_with_patches<H: Host>(attempt: Attempt<'_, H>) -> Attemp
         let operations = resolve(host, transaction, stored, bytes_max(request, ring)).await?;
         let transaction = Transaction { operations, lock_owner: Some(owner), ..transaction.clone() };
         let (contended, lost_races) = (request.contended.clone(), request.lost_races.clone());
-        let resolved = Request { transaction, contended, lost_races, ..*request };
+        let resolved =
+            Request { transaction, contended, lost_races, stages: request.stages.clone(), ..*request };
         let result = Attempt { request: &resolved, ..attempt }.run().await;
         request.contended.swap(&resolved.contended);
         request.lost_races.swap(&resolved.lost_races);

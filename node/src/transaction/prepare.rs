@@ -8,6 +8,7 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use krita_node_api::rejection::lock_timeout;
 use krita_node_api::request::KeyOperation;
 use krita_node_api::request::transaction::{Transaction, step_from_wire};
+use krita_node_api::tracer::StageRecorder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::patch::PatchError;
 use krita_node_machine::command::step::TransactionId;
@@ -45,6 +46,7 @@ pub(super) struct Request {
     pub(super) contended: RefCell<BTreeSet<u32>>,
     /// How many attempts had an entry that found a key locked, after the leader had let it pass.
     pub(super) lost_races: Cell<u32>,
+    pub(super) stages: StageRecorder,
 }
 
 impl Request {

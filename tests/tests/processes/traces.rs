@@ -29,6 +29,8 @@ const PARENT: &str = "0000000000000007";
 /// The spans below that of a write.
 const WRITE: &str = "(execute(queue append flush replicate apply reply))";
 
+const STATE: &str = "a=1,b=2";
+
 fn traceparent(trace: u32) -> String {
     format!("00-{trace:032x}-{PARENT}-01")
 }
@@ -103,6 +105,11 @@ fn tree(spans: &[Value], parent: &str) -> String {
     spans.iter().filter(|span| span["parent"] == parent).map(describe).collect::<Vec<_>>().join(" ")
 }
 
+#[track_caller]
+fn assert_state(spans: &[Value]) {
+    assert!(spans.len() > 1 && spans.iter().all(|span| span["state"] == STATE), "{spans:?}");
+}
+
 fn metric(rest: &Rest, name: &str) -> u64 {
     let metrics = String::from_utf8(rest.get("/metrics").expect(200).body).expect("metrics are text");
     let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
@@ -124,16 +131,23 @@ fn every_front_end_exports_the_stages_of_a_traced_request() {
     rest.with_token("").call("GET", "/livez", &[("traceparent", &traceparent(99))], b"").expect(200);
     for node in cluster.numbers() {
         let (context, key) = (traceparent(node.into()), format!("once-{node}"));
-        let headers = [("traceparent", &*context), ("idempotency-key", &*key)];
+        let headers = [
+            ("traceparent", &*context),
+            ("tracestate", "a=1"),
+            ("tracestate", "b=2"),
+            ("idempotency-key", &*key),
+        ];
         // Node 1 sends no idempotency key.
-        Rest::of(&cluster, node).put(path, &headers[..usize::from(node).min(2)], b"secret-value").expect(200);
+        Rest::of(&cluster, node)
+            .put(path, &headers[..2 + usize::from(node).min(2)], b"secret-value")
+            .expect(200);
     }
     rest.put(path, &[("traceparent", &traceparent(4)), ("if-none-match", "*")], b"").expect(412);
     let flag = ["--traceparent", &traceparent(5), "delete", "secret-key"];
     assert_eq!(cluster.client(1, &flag).code, Some(0));
     let mut command =
         cluster.client_command(1, cluster.cluster_name(), cluster.token(), &["delete", "secret"]);
-    run(command.env("TRACEPARENT", traceparent(6)), b"");
+    run(command.env("TRACEPARENT", traceparent(6)).env("TRACESTATE", STATE), b"");
     let client = Client::connect(cluster.client_options().traceparent(|| Some(traceparent(7)))).unwrap();
     client.put("secret-key", "secret-value").unwrap();
     assert_eq!(client.scan(ScanOptions::prefix("secret")).count(), 1);
@@ -153,6 +167,7 @@ fn every_front_end_exports_the_stages_of_a_traced_request() {
     assert!(rejected.iter().all(|span| span["status"] == "STATUS_CODE_UNSET"), "{rejected:?}");
     receiver.expect_write(5, "native:Delete", "Delete");
     receiver.expect_write(6, "native:Delete", "Delete");
+    [1, 2, 3, 6].into_iter().for_each(|trace| assert_state(&receiver.spans(trace)));
     receiver.expect_write(7, "native:Put", "Put");
     receiver.expect(7, &[":Scan(execute"]);
     receiver.expect_write(8, "native:Batch", "Batch");
@@ -171,6 +186,37 @@ fn every_front_end_exports_the_stages_of_a_traced_request() {
 }
 
 #[test]
+fn transactions_queries_and_long_polls_have_stages() {
+    let Some((receiver, cluster)) = Receiver::start_with_cluster(1) else { return };
+    let rest = Rest::of(&cluster, 1);
+    let call = |trace: u32, method: &str, path: &str, body: &str| {
+        let headers = [("traceparent", &*traceparent(trace)), ("content-type", "application/json")];
+        rest.call(method, path, &headers, body.as_bytes())
+    };
+    let native = |trace: u32, words: &[&str]| {
+        cluster.client(1, &[&["--traceparent", &*traceparent(trace)][..], words].concat()).expect(0);
+    };
+    let puts: Vec<String> =
+        (0..9).map(|key| format!(r#"{{"put": {{"key": "a/{key}", "json": 1}}}}"#)).collect();
+    call(1, "POST", "/v1/batch", &format!(r#"{{"atomic": true, "operations": [{}]}}"#, puts.join(",")))
+        .expect(200);
+    call(2, "POST", "/v1/query", r#"{"prefix": "a/"}"#).expect(200);
+    native(3, &["query", "a/"]);
+    call(4, "GET", "/v1/wait/absent?after_version=0&wait=200ms", "");
+    call(5, "POST", "/v1/leases/lease?ttl=30s&wait=10s", "").expect(200);
+    call(6, "POST", "/v1/queues/idle/receive?wait=1", "").expect(200);
+    native(7, &["watch", "a/", "--initial", "--limit", "9"]);
+
+    receiver.expect(1, &["(execute(prepare decide))", " prepare decide))"]);
+    receiver.expect(2, &["(execute(plan read merge"]);
+    receiver.expect(3, &["native:Query(plan read merge"]);
+    receiver.expect(4, &["(execute(wait read"]);
+    receiver.expect(5, &["(execute(grant"]);
+    receiver.expect(6, &[" wait"]);
+    receiver.expect(7, &["native:Watch(start read"]);
+}
+
+#[test]
 fn python_client_uses_the_current_span() {
     let Some(python) = with_package() else { return };
     let Some((receiver, cluster)) = Receiver::start_with_cluster(1) else { return };
@@ -178,6 +224,7 @@ fn python_client_uses_the_current_span() {
     let result = run(with_cluster(command.arg(root().join("tests/python/traced_client.py")), &cluster), b"");
     assert_eq!(result.code, Some(0), "{result:?}");
     receiver.expect_write(1, "native:Delete", "Delete");
+    assert_state(&receiver.spans(1));
     assert_eq!(tree(&receiver.expect(2, &["native:Get(execute"]), PARENT).matches("Get").count(), 1);
     assert_eq!(receiver.spans(3), [] as [Value; 0]);
 }
@@ -190,7 +237,8 @@ fn typescript_client_uses_the_active_span_or_its_option() {
     assert_eq!(result.code, Some(0), "{result:?}");
     receiver.expect_write(1, "rest:putKey", "Put");
     receiver.expect_write(2, "rest:putKey", "Put");
-    receiver.expect(4, &["rest:getKey(execute"]);
+    assert_state(&receiver.spans(2));
+    assert_state(&receiver.expect(4, &["rest:getKey(execute"]));
     assert_eq!(receiver.spans(3), [] as [Value; 0]);
 }
 

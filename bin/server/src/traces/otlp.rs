@@ -55,6 +55,7 @@ fn spans_of(record: &SpanRecord, origin: Duration) -> Vec<Span> {
     let span = |id: [u8; 8], parent_id: [u8; 8], name: &str, start, end| Span {
         trace_id: record.context.trace_id.to_vec(),
         span_id: id.to_vec(),
+        trace_state: record.context.state.as_deref().unwrap_or_default().to_owned(),
         parent_span_id: parent_id.to_vec(),
         name: name.to_owned(),
         kind: SPAN_KIND_INTERNAL,
@@ -71,6 +72,7 @@ fn spans_of(record: &SpanRecord, origin: Duration) -> Vec<Span> {
             (own.kind, own.flags) = (SPAN_KIND_SERVER, own.flags | IS_REMOTE);
             own.attributes.push(text("krita.front_end", front_end));
         }
+        Subject::Part => {}
         Subject::Shard { number, key } => {
             own.attributes.push(integer("krita.shard", (*number).into()));
             own.attributes.extend(key.as_deref().map(|key| text("krita.key", key)));
@@ -133,6 +135,8 @@ struct Span {
     trace_id: Vec<u8>,
     #[prost(bytes = "vec", tag = "2")]
     span_id: Vec<u8>,
+    #[prost(string, tag = "3")]
+    trace_state: String,
     #[prost(bytes = "vec", tag = "4")]
     parent_span_id: Vec<u8>,
     #[prost(string, tag = "5")]

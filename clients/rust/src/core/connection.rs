@@ -10,7 +10,7 @@ use bytes::BytesMut;
 use krita_proto::frame::{
     self, BODY_BYTES_MAX, Flags, Frame, FrameError, FrameKind, FrameReader, PROTOCOL_VERSION,
 };
-use krita_proto::trace_context::{FIELD_BYTES, TraceContext};
+use krita_proto::trace_context::TraceContext;
 use krita_proto::v1;
 
 use crate::core::message::{Request, Response, ServerError};
@@ -150,7 +150,7 @@ impl Connection {
     pub fn send_traced(&mut self, request: &Request, context: &TraceContext) -> Result<u64, SendError> {
         let start = self.outgoing.len();
         let correlation = self.send(request)?;
-        if self.outgoing.len() - start - frame::HEADER_BYTES + FIELD_BYTES <= self.body_bytes_max {
+        if self.outgoing.len() - start - frame::HEADER_BYTES + context.field().len() <= self.body_bytes_max {
             context.insert_into_frame(&mut self.outgoing, start);
         }
         Ok(correlation)

@@ -18,6 +18,7 @@ export class Krita extends Client {
       discover: options.discover ?? true,
       coalesce: options.coalesce,
       traceparent: options.traceparent,
+      tracestate: options.tracestate,
     });
   }
 }

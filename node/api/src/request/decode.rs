@@ -104,7 +104,7 @@ impl ShardRequest {
             other => return Err(Failure::invalid(format!("{other} requests have no consistency option"))),
         };
         self.body = match context_of(&self.body) {
-            Some(context) => with_context(&body, context),
+            Some(context) => with_context(&body, &context),
             None => body.into(),
         };
         self.consistency = wanted;

@@ -192,6 +192,11 @@ impl<H: Host> Relay<H> {
             .transpose()
             .map_err(|exceeded| reject(self.host.metrics(), exceeded, "one core passes to other cores"))?;
         let changes_data = request.changes_data();
+        poll.client.stage_recorder().enter(match (request.may_park(), changes_data) {
+            (true, _) => "wait",
+            (false, true) => "grant",
+            (false, false) => "read",
+        });
         let response = Exchange::begin(&self.host, request, &poll.client, slot).response();
         if changes_data {
             return response.await;

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_api::tracer::StageRecorder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::versions::{VERSION_MAX, VERSIONS_PER_MS, version_at};
 use krita_proto::error::ErrorCode;
@@ -50,6 +51,7 @@ const VERSION_ADVICE: &str = "pass a version that this cluster has returned, or 
 pub(super) struct Poll<'a, R: Runtime, H: History, S> {
     hub: &'a Rc<Hub<R, H>>,
     scanner: &'a S,
+    stages: &'a StageRecorder,
     range: Rc<WatchRange>,
     scope: Scope,
     /// For a watch of one key or inside one hash tag, the shard that owned its position when the request began.
@@ -96,6 +98,7 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
     scanner: &impl ShardScanner,
     cluster: ClusterInfo,
     request: v1::Watch,
+    stages: &StageRecorder,
 ) -> Result<Reply, Failure> {
     use v1::watch::From;
     let (range, now) = (Rc::new(WatchRange::new(&request.start, &request.end)?), hub.runtime.now());
@@ -110,6 +113,7 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
     let mut poll = Poll {
         hub,
         scanner,
+        stages,
         scope: range.scope(placement, ring.slice_count()),
         owner: range.position(placement).map(|position| ring.shard_at(position)),
         codec,
@@ -151,6 +155,7 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
 
 impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
     async fn start(&self, start: Start) -> Result<Reply, Failure> {
+        self.stages.enter("start");
         if self.selection.needs_previous() {
             self.hub.record_previous(self.scope, &self.range).await.map_err(start_failure)?;
         }
@@ -214,6 +219,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
     }
 
     async fn step(&self, tail: &Tail, phase: &mut Phase) -> Result<Reply, Interrupt> {
+        self.stages.enter("read");
         if phase.version() >= self.present && tail.resolved() < Some(phase.version()) {
             Box::pin(self.check_cursor(tail, phase.version())).await?;
         }
@@ -261,6 +267,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
 
     /// Waits until a paused request should retry. Returns false if it is time to report the pause instead.
     async fn await_retry(&self, tail: &Tail) -> bool {
+        self.stages.enter("backoff");
         let runtime = &self.hub.runtime;
         if tail.is_paused() {
             let left = self.notice_at().since(runtime.now());
@@ -303,7 +310,9 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
             if runtime.now() >= wait_until || tail.unavailable() != unavailable {
                 break Vec::new();
             }
+            self.stages.enter("wait");
             let quiet_until = tail.park(runtime, self.range.clone(), wait_until).await;
+            self.stages.enter("read");
             *position = Position::after(quiet_until).max(*position);
         };
         let shared = |item: &Item| {

@@ -309,7 +309,7 @@ fn run(test: impl AsyncFnOnce(World) + 'static) {
 
 impl World {
     async fn poll_on(&self, node: usize, request: v1::Watch) -> Result<v1::WatchReply, ErrorCode> {
-        let reply = self.hubs[node].poll(&self.fake, CLUSTER, request).await;
+        let reply = self.hubs[node].poll(&self.fake, CLUSTER, request, &Default::default()).await;
         Ok(v1::WatchReply::decode(reply.map_err(|failure| failure.code)?).unwrap())
     }
 
