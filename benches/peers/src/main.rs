@@ -2,13 +2,19 @@
 //!
 //! For each size, it starts all three systems on loopback, loads the same orders, and runs each workload on them in
 //! turns. Every system acknowledges a write only after two nodes have flushed it, and every result is checked.
+//!
+//! With `--payments`, it instead runs one system for `cargo xtask compare`; see [`payments`].
 
 #![allow(clippy::disallowed_methods, reason = "this program measures the real machine")]
 
+#[allow(dead_code, reason = "krita-bench uses the rest")]
+#[path = "../../../bin/bench/src/accounts.rs"]
+mod accounts;
 mod krita;
 mod measure;
 mod mongodb;
 mod orders;
+mod payments;
 mod postgresql;
 mod process;
 mod system;
@@ -17,13 +23,16 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use clap::Parser;
+use clap::{Parser, ValueEnum};
+use tempfile::TempDir;
 
 use crate::krita::Krita;
 use crate::measure::{Round, Workload};
-use crate::mongodb::MongoDb;
+use crate::mongodb::ReplicaSet;
+use crate::mongodb::queries::MongoDb;
 use crate::orders::Orders;
-use crate::postgresql::PostgreSql;
+use crate::postgresql::Cluster;
+use crate::postgresql::queries::PostgreSql;
 use crate::system::System;
 
 /// Compare Krita's queries and indexed writes with those of MongoDB and PostgreSQL.
@@ -51,12 +60,22 @@ struct Options {
     /// Measure only Krita.
     #[arg(long)]
     krita_only: bool,
+    /// Instead, start only this system, and run the payment workloads that `cargo xtask compare` writes to standard
+    /// input.
+    #[arg(long, value_name = "SYSTEM", conflicts_with_all = ["orders", "rounds", "seconds", "kritad", "krita_only"])]
+    payments: Option<Peer>,
     /// Store the data in a temporary subdirectory of this directory. It must be on a disk.
     #[arg(long, default_value = "/var/tmp", value_name = "FOLDER")]
     directory: PathBuf,
-    /// Use eight ports, starting with this one.
+    /// Use nine ports, starting with this one.
     #[arg(long, default_value_t = 20_480, value_parser = clap::value_parser!(u16).range(1024..65_000))]
     base_port: u16,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Peer {
+    Mongodb,
+    Postgresql,
 }
 
 /// The running systems.
@@ -68,23 +87,42 @@ struct Systems {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let options = Options::parse();
+    if let Some(peer) = options.payments {
+        return serve_payments(&options, peer).await;
+    }
     for &count in &options.orders {
         compare(&options, Orders::new(count)).await?;
     }
     Ok(())
 }
 
+async fn serve_payments(options: &Options, peer: Peer) -> Result<()> {
+    let directory = temporary_directory(options)?;
+    let (folder, port) = (directory.path(), options.base_port);
+    match peer {
+        Peer::Mongodb => payments::serve(&ReplicaSet::start(&options.mongod, folder, port).await?).await,
+        Peer::Postgresql => {
+            payments::serve(&Cluster::start(options.postgresql.as_deref(), folder, port).await?).await
+        }
+    }
+}
+
+fn temporary_directory(options: &Options) -> Result<TempDir> {
+    let directory = tempfile::Builder::new().prefix("krita-peers-").tempdir_in(&options.directory);
+    directory.with_context(|| format!("cannot use {}", options.directory.display()))
+}
+
 /// Prints the table for one size.
 async fn compare(options: &Options, orders: Orders) -> Result<()> {
-    let directory = tempfile::Builder::new().prefix("krita-peers-").tempdir_in(&options.directory);
-    let directory = directory.with_context(|| format!("cannot use {}", options.directory.display()))?;
+    let directory = temporary_directory(options)?;
     let (folder, port) = (directory.path(), options.base_port);
     let krita = loaded(Krita::start(&options.kritad, folder, port).await?, &orders).await?;
     let peers = if options.krita_only {
         None
     } else {
-        let mongodb = MongoDb::start(&options.mongod, folder, port + 3).await?;
-        let postgresql = PostgreSql::start(options.postgresql.as_deref(), folder, port + 6).await?;
+        let mongodb = MongoDb::new(ReplicaSet::start(&options.mongod, folder, port + 3).await?);
+        let postgresql = Cluster::start(options.postgresql.as_deref(), folder, port + 6).await?;
+        let postgresql = PostgreSql::new(postgresql).await?;
         Some((loaded(mongodb, &orders).await?, loaded(postgresql, &orders).await?))
     };
     let systems = Systems { krita, peers };

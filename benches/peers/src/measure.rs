@@ -1,10 +1,11 @@
-//! The workloads, and the closed loop that times them.
+//! The query and write workloads, and the closed loop that times them.
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use futures_util::future::try_join_all;
+use futures_util::TryStreamExt;
+use futures_util::stream::FuturesUnordered;
 
 use crate::orders::{Orders, scatter};
 use crate::system::{CLIENTS_MAX, System};
@@ -24,6 +25,14 @@ pub enum Workload {
 pub struct Round {
     per_second: f64,
     median_ms: f64,
+}
+
+/// One completed operation.
+#[derive(Clone, Copy, Debug)]
+pub struct Sample {
+    /// When it ended, since the start of the loop.
+    pub ended: Duration,
+    pub latency: Duration,
 }
 
 impl Workload {
@@ -64,18 +73,11 @@ impl Workload {
         // Computing the expected sums must not count as the first operation's time.
         orders.totals();
         let began = Instant::now();
-        let client_loop = async |client| {
-            let mut latencies = Vec::new();
-            while began.elapsed() < time {
-                let sent = Instant::now();
-                self.operate(system, orders, client).await?;
-                latencies.push(sent.elapsed().as_secs_f64() * 1e3);
-            }
-            anyhow::Ok(latencies)
-        };
-        let latencies = try_join_all((0..self.clients()).map(client_loop)).await;
-        let latencies = latencies.with_context(|| format!("{}: {}", S::NAME, self.name()))?.concat();
-        let per_second = latencies.len() as f64 / began.elapsed().as_secs_f64();
+        let operate = async |client: &mut usize| self.operate(system, orders, *client).await;
+        let samples = closed_loop(0..self.clients(), time, operate).await;
+        let samples = samples.with_context(|| format!("{}: {}", S::NAME, self.name()))?;
+        let per_second = samples.len() as f64 / began.elapsed().as_secs_f64();
+        let latencies = samples.iter().map(|sample| sample.latency.as_secs_f64() * 1e3).collect();
         Ok(Round { per_second, median_ms: median(latencies) })
     }
 
@@ -96,6 +98,27 @@ impl Workload {
     }
 }
 
+/// Lets each client start one operation after another for `time`, and waits for the last ones.
+pub async fn closed_loop<C>(
+    clients: impl IntoIterator<Item = C>,
+    time: Duration,
+    operate: impl AsyncFn(&mut C) -> Result<()>,
+) -> Result<Vec<Sample>> {
+    let began = Instant::now();
+    let client_loop = async |mut client: C| {
+        let mut samples = Vec::new();
+        while began.elapsed() < time {
+            let sent = Instant::now();
+            operate(&mut client).await?;
+            samples.push(Sample { ended: began.elapsed(), latency: sent.elapsed() });
+        }
+        anyhow::Ok(samples)
+    };
+    // Poll only the clients that were woken, however many there are.
+    let running: FuturesUnordered<_> = clients.into_iter().map(client_loop).collect();
+    running.try_concat().await
+}
+
 fn check<T: PartialEq + Debug>(found: &T, expected: &T) -> Result<()> {
     ensure!(found == expected, "wrong result: {found:?}, instead of {expected:?}");
     Ok(())
@@ -109,7 +132,12 @@ pub fn summary(rounds: &[Round]) -> String {
     format!("{per_second:.places$}, {latency:.2} ms")
 }
 
-fn median(mut values: Vec<f64>) -> f64 {
+fn median(values: Vec<f64>) -> f64 {
+    quantile(values, 0.5)
+}
+
+/// Returns the value that this share of the values is below.
+pub fn quantile(mut values: Vec<f64>, share: f64) -> f64 {
     values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
+    values.get((values.len() as f64 * share) as usize).copied().unwrap_or(f64::NAN)
 }

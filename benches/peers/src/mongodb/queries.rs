@@ -1,52 +1,26 @@
-//! A MongoDB replica set of three members, with majority writes and reads.
+//! The queries and indexed writes on MongoDB.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::path::Path;
-use std::process::Command;
 
 use anyhow::Result;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mongodb::bson::{DateTime, Decimal128, Document, RawDocumentBuf, doc};
 use mongodb::options::IndexOptions;
-use mongodb::{Client, Collection, IndexModel};
-use rustix::process::Signal;
+use mongodb::{Collection, IndexModel};
 
+use super::ReplicaSet;
 use crate::orders::{OPEN_LIMIT, Order, Orders, USER_LIMIT};
-use crate::process::{Server, when_ready};
-use crate::system::{CLIENTS_MAX, System};
+use crate::system::System;
 
 pub struct MongoDb {
     orders: Collection<Document>,
     users: Collection<Document>,
-    _servers: Vec<Server>,
+    _set: ReplicaSet,
 }
 
 impl MongoDb {
-    /// Starts the members on three ports.
-    pub async fn start(mongod: &Path, directory: &Path, port: u16) -> Result<Self> {
-        let (mut servers, mut members) = (Vec::new(), Vec::new());
-        for member in 0..3 {
-            let (data, port) = (directory.join(format!("mongodb{member}")), port + member);
-            fs::create_dir(&data)?;
-            let mut command = Command::new(mongod);
-            command.args(["--replSet", "peers", "--bind_ip", "127.0.0.1", "--nounixsocket", "--quiet"]);
-            command.args(["--wiredTigerCacheSizeGB", "2", "--port", &port.to_string(), "--dbpath"]);
-            servers.push(Server::start(command.arg(&data), port, &data.with_extension("log"), Signal::KILL)?);
-            members.push(doc! { "_id": i32::from(member), "host": format!("127.0.0.1:{port}") });
-        }
-        let first =
-            Client::with_uri_str(format!("mongodb://127.0.0.1:{port}/?directConnection=true")).await?;
-        let (admin, initiate) = (first.database("admin"), doc! { "_id": "peers", "members": members });
-        let initiate = async || Ok(admin.run_command(doc! { "replSetInitiate": &initiate }).await?);
-        when_ready("MongoDB", initiate).await?;
-
-        let settings = format!("w=majority&journal=true&readConcernLevel=majority&minPoolSize={CLIENTS_MAX}");
-        let pool = format!("replicaSet=peers&maxPoolSize={CLIENTS_MAX}");
-        let client = Client::with_uri_str(format!("mongodb://127.0.0.1:{port}/?{pool}&{settings}")).await?;
-        let shop = client.database("shop");
-        when_ready("MongoDB", async || Ok(shop.create_collection("orders").await?)).await?;
-        Ok(Self { orders: shop.collection("orders"), users: shop.collection("users"), _servers: servers })
+    pub fn new(set: ReplicaSet) -> Self {
+        Self { orders: set.shop.collection("orders"), users: set.shop.collection("users"), _set: set }
     }
 
     /// Fetches orders without decoding them, like the other systems' clients, and returns their keys.

@@ -1,0 +1,174 @@
+//! Runs the payment workloads of `krita-bench` on MongoDB or PostgreSQL, for `cargo xtask compare`.
+//!
+//! The command starts the servers and prints `ready`. Each line of its input then holds the arguments of one [`Run`],
+//! and it prints the result as one line of JSON. It stops the servers at the end of its input.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use clap::{Parser, ValueEnum};
+
+use crate::accounts::{Method, Outcomes, Pattern, Posting};
+use crate::measure::{closed_loop, quantile};
+
+/// The most clients of a run.
+pub const CLIENTS_MAX: u32 = 256;
+
+/// The number of accounts that are created in one request.
+const ACCOUNT_BATCH: u64 = 10_000;
+
+/// A payment waits for a random time after a conflict. The limit starts at 1 ms, and doubles this many times.
+const BACKOFF_DOUBLINGS: u32 = 6;
+
+/// A run fails if one payment has this many conflicts.
+const ATTEMPTS_MAX: u32 = 1_000;
+
+/// A running database that stores accounts.
+pub trait Bank {
+    /// The state of one client, which has one transaction in flight at a time.
+    type Session;
+
+    /// Creates these accounts, with the balance 0.
+    async fn create_accounts(&self, accounts: Range<u64>) -> Result<()>;
+
+    /// Returns the balances of all accounts, in order.
+    async fn balances(&self) -> Result<Vec<i64>>;
+
+    async fn session(&self) -> Result<Self::Session>;
+
+    /// Applies the postings in one transaction. A commit is on the disks of two servers.
+    async fn pay(&self, session: &mut Self::Session, method: Method, postings: &[Posting])
+    -> Result<Attempt>;
+}
+
+/// The outcome of one transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Attempt {
+    Committed,
+    /// The database aborted the transaction, and the client should retry it.
+    Conflict,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+enum Workload {
+    /// The same as `pay` by read-modify-write.
+    Transfer,
+    Pay,
+    PayMerchant,
+    PayMerchantFee,
+}
+
+/// The parameters of one run. They have the same meaning as those of `krita-bench`.
+#[derive(Parser, Debug)]
+#[command(no_binary_name = true)]
+struct Run {
+    workload: Workload,
+    #[arg(long, default_value = "add")]
+    method: Method,
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(CLIENTS_MAX)))]
+    clients: u32,
+    #[arg(long, value_parser = clap::value_parser!(u64).range(3..=50_000_000))]
+    keys: u64,
+    #[arg(long)]
+    warm_up: u32,
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    seconds: u32,
+}
+
+/// Performs the runs that standard input requests.
+pub async fn serve(bank: &impl Bank) -> Result<()> {
+    println!("ready");
+    let mut created = 0;
+    // Read on another thread, so that the drivers keep monitoring their servers between runs.
+    while let Some(line) = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await? {
+        let run = Run::try_parse_from(line?.split_whitespace())?;
+        while created < run.keys {
+            let end = run.keys.min(created + ACCOUNT_BATCH);
+            bank.create_accounts(created..end).await.context("cannot create the accounts")?;
+            created = end;
+        }
+        println!("{}", run.measure(bank).await?);
+    }
+    Ok(())
+}
+
+/// Returns the key of a posting's account.
+pub fn key_of(posting: &Posting) -> &str {
+    str::from_utf8(&posting.key).expect("an account's key is text")
+}
+
+/// Returns the key of an account.
+pub fn key(account: u64) -> String {
+    String::from_utf8_lossy(&crate::accounts::key(account)).into_owned()
+}
+
+/// Returns the new balance of a posting's account, given the keys and balances that the transaction has read.
+pub fn new_balance(posting: &Posting, read: &[(String, i64)]) -> Result<i64> {
+    let found = read.iter().find(|(key, _)| key == key_of(posting));
+    let balance = found.with_context(|| format!("{} does not exist", key_of(posting)))?.1 + posting.delta;
+    ensure!(posting.at_least.is_none_or(|bound| balance >= bound), "{} is overdrawn", key_of(posting));
+    Ok(balance)
+}
+
+impl Run {
+    /// Runs the workload, checks the balances, and returns the result in the format of `krita-bench`.
+    async fn measure<B: Bank>(&self, bank: &B) -> Result<String> {
+        let (pattern, method) = match self.workload {
+            Workload::Transfer => (Pattern::Distinct, Method::ReadModifyWrite),
+            Workload::Pay => (Pattern::Distinct, self.method),
+            Workload::PayMerchant => (Pattern::Merchant, self.method),
+            Workload::PayMerchantFee => (Pattern::MerchantAndFee, self.method),
+        };
+        let mut sessions = Vec::new();
+        for _ in 0..self.clients {
+            sessions.push(bank.session().await?);
+        }
+        let before = bank.balances().await?;
+        let start = Duration::from_secs(self.warm_up.into());
+        let end = start + Duration::from_secs(self.seconds.into());
+        let samples = closed_loop(sessions, end, async |session: &mut B::Session| {
+            pay_with_retries(bank, session, method, &self.random_postings(pattern)).await
+        });
+        let samples = samples.await?;
+        // A payment with an unknown outcome has failed the run, so the balances must match exactly.
+        let outcomes = Outcomes { acknowledged: samples.len() as u64, unknown: 0 };
+        let checked = pattern.check(&before, &bank.balances().await?, outcomes);
+        checked.map_err(|reason| anyhow!("wrong balances: {reason}"))?;
+
+        let measured = samples.iter().filter(|sample| (start..end).contains(&sample.ended));
+        let latencies: Vec<f64> = measured.map(|sample| sample.latency.as_secs_f64() * 1e6).collect();
+        let mut fields = format!(r#""ops_per_second":{}"#, latencies.len() as f64 / f64::from(self.seconds));
+        if !latencies.is_empty() {
+            for (name, share) in [("p50_us", 0.5), ("p99_us", 0.99), ("p999_us", 0.999)] {
+                fields += &format!(r#","{name}":{:.0}"#, quantile(latencies.clone(), share));
+            }
+        }
+        Ok(format!(r#"{{{fields},"values_wrong":0}}"#))
+    }
+
+    fn random_postings(&self, pattern: Pattern) -> Vec<Posting> {
+        let count = self.keys - pattern.hot_accounts();
+        let mut payers = vec![fastrand::u64(..count)];
+        if pattern.payers_needed() == 2 {
+            payers.push((payers[0] + fastrand::u64(1..count)) % count);
+        }
+        pattern.postings(&payers)
+    }
+}
+
+async fn pay_with_retries<B: Bank>(
+    bank: &B,
+    session: &mut B::Session,
+    method: Method,
+    postings: &[Posting],
+) -> Result<()> {
+    for conflicts in 0..ATTEMPTS_MAX {
+        if bank.pay(session, method, postings).await? == Attempt::Committed {
+            return Ok(());
+        }
+        let backoff_ms = fastrand::u64(..=1 << conflicts.min(BACKOFF_DOUBLINGS));
+        tokio::time::sleep(Duration::from_millis(backoff_ms)).await;
+    }
+    bail!("a payment still conflicts after {ATTEMPTS_MAX} attempts")
+}

@@ -1,0 +1,94 @@
+//! A PostgreSQL primary with two standbys. A commit waits until the primary and either standby have flushed it.
+
+pub mod payments;
+pub mod queries;
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use rustix::process::{Signal, geteuid};
+use tokio_postgres::{Client, NoTls};
+
+use crate::process::{Server, when_ready};
+
+/// PostgreSQL refuses to run as root, so it then runs as this user and group.
+const NOBODY: u32 = 65_534;
+
+const SETTINGS: [&str; 8] = [
+    "listen_addresses=127.0.0.1",
+    "unix_socket_directories=",
+    "shared_buffers=2GB",
+    "max_wal_size=4GB",
+    "random_page_cost=1.1",
+    "max_connections=600",
+    "synchronous_commit=on",
+    "synchronous_standby_names=ANY 1 (*)",
+];
+
+/// The running servers.
+pub struct Cluster {
+    /// The primary's port.
+    port: u16,
+    _servers: Vec<Server>,
+}
+
+impl Cluster {
+    /// Starts the servers on three ports.
+    pub async fn start(programs: Option<&Path>, directory: &Path, port: u16) -> Result<Self> {
+        let folder = directory.join("postgresql");
+        fs::create_dir(&folder)?;
+        if geteuid().is_root() {
+            fs::set_permissions(directory, Permissions::from_mode(0o711))?;
+            chown(&folder, Some(NOBODY), Some(NOBODY))?;
+        }
+        let command = |program: &str, data: &str| {
+            let mut command = Command::new(programs.unwrap_or(Path::new("")).join(program));
+            if geteuid().is_root() {
+                command.uid(NOBODY).gid(NOBODY);
+            }
+            command.current_dir(&folder).args(["-D", data]);
+            command
+        };
+        let serve = |data: &str, port: u16| {
+            let mut postgres = command("postgres", data);
+            postgres
+                .args(["-p", &port.to_string()])
+                .args(SETTINGS.iter().flat_map(|setting| ["-c", setting]));
+            Server::start(&mut postgres, port, &folder.join(data).with_extension("log"), Signal::QUIT)
+        };
+
+        run(command("initdb", "primary").args(["-U", "shop", "-A", "trust", "-E", "UTF8", "--locale=C"]))?;
+        let mut servers = vec![serve("primary", port)?];
+        let client = when_ready("PostgreSQL", async || connect(port).await).await?;
+        let source = ["-h", "127.0.0.1", "-p", &port.to_string(), "-U", "shop"];
+        for number in 1..=2 {
+            let data = format!("standby{number}");
+            run(command("pg_basebackup", &data).args(source).args(["-R", "-c", "fast"]))?;
+            servers.push(serve(&data, port + number)?);
+        }
+        let both = "select from pg_stat_replication where sync_state = 'quorum' having count(*) = 2";
+        when_ready("a standby", async || Ok(client.query_one(both, &[]).await?)).await?;
+        Ok(Self { port, _servers: servers })
+    }
+}
+
+async fn connect(port: u16) -> Result<Client> {
+    let address = format!("host=127.0.0.1 port={port} user=shop dbname=postgres");
+    let (client, connection) = tokio_postgres::connect(&address, NoTls).await?;
+    tokio::spawn(connection);
+    Ok(client)
+}
+
+fn run(command: &mut Command) -> Result<()> {
+    let user =
+        if geteuid().is_root() { " as nobody, who must be able to reach it and --directory" } else { "" };
+    let output =
+        command.output().with_context(|| format!("cannot start {:?}{user}", command.get_program()))?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{:?} failed: {errors}", command.get_program());
+    Ok(())
+}
