@@ -17,9 +17,9 @@ use ::glommio::{
     Latency, LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement, Shares, TaskQueueHandle,
 };
 
-use super::ring::{Ring, Wait};
+use super::ring::Ring;
 use super::tasks::Tasks;
-use super::timers::{Alarm, Timers};
+use super::timers::Timers;
 use super::watchdog::{self, CoreBeat};
 use super::{NodeOptions, clock};
 use crate::TaskClass;
@@ -41,7 +41,6 @@ pub(crate) struct Executor {
     glommio: LocalExecutor,
     tasks: Rc<Tasks>,
     ring: Rc<Ring>,
-    alarm: Alarm,
     round_max: Duration,
 }
 
@@ -68,7 +67,7 @@ impl Executor {
             .make()?;
         let tasks = Rc::new(Tasks::new()?);
         let ring = Rc::new(Ring::new(options.ring_depth, tasks.eventfd())?);
-        Ok(Self { glommio, tasks, ring, alarm: Alarm::new()?, round_max: options.preempt_after })
+        Ok(Self { glommio, tasks, ring, round_max: options.preempt_after })
     }
 
     /// Runs the core until the future that `main` returns has completed.
@@ -77,7 +76,7 @@ impl Executor {
         beat: &Arc<CoreBeat>,
         main: impl FnOnce(Rc<EventLoop>) -> F,
     ) -> F::Output {
-        let Self { glommio, tasks, ring, alarm, round_max } = self;
+        let Self { glommio, tasks, ring, round_max } = self;
         tasks.enter();
         let _leave = Leave { tasks: &tasks, ring: &ring };
         beat.begin();
@@ -91,7 +90,7 @@ impl Executor {
                 background: create_queue("background", BACKGROUND_SHARES),
                 busy: Cell::default(),
             });
-            event_loop.start(alarm, round_max);
+            event_loop.start(round_max);
             let (task, name) = (tasks.add(), beat.add_name("main"));
             let mut main = pin!(async { main(event_loop).await });
             let output = poll_fn(|context| beat.within(name, || task.poll(context, main.as_mut()))).await;
@@ -141,9 +140,7 @@ impl EventLoop {
     }
 
     /// Starts the tasks that run as long as the core.
-    fn start(self: &Rc<Self>, alarm: Alarm, round_max: Duration) {
-        let sleeps = Rc::clone(&self.timers).drive_sleeps(alarm, Rc::clone(&self.ring));
-        self.spawn(TaskClass::Foreground, self.beat.add_name("timers"), Box::pin(sleeps));
+    fn start(self: &Rc<Self>, round_max: Duration) {
         let answer = watchdog::answer(Arc::clone(&self.beat));
         self.spawn(TaskClass::Foreground, self.beat.add_name("watchdog"), Box::pin(answer));
         // The driver has its own queue, so that its waits do not count against the shares of the foreground.
@@ -159,14 +156,15 @@ impl EventLoop {
         let mut busy_since = clock::now();
         poll_fn(|context| {
             while !self.tasks.is_stopped() {
-                let may_wait = !self.timers.has_paused() && self.tasks.prepare_to_wait();
+                let until_timer = self.timers.until_next();
+                let may_wait = !until_timer.is_zero() && self.tasks.prepare_to_wait();
                 let before = clock::now();
                 self.busy.set(self.busy.get() + before.since(busy_since));
                 self.beat
-                    .within(name, || self.ring.turn(if may_wait { Wait::ForCompletion } else { Wait::No }));
+                    .within(name, || self.ring.turn(if may_wait { until_timer } else { Duration::ZERO }));
                 busy_since = if may_wait { clock::now() } else { before };
                 self.tasks.drain_inbox();
-                self.timers.resume_paused();
+                self.timers.wake_due();
                 if self.tasks.is_any_ready() {
                     self.tasks.begin_round(context.waker(), busy_since + round_max);
                     return Poll::Pending;

@@ -14,9 +14,10 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::AtomicU64;
 use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 
 use ::glommio::io::DmaBuffer;
-use io_uring::types::{Fd, FsyncFlags};
+use io_uring::types::{Fd, FsyncFlags, SubmitArgs, Timespec};
 use io_uring::{EnterFlags, IoUring, opcode, squeue};
 use slab::Slab;
 
@@ -41,13 +42,6 @@ struct Queues {
     /// Entries that have yet to move to the submission queue. There are at most two for each operation.
     queued: VecDeque<squeue::Entry>,
     wake_up: RawFd,
-}
-
-/// Whether [`Ring::turn`] blocks.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Wait {
-    No,
-    ForCompletion,
 }
 
 struct Slot {
@@ -85,8 +79,9 @@ impl Ring {
         Ok(Self { queues: RefCell::new(Some(queues)), operations: RefCell::default() })
     }
 
-    /// Submits the queued operations, and wakes the tasks of those that have completed. A wait may end early.
-    pub(crate) fn turn(&self, wait: Wait) {
+    /// Submits the queued operations, waits for a completion for at most `wait`, and wakes the tasks of those that have
+    /// completed.
+    pub(crate) fn turn(&self, wait: Duration) {
         if let Some(queues) = self.queues.borrow_mut().as_mut() {
             queues.enter(wait);
         }
@@ -103,7 +98,7 @@ impl Ring {
     /// Submits what is queued and releases the ring. Operations in flight never complete, and their memory is leaked,
     /// because the kernel may still use it and a hung disk must not delay the end of a core.
     pub(crate) fn close(&self) {
-        self.turn(Wait::No);
+        self.turn(Duration::ZERO);
         self.queues.take();
     }
 
@@ -152,7 +147,7 @@ impl Drop for Ring {
 }
 
 impl Queues {
-    fn enter(&mut self, wait: Wait) {
+    fn enter(&mut self, wait: Duration) {
         loop {
             let mut submission = self.ring.submission();
             while !submission.is_full()
@@ -164,15 +159,17 @@ impl Queues {
             let entries = submission.len() as u32;
             drop(submission);
             let is_last = self.queued.is_empty();
-            let completions = u32::from(is_last && wait == Wait::ForCompletion);
-            let flags = EnterFlags::GETEVENTS.bits();
-            // SAFETY: the call has no argument that points to memory.
-            match unsafe { self.ring.submitter().enter::<()>(entries, completions, flags, None) } {
+            let completions = u32::from(is_last && !wait.is_zero());
+            let flags = (EnterFlags::GETEVENTS | EnterFlags::EXT_ARG).bits();
+            let timeout = Timespec::from(wait);
+            let arguments = SubmitArgs::new().timespec(&timeout);
+            // SAFETY: `EXT_ARG` announces `arguments`, which the kernel reads only during the call.
+            match unsafe { self.ring.submitter().enter(entries, completions, flags, Some(&arguments)) } {
                 Ok(submitted) if !is_last && submitted > 0 => {}
                 Ok(_) => return,
-                // A signal arrived, or the kernel first needs completions to be collected. The next turn retries.
+                // The wait ended without a completion, or the kernel is short of resources. The next turn retries.
                 Err(error) => match error.raw_os_error() {
-                    Some(libc::EINTR | libc::EBUSY | libc::EAGAIN | libc::ENOMEM) => return,
+                    Some(libc::ETIME | libc::EINTR | libc::EBUSY | libc::EAGAIN | libc::ENOMEM) => return,
                     _ => panic!("cannot submit to io_uring: {error}"),
                 },
             }

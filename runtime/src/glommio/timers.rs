@@ -1,20 +1,14 @@
-//! The sleeps and pauses of a core. One timerfd drives all its sleeps. It stays armed while the core waits and wakes,
-//! so only a change of the earliest deadline costs a system call.
+//! The sleeps and pauses of a core. The earliest deadline is the timeout of the core's wait, so a timer costs no system
+//! call of its own.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
-use std::io;
 use std::mem;
-use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
-
-use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
-
-use super::ring::{Readiness, Ring};
 
 /// Longer sleeps are capped at this, so that the deadline cannot overflow.
 const NEVER: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
@@ -27,26 +21,10 @@ type Key = (Instant, u64);
 pub(crate) struct Timers {
     sleeping: RefCell<BTreeMap<Key, Waker>>,
     next_number: Cell<u64>,
-    /// The task that runs [`Timers::drive_sleeps`].
-    sleep_driver: RefCell<Option<Waker>>,
-    /// When the [`Alarm`] is due. This is no later than any deadline in `sleeping`, unless the driver task is about to
-    /// be woken.
-    armed: Cell<Option<Instant>>,
     /// The deadline of the last sleep that was woken.
     woken_through: Cell<Option<Instant>>,
     /// The paused tasks, which are woken after the next poll for I/O.
     pausing: RefCell<Vec<Waker>>,
-}
-
-/// The timerfd that wakes a core at its earliest deadline.
-pub(crate) struct Alarm(OwnedFd);
-
-impl Alarm {
-    /// Fails if the process has no file descriptor left.
-    pub(crate) fn new() -> io::Result<Self> {
-        let flags = TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK;
-        Ok(Self(rustix::time::timerfd_create(TimerfdClockId::Monotonic, flags)?))
-    }
 }
 
 impl Timers {
@@ -71,43 +49,24 @@ impl Timers {
         })
     }
 
-    pub(crate) fn has_paused(&self) -> bool {
-        !self.pausing.borrow().is_empty()
+    /// How long the core may wait before a task is due.
+    pub(crate) fn until_next(&self) -> Duration {
+        if !self.pausing.borrow().is_empty() {
+            return Duration::ZERO;
+        }
+        let sleeping = self.sleeping.borrow();
+        sleeping
+            .first_key_value()
+            .map_or(NEVER, |((deadline, _), _)| deadline.saturating_duration_since(Instant::now()))
     }
 
-    /// Wakes the paused tasks. The core calls this after each poll for I/O.
-    pub(crate) fn resume_paused(&self) {
+    /// Wakes the sleeps that are due, and all paused tasks. The core calls this after each poll for I/O.
+    pub(crate) fn wake_due(&self) {
+        let now = Instant::now();
+        while let Some(waker) = self.take_due(now) {
+            waker.wake();
+        }
         self.pausing.borrow_mut().drain(..).for_each(Waker::wake);
-    }
-
-    /// Wakes each sleep at its deadline, as long as the core runs.
-    pub(crate) async fn drive_sleeps(self: Rc<Self>, alarm: Alarm, ring: Rc<Ring>) {
-        let mut readiness = Readiness::readable(&ring, &alarm.0);
-        poll_fn(|context| {
-            self.set_sleep_driver(context.waker());
-            loop {
-                while let Some(waker) = self.take_due(Instant::now()) {
-                    waker.wake();
-                }
-                let first = self.sleeping.borrow().first_key_value().map(|((deadline, _), _)| *deadline);
-                let Some(first) = first else {
-                    self.armed.set(None);
-                    return Poll::<()>::Pending;
-                };
-                let now = Instant::now();
-                // A timer that fires too early only causes a spurious wake-up.
-                if !self.armed.get().is_some_and(|armed| now < armed && armed <= first) {
-                    self.armed.set(Some(first));
-                    arm(&alarm.0, first.saturating_duration_since(now));
-                }
-                readiness.clear();
-                match readiness.poll(context) {
-                    Poll::Ready(result) => result.expect("a timerfd can be polled"),
-                    Poll::Pending => return Poll::Pending,
-                }
-            }
-        })
-        .await;
     }
 
     fn take_due(&self, now: Instant) -> Option<Waker> {
@@ -117,28 +76,6 @@ impl Timers {
         self.woken_through.set(self.woken_through.get().max(Some(deadline)));
         Some(waker)
     }
-
-    fn set_sleep_driver(&self, waker: &Waker) {
-        let mut driver = self.sleep_driver.borrow_mut();
-        if !driver.as_ref().is_some_and(|driver| driver.will_wake(waker)) {
-            *driver = Some(waker.clone());
-        }
-    }
-
-    fn wake_sleep_driver(&self) {
-        // The driver task has no waker before its first poll, but that poll sees all sleeps.
-        if let Some(driver) = self.sleep_driver.borrow().as_ref() {
-            driver.wake_by_ref();
-        }
-    }
-}
-
-/// Arms a timerfd, so that it becomes readable only after `duration`.
-fn arm(timer: &OwnedFd, duration: Duration) {
-    // A duration of zero would disarm the timer.
-    let duration = Timespec::try_from(duration.max(Duration::from_nanos(1))).expect("sleeps are bounded");
-    let once = Itimerspec { it_interval: Timespec::default(), it_value: duration };
-    rustix::time::timerfd_settime(timer, TimerfdTimerFlags::empty(), &once).expect("the arguments are valid");
 }
 
 /// Completes at its deadline. See [`Timers::sleep`].
@@ -164,9 +101,6 @@ impl Future for Sleep {
         }
         self.timers.sleeping.borrow_mut().insert(self.key, context.waker().clone());
         self.waker = Some(context.waker().clone());
-        if self.timers.armed.get().is_none_or(|armed| self.key.0 < armed) {
-            self.timers.wake_sleep_driver();
-        }
         Poll::Pending
     }
 }

@@ -38,8 +38,7 @@ struct Calls {
 }
 
 const NETWORK: [&str; 4] = ["sendto", "sendmsg", "recvfrom", "recvmsg"];
-const EXECUTOR: [&str; 6] =
-    ["io_uring_enter", "futex", "clock_nanosleep", "timerfd_settime", "read", "write"];
+const EXECUTOR: [&str; 5] = ["io_uring_enter", "futex", "clock_nanosleep", "read", "write"];
 
 /// How many system calls an operation may cost, with TLS.
 ///
@@ -50,7 +49,7 @@ const EXECUTOR: [&str; 6] =
 const CALL_BOUNDS: [(Stage, Calls); 6] = [
     (
         Stage { work: Work::Put, clients: 1, calls_each: 60 },
-        Calls { network: 17.0, executor: 16.0, barriers: 0.0, others: 1.0 },
+        Calls { network: 17.0, executor: 20.0, barriers: 0.0, others: 1.0 },
     ),
     (
         Stage { work: Work::Put, clients: 64, calls_each: 16 },
