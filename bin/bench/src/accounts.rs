@@ -64,9 +64,9 @@ impl Posting {
     }
 }
 
-/// Returns the key of an account.
+/// Returns the key of an account. The prefix places the two hot accounts on different shards, even among few shards.
 pub fn key(account: u64) -> Bytes {
-    format!("account:{account:08}").into()
+    format!("balance/{account:08}").into()
 }
 
 /// Counts of operations by outcome.
@@ -146,6 +146,12 @@ mod tests {
     use super::*;
 
     const THREE: Outcomes = Outcomes { acknowledged: 3, unknown: 0 };
+
+    #[test]
+    fn merchant_and_fee_account_are_more_than_a_third_of_the_ring_apart() {
+        let [merchant, fees] = [0, 1].map(|account| krita_proto::routing::ring_position(&key(account)));
+        assert!(merchant.wrapping_sub(fees).min(fees.wrapping_sub(merchant)) > u64::MAX / 8 * 3);
+    }
 
     #[test]
     fn payment_postings_conserve_money_and_use_distinct_accounts() {
