@@ -43,10 +43,10 @@ fn claim_of_an_idempotency_key_shares_an_entry_with_its_write_or_with_other_clai
     use counts::idempotency::{WRITES, measure};
     let entries = scale::logged(|| measure(1));
     println!("{entries:?}");
-    // About a third of the puts carry their claim.
+    // Measured: 167, 107, 0 and 9 entries. About a third of the puts carry their claim.
     assert!((WRITES * 3 / 2..=WRITES * 7 / 4).contains(&entries.sequential_puts), "{entries:?}");
-    assert!(entries.concurrent_puts <= WRITES * 3 / 2, "{entries:?}");
-    assert!(entries.retries == 0 && entries.reuses <= WRITES / 2, "{entries:?}");
+    assert!(entries.concurrent_puts <= WRITES * 5 / 4, "{entries:?}");
+    assert!(entries.retries == 0 && entries.reuses <= WRITES / 4, "{entries:?}");
 }
 
 #[test]
