@@ -22,6 +22,7 @@ use krita_node_machine::command::{Action, Condition, Expiry, Operation, PutValue
 use krita_node_machine::indexes::{Definition, IndexId};
 use krita_node_machine::versions::version_at;
 use krita_node_meta::{FEATURE_MAX, MetaState};
+use krita_proto::counter::Addition;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
@@ -183,7 +184,8 @@ impl Fixture {
     }
 
     async fn prepare(&self, operations: Vec<Operation>) -> TransactionId {
-        let transaction = self.transaction();
+        let escrow = operations.iter().any(|operation| operation.action.is_add());
+        let transaction = TransactionId { escrow, ..self.transaction() };
         let outcome = self.propose(operations, Step::Prepare(transaction)).await.unwrap().unwrap();
         assert!(matches!(outcome, Outcome::Prepared { .. }), "{outcome:?}");
         transaction
@@ -343,6 +345,25 @@ fn prepared_transaction_is_included_if_it_commits_at_or_below_the_version() {
         let all = ScanRange { start: b"", end: None, direction: Direction::Forward };
         let entries = view.keys.index_entries(all, 10).await.unwrap().items;
         assert_eq!(entries, [index.entry_of(b"a", document.as_bytes()).unwrap()]);
+    });
+}
+
+#[test]
+fn view_has_the_sums_from_escrow_up_to_its_version() {
+    run(async |fixture| {
+        let add = |delta| vec![Operation::add("a".into(), Addition::new(delta, None, None))];
+        let (aborted, held) = (fixture.prepare(add(1)).await, fixture.prepare(add(2)).await);
+        let (included, later) = (fixture.prepare(add(4)).await, fixture.prepare(add(8)).await);
+        let version = fixture.future_version();
+        fixture.finish(held, Decision::Commit { version: version - 100 }).await;
+        fixture.begin(version).await;
+        let confirmed = fixture.confirm();
+        fixture.finish(later, Decision::Commit { version: version + 1 }).await;
+        fixture.finish(included, Decision::Commit { version }).await;
+        // This entry releases all three sums.
+        fixture.finish(aborted, Decision::Abort).await;
+        assert_eq!(confirmed.await, None);
+        assert_eq!(fixture.contents(ID, version).await, "a=6");
     });
 }
 

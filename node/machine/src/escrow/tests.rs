@@ -246,13 +246,14 @@ fn coordinators_with_equal_clocks_commit_at_different_versions() {
 fn coordinator_holds_its_add_once_and_applies_its_other_writes() {
     let mut shard = Shard::default();
     let prepared = shard.reserve(id(1, 2), [add("a", 1)]);
-    let request = RequestId { session: 5, sequence: 1, lowest_unacknowledged: 1, register_until_ms: NOW };
+    let request = RequestId { session: 5, sequence: 1, lowest_unacknowledged: 1, register_until_ms: NOW + 1 };
+    let earlier = in_lane(prepared + 1, ShardNumber(2));
     let [first, retry] = [2, 3].map(|number| {
         let operations = vec![add("a", 10), add("b", 7)];
-        shard.apply(WriteCommand::of_step(NOW, request, operations, decide(id(number, HERE))).unwrap())
+        shard.apply(WriteCommand::of_step(NOW + 1, request, operations, decide(id(number, HERE))).unwrap())
     });
     assert_eq!((&retry.outcome, shard.value("a"), shard.value("b")), (&first.outcome, 0, 7));
-    assert_eq!(shard.commit(id(1, 2), prepared + 1), [(1, prepared + 1), (11, first.version)]);
+    assert_eq!(shard.commit(id(1, 2), earlier), [(1, earlier), (11, first.version)]);
 }
 
 #[test]

@@ -88,6 +88,8 @@ struct ShardState {
     number: u32,
     machine: Machine,
     store: Store,
+    /// The ranges of the reads in progress.
+    reads: Vec<KeyRange>,
 }
 
 /// Values with their versions.
@@ -264,7 +266,8 @@ impl FakeCluster {
 
     /// Reads a range once it has no exclusive lock.
     async fn read(self: &Rc<Self>, shard: u32, range: KeyRange) -> Vec<v1::ScanItem> {
-        let host = self.host(shard);
+        let (host, state) = (self.host(shard), &self.shard(shard).state);
+        state.borrow_mut().reads.push(range.clone());
         while host
             .transactions(ShardNumber(shard), |known| known.locks().writer_within(&range.start, &range.end))
             .flatten()
@@ -272,6 +275,7 @@ impl FakeCluster {
         {
             self.runtime.sleep(COMMIT_TIME / 4).await;
         }
+        state.borrow_mut().reads.retain(|read| *read != range);
         self.items(shard, &range)
     }
 }
@@ -502,8 +506,8 @@ impl Shard for ShardState {
         false
     }
 
-    fn has_waiter_for(&self, _: &[u8]) -> bool {
-        false
+    fn has_waiter_for(&self, key: &[u8]) -> bool {
+        self.reads.iter().any(|read| read.contains(key))
     }
 
     fn is_draining(&self, _: NewLocks<'_>, _: Instant) -> bool {

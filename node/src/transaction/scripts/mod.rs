@@ -434,6 +434,7 @@ macro_rules! scripts {
 scripts! {
     adds_share_a_coordinator,
     adds_share_a_participant,
+    adds_wait_behind_a_read,
     advance_waits_for_range_in_transit,
     batch_gets_see_the_state_of_its_writes,
     commit,
