@@ -128,7 +128,9 @@ fn single_node_records_backups_and_restarts_hides_prefixes_and_limits_warnings()
     }
     cluster.stop(1, LIMIT);
     let log = log_of(&cluster, 1);
-    assert_eq!(log.matches("feature_raised").count(), 1, "{log}");
+    // The log begins with a cluster that the setup has discarded.
+    let (_, own) = log.rsplit_once("cluster formed").expect("the node has formed a cluster");
+    assert_eq!(own.matches("feature_raised").count(), 1, "{log}");
     let (summaries, refusals): (Vec<&str>, Vec<&str>) =
         log.lines().filter(|line| line.contains("refused: ")).partition(|line| line.contains(" suppressed="));
     assert!((refusals.len(), summaries.len()) == (10, 1) && !log.contains("secret"), "{log}");
