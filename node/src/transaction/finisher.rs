@@ -1,6 +1,6 @@
 //! The second phase of two-phase commit: delivers a decision to the participants, and applies one on a local shard.
 //!
-//! A decision is queued for each participant, and a task sends that shard's queue once the tasks that are ready have run.
+//! A decision is queued for each participant, and a task sends that shard's queue once the ready tasks have run.
 //! The transactions that were decided together thus share a task and a request, and a lone one waits for nothing.
 
 use std::cell::RefCell;

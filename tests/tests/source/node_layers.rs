@@ -44,7 +44,7 @@ const EXCEPTIONS: [(&str, &[&str], &str); 5] = [
     ("core/shard_cores.rs", &["ask_core"], "requests for this node's shards go through the mesh"),
     (
         "core/transaction_host.rs",
-        &["requests::ask", "barrier", "resolve"],
+        &["requests::ask", "barrier", "resolve", "remote_leader", "send_to_leader"],
         "the transaction components send steps and read through the router",
     ),
 ];

@@ -25,7 +25,7 @@ struct Bound {
 /// The compiler (the start of `rustc --version`) and the architecture for which the bounds hold.
 const MEASURED_WITH: (&str, &str) = ("rustc 1.95.", "x86_64");
 
-/// Measured: 221,785, 86,517, 14,977, 15,064, 469,118, 174,389 and 92,520 instructions; 65.7, 25.6, 2.2, 2.3, 191.7,
+/// Measured: 221,785, 86,517, 14,977, 15,064, 344,878, 174,389 and 92,520 instructions; 65.7, 25.6, 2.2, 2.3, 139.5,
 /// 46.9 and 18.1 allocations.
 ///
 /// Instruction counts differ slightly between machines, so their bounds have at least 3 % of headroom. The allocation
@@ -54,8 +54,8 @@ const BOUNDS: [Bound; 10] = [
     },
     Bound {
         stage: Stage { work: Work::Transfer, clients: 64, calls_each: 4 },
-        instructions_max: 502_000.0,
-        allocations_max: 193.3,
+        instructions_max: 362_000.0,
+        allocations_max: 144.0,
     },
     Bound {
         stage: Stage { work: Work::GrpcPut, clients: 64, calls_each: 8 },
@@ -119,7 +119,8 @@ fn a_transaction_on_one_shard_costs_little_more_than_a_batch() {
     }
 }
 
-/// Alone, a transfer's three entries take four Raft messages each, and its two steps a request each.
+/// Without batching, a transfer's three entries take four Raft messages each. Measured under load: 2.6 messages and
+/// 0.7 requests.
 #[test]
 fn transfers_share_messages_under_load_and_a_lone_one_never_waits() {
     let busy = Stage { work: Work::Transfer, clients: 64, calls_each: 4 };
@@ -128,7 +129,7 @@ fn transfers_share_messages_under_load_and_a_lone_one_never_waits() {
     let (lone, busy) = (counts[0], counts[1]);
     assert!(lone.held_steps == 0.0 && lone.raft_messages >= 8.0, "{lone:?}");
     assert!(busy.held_steps > 1.0 && (2.5..=3.1).contains(&busy.log_entries), "{busy:?}");
-    assert!(busy.raft_messages <= 5.0 && busy.step_requests <= 1.0, "{busy:?}");
+    assert!(busy.raft_messages <= 3.2 && busy.step_requests <= 0.85, "{busy:?}");
 }
 
 /// The workload that the next test measures. On its own, it checks only that the requests succeed.
