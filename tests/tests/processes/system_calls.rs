@@ -42,34 +42,33 @@ const EXECUTOR: [&str; 5] = ["io_uring_enter", "futex", "clock_nanosleep", "read
 
 /// How many system calls an operation may cost, with TLS.
 ///
-/// Over eleven runs on two busy CPUs, the four native stages made 9.8 to 11.8, 2.42 to 2.65, 2.01 to 2.11 and 2.01 to
-/// 2.05 network calls, and 55 to 88, 4.0 to 5.2, 6.4 to 8.0 and 2.3 to 2.4 calls in total. The bounds detect one extra
-/// call outside the executor, except for single puts. The executor's bounds are wide, because cores sleep more often on
-/// an idle machine.
+/// On two busy CPUs, the six stages make about 10, 2.7, 2.0, 2.0, 3.7 and 2.6 network calls. They make about 7.7, 0.4,
+/// 1.1, 0.1, 0.5 and 0.3 calls of the executor, which is one per wake-up. The bounds detect one extra call, except for
+/// single puts, whose count includes more timers and heartbeats on a slow machine.
 const CALL_BOUNDS: [(Stage, Calls); 6] = [
     (
         Stage { work: Work::Put, clients: 1, calls_each: 60 },
-        Calls { network: 17.0, executor: 20.0, barriers: 0.0, others: 1.0 },
+        Calls { network: 17.0, executor: 14.0, barriers: 0.0, others: 1.0 },
     ),
     (
         Stage { work: Work::Put, clients: 64, calls_each: 16 },
-        Calls { network: 3.4, executor: 2.0, barriers: 0.0, others: 0.5 },
+        Calls { network: 3.4, executor: 1.2, barriers: 0.0, others: 0.5 },
     ),
     (
         Stage { work: Work::Get, clients: 1, calls_each: 300 },
-        Calls { network: 2.6, executor: 2.0, barriers: 0.0, others: 0.5 },
+        Calls { network: 2.6, executor: 1.9, barriers: 0.0, others: 0.5 },
     ),
     (
         Stage { work: Work::Get, clients: 64, calls_each: 80 },
-        Calls { network: 2.6, executor: 1.0, barriers: 0.0, others: 0.5 },
+        Calls { network: 2.6, executor: 0.8, barriers: 0.0, others: 0.5 },
     ),
     (
         Stage { work: Work::GrpcPut, clients: 64, calls_each: 16 },
-        Calls { network: 4.9, executor: 3.0, barriers: 0.0, others: 0.5 },
+        Calls { network: 4.9, executor: 1.4, barriers: 0.0, others: 0.5 },
     ),
     (
         Stage { work: Work::GrpcGet, clients: 64, calls_each: 40 },
-        Calls { network: 3.7, executor: 2.0, barriers: 0.0, others: 0.5 },
+        Calls { network: 3.7, executor: 1.2, barriers: 0.0, others: 0.5 },
     ),
 ];
 
