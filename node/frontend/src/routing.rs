@@ -116,7 +116,8 @@ mod tests {
     fn hint_names_the_leader_and_its_hash_range() {
         run("", async |server| {
             server.form_cluster(3);
-            let expected = "address=node3:8080, node=3, core=1, first=8000000000000000, last=ffffffffffffffff, hash_tags=false";
+            let expected = "address=node3:8080, node=3, core=1, first=8000000000000000, \
+                            last=ffffffffffffffff, hash_tags=false";
             assert_eq!(hint(&server, BY_NODE, (3, 1), false).await.as_deref(), Some(expected));
         });
     }
