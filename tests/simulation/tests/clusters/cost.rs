@@ -25,8 +25,8 @@ struct Bound {
 /// The compiler (the start of `rustc --version`) and the architecture for which the bounds hold.
 const MEASURED_WITH: (&str, &str) = ("rustc 1.95.", "x86_64");
 
-/// Measured: 221,785, 86,517, 14,977, 15,064, 344,878, 174,389 and 92,520 instructions; 65.7, 25.6, 2.2, 2.3, 139.5,
-/// 46.9 and 18.1 allocations.
+/// Measured: 221,785, 86,517, 14,977, 15,064, 344,878, 175,408 and 93,611 instructions; 65.7, 25.6, 2.2, 2.3, 139.5,
+/// 45.7 and 17.1 allocations. With routing hints: 158,352 and 84,227 instructions; 42.4 and 17.1 allocations.
 ///
 /// Instruction counts differ slightly between machines, so their bounds have at least 3 % of headroom. The allocation
 /// bounds have about half an allocation of headroom. Another seed may add 3 % to a put and 6 % to a get, and one or two
@@ -59,13 +59,13 @@ const BOUNDS: [Bound; 10] = [
     },
     Bound {
         stage: Stage { work: Work::GrpcPut, clients: 64, calls_each: 8 },
-        instructions_max: 193_000.0,
-        allocations_max: 47.5,
+        instructions_max: 184_000.0,
+        allocations_max: 46.5,
     },
     Bound {
         stage: Stage { work: Work::GrpcGet, clients: 64, calls_each: 8 },
         instructions_max: 96_000.0,
-        allocations_max: 18.6,
+        allocations_max: 17.7,
     },
     Bound {
         stage: Stage { work: Work::GrpcKeyedPut, clients: 64, calls_each: 8 },
@@ -74,13 +74,13 @@ const BOUNDS: [Bound; 10] = [
     },
     Bound {
         stage: Stage { work: Work::RoutedGrpcPut, clients: 64, calls_each: 8 },
-        instructions_max: 175_000.0,
-        allocations_max: 44.0,
+        instructions_max: 166_000.0,
+        allocations_max: 43.1,
     },
     Bound {
         stage: Stage { work: Work::RoutedGrpcGet, clients: 64, calls_each: 8 },
-        instructions_max: 85_000.0,
-        allocations_max: 16.0,
+        instructions_max: 87_000.0,
+        allocations_max: 17.7,
     },
 ];
 

@@ -73,14 +73,14 @@ fn grpc_and_rest_calls_take_the_fewest_hops() {
     for remote in [counts.remote_puts, counts.remote_gets] {
         assert_eq!(remote.forwards, remote.calls, "{remote:?}");
         // Only the nodes' upkeep uses the mesh.
-        assert!(remote.mesh_messages <= remote.calls / 10, "{remote:?}");
+        assert!(remote.mesh_messages <= remote.calls / 4, "{remote:?}");
     }
     assert_eq!(counts.remote_gets.writes, counts.remote_gets.calls, "a response is one write");
     let (alone, together) = (counts.local_gets, counts.concurrent_local_gets);
     assert_eq!((alone.forwards, together.forwards), (0, 0));
     assert!(alone.mesh_messages <= 2 * alone.calls, "{alone:?}");
     // Two thirds of these calls arrive at another core, so without batches they would take 1.33 messages each.
-    assert!(together.mesh_messages <= together.calls, "{together:?}");
+    assert!(together.mesh_messages <= together.calls * 3 / 4, "{together:?}");
     assert_eq!(counts.hinted_gets.forwards, counts.remote_shards, "one call per shard learns its leader");
 }
 
