@@ -257,7 +257,7 @@ fn usable_bytes(
     leader: ReplicaId,
     free_bytes: impl Fn(ReplicaId) -> u64,
 ) -> u64 {
-    quorum_free_bytes(configuration, |voter| Some(free_bytes(voter))).unwrap_or(0).min(free_bytes(leader))
+    configuration.quorum_value(&free_bytes).min(free_bytes(leader))
 }
 
 fn disk_full(nodes: &BTreeMap<u32, FreeSpace>, reserve_bytes: u64) -> Failure {

@@ -32,6 +32,8 @@ pub const RECORD_PAGE_BYTES_MAX: usize = 128 << 10;
 
 const HEADER_BYTES: usize = 8 + 8;
 const TAG_BYTES: usize = 4;
+/// A capacity that is enough for a claim, and for the outcome of one operation.
+const SMALL_RECORD_BYTES: usize = 64;
 const HAS_TAG: u64 = 1 << 63;
 
 /// The bytes that an item takes in a run besides its value: its key without the shared prefix, a header, and filter
@@ -124,7 +126,7 @@ impl Record {
         version: u64,
         outcome: &Outcome,
     ) -> Self {
-        let mut value = BytesMut::new();
+        let mut value = BytesMut::with_capacity(SMALL_RECORD_BYTES);
         let expires_ms = now_ms.saturating_add(receipt.retain_ms.into()).min(HAS_TAG - 1);
         let has_tag = receipt.token != TokenTag::NONE;
         value.put_u64_le(if has_tag { expires_ms | HAS_TAG } else { expires_ms });

@@ -1,11 +1,13 @@
 //! Sends the claims of the writes that this core leads to the shards that store them.
 //!
-//! A claim is queued, and a task sends the queue of its shard after the tasks that are ready have run. So the writes
-//! that arrive together share one request and one log entry, and none waits for a later one.
+//! One request is in flight to each shard, as in a group commit. The claims that arrive meanwhile share the next
+//! request and one log entry, and their writes then continue together.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::mem::take;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
@@ -15,8 +17,11 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::receipt::{CLAIMS_MAX, Receipt};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime, TaskClass};
+use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 use prost::Message as _;
+
+/// The longest time for which a slow request delays the next one.
+const DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// The request router, as [`ClaimSender`] sees it.
 pub(crate) trait ClaimRouter: Clone + 'static {
@@ -29,15 +34,15 @@ pub(crate) trait ClaimRouter: Clone + 'static {
 
 pub(super) struct ClaimSender<R: Runtime> {
     runtime: R,
-    /// The claims that wait for the task of their shard. Each list has 1 to [`CLAIMS_MAX`].
+    /// The claims that wait for the task of their shard. A shard has a list exactly while it has such a task.
     queued: RefCell<BTreeMap<ShardNumber, Vec<Queued>>>,
 }
 
 struct Queued {
     receipt: Receipt,
     deadline: Instant,
-    /// Signals that the key is claimed. If it is dropped, the write's task claims the key alone.
-    claimed: oneshot::Sender<()>,
+    /// If this is dropped, the write's task claims the key alone.
+    result: oneshot::Sender<Result<(), Failure>>,
 }
 
 impl<R: Runtime> ClaimSender<R> {
@@ -53,10 +58,12 @@ impl<R: Runtime> ClaimSender<R> {
         receipt: Receipt,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        if self.enqueue(router, receipt, deadline).await.is_err() {
+        let result = match self.enqueue(router, receipt, deadline).await {
+            Ok(result) => result,
             // Boxed, so that the task of every write does not carry this large future.
-            Box::pin(self.send(router, &[receipt], deadline)).await.map_err(without_hint)?;
-        }
+            Err(_) => Box::pin(self.send(router, &[receipt], deadline)).await.map(drop),
+        };
+        result.map_err(without_hint)?;
         if self.runtime.now() < deadline { Ok(()) } else { Err(Failure::deadline()) }
     }
 
@@ -65,40 +72,59 @@ impl<R: Runtime> ClaimSender<R> {
         router: &impl ClaimRouter,
         receipt: Receipt,
         deadline: Instant,
-    ) -> oneshot::Receiver<()> {
-        let (claimed, receiver) = oneshot::channel();
+    ) -> oneshot::Receiver<Result<(), Failure>> {
+        let (result, receiver) = oneshot::channel();
         let Some(shard) = router.shard_for_shared_claim(receipt.claim_position()) else { return receiver };
         let mut queued = self.queued.borrow_mut();
+        let has_task = queued.contains_key(&shard);
         let queue = queued.entry(shard).or_default();
-        let is_first = queue.is_empty();
-        if queue.len() < CLAIMS_MAX {
-            queue.push(Queued { receipt, deadline, claimed });
-        }
+        queue.push(Queued { receipt, deadline, result });
+        let full = (queue.len() == CLAIMS_MAX).then(|| take(queue));
         drop(queued);
-        if is_first {
-            self.runtime.spawn(
-                TaskClass::Foreground,
-                "send-claims",
-                self.clone().flush(router.clone(), shard),
-            );
+        if let Some(full) = full {
+            let (sender, router) = (self.clone(), router.clone());
+            let send = async move { sender.send_together(&router, full).await };
+            self.runtime.spawn(TaskClass::Foreground, "send-claims", send);
+        }
+        if !has_task {
+            self.spawn_flush(router.clone(), shard);
         }
         receiver
     }
 
+    fn spawn_flush(self: &Rc<Self>, router: impl ClaimRouter, shard: ShardNumber) {
+        self.runtime.spawn(TaskClass::Foreground, "send-claims", self.clone().flush(router, shard));
+    }
+
+    /// Sends a shard's queue, and then leaves the claims that have arrived meanwhile to a new task.
     async fn flush(self: Rc<Self>, router: impl ClaimRouter, shard: ShardNumber) {
-        let queued = self.queued.borrow_mut().remove(&shard).unwrap_or_default();
-        // No write waits beyond its deadline. If the request times out, those with more time try again alone.
-        let Some(deadline) = queued.iter().map(|claim| claim.deadline).min().filter(|_| queued.len() > 1)
-        else {
-            return;
-        };
-        tracing::trace!(name: events::CLAIMS_SHARED, claims = queued.len(), "sending claims together");
+        let queued = self.queued.borrow_mut().get_mut(&shard).map(take).unwrap_or_default();
+        let mut sent = Box::pin(self.send_together(&router, queued));
+        let is_slow = timeout(&self.runtime, DELAY_MAX, &mut sent).await.is_err();
+        let has_more = self.queued.borrow().get(&shard).is_some_and(|queue| !queue.is_empty());
+        if has_more {
+            self.spawn_flush(router.clone(), shard);
+        } else {
+            self.queued.borrow_mut().remove(&shard);
+        }
+        if is_slow {
+            sent.await;
+        }
+    }
+
+    async fn send_together(&self, router: &impl ClaimRouter, queued: Vec<Queued>) {
+        // If the request times out, the writes that have more time try again alone.
+        let Some(deadline) = queued.iter().map(|claim| claim.deadline).min() else { return };
         let receipts: Vec<Receipt> = queued.iter().map(|claim| claim.receipt).collect();
-        let reply = Box::pin(self.send(&router, &receipts, deadline)).await;
+        let reply = self.send(router, &receipts, deadline).await;
+        let queued = match <[Queued; 1]>::try_from(queued) {
+            Ok([only]) => return drop(only.result.send(reply.map(drop))),
+            Err(queued) => queued,
+        };
+        tracing::trace!(name: events::CLAIMS_SHARED, claims = queued.len(), "sent claims together");
         let reply = reply.ok().and_then(|body| v1::BatchReply::decode(body).ok()).unwrap_or_default();
         for (claim, _) in queued.into_iter().zip(reply.results).filter(|(_, result)| result.existed) {
-            // An error means that the write's task has ended.
-            let _ = claim.claimed.send(());
+            drop(claim.result.send(Ok(())));
         }
     }
 
@@ -121,5 +147,66 @@ fn without_hint(failure: Failure) -> Failure {
     match failure.hint {
         Some(_) => Failure::unavailable("cannot record the idempotency key now: retry"),
         None => failure,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+    use krita_runtime::Clock as _;
+    use krita_runtime::sim::SimRuntime;
+
+    use super::*;
+    use crate::context::testing::run;
+    use crate::writes::idempotency::tests::receipt;
+
+    /// Accepts every claim after a delay.
+    #[derive(Clone)]
+    struct SlowShard(SimRuntime, Duration, Rc<RefCell<Vec<usize>>>);
+
+    impl ClaimRouter for SlowShard {
+        fn shard_for_shared_claim(&self, _: u64) -> Option<ShardNumber> {
+            Some(ShardNumber(1))
+        }
+
+        async fn send_claims(&self, body: Bytes) -> Result<Bytes, Failure> {
+            let count = body.len() / krita_node_api::request::receipt::prepend(&receipt(0, 1, 1), &[]).len();
+            self.2.borrow_mut().push(count);
+            self.0.sleep(self.1).await;
+            let results = vec![v1::OperationResult { existed: true, ..Default::default() }; count];
+            Ok(v1::BatchReply { results, ..Default::default() }.encode_to_vec().into())
+        }
+    }
+
+    /// Starts a claim at each of these times, in milliseconds, and checks how many each request has.
+    fn check(response_ms: u64, starts_ms: Vec<u64>, expected: &'static [usize]) {
+        run(async move |context| {
+            let runtime = &context.runtime;
+            let shard = &SlowShard(runtime.clone(), Duration::from_millis(response_ms), Rc::default());
+            let sender = &Rc::new(ClaimSender::new(runtime.clone()));
+            let deadline = runtime.now() + Duration::from_secs(60);
+            let claims = starts_ms.into_iter().enumerate().map(|(number, start_ms)| async move {
+                runtime.sleep(Duration::from_millis(start_ms)).await;
+                sender.claim(shard, receipt(number, 1, 1), deadline).await.unwrap();
+            });
+            join_all(claims).await;
+            assert_eq!(shard.2.take(), expected);
+            assert!(sender.queued.borrow().is_empty());
+        });
+    }
+
+    #[test]
+    fn claims_that_arrive_during_a_request_share_the_next() {
+        check(40, vec![0, 10, 20, 30, 200], &[1, 3, 1]);
+    }
+
+    #[test]
+    fn slow_request_delays_the_next_only_briefly() {
+        check(5_000, vec![0, 20, 30, 500], &[1, 2, 1]);
+    }
+
+    #[test]
+    fn full_queue_is_sent_at_once() {
+        check(40, [vec![0], vec![15; CLAIMS_MAX + 2]].concat(), &[1, CLAIMS_MAX, 2]);
     }
 }

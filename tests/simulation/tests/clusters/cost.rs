@@ -69,8 +69,8 @@ const BOUNDS: [Bound; 10] = [
     },
     Bound {
         stage: Stage { work: Work::GrpcKeyedPut, clients: 64, calls_each: 8 },
-        instructions_max: 360_000.0,
-        allocations_max: 130.0,
+        instructions_max: 410_000.0,
+        allocations_max: 168.0,
     },
     Bound {
         stage: Stage { work: Work::RoutedGrpcPut, clients: 64, calls_each: 8 },
