@@ -178,8 +178,8 @@ impl Transactions {
         self.prepared.get(transaction).map_or(&[], WriteCommand::operations)
     }
 
-    /// The writes that the entry of a commit must carry, which excludes adds in escrow; `None` if the transaction is not
-    /// prepared.
+    /// The writes that the entry of a commit must carry, which excludes adds in escrow; `None` if the transaction is
+    /// not prepared.
     pub fn prepared_writes(&self, transaction: &TransactionId) -> Option<Vec<Operation>> {
         let command = self.prepared.get(transaction)?;
         let writes = command

@@ -17,7 +17,7 @@
 //!
 //! A transaction commits above the version of its prepare, and the shard's clock passes a commit version when it learns
 //! of it. A held add is released once no reservation was prepared below its version, so no add can still commit before
-//! it. Until then, that reservation keeps the resolved version of watches below the held add, and makes a snapshot wait.
+//! it. Until then, that reservation keeps the resolved version of watches below the held add, and delays snapshots.
 //!
 //! No two adds to a key have the same version. One coordinator never issues a version twice. It also issues only
 //! versions of its **lane**, which are those congruent to its shard number, and an add waits while another coordinator
