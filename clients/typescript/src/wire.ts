@@ -1087,7 +1087,14 @@ export interface components {
         };
         Shards: {
             epoch: number;
+            hash_tags: boolean;
             shards: {
+                hash_range: {
+                    first: string;
+                    last: string;
+                    share: number;
+                } | null;
+                leader_address: string | null;
                 leader_core: number | null;
                 leader_node: number | null;
                 nodes: number[];
