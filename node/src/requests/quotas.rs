@@ -2,24 +2,21 @@
 
 use std::rc::Rc;
 
-use krita_node_api::request::Write;
-use krita_node_api::responder::Responder;
-use krita_node_base::failure::Failure;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::core::Core;
+use crate::quotas::OverQuota;
 use crate::transaction::Host as _;
 
-/// Responds with the outcome of an earlier copy of the write, or else with `failure`.
+/// Responds with the outcome of an earlier copy of the write, or else with the failure. The caller must not hold the
+/// write's keys.
 #[cold]
 pub(super) fn reject<R: Runtime>(
     core: &Rc<Core<R>>,
     shard: ShardNumber,
-    write: Write,
-    failure: Failure,
+    OverQuota { write, failure, responder }: OverQuota,
     deadline: Instant,
-    responder: Responder,
 ) {
     if write.request_id.session == 0 && write.receipt.is_none() {
         return responder.fail(&failure);
@@ -27,7 +24,7 @@ pub(super) fn reject<R: Runtime>(
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "over-quota", async move {
         let earlier = async {
-            // A copy that arrived before the quota was exceeded may still wait for its keys. Queue behind it.
+            // A copy that has passed its last check holds its keys until it is proposed. Queue behind it.
             drop(owned.transactions.locks.acquire_for_write(shard, &write, deadline).await?);
             owned.quotas.await_copies(shard, &write, deadline).await?;
             let placement = owned.replicas.placement(shard);

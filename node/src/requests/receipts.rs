@@ -15,6 +15,8 @@ use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::core::Core;
 use crate::requests::ask::CoreBackend;
+use crate::requests::batch_parts::Arrival;
+use crate::writes::batch_parts::Writes as _;
 use crate::writes::idempotency::ClaimRouter;
 
 /// Executes the request in a task of its own, on its shard's leader.
@@ -25,35 +27,37 @@ pub(super) fn serve<R: Runtime>(
     deadline: Instant,
     responder: Responder,
 ) {
-    let (owned, ShardRequest { shard, tenant, operation, body, .. }) = (core.clone(), request);
+    let (arrival, ShardRequest { shard, tenant, operation, body, .. }) = (Arrival::now(core), request);
     if is_unclaimed(&body)
         && let ShardOperation::Write(write) = operation
     {
         return core.runtime.spawn(TaskClass::Foreground, "unclaimed-write", async move {
-            owned.idempotency.claim_and_write(&owned, shard, write, deadline, responder).await;
+            arrival.core.idempotency.claim_and_write(&arrival, shard, write, deadline, responder).await;
         });
     }
     core.runtime.spawn(TaskClass::Foreground, "idempotent-write", async move {
-        match owned.idempotency.answer_retry(shard, operation, deadline, responder).await {
+        match arrival.core.idempotency.answer_retry(shard, operation, deadline, responder).await {
             Some((ShardOperation::Write(write), responder)) => {
-                owned
-                    .replicas
-                    .with_replica(shard, |replica| owned.submit_write(replica, write, deadline, responder));
+                arrival.execute_alone(shard, write, deadline, responder);
             }
-            Some((other, responder)) => owned.begin_task(tenant, shard, other, deadline, responder),
+            Some((other, responder)) => arrival.core.begin_task(tenant, shard, other, deadline, responder),
             None => {}
         }
     });
 }
 
-impl<R: Runtime> ClaimRouter for Rc<Core<R>> {
+impl<R: Runtime> ClaimRouter for Arrival<R> {
     fn shard_for_shared_claim(&self, position: u64) -> Option<ShardNumber> {
-        let serving = self.replicas.serving();
-        let serving = serving.as_ref().filter(|_| self.meta.feature() >= Feature::LeaderClaims.version())?;
+        let serving = self.core.replicas.serving();
+        let serving =
+            serving.as_ref().filter(|_| self.core.meta.feature() >= Feature::LeaderClaims.version())?;
         Some(serving.cluster.ring().shard_at(position))
     }
 
     async fn send_claims(&self, body: Bytes) -> Result<Bytes, Failure> {
-        self.executor.execute_encoded(&CoreBackend(self.clone()), &Caller::Node, FrameKind::Batch, body).await
+        self.core
+            .executor
+            .execute_encoded(&CoreBackend(self.core.clone()), &Caller::Node, FrameKind::Batch, body)
+            .await
     }
 }

@@ -25,7 +25,12 @@ pub(super) fn write<R: Runtime>(
     core.runtime.spawn(TaskClass::Foreground, "unique-write", async move {
         let lock = async |write: &mut Write| owned.wait_and_resolve(shard, write, deadline).await;
         let lock = owned.quotas.checking(lock);
-        owned.unique.writer.execute(&owned.transactions.host, shard, write, deadline, responder, lock).await;
+        let host = &owned.transactions.host;
+        if let Some(rejected) =
+            owned.unique.writer.execute(host, shard, write, deadline, responder, lock).await
+        {
+            super::quotas::reject(&owned, shard, rejected, deadline);
+        }
     });
 }
 

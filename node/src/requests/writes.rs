@@ -13,6 +13,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::core::Core;
+use crate::quotas::OverQuota;
 use crate::replica::Replica;
 use crate::replica::reads::{self, AsOf};
 use crate::transaction::Adds;
@@ -33,7 +34,8 @@ pub(super) fn missing_feature(write: &Write, feature: impl Fn() -> u32) -> Optio
 }
 
 impl<R: Runtime> Core<R> {
-    /// Submits a write to a shard that this core leads.
+    /// Submits a write to a shard that this core leads. A write that has waited since its arrival goes through
+    /// [`super::batch_parts::Arrival`].
     pub(crate) fn submit_write(
         self: &Rc<Self>,
         replica: &mut Replica<R>,
@@ -58,7 +60,12 @@ impl<R: Runtime> Core<R> {
             };
         }
         if let Err(failure) = self.quotas.check(write.operations.iter()) {
-            return super::quotas::reject(self, replica.shard(), write, failure, deadline, responder);
+            return super::quotas::reject(
+                self,
+                replica.shard(),
+                OverQuota { write, failure, responder },
+                deadline,
+            );
         }
         // A retry of a large write that was already applied need not be replicated again.
         if write.is_large()
@@ -114,11 +121,16 @@ impl<R: Runtime> Core<R> {
             });
             return;
         }
+        let lock = async |write: &mut Write| self.wait_and_resolve(shard, write, deadline).await;
+        let lock = self.quotas.checking(lock);
         if write.has_patches() {
-            let lock = async |write: &mut Write| self.wait_and_resolve(shard, write, deadline).await;
-            let lock = self.quotas.checking(lock);
             // Boxed, so that other writes do not pay for the size of its future.
-            return Box::pin(self.patcher.execute(shard, write, deadline, responder, lock)).await;
+            if let Some(rejected) =
+                Box::pin(self.patcher.execute(shard, write, deadline, responder, lock)).await
+            {
+                super::quotas::reject(&self, shard, rejected, deadline);
+            }
+            return;
         }
         // An earlier copy of the request may have been applied. Its outcome is final, even if the keys have changed
         // since.
@@ -127,7 +139,7 @@ impl<R: Runtime> Core<R> {
         };
         let guard = match remembered(&write) {
             Some(_) => None,
-            None => Some(self.wait_and_resolve(shard, &mut write, deadline).await),
+            None => Some(lock(&mut write).await),
         };
         if let Some(outcome) = remembered(&write) {
             self.replicas.with_replica(shard, |replica| {
@@ -136,7 +148,10 @@ impl<R: Runtime> Core<R> {
             return;
         }
         if let Some(Err(failure)) = &guard {
-            return responder.fail(failure);
+            if let Some(rejected) = self.patcher.fail_to_lock(shard, write, responder, failure.clone()) {
+                super::quotas::reject(&self, shard, rejected, deadline);
+            }
+            return;
         }
         self.leader.with_stamp(shard, |replica, stamp| {
             replica.proposer().propose(stamp, write, deadline, responder)

@@ -26,6 +26,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Backoff, Instant, Runtime, jitter};
 
 use crate::context::{Handles, LeaderHandle, ReplicaSet};
+use crate::quotas::OverQuota;
 use crate::replica::Replica;
 use crate::replica::patch::{Attempt, Resolved, Retry};
 use crate::transaction::claimant::{Verdict, claim};
@@ -99,7 +100,7 @@ impl<R: Runtime> CheckedWriter<R> {
     }
 
     /// Executes the write, and responds. `lock` waits for its keys and resolves its conditions on values; the keys are
-    /// held until its result is dropped.
+    /// held until its result is dropped. If `lock` reports an exceeded quota, the caller responds.
     pub(crate) async fn execute<Guard>(
         &self,
         host: &impl Host,
@@ -108,24 +109,24 @@ impl<R: Runtime> CheckedWriter<R> {
         deadline: Instant,
         mut responder: Responder,
         lock: impl AsyncFn(&mut Write) -> Result<Guard, Failure>,
-    ) {
+    ) -> Option<OverQuota> {
         let mut failures = 0;
         loop {
             if let Some(outcome) = self.patcher.remembered(shard, &request) {
-                return self.patcher.repeat(shard, &request, responder, &outcome);
+                self.patcher.repeat(shard, &request, responder, &outcome);
+                return None;
             }
             let mut write = request.clone();
             let guard = match lock(&mut write).await {
                 Ok(guard) => guard,
-                Err(failure) => return self.patcher.fail(shard, &request, responder, &failure),
+                Err(failure) => return self.patcher.fail_to_lock(shard, request, responder, failure),
             };
             let failure = match self.check(host, shard, &write, deadline).await {
                 Ok(attempt) => {
                     let retry = self.leader.with_stamp(shard, |replica, stamp| {
                         replica.proposer().propose_attempt(stamp, &write, attempt, deadline, responder)
                     });
-                    let Some(retry) = retry else { return };
-                    let Ok(Retry::LostRace(returned) | Retry::Locked(returned)) = retry.await else { return };
+                    let (Retry::LostRace(returned) | Retry::Locked(returned)) = retry?.await.ok()?;
                     responder = returned;
                     Failure::overloaded(
                         "conflict with other writes of the same unique values; nothing was applied",
@@ -133,7 +134,8 @@ impl<R: Runtime> CheckedWriter<R> {
                 }
                 Err(Setback::Retry(failure)) => failure,
                 Err(Setback::Fail(failure)) => {
-                    return self.patcher.fail(shard, &request, responder, &failure);
+                    self.patcher.fail(shard, &request, responder, &failure);
+                    return None;
                 }
             };
             // A conflicting write may be waiting for these keys.
@@ -141,7 +143,8 @@ impl<R: Runtime> CheckedWriter<R> {
             failures += 1;
             let pause = jitter(BACKOFF.delay(failures), self.runtime.random_u64());
             if self.runtime.now() + pause + RETRY_MARGIN >= deadline {
-                return self.patcher.fail(shard, &request, responder, &failure);
+                self.patcher.fail(shard, &request, responder, &failure);
+                return None;
             }
             self.runtime.sleep(pause).await;
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join;
+use futures_util::future::{join, join4};
 use krita_node::meta::Setting;
 use krita_proto::admin::is_active;
 use krita_proto::error::ErrorCode;
@@ -139,23 +139,74 @@ pub fn retry_agrees_with_a_copy_that_waits_for_a_lock() {
                 }
                 _ => transaction(id, [put_operation(key_in(1))]),
             };
-            let get = Operation::Get(v1::OperationGet { key: key_in(1), shared: false });
-            let lock = Some(v1::LockRequest { lease_ms: 1_000, ..Default::default() });
-            let hold = v1::Batch { shard: 1, operations: operations([get]), lock, ..Default::default() };
-            call(node, Request::Batch(hold)).await.expect("the key is locked");
+            lock_for_a_second(node, key_in(1)).await;
+            let locked = node.runtime.now();
             let mut other = NodeClient::reach(&node.runtime, &node.address).await.expect("the node serves");
             let retry = async {
                 node.runtime.sleep(SECOND / 10).await;
                 set_quota(node, "k".into(), 0).await;
                 assert_eq!(version_of(node, key_in(1)).await, 0, "the first copy still waits");
                 let error = call(node, request.clone()).await.err();
+                let has_queued = node.runtime.now().since(locked) > SECOND / 2;
+                assert!(has_queued || kind == "transaction", "the {kind} must queue behind its first copy");
                 set_quota(node, "k".into(), u64::MAX).await;
                 error
             };
             let (first, retry) = join(call(&mut other, request.clone()), retry).await;
-            let expected = (kind != "put").then_some(ErrorCode::QuotaExceeded);
-            assert_eq!([first.err(), retry], [expected; 2], "{kind}");
-            assert_eq!(version_of(node, key_in(1)).await == 0, expected.is_some(), "{kind}");
+            assert_eq!([first.err(), retry], [Some(ErrorCode::QuotaExceeded); 2], "{kind}");
+            assert_eq!(version_of(node, key_in(1)).await, 0, "{kind}");
+        });
+    }
+}
+
+/// A quota rejects another write while a put waits for a lock, and has space again before the lock ends. The put is
+/// rejected, because the other write may have been its retry: a retry can overtake a write that waits.
+pub fn waiting_put_fails_after_a_rejection() {
+    run(async |node| {
+        set_quota(node, "k".into(), u64::MAX).await;
+        let request = put(key_in(1), new_id(node, 1).await);
+        lock_for_a_second(node, key_in(1)).await;
+        let mut other = NodeClient::reach(&node.runtime, &node.address).await.expect("the node serves");
+        let reject = async {
+            node.runtime.sleep(SECOND / 10).await;
+            set_quota(node, "k".into(), 0).await;
+            assert_eq!(call(node, put(key_in(2), None)).await.err(), Some(ErrorCode::QuotaExceeded));
+            set_quota(node, "k".into(), u64::MAX).await;
+        };
+        let (waiting, ()) = join(call(&mut other, request.clone()), reject).await;
+        assert_eq!(waiting.err(), Some(ErrorCode::QuotaExceeded));
+        assert_eq!(version_of(node, key_in(1)).await, 0);
+        call(node, request).await.expect("the quota has space");
+    });
+}
+
+/// Two copies of a write with an idempotency key wait for its key, with another lock between them. The first is applied,
+/// and the quota becomes exceeded while the second still waits. Both get the same response.
+pub fn waiting_retry_returns_the_outcome_of_its_idempotency_key() {
+    for (kind, fields) in [("put", r#","value":"1""#), ("patch", r#","json":{"a":1}"#)] {
+        run(async move |node| {
+            set_quota(node, "k".into(), u64::MAX).await;
+            let (runtime, operation) = (node.runtime.clone(), json_operation(kind, 1, fields));
+            let rest = NodeClient::reach(&runtime, &node.address).await.expect("the node serves");
+            let mut other = NodeClient::reach(&runtime, &node.address).await.expect("the node serves");
+            lock_for_a_second(node, key_in(1)).await;
+            let send = async |delay: Duration| {
+                runtime.sleep(delay).await;
+                (post_batch(&rest, "idempotency-key: 1", &operation).await, runtime.now())
+            };
+            let lock = async {
+                runtime.sleep(SECOND / 4).await;
+                lock_for_a_second(&mut other, key_in(1)).await;
+            };
+            let exceed = async {
+                runtime.sleep(3 * SECOND / 2).await;
+                set_quota(node, "k".into(), 0).await;
+                runtime.now()
+            };
+            let (first, (), retry, exceeded) = join4(send(SECOND / 10), lock, send(SECOND / 2), exceed).await;
+            assert!(first.1 < exceeded && exceeded < retry.1, "{kind}: {first:?} {exceeded:?} {retry:?}");
+            assert_eq!((first.0.0, &retry.0), (200, &first.0), "{kind}");
+            assert_ne!(version_of(node, key_in(1)).await, 0, "{kind}");
         });
     }
 }
@@ -213,6 +264,14 @@ async fn stays_at_quota(node: &mut NodeClient) {
         assert_eq!(state(node).await.quotas[0].used_bytes, KEYS * KEY_BYTES);
         node.runtime.sleep(SECOND / 10).await;
     }
+}
+
+/// Takes an advisory lock on a key of shard 1.
+async fn lock_for_a_second(node: &mut NodeClient, key: Bytes) {
+    let get = Operation::Get(v1::OperationGet { key, shared: false });
+    let lock = Some(v1::LockRequest { lease_ms: 1_000, ..Default::default() });
+    let hold = v1::Batch { shard: 1, operations: operations([get]), lock, ..Default::default() };
+    call(node, Request::Batch(hold)).await.expect("the key is locked");
 }
 
 async fn set_quota(node: &mut NodeClient, prefix: Bytes, limit_bytes: u64) {

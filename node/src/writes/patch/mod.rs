@@ -17,12 +17,14 @@ use krita_node_api::responder::Responder;
 use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
+use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX};
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, timeout};
 
 use crate::context::{Handles, LeaderHandle, ReplicaSet};
+use crate::quotas::OverQuota;
 use crate::replica::patch::{Resolved, Retry};
 
 mod resolve;
@@ -59,7 +61,7 @@ impl<R: Runtime> Patcher<R> {
     }
 
     /// Executes a batch with patches, and responds. `lock` waits for the batch's keys and resolves its conditions on
-    /// values; the keys are held until its result is dropped.
+    /// values; the keys are held until its result is dropped. If `lock` reports an exceeded quota, the caller responds.
     pub(crate) async fn execute<Guard>(
         &self,
         shard: ShardNumber,
@@ -67,31 +69,33 @@ impl<R: Runtime> Patcher<R> {
         deadline: Instant,
         mut responder: Responder,
         lock: impl AsyncFn(&mut Write) -> Result<Guard, Failure>,
-    ) {
+    ) -> Option<OverQuota> {
         if self.meta.feature() < Feature::Queries.version() {
-            return responder.fail(&Failure::needs_upgrade("patches"));
+            responder.fail(&Failure::needs_upgrade("patches"));
+            return None;
         }
         let mut guard = None;
         for _ in 0..ATTEMPTS_MAX {
             if let Some(outcome) = self.remembered(shard, &write) {
-                return self.repeat(shard, &write, responder, &outcome);
+                self.repeat(shard, &write, responder, &outcome);
+                return None;
             }
             if guard.is_none() {
                 match lock(&mut write).await {
                     Ok(acquired) => guard = Some(acquired),
-                    Err(failure) => return self.fail(shard, &write, responder, &failure),
+                    Err(failure) => return self.fail_to_lock(shard, write, responder, failure),
                 }
             }
-            match self.attempt(shard, &write, deadline, responder).await {
-                None => return,
-                Some(Retry::LostRace(returned)) => responder = returned,
+            match self.attempt(shard, &write, deadline, responder).await? {
+                Retry::LostRace(returned) => responder = returned,
                 // Only the lock manager may wait for a transaction, because it prevents deadlocks.
-                Some(Retry::Locked(returned)) => (responder, guard) = (returned, None),
+                Retry::Locked(returned) => (responder, guard) = (returned, None),
             }
             count(&self.metrics.patch_retries);
         }
         let failure = Failure::overloaded("cannot patch: the keys keep changing; nothing was applied");
         self.fail(shard, &write, responder, &failure);
+        None
     }
 
     /// Resolves and proposes the batch once. Returns `None` if the client has its response.
@@ -162,6 +166,22 @@ impl<R: Runtime> Patcher<R> {
     pub(crate) fn repeat(&self, shard: ShardNumber, write: &Write, responder: Responder, outcome: &Outcome) {
         self.replicas
             .with_replica(shard, |replica| replica.replier().reply_remembered(write, responder, outcome));
+    }
+
+    /// Like [`Self::fail`], for a write that did not get its keys. Returns the write instead if a quota rejects it,
+    /// because the sessions alone do not show whether another copy was applied.
+    pub(crate) fn fail_to_lock(
+        &self,
+        shard: ShardNumber,
+        write: Write,
+        responder: Responder,
+        failure: Failure,
+    ) -> Option<OverQuota> {
+        if failure.code == ErrorCode::QuotaExceeded {
+            return Some(OverQuota { write, failure, responder });
+        }
+        self.fail(shard, &write, responder, &failure);
+        None
     }
 
     /// Responds with `failure`, unless another copy of the request has reached an outcome meanwhile.

@@ -21,6 +21,16 @@ fn retry_agrees_with_a_copy_that_waits_for_a_lock() {
 }
 
 #[test]
+fn waiting_put_fails_after_a_rejection() {
+    quotas::waiting_put_fails_after_a_rejection();
+}
+
+#[test]
+fn waiting_retry_returns_the_outcome_of_its_idempotency_key() {
+    quotas::waiting_retry_returns_the_outcome_of_its_idempotency_key();
+}
+
+#[test]
 fn divided_batch_is_rejected_as_a_whole() {
     quotas::divided_batch_is_rejected_as_a_whole();
 }
