@@ -20,7 +20,7 @@ use krita_node_machine::Machine;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use krita_node_machine::command::{Operation, WriteCommand};
-use krita_node_machine::escrow::Sum;
+use krita_node_machine::escrow::{LANES, Sum};
 use krita_node_machine::expiry::has_expired;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -49,6 +49,10 @@ pub(crate) struct CutPlan {
     /// How long ago the snapshot was requested.
     pub(crate) age_ms: u64,
 }
+
+/// A decision in escrow skips versions to reach its lane. [`CutClock`] allows for this many, so that a long backlog does
+/// not move a cut far ahead of log time.
+const SKIPPING_ENTRIES_MAX: u64 = 256;
 
 /// A shard's clocks, from which the coordinator chooses the version of a cut.
 #[derive(Clone, Copy, Debug)]
@@ -105,8 +109,9 @@ impl<R: Runtime> Replica<R> {
             return Err(Failure::range_moved(part));
         }
         let unapplied = self.group.raft().last_index().0.saturating_sub(self.state.applied.0);
+        let skipped = unapplied.min(SKIPPING_ENTRIES_MAX) * (LANES - 1);
         Ok(CutClock {
-            version: machine.version().max(role.cuts.last_version) + unapplied,
+            version: machine.version().max(role.cuts.last_version) + unapplied + skipped,
             log_time_ms: self.state.log_time_at(stamp.now, stamp.clock_ms),
         })
     }

@@ -62,8 +62,9 @@ impl Margins {
     /// A version that no shard should reach before its marker.
     ///
     /// A version clock follows log time. If it is ahead of that, for example after the previous cut, it grows by one
-    /// with each entry. The margin for this case is one version per microsecond of the probe, which is the rate of log
-    /// time. Consecutive snapshots therefore do not drive the versions further and further ahead.
+    /// with each entry, and by up to 32 with a decision in escrow. The margin for this case is one version per
+    /// microsecond of the probe, which is the rate of log time. Consecutive snapshots therefore do not drive the
+    /// versions further and further ahead.
     pub(super) fn version(self, clocks: Clocks) -> u64 {
         let lead = self.lead_max.min(self.factor * (2 * clocks.round + LEAD_MIN));
         let entries = u64::from(self.factor) * (clocks.round.as_micros() as u64 + ENTRIES_MIN);

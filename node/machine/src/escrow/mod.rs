@@ -64,7 +64,7 @@ pub(super) use encoding::SECTION_BYTES_MAX;
 
 /// The number of lanes. A decision skips to its lane, so a shard's versions keep pace with log time for up to about
 /// 31,000 such decisions per second.
-const LANES: u64 = 32;
+pub const LANES: u64 = 32;
 
 /// The most reserved and held adds of one key, and of one shard. One command may exceed the latter.
 const KEY_ADDS_MAX: usize = 4_096;
