@@ -336,8 +336,8 @@ impl<R: Runtime> Shard for DataShard<'_, R> {
         !self.replica.blocked().is_empty()
     }
 
-    fn has_waiter_for(&self, key: &[u8]) -> bool {
-        self.replica.blocked().is_waiting_for(key)
+    fn has_waiter_for(&self, key: &[u8], now: Instant) -> bool {
+        self.replica.blocked().is_waiting_for(key, now)
     }
 
     fn has_starving_scan(&self, operations: &[KeyOperation], now: Instant) -> bool {

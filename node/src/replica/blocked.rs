@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use krita_node_api::rejection::lock_timeout;
 use krita_node_api::request::{KeyOperation, Write};
 use krita_node_base::failure::Failure;
@@ -29,7 +30,7 @@ const SCAN_STARVES_AFTER: Duration = Duration::from_millis(100);
 /// A blocked request.
 pub(crate) enum Blocked {
     /// A write whose entry had no effect, because `holder` had locked a key. It is proposed again after `holder` ends.
-    Write { payload: Payload, holder: TransactionId, waiter: Waiter, deadline: Instant },
+    Write { payload: Payload, keys: Vec<Bytes>, holder: TransactionId, waiter: Waiter, deadline: Instant },
     /// A confirmed read, with the time at which it was first blocked.
     Read { read: PendingRead, since: Instant },
     /// The gets of a batch whose writes are applied.
@@ -69,9 +70,10 @@ impl BlockedRequests {
         })
     }
 
-    /// Whether a blocked request reads or writes the key.
-    pub(crate) fn is_waiting_for(&self, key: &[u8]) -> bool {
-        self.requests.iter().any(|blocked| blocked.needs(key))
+    /// Whether a blocked request reads or writes the key. A scan may be waiting for another key of its range, so it
+    /// counts only once it starves.
+    pub(crate) fn is_waiting_for(&self, key: &[u8], now: Instant) -> bool {
+        self.requests.iter().any(|blocked| blocked.needs(key, now))
     }
 
     /// Adds a request, or fails it if too many are blocked.
@@ -116,6 +118,13 @@ impl BlockedRequests {
 }
 
 impl Blocked {
+    pub(super) fn write(payload: Payload, holder: TransactionId, waiter: Waiter, deadline: Instant) -> Self {
+        let keys = WriteCommand::decode(&payload.0)
+            .map(|command| command.operations().iter().map(|it| it.key.clone()).collect())
+            .unwrap_or_default();
+        Self::Write { payload, keys, holder, waiter, deadline }
+    }
+
     pub(crate) fn fail(self, failure: Failure) {
         match self {
             Self::Write { waiter, .. } => waiter.fail(failure),
@@ -125,11 +134,12 @@ impl Blocked {
         }
     }
 
-    fn needs(&self, wanted: &[u8]) -> bool {
+    fn needs(&self, wanted: &[u8], now: Instant) -> bool {
         match self {
-            Self::Write { payload, .. } => has_key(payload, |key| key == wanted),
-            Self::Read { read, .. } => match &read.read {
+            Self::Write { keys, .. } => keys.iter().any(|key| key[..] == *wanted),
+            Self::Read { read, since } => match &read.read {
                 Read::Get { key, .. } => key[..] == *wanted,
+                Read::Scan { .. } | Read::Range(_) if now.since(*since) < SCAN_STARVES_AFTER => false,
                 Read::Scan { scan, .. } => scan.range().contains(wanted),
                 Read::Range(read) => read.range.contains(wanted),
                 Read::Barrier(_) => false,
@@ -163,16 +173,10 @@ impl Blocked {
     }
 }
 
-/// Whether some key of an encoded command satisfies the predicate.
-fn has_key(payload: &Payload, predicate: impl Fn(&[u8]) -> bool) -> bool {
-    WriteCommand::decode(&payload.0)
-        .is_ok_and(|command| command.operations().iter().any(|it| predicate(&it.key)))
-}
-
 /// Whether a blocked write would still find a lock. In escrow, other transactions can outlast `holder`.
-fn is_still_locked(machine: &ShardMachine, holder: &TransactionId, payload: &Payload) -> bool {
+fn is_still_locked(machine: &ShardMachine, holder: &TransactionId, keys: &[Bytes]) -> bool {
     machine.is_prepared(holder)
-        || machine.data().is_some_and(|machine| has_key(payload, |key| machine.escrow().has_account(key)))
+        || machine.data().is_some_and(|machine| keys.iter().any(|key| machine.escrow().has_account(key)))
 }
 
 impl<R: Runtime> Replica<R> {
@@ -194,8 +198,8 @@ impl<R: Runtime> Replica<R> {
                 Blocked::Read { read, since } => self.replier().serve_or_block(read, Some(since), Basis::Now),
                 Blocked::Gets { gets, .. } => self.replier().serve_gets(gets, Basis::Now),
                 Blocked::Postponed { read, postponed } => self.replier().resume_or_block(*read, postponed),
-                Blocked::Write { holder, ref payload, .. }
-                    if is_still_locked(&self.state.machine, &holder, payload) =>
+                Blocked::Write { holder, ref keys, .. }
+                    if is_still_locked(&self.state.machine, &holder, keys) =>
                 {
                     self.blocked.push(blocked)
                 }

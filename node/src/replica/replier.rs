@@ -54,7 +54,7 @@ impl<R: Runtime> Replier<'_, R> {
         match (outcome, proposal.waiter) {
             (Some(EntryOutcome::Write(Outcome::Locked(holder))), waiter @ Waiter::Write { .. }) => {
                 let payload = Payload(command.0.clone());
-                self.blocked.push(Blocked::Write { payload, holder, waiter, deadline });
+                self.blocked.push(Blocked::write(payload, holder, waiter, deadline));
             }
             (Some(EntryOutcome::Write(outcome)), Waiter::Write { mut responder, shape, .. }) => {
                 if let Some(milestones) = milestones {

@@ -50,8 +50,9 @@ pub(crate) trait Shard {
     /// Whether a read waits for a lock.
     fn has_waiters(&self) -> bool;
 
-    /// Whether a read of this key, or a write that was already proposed, waits for a lock.
-    fn has_waiter_for(&self, key: &[u8]) -> bool;
+    /// Whether a read of this key, or a write that was already proposed, waits for a lock. A scan counts only once it
+    /// starves.
+    fn has_waiter_for(&self, key: &[u8], now: Instant) -> bool;
 
     /// Whether a scan over one of these keys has waited for so long that no new lock may be granted there.
     fn has_starving_scan(&self, operations: &[KeyOperation], now: Instant) -> bool;

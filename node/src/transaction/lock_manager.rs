@@ -267,7 +267,7 @@ impl<H: Host> LockManager<H> {
         let coordinator = holding.map_or(guard.shard, |id| id.coordinator);
         let obstacle = queued
             .map(|index| Obstacle::Queue { index })
-            .or_else(|| lock_obstacle(shard, claims, conditions, coordinator));
+            .or_else(|| lock_obstacle(shard, claims, conditions, coordinator, self.host.now()));
         let Some(Obstacle::Queue { index } | Obstacle::Locks { index, .. }) = obstacle else {
             return Ok(None);
         };
@@ -456,6 +456,7 @@ fn lock_obstacle(
     claims: &Claims,
     operations: &[KeyOperation],
     coordinator: ShardNumber,
+    now: Instant,
 ) -> Option<Obstacle> {
     let (machine, locks) = (shard.machine(), shard.machine().transactions().locks());
     let (mut first, mut holders) = (None, Vec::new());
@@ -466,7 +467,7 @@ fn lock_obstacle(
     for (index, (key, mode)) in claims.keys.iter().enumerate() {
         let shares_key = *mode == Mode::Add
             && operations.get(index).is_some_and(|add| passes_reservations(machine, add, coordinator))
-            && !shard.has_waiter_for(key);
+            && !shard.has_waiter_for(key, now);
         if !shares_key {
             record(index, &mut locks.holders(key, matches!(mode, Mode::Write | Mode::Add)));
         }

@@ -506,7 +506,7 @@ impl Shard for ShardState {
         false
     }
 
-    fn has_waiter_for(&self, key: &[u8]) -> bool {
+    fn has_waiter_for(&self, key: &[u8], _: Instant) -> bool {
         self.reads.iter().any(|read| read.contains(key))
     }
 
