@@ -4,12 +4,14 @@
 //! Replies with several changes may fill a quarter of the core's budget. Beyond that, watches read so few changes at a
 //! time that they need no reservation. Replies with a single large change may use up to half of the budget. Only when
 //! that half is full too does the node end the watches that hold memory and whose clients are not reading. Tokens share
-//! both limits as they share the whole budget.
+//! both limits as they share the whole budget. A token that has only used up its share loses only its own watches.
 
-use std::cell::Cell;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_net::memory::NO_OWNER;
 use krita_net::{Lane, MemoryBudget};
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_runtime::Instant;
@@ -23,13 +25,14 @@ const SHORTAGE_DURATION: Duration = Duration::from_secs(2);
 /// The watches' part of a core's memory budget.
 pub(super) struct WatchMemory {
     budget: MemoryBudget,
-    /// When a reservation for a single change last failed.
-    short_at: Cell<Option<Instant>>,
+    /// When a reservation for a single change last failed, by the owner whose share was too small. The entry of
+    /// [`NO_OWNER`] means that the memory was full for all owners.
+    short_at: RefCell<BTreeMap<u64, Instant>>,
 }
 
 impl WatchMemory {
     pub(super) fn new(budget: MemoryBudget) -> Self {
-        Self { budget, short_at: Cell::new(None) }
+        Self { budget, short_at: RefCell::default() }
     }
 
     /// Reserves memory for a chunk with this many changes, until the result is dropped. Returns `None` if `owner` can
@@ -46,7 +49,10 @@ impl WatchMemory {
         };
         let reservation = fits.then(|| budget.try_reserve(lane, chunk.len())).flatten();
         if reservation.is_none() && changes <= 1 {
-            self.short_at.set(Some(now));
+            let is_over_share = self.budget.for_owner(NO_OWNER).fits_below(lane, limit / 2, chunk.len());
+            let mut short_at = self.short_at.borrow_mut();
+            short_at.retain(|_, at| now.since(*at) <= SHORTAGE_DURATION);
+            short_at.insert(if is_over_share { owner } else { NO_OWNER }, now);
         }
         Some(reservation?.attach(chunk))
     }
@@ -57,9 +63,13 @@ impl WatchMemory {
         self.budget.for_owner(owner).fits_below(Lane::SmallResponses, capacity, PAGE_BYTES_MAX)
     }
 
-    /// Whether some watch is currently waiting for memory.
-    pub(super) fn is_short(&self, now: Instant) -> bool {
-        self.short_at.get().is_some_and(|at| now.since(at) <= SHORTAGE_DURATION)
+    /// Whether some watch is currently waiting for memory that the watches of `owner` must release.
+    pub(super) fn is_short(&self, owner: u64, now: Instant) -> bool {
+        let short_at = self.short_at.borrow();
+        [owner, NO_OWNER]
+            .iter()
+            .filter_map(|owner| short_at.get(owner))
+            .any(|at| now.since(*at) <= SHORTAGE_DURATION)
     }
 }
 
@@ -71,8 +81,6 @@ pub(super) fn changes_per_small_chunk(changes: usize, bytes: usize) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use krita_net::memory::NO_OWNER;
-
     use super::*;
 
     const MIB: usize = 1 << 20;
@@ -86,15 +94,15 @@ mod tests {
         };
         let full_replies = fill(100);
         assert_eq!(
-            (full_replies.len(), memory.has_capacity(NO_OWNER), memory.is_short(now)),
+            (full_replies.len(), memory.has_capacity(NO_OWNER), memory.is_short(7, now)),
             (8, false, false)
         );
         let single_changes = fill(1);
-        assert_eq!((single_changes.len(), memory.is_short(now)), (8, true));
+        assert_eq!((single_changes.len(), memory.is_short(7, now)), (8, true));
         assert!(memory.reserve(NO_OWNER, chunk.slice(..SMALL_CHUNK_BYTES), 100, now).is_some());
         assert!(budget.has_capacity(Lane::SmallResponses, 8 * MIB));
         drop((full_replies, single_changes));
-        assert!(memory.has_capacity(NO_OWNER) && !memory.is_short(now + 2 * SHORTAGE_DURATION));
+        assert!(memory.has_capacity(NO_OWNER) && !memory.is_short(7, now + 2 * SHORTAGE_DURATION));
     }
 
     #[test]
@@ -106,6 +114,18 @@ mod tests {
             assert_eq!((held.len(), memory.has_capacity(7)), (expected, false));
             assert!(memory.reserve(8, chunk.clone(), changes, now).is_some());
         }
+    }
+
+    #[test]
+    fn full_share_ends_only_the_watches_of_its_token() {
+        let (memory, now) = (WatchMemory::new(MemoryBudget::new(32 * MIB)), Instant::from_nanoseconds(0));
+        let chunk = Bytes::from(vec![0; MIB]);
+        let reserve = |owner| memory.reserve(owner, chunk.clone(), 1, now);
+        let _paused = reserve(8).unwrap();
+        let _share = Vec::from_iter(std::iter::from_fn(|| reserve(7)));
+        assert_eq!((memory.is_short(7, now), memory.is_short(8, now)), (true, false));
+        let _rest = Vec::from_iter((9..30).map_while(reserve));
+        assert!(memory.is_short(8, now));
     }
 
     #[test]

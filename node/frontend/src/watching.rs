@@ -106,7 +106,7 @@ impl<R: Runtime> WatchStream<R> {
     pub(super) async fn forward(self, sender: &mut BodySender) -> End {
         let Self { mut poller, first: mut chunk } = self;
         sender.allow_pauses();
-        while send(&poller.gateway, sender, chunk).await.is_ok() {
+        while send(&poller.gateway, poller.caller.memory_owner(), sender, chunk).await.is_ok() {
             chunk = match select(pin!(poller.next()), pin!(sender.reader_gone())).await {
                 Either::Left((Ok(chunk), _)) => chunk,
                 Either::Left((Err(failure), _)) => return End::Failed(failure),
@@ -121,6 +121,7 @@ impl<R: Runtime> WatchStream<R> {
 /// needs.
 async fn send<R: Runtime>(
     gateway: &Gateway<R>,
+    owner: u64,
     sender: &mut BodySender,
     chunk: Bytes,
 ) -> Result<(), ReaderGone> {
@@ -130,7 +131,7 @@ async fn send<R: Runtime>(
     let (runtime, seconds) = (gateway.runtime(), (chunk.len() / FRAME_BYTES_PER_SECOND_MIN) as u64);
     let eviction = async {
         runtime.sleep(PAUSE_MAX + Duration::from_secs(seconds)).await;
-        while !gateway.watch_memory().is_short(runtime.now()) {
+        while !gateway.watch_memory().is_short(owner, runtime.now()) {
             runtime.sleep(PAUSE_CHECK_INTERVAL).await;
         }
     };
@@ -224,7 +225,7 @@ mod tests {
             let (memory, chunk) = (gateway.watch_memory(), Bytes::from(vec![0; 64 << 10]));
             let (mut sender, _unread) = OutgoingBody::channel();
             let reserved = memory.reserve(NO_OWNER, chunk.clone(), 1, runtime.now()).unwrap();
-            let mut sending = pin!(send(&gateway, &mut sender, reserved));
+            let mut sending = pin!(send(&gateway, NO_OWNER, &mut sender, reserved));
             assert!(timeout(runtime, 60 * PAUSE_MAX, &mut sending).await.is_err());
 
             let held =
