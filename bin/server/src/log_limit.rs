@@ -1,7 +1,8 @@
 //! Limits repeated warnings and errors in the log, for all threads of the process.
 //!
 //! A statement in the source code opens a window of one minute when it logs. Within the window it may log a few lines.
-//! The others are counted, and the log's thread reports the count when the window ends.
+//! The others are counted, and the log's thread reports the count when the window ends. A statement that logs
+//! cluster events has a window for each kind of event.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -54,8 +55,9 @@ pub(crate) fn report_all() {
 
 fn report(now: Instant) {
     let ended = windows().close(now);
-    for (source, Window { suppressed, message, .. }) in ended {
-        tracing::warn!(suppressed, source, "suppressed more lines like: {message}");
+    for (((target, line), event), Window { suppressed, message, .. }) in ended {
+        let source = format!("{target}:{}", line.unwrap_or_default());
+        tracing::warn!(suppressed, source, event, "suppressed more lines like: {message}");
     }
 }
 
@@ -66,11 +68,17 @@ fn windows() -> MutexGuard<'static, Windows> {
 /// The target and the line number of a statement.
 type Statement = (&'static str, Option<u32>);
 
-/// The open windows. There is at most one for each statement in the program.
-struct Windows(BTreeMap<Statement, Window>);
+/// A statement, and the kind of its cluster event.
+type Key = (Statement, Option<String>);
+
+/// The open windows. The program's statements and kinds of events bound their number.
+struct Windows(BTreeMap<Key, Window>);
 
 struct Window {
     ends_at: Instant,
+    /// When `logged` is cleared. A window outlasts its end while the log's thread is blocked in a write, and the
+    /// in-memory log must still get lines then.
+    renews_at: Instant,
     /// The hashes of the lines that were logged.
     logged: Vec<u64>,
     suppressed: u64,
@@ -81,9 +89,20 @@ struct Window {
 impl Windows {
     /// Returns whether the line may be logged.
     fn admit(&mut self, statement: Statement, line: Line, now: Instant) -> bool {
-        let new =
-            || Window { ends_at: now + WINDOW, logged: Vec::new(), suppressed: 0, message: String::new() };
-        let (window, hash) = (self.0.entry(statement).or_insert_with(new), line.hasher.finish());
+        let ends_at = now + WINDOW;
+        let new = || Window {
+            ends_at,
+            renews_at: ends_at,
+            logged: Vec::new(),
+            suppressed: 0,
+            message: String::new(),
+        };
+        let (window, hash) =
+            (self.0.entry((statement, line.event)).or_insert_with(new), line.hasher.finish());
+        if now >= window.renews_at {
+            window.renews_at = ends_at;
+            window.logged.clear();
+        }
         let identical = window.logged.iter().filter(|logged| **logged == hash).count();
         let lines_max = if line.reports_loss { DATA_LOSS_LINES_MAX } else { LINES_MAX };
         if window.logged.len() < lines_max && identical < IDENTICAL_LINES_MAX {
@@ -95,13 +114,10 @@ impl Windows {
         false
     }
 
-    /// Removes the windows that have ended, and returns those that suppressed lines, with their targets.
-    fn close(&mut self, now: Instant) -> Vec<(&'static str, Window)> {
+    /// Removes the windows that have ended, and returns those that suppressed lines.
+    fn close(&mut self, now: Instant) -> Vec<(Key, Window)> {
         let ended = self.0.extract_if(.., |_, window| window.ends_at <= now);
-        ended
-            .filter(|(_, window)| window.suppressed > 0)
-            .map(|((target, _), window)| (target, window))
-            .collect()
+        ended.filter(|(_, window)| window.suppressed > 0).collect()
     }
 }
 
@@ -109,6 +125,8 @@ impl Windows {
 #[derive(Default)]
 struct Line {
     message: String,
+    /// The field `event`: the kind of a cluster event.
+    event: Option<String>,
     hasher: DefaultHasher,
     reports_loss: bool,
 }
@@ -119,8 +137,10 @@ impl Visit for Line {
         // A value that cannot be formatted is only hashed in part.
         let _formatted = write!(text, "{value:?}");
         text.hash(&mut self.hasher);
-        if field.name() == "message" {
-            self.message = text;
+        match field.name() {
+            "message" => self.message = text,
+            "event" => self.event = Some(text.trim_matches('"').to_owned()),
+            _ => {}
         }
     }
 }
@@ -143,6 +163,27 @@ mod tests {
     }
 
     #[test]
+    fn frequent_event_does_not_hide_another_kind() {
+        let (mut windows, now) = (Windows(BTreeMap::new()), Instant::now());
+        let mut admit = |kind: &str, node: u32| {
+            let line = Line { event: Some(kind.to_owned()), ..line(&node.to_string()) };
+            windows.admit(("events", Some(1)), line, now)
+        };
+        assert_eq!((0..50).filter(|node| admit("down", *node)).count(), LINES_MAX);
+        assert!(admit("full", 50));
+    }
+
+    #[test]
+    fn limit_is_renewed_while_the_writer_is_blocked() {
+        let (mut windows, start) = (Windows(BTreeMap::new()), Instant::now());
+        for now in [start, start + WINDOW] {
+            let admitted = (0..5).filter(|_| windows.admit(("same", Some(1)), line("a"), now)).count();
+            assert_eq!(admitted, IDENTICAL_LINES_MAX);
+        }
+        assert_eq!(windows.close(start + WINDOW)[0].1.suppressed, 4);
+    }
+
+    #[test]
     fn lines_beyond_the_limits_are_counted_until_the_window_ends() {
         let (mut windows, start) = (Windows(BTreeMap::new()), Instant::now());
         let mut admitted = |target, text: fn(u32) -> String| {
@@ -155,7 +196,7 @@ mod tests {
         assert!(windows.close(start + WINDOW / 2).is_empty());
         let ended = windows.close(start + WINDOW);
         let counts: Vec<_> =
-            ended.iter().map(|(target, it)| (*target, it.suppressed, &it.message[..])).collect();
+            ended.iter().map(|(((target, _), _), it)| (*target, it.suppressed, &it.message[..])).collect();
         assert_eq!(counts, [("different", 40, "49"), ("same", 47, "a")]);
         assert!(windows.0.is_empty() && windows.admit(("same", Some(1)), line("a"), start + WINDOW));
     }
