@@ -1,6 +1,7 @@
 //! One node's part of one token's rate. All cores of the node share it, so it does not matter which ones the token's
 //! requests reach.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -42,6 +43,8 @@ pub enum Class {
     Ordinary,
     /// A request whose cost is mostly unknown until it ends.
     Query,
+    /// The first request of a watch with an initial state. It is admitted like a query, but has its own forecast.
+    InitialWatch,
     /// A poll of a watch, which either reads a page at once or is idle. Its expected cost is set aside only for as long
     /// as the token takes to earn that much.
     Watch,
@@ -105,13 +108,16 @@ pub struct Limiter {
     state: Mutex<State>,
 }
 
-/// An admitted request. If it is dropped before it is finished, the token pays its expected cost.
+/// An admitted request. If it is dropped before it is finished, the token pays its expected cost, unless it is a
+/// [`Class::Watch`]: that is how an idle watch ends.
 #[derive(Debug)]
 pub struct Charge {
     limiter: Weak<Limiter>,
     class: Class,
     expected: u64,
     actual: Option<u64>,
+    /// Its key in [`State::watch_holds`], if it is a [`Class::Watch`].
+    number: u64,
 }
 
 /// Amounts are in request units.
@@ -129,7 +135,12 @@ struct State {
     refilled_at: Instant,
     ordinary: Forecast,
     queries: Forecast,
+    initial_watches: Forecast,
     watches: Forecast,
+    /// What is still set aside for each poll of a watch, oldest first. The sum is `watches.pending`.
+    watch_holds: BTreeMap<u64, f64>,
+    /// The number of the latest charge.
+    charges: u64,
     /// The earliest time at which the next rejected request should return.
     next_retry: Instant,
     /// What may be rejected without a delay. It is negative while rejections are delayed.
@@ -162,6 +173,7 @@ impl Limiter {
             reserve: rate.max(RESERVE_RATE_MIN),
             refilled_at: now,
             queries: Forecast { average: FIRST_QUERY_UNITS, pending: 0.0 },
+            initial_watches: Forecast { average: FIRST_QUERY_UNITS, pending: 0.0 },
             prompt_rejections: PROMPT_REJECTION_RATE,
             reported_at: now,
             active_at: now,
@@ -190,7 +202,7 @@ impl Limiter {
         state.totals.rejected_units += cost.units + expected;
         let wait = match cost.class {
             Class::Essential => seconds(-state.reserve / state.reserve_rate()),
-            Class::Ordinary | Class::Query | Class::Watch | Class::Poll => {
+            Class::Ordinary | Class::Query | Class::InitialWatch | Class::Watch | Class::Poll => {
                 state.schedule_retry(missing, cost.units + expected)
             }
         };
@@ -210,7 +222,12 @@ impl Limiter {
             forecast.pending += forecast.expected() as f64;
             forecast.expected()
         });
-        Charge { limiter: Arc::downgrade(self), class: cost.class, expected, actual: None }
+        state.charges += 1;
+        let number = state.charges;
+        if cost.class == Class::Watch && expected > 0 {
+            state.watch_holds.insert(number, expected as f64);
+        }
+        Charge { limiter: Arc::downgrade(self), class: cost.class, expected, actual: None, number }
     }
 
     pub(super) fn configure(&self, rate: u32, nodes: usize, now: Instant) {
@@ -273,11 +290,18 @@ impl Charge {
 impl Drop for Charge {
     fn drop(&mut self) {
         let Some(limiter) = self.limiter.upgrade() else { return };
-        let (mut state, units) = (lock(&limiter.state), self.actual.unwrap_or(self.expected));
-        state.spend(units);
+        let mut state = lock(&limiter.state);
+        let (held, units) = if self.class == Class::Watch {
+            (state.watch_holds.remove(&self.number).unwrap_or(0.0), self.actual)
+        } else {
+            (self.expected as f64, self.actual.or(Some(self.expected)))
+        };
+        state.spend(units.unwrap_or(0));
         if let Some(forecast) = state.forecast(self.class) {
-            forecast.pending = (forecast.pending - self.expected as f64).max(0.0);
-            forecast.average += SMOOTHING * (units as f64 - forecast.average);
+            forecast.pending = (forecast.pending - held).max(0.0);
+            if let Some(units) = units {
+                forecast.average += SMOOTHING * (units as f64 - forecast.average);
+            }
         }
     }
 }
@@ -301,6 +325,7 @@ impl State {
         match class {
             Class::Ordinary => Some(&mut self.ordinary),
             Class::Query => Some(&mut self.queries),
+            Class::InitialWatch => Some(&mut self.initial_watches),
             Class::Watch => Some(&mut self.watches),
             Class::Poll | Class::Essential => None,
         }
@@ -313,10 +338,25 @@ impl State {
         self.balance = (self.balance.max(-debt_max * self.share) + elapsed * rate * self.share)
             .min(rate * self.burst_share());
         self.cluster_balance = (self.cluster_balance.max(-debt_max) + elapsed * rate).min(rate);
-        self.watches.pending = (self.watches.pending - elapsed * rate * self.share).max(0.0);
+        self.drain_watch_holds(elapsed * rate * self.share);
         self.reserve = (self.reserve + elapsed * self.reserve_rate()).min(self.reserve_rate());
         self.prompt_rejections =
             (self.prompt_rejections + elapsed * PROMPT_REJECTION_RATE).min(PROMPT_REJECTION_RATE);
+    }
+
+    /// Releases as much of what is set aside for watches as the token has earned.
+    fn drain_watch_holds(&mut self, mut earned: f64) {
+        while let Some(mut oldest) = self.watch_holds.first_entry() {
+            if *oldest.get() > earned {
+                *oldest.get_mut() -= earned;
+                self.watches.pending = (self.watches.pending - earned).max(0.0);
+                return;
+            }
+            let held = oldest.remove();
+            earned -= held;
+            self.watches.pending -= held;
+        }
+        self.watches.pending = 0.0;
     }
 
     fn spend(&mut self, units: u64) {

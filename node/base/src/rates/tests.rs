@@ -169,6 +169,33 @@ fn watches_that_read_large_pages_take_turns_but_an_idle_one_holds_nothing() {
 }
 
 #[test]
+fn idle_watch_that_ends_pays_nothing_and_releases_no_other_hold() {
+    let (mut cluster, watch) = (Cluster::new(1), Cost { units: 1, class: Class::Watch });
+    cluster.begin(0, watch).unwrap().finish(2_400);
+    cluster.now_ms += 10_000;
+    let idle = cluster.begin(0, watch).unwrap();
+    cluster.now_ms += 10_000;
+    let reading: Vec<Charge> = (0..32).map_while(|_| cluster.begin(0, watch).ok()).collect();
+    assert_eq!(reading.len(), 2);
+    let before = cluster.nodes[0].totals("app").units;
+    drop(idle);
+    assert_eq!(cluster.nodes[0].totals("app").units, before);
+    assert!(cluster.begin(0, watch).is_err());
+    drop(reading);
+    assert!(cluster.begin(0, watch).is_ok());
+}
+
+#[test]
+fn cheap_initial_watches_do_not_lower_the_forecast_of_queries() {
+    let (cluster, query) = (Cluster::new(1), Cost { units: 1, class: Class::Query });
+    for _ in 0..20 {
+        cluster.begin(0, Cost { units: 1, class: Class::InitialWatch }).unwrap().finish(0);
+    }
+    let running: Vec<Charge> = (0..100).map_while(|_| cluster.begin(0, query).ok()).collect();
+    assert_eq!(running.len(), 4);
+}
+
+#[test]
 fn essential_requests_have_a_bounded_reserve() {
     let (cluster, renewal) = (Cluster::new(1), Cost { units: 1, class: Class::Essential });
     cluster.begin(0, SMALL).unwrap().finish(1_000_000);

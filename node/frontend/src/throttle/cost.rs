@@ -67,7 +67,7 @@ pub(super) fn of_request(kind: FrameKind, body: &Bytes, ring: &ShardRing) -> Opt
         FrameKind::Watch => match decode(body) {
             v1::Watch { from: Some(v1::watch::From::Cursor(_)), .. } => (1, Class::Watch),
             v1::Watch { from: Some(v1::watch::From::Initial(_)), start, end, .. } => {
-                (shards_of(ring, &start, &end), Class::Query)
+                (shards_of(ring, &start, &end), Class::InitialWatch)
             }
             v1::Watch { start, end, .. } => (shards_of(ring, &start, &end), Class::Watch),
         },
@@ -126,7 +126,7 @@ pub(super) fn finish(charge: Charge, kind: FrameKind, body: &Bytes) -> u64 {
     units
 }
 
-/// Ends a failed request. One that has timed out may have done all of its work, so it pays its expected cost.
+/// Ends a failed request. One that has timed out may have done all of its work, so it pays as an abandoned one.
 pub(super) fn fail(charge: Charge, code: ErrorCode) {
     match code {
         ErrorCode::DeadlineExceeded => drop(charge),

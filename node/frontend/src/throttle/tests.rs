@@ -46,7 +46,7 @@ fn requests_are_priced_by_keys_bytes_and_shards() {
         [Some((4, Class::Watch)), Some((1, Class::Watch))]
     );
     let initial = v1::Watch { from: Some(v1::watch::From::Initial(true)), ..watch("b") };
-    assert_eq!(price(&initial), Some((4, Class::Query)));
+    assert_eq!(price(&initial), Some((4, Class::InitialWatch)));
     assert_eq!(price(&v1::ClusterStatus {}), None);
 }
 
