@@ -78,10 +78,11 @@ impl<R: Runtime> Peers<R> {
     }
 
     /// The route of a request of this size to `core`; `None` means any core. A large request on a link that carries
-    /// Raft messages also opens the express link.
+    /// Raft messages also opens the express link. It avoids a direct link, where it would delay the small requests.
     fn route(&self, node_number: u32, core: Option<u16>, bytes: usize) -> Result<Route<R>, RequestError> {
-        let is_usable =
-            |link: &&Rc<Link<R>>| link.is_kept() || (link.is_direct() && link.connection.is_connected());
+        let is_usable = |link: &&Rc<Link<R>>| {
+            link.is_kept() || (bytes < LONG_BYTES && link.is_direct() && link.connection.is_connected())
+        };
         let straight = core.and_then(|core| {
             let (state, peer) = (self.state.borrow(), PeerCore { node_number, core });
             state.links.get(peer).filter(is_usable).map(|link| (peer, link.clone()))
