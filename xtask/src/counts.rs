@@ -28,6 +28,7 @@ pub(crate) fn test(root: &Path) -> Command {
 /// on standard error.
 pub(crate) fn run(root: &Path, options: &Options) -> bool {
     let mut command = test(root);
+    command.envs(crate::steps::QUICK_RELEASE);
     command.args(["--release", "--", "--nocapture"]).stderr(Stdio::inherit());
     command.env("KRITA_SIZES", options.sizes.as_deref().unwrap_or_default());
     eprintln!("building the simulator");

@@ -1,6 +1,6 @@
 //! `cargo xtask package`: builds the release files in `target/package`: an archive of the programs and their
-//! documentation, a Debian package with the same contents, and checksums. It needs binutils, llvm-profdata for
-//! profile-guided optimization, and dpkg-dev for the Debian package. The container image is built from the archive.
+//! documentation, a Debian package with the same contents, and checksums. It needs binutils, and dpkg-dev for the Debian
+//! package. It uses profile-guided optimization if the machine can. The container image is built from the archive.
 
 #![allow(clippy::disallowed_methods, reason = "it writes real files and runs the packaging tools")]
 
@@ -54,7 +54,8 @@ pub(crate) struct Options {
     /// `cargo xtask production`.
     #[arg(long, value_name = "FOLDER", conflicts_with = "profile")]
     programs: Option<PathBuf>,
-    /// The path of llvm-profdata (default: that of rustup's component llvm-tools, or one on PATH).
+    /// The path of llvm-profdata (default: that of rustup's component llvm-tools, or one on PATH). With this
+    /// option, the command fails if it cannot use profile-guided optimization.
     #[arg(long, value_name = "PATH", conflicts_with_all = ["profile", "programs"])]
     llvm_profdata: Option<PathBuf>,
     /// The first port of the cluster that is profiled.
@@ -93,13 +94,31 @@ fn pack(root: &Path, options: &Options) -> Result<Vec<PathBuf>, String> {
         }
         (None, Some(profile)) => build(root, profile)?,
         (None, None) => {
-            let advice = "to package without profile-guided optimization, pass --profile production";
-            let found = production::find_llvm_profdata(root, options.llvm_profdata.as_deref());
-            let llvm_profdata = found.map_err(|reason| format!("{reason}\n{advice}"))?;
-            production::build(root, &llvm_profdata, &ServerOptions::on_port(options.base_port))?
+            let (given, servers) =
+                (options.llvm_profdata.as_deref(), ServerOptions::on_port(options.base_port));
+            let optimized = production::build(root, given, &servers);
+            or_plain_build(optimized, options, || build(root, "production"))?
         }
     };
     pack_into(root, &programs, &steps::target(root).join("package"))
+}
+
+/// Falls back to `plain` if the build with profile-guided optimization has failed, unless the user has asked for it.
+fn or_plain_build(
+    optimized: Result<PathBuf, String>,
+    options: &Options,
+    plain: impl FnOnce() -> Result<PathBuf, String>,
+) -> Result<PathBuf, String> {
+    let Err(reason) = &optimized else { return optimized };
+    if options.llvm_profdata.is_some() {
+        return Err(format!(
+            "{reason}\nto package without profile-guided optimization, pass --profile production"
+        ));
+    }
+    eprintln!(
+        "warning: {reason}\nwarning: building without profile-guided optimization, as --profile production does"
+    );
+    plain().inspect(|_| eprintln!("warning: built without profile-guided optimization: {reason}"))
 }
 
 fn pack_into(root: &Path, programs: &Path, folder: &Path) -> Result<Vec<PathBuf>, String> {
@@ -236,4 +255,23 @@ fn copy(from: &Path, to: &Path) -> Result<(), String> {
     let folder = to.parent().expect("a file is in a folder");
     let copied = fs::create_dir_all(folder).and_then(|()| fs::copy(from, to));
     copied.map(drop).map_err(|error| format!("cannot copy {} to {}: {error}", from.display(), to.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_profiling_falls_back_unless_the_user_asked_for_it() {
+        let built = |optimized: Result<&str, &str>, llvm_profdata: Option<&str>| {
+            let llvm_profdata = llvm_profdata.map(PathBuf::from);
+            let options = Options { profile: None, programs: None, llvm_profdata, base_port: BASE_PORT };
+            or_plain_build(optimized.map(PathBuf::from).map_err(str::to_owned), &options, || {
+                Ok("plain".into())
+            })
+        };
+        assert_eq!(built(Ok("optimized"), None), Ok("optimized".into()));
+        assert_eq!(built(Err("no io_uring"), None), Ok("plain".into()));
+        assert!(built(Err("no io_uring"), Some("llvm-profdata")).is_err());
+    }
 }

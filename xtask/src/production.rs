@@ -10,11 +10,11 @@ use std::process::{Command, Stdio};
 
 use clap::Args;
 
-use crate::servers::{Bench, Krita, Load, ServerOptions};
+use crate::servers::{Bench, Krita, Load, ServerOptions, check_port_free};
 use crate::steps::{self, succeed, text_of};
 
 /// The programs that are copied next to `kritad`, so that its directory suffices for a package or a benchmark.
-const OTHER_PROGRAMS: [&str; 3] = ["krita-bench", "kritaclient", "kritactl"];
+const OTHER_PROGRAMS: [&str; 4] = ["init", "krita-bench", "kritaclient", "kritactl"];
 
 /// The training cluster.
 const CLUSTER: Krita = Krita { nodes: 3, shards: None, segment: "64MiB" };
@@ -38,8 +38,7 @@ pub(crate) struct Options {
 
 /// Builds the programs. On failure, prints the reason and returns false.
 pub(crate) fn run(root: &Path, options: &Options) -> bool {
-    let built = find_llvm_profdata(root, options.llvm_profdata.as_deref())
-        .and_then(|llvm_profdata| build(root, &llvm_profdata, &options.server_options));
+    let built = build(root, options.llvm_profdata.as_deref(), &options.server_options);
     match &built {
         Ok(folder) => {
             println!("built {} with profile-guided optimization", folder.join("kritad").display());
@@ -51,7 +50,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
 }
 
 /// Returns an llvm-profdata that can read this toolchain's profiles: `given`, or else the first one that is installed.
-pub(crate) fn find_llvm_profdata(root: &Path, given: Option<&Path>) -> Result<PathBuf, String> {
+fn find_llvm_profdata(root: &Path, given: Option<&Path>) -> Result<PathBuf, String> {
     let trial = steps::target(root).join("learning/trial");
     let counts = profile_empty_program(&trial)?;
     let check = |program: &Path| merge(program, &counts, &trial.join("trial.profdata"));
@@ -69,12 +68,20 @@ pub(crate) fn find_llvm_profdata(root: &Path, given: Option<&Path>) -> Result<Pa
         .ok_or_else(|| format!("cannot find an llvm-profdata that reads this toolchain's profiles: {advice}"))
 }
 
-/// Builds all programs, and returns their directory.
+/// Checks that the training cluster can start on this machine.
+fn check_training(base_port: u16) -> Result<(), String> {
+    io_uring::IoUring::new(1).map_err(|error| format!("cannot profile kritad without io_uring: {error}"))?;
+    (0..CLUSTER.nodes).try_for_each(|node| check_port_free(base_port.saturating_add(node)))
+}
+
+/// Builds all programs, and returns their directory. It checks what profiling needs before the first build.
 pub(crate) fn build(
     root: &Path,
-    llvm_profdata: &Path,
+    llvm_profdata: Option<&Path>,
     server_options: &ServerOptions,
 ) -> Result<PathBuf, String> {
+    let llvm_profdata = find_llvm_profdata(root, llvm_profdata)?;
+    check_training(server_options.base_port)?;
     let others = server_options.build(root, "production", &OTHER_PROGRAMS)?;
     let learning = steps::target(root).join("learning");
     let (counts, profile) = (learning.join("counts"), learning.join("kritad.profdata"));
@@ -86,7 +93,7 @@ pub(crate) fn build(
     train(root, &folder, server_options)?;
     train(root, &folder, &server_options.like_a_deployment())?;
 
-    merge(llvm_profdata, &counts, &profile)?;
+    merge(&llvm_profdata, &counts, &profile)?;
     let kritad = build_kritad(root, &learning, &format!("-Cprofile-use={}", profile.display()))?;
     // Use a separate directory, because cargo's next build would overwrite the optimized binary in cargo's output
     // directory.

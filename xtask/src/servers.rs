@@ -87,6 +87,9 @@ impl ServerOptions {
             return folder.canonicalize().map_err(|error| format!("no {}: {error}", folder.display()));
         }
         let mut build = steps::cargo(root, &["build", "--locked", "-p", "krita", "-p", "krita-bench"]);
+        if names.contains(&"init") {
+            build.args(["-p", "krita-init"]);
+        }
         build.args(["--profile", profile]).args(names.iter().flat_map(|name| ["--bin", name]));
         let built = build.stdout(Stdio::null()).status().map_err(|error| format!("no cargo: {error}"))?;
         if !built.success() {

@@ -40,7 +40,11 @@ pub(crate) fn run(root: &Path, seeds: Seeds, release: bool) -> bool {
     }
     arguments.extend(["--", "--nocapture"]);
     println!("seeds {seeds}");
-    match cargo(root, &arguments).env("KRITA_SEEDS", seeds.to_string()).status() {
+    match cargo(root, &arguments)
+        .envs(crate::steps::QUICK_RELEASE)
+        .env("KRITA_SEEDS", seeds.to_string())
+        .status()
+    {
         Ok(status) => status.success(),
         Err(error) => {
             println!("cargo cannot be started: {error}");

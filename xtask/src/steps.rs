@@ -12,6 +12,10 @@ const ONE_OFF_BUILD: [(&str, &str); 3] = [
     ("CARGO_PROFILE_DEV_CODEGEN_UNITS", "1"),
 ];
 
+/// Makes the release profile build faster, for the simulator: it counts work, so it needs no link-time optimization.
+pub(crate) const QUICK_RELEASE: [(&str, &str); 2] =
+    [("CARGO_PROFILE_RELEASE_LTO", "false"), ("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "16")];
+
 /// The result of a step.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum StepResult {
