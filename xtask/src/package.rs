@@ -1,6 +1,6 @@
 //! `cargo xtask package`: builds the release files in `target/package`: an archive of the programs and their
-//! documentation, a Debian package with the same contents, and checksums. It needs binutils, and dpkg-dev for the Debian
-//! package. It uses profile-guided optimization if the machine can. The container image is built from the archive.
+//! documentation, a Debian package with the same contents, and checksums. It needs binutils, and dpkg-dev for the
+//! Debian package. It uses profile-guided optimization if the machine can. The container image uses the archive.
 
 #![allow(clippy::disallowed_methods, reason = "it writes real files and runs the packaging tools")]
 

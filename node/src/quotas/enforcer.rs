@@ -12,7 +12,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_node_api::context::MetaView;
 use krita_node_api::request::{KeyOperation, Write};
-use krita_node_api::responder::Responder;
 use krita_node_api::storage_quotas;
 use krita_node_base::failure::Failure;
 use krita_proto::routing::TIMEOUT_MS_MAX;
@@ -27,13 +26,6 @@ const COPY_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// No request waits longer than this.
 const REMEMBERED_FOR: Duration = Duration::from_millis(TIMEOUT_MS_MAX as u64);
-
-/// A write that a quota rejects. It has no response yet, because another copy of the request may have an outcome.
-pub(crate) struct OverQuota {
-    pub(crate) write: Write,
-    pub(crate) failure: Failure,
-    pub(crate) responder: Responder,
-}
 
 pub(crate) struct Enforcer<R: Runtime> {
     runtime: R,

@@ -11,5 +11,5 @@ mod meter;
 mod tests;
 
 pub(crate) use collector::collect_usage;
-pub(crate) use enforcer::{Enforcer, OverQuota};
+pub(crate) use enforcer::Enforcer;
 pub(crate) use meter::Meter;

@@ -50,8 +50,8 @@ pub(crate) struct CutPlan {
     pub(crate) age_ms: u64,
 }
 
-/// A decision in escrow skips versions to reach its lane. [`CutClock`] allows for this many, so that a long backlog does
-/// not move a cut far ahead of log time.
+/// A decision in escrow skips versions to reach its lane. [`CutClock`] allows for this many, so that a long backlog
+/// does not move a cut far ahead of log time.
 const SKIPPING_ENTRIES_MAX: u64 = 256;
 
 /// A shard's clocks, from which the coordinator chooses the version of a cut.

@@ -9,8 +9,8 @@ use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::core::Core;
-use crate::quotas::OverQuota;
 use crate::unique::needs_check;
+use crate::writes::OverQuota;
 use crate::writes::batch_parts::{KeyGuard, Writes};
 
 /// The path of a single write, for a request that may wait before it takes that path. A quota may reject a retry of the

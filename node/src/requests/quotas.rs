@@ -6,8 +6,8 @@ use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::core::Core;
-use crate::quotas::OverQuota;
 use crate::transaction::Host as _;
+use crate::writes::OverQuota;
 
 /// Responds with the outcome of an earlier copy of the write, or else with the failure. The caller must not hold the
 /// write's keys.

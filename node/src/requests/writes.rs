@@ -13,11 +13,11 @@ use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::core::Core;
-use crate::quotas::OverQuota;
 use crate::replica::Replica;
 use crate::replica::reads::{self, AsOf};
 use crate::transaction::Adds;
 use crate::unique::needs_check;
+use crate::writes::OverQuota;
 
 /// How often a write checks whether a transaction still has its key locked.
 const LOCK_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(5);

@@ -26,12 +26,12 @@ use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Backoff, Instant, Runtime, jitter};
 
 use crate::context::{Handles, LeaderHandle, ReplicaSet};
-use crate::quotas::OverQuota;
 use crate::replica::Replica;
 use crate::replica::patch::{Attempt, Resolved, Retry};
 use crate::transaction::claimant::{Verdict, claim};
 use crate::transaction::{Host, shard_left};
 use crate::unique::view::{KeyView, led_machine};
+use crate::writes::OverQuota;
 use crate::writes::patch::Patcher;
 
 /// The pause between two attempts, before jitter. It lets one of several conflicting writes finish.

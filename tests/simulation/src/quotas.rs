@@ -180,8 +180,8 @@ pub fn waiting_put_fails_after_a_rejection() {
     });
 }
 
-/// Two copies of a write with an idempotency key wait for its key, with another lock between them. The first is applied,
-/// and the quota becomes exceeded while the second still waits. Both get the same response.
+/// Two copies of a write with an idempotency key wait for its key, with another lock between them. The first is
+/// applied, and the quota becomes exceeded while the second still waits. Both get the same response.
 pub fn waiting_retry_returns_the_outcome_of_its_idempotency_key() {
     for (kind, fields) in [("put", r#","value":"1""#), ("patch", r#","json":{"a":1}"#)] {
         run(async move |node| {

@@ -24,8 +24,8 @@ use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, timeout};
 
 use crate::context::{Handles, LeaderHandle, ReplicaSet};
-use crate::quotas::OverQuota;
 use crate::replica::patch::{Resolved, Retry};
+use crate::writes::OverQuota;
 
 mod resolve;
 #[cfg(test)]
