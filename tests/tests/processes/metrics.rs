@@ -71,12 +71,17 @@ fn promtool_accepts_the_metrics(node: &Rest) {
 fn alerts_and_dashboard_use_only_exported_metrics(nodes: &[Rest]) {
     let json = [("Content-Type", "application/json")];
     nodes[0].put("/v1/quotas?prefix=alerts/", &json, br#"{"limit_bytes": 1000000}"#).expect(200);
+    let token = br#"{"grants": [{"prefix": "alerts/", "rights": ["read"]}], "rate": 100}"#;
+    nodes[0].call("POST", "/v1/tokens/alerts", &json, token).expect(200);
     // A queue has metrics only while it has jobs, and only on the leaders of its partitions.
     nodes[0].call("POST", "/v1/queues/alerts/jobs", &json, br#"{"jobs": [{"json": 1}]}"#).expect(200);
-    let Scrape(lines) = wait_until("the job is counted", SETTLED_MAX, || {
-        Some(Scrape::of(nodes)).filter(|scrape| scrape.sum("krita_queue_jobs", &["ready"]) > 0.0)
+    let Scrape(lines) = wait_until("the job and the rate are reported", SETTLED_MAX, || {
+        Some(Scrape::of(nodes)).filter(|scrape| {
+            scrape.sum("krita_queue_jobs", &["ready"]) > 0.0
+                && scrape.sum("krita_token_rate_limit", &[]) > 0.0
+        })
     })
-    .expect("the queue has metrics");
+    .expect("the queue and the token have metrics");
     let exported: BTreeSet<&str> = lines.iter().filter_map(|line| line.split(['{', ' ']).next()).collect();
     let folder = root().join("deploy");
     for file in ["prometheus/krita.rules.yml", "grafana/krita.json"] {
