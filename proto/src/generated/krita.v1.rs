@@ -5611,6 +5611,7 @@ pub struct HistoryPosition {
     #[prost(fixed64, tag = "3")]
     pub transaction: u64,
     /// Counts the recorded changes of the transaction on this shard, in key order, from 0.
+    /// An add in escrow has 0x8000 plus its position among the operations instead.
     #[prost(uint32, tag = "4")]
     pub ordinal: u32,
     /// The part of the ring to read, which the shard must own. Unset = its slice.
