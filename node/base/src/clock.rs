@@ -1,24 +1,24 @@
 //! The source of log time, which leaders write into entries. It stays close to most nodes' clocks, never goes back, and
 //! is not moved by one wrong clock.
 //!
-//! Sessions expire by log time, so a jump of an hour would expire all of them at once. Log time never falls, so it
-//! would also stay ahead for a long time. No single wall clock is therefore trusted. Nodes send their time with every
-//! burst of Raft messages, and each node combines the clocks that it knows, including its own:
+//! Keys and sessions expire by log time, so a jump of an hour would expire many of them at once. Log time never falls,
+//! so it would also stay ahead for a long time. No single wall clock is therefore trusted. Nodes send their time with
+//! every burst of Raft messages, and each node derives the *bounds* of the true time from the clocks that it knows,
+//! including its own, on the assumption that a minority of them is wrong (Marzullo and Owicki 1983).
 //!
-//! - With three or more clocks, it uses the median, so one of them may be arbitrarily wrong.
-//! - With fewer, it follows its monotonic clock. It runs slightly faster or slower only while all known clocks are
-//!   ahead of it, or all are behind.
-//! - Just after its start, it uses the earlier of its first two clocks.
+//! - With enough clocks, both bounds are the median, and the node uses it.
+//! - With fewer, it follows its monotonic clock. It runs slightly faster or slower only while it is out of bounds.
+//! - After its start, it has no time to continue from, so it uses the lower bound until the bounds agree; see [`Trust`].
 
 use std::time::Duration;
 
 use krita_runtime::Instant;
 
-/// With at least this many clocks, the median is used.
-const MEDIAN_CLOCKS_MIN: usize = 3;
+/// The most clocks that are assumed to be wrong at once, however large the cluster is.
+const WRONG_CLOCKS_MAX: usize = 2;
 
-/// For this long after a node starts, it trusts its own clock no more than the clock of the first peer that it reaches.
-const STARTUP_PERIOD: Duration = Duration::from_secs(10);
+/// Clocks agree if they differ by at most this many milliseconds.
+pub const AGREEMENT_MS: u64 = 2_000;
 
 /// How often clocks are compared.
 const SET_INTERVAL: Duration = Duration::from_millis(100);
@@ -35,15 +35,57 @@ const AHEAD_DIVISOR: u32 = 2;
 pub struct Clock {
     set_ms: u64,
     at: Instant,
-    /// The highest number of clocks that an adjustment has used so far.
-    clocks_max: usize,
-    began: Instant,
+    trust: Trust,
+}
+
+/// How far other nodes have confirmed a core's time since it started.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Trust {
+    /// The core has not compared clocks yet. It does so before it serves.
+    Starting,
+    /// No other member has been reached. The time may be ahead, so it must not enter a log.
+    Alone,
+    /// The known clocks disagree, and too few are known to tell which is wrong. The time is not ahead, but it may be
+    /// behind, and jump forward later. That would shorten a TTL that was set now.
+    Disputed,
+    /// The time has been within the bounds of agreeing clocks. This state is final.
+    Confirmed,
+}
+
+/// The input of an adjustment.
+#[derive(Clone, Copy, Debug)]
+pub struct Readings<'a> {
+    /// This node's wall clock.
+    pub wall_ms: u64,
+    /// Each reachable peer's offset from it.
+    pub ahead_ms: &'a [i64],
+    /// The number of members, including this node.
+    pub members: usize,
+    /// The latest time in this core's logs. It matters only until the time is confirmed.
+    pub logged_ms: u64,
+}
+
+impl Readings<'_> {
+    /// The bounds of the true time, and whether they are the median.
+    fn bounds_ms(self) -> (u64, u64, bool) {
+        let offsets = self.ahead_ms.iter().chain(&[0]);
+        let mut clocks: Vec<u64> = offsets.map(|ahead| self.wall_ms.saturating_add_signed(*ahead)).collect();
+        clocks.sort_unstable();
+        let last = clocks.len() - 1;
+        let wrong = (self.members.saturating_sub(1) / 2).clamp(1, WRONG_CLOCKS_MAX);
+        match last >= 2 * wrong {
+            // Of two medians, use the earlier: log time can catch up later, but it cannot go back.
+            true => (clocks[last / 2], clocks[last / 2], true),
+            // Among any `wrong + 1` clocks, one is right.
+            false => (clocks[last.saturating_sub(wrong)], clocks[wrong.min(last)], false),
+        }
+    }
 }
 
 impl Clock {
     /// Starts at the wall clock's time.
     pub fn new(now: Instant, wall_ms: u64) -> Self {
-        Self { set_ms: wall_ms, at: now, clocks_max: 1, began: now }
+        Self { set_ms: wall_ms, at: now, trust: Trust::Starting }
     }
 
     /// The time now, in milliseconds since 1970.
@@ -51,9 +93,21 @@ impl Clock {
         self.set_ms.saturating_add(milliseconds(now.since(self.at)))
     }
 
-    /// Whether the node started less than ten seconds ago.
-    pub fn is_starting(self, now: Instant) -> bool {
-        now.since(self.began) < STARTUP_PERIOD
+    /// How far other nodes have confirmed the time.
+    pub fn trust(self) -> Trust {
+        self.trust
+    }
+
+    /// The time up to which a reading of this clock may advance a log. At 0, the log continues from its own time.
+    #[inline]
+    pub fn for_log_ms(self, reading_ms: u64) -> u64 {
+        if self.trust == Trust::Alone { 0 } else { reading_ms }
+    }
+
+    /// Whether log time may be behind, and jump forward when more clocks become known.
+    #[inline]
+    pub fn may_be_behind(self) -> bool {
+        matches!(self.trust, Trust::Alone | Trust::Disputed)
     }
 
     /// Whether the next adjustment is due.
@@ -61,38 +115,33 @@ impl Clock {
         now.since(self.at) >= SET_INTERVAL
     }
 
-    /// Adjusts the clock. `wall_ms` is this node's wall clock, and `ahead_ms` has each reachable peer's offset from it.
-    /// `log_ms` is the log time, which matters only at startup (see [`Self::is_starting`]).
+    /// Adjusts the clock.
     #[must_use]
-    pub fn set(
-        self,
-        now: Instant,
-        wall_ms: u64,
-        log_ms: u64,
-        ahead_ms: impl IntoIterator<Item = i64>,
-    ) -> Self {
-        let mut latest_ahead_ms = 0;
-        let (median_ms, clocks) = median_ahead_ms(
-            ahead_ms.into_iter().inspect(|ahead| latest_ahead_ms = latest_ahead_ms.max(*ahead)),
-        );
-        let steady = self.now_ms(now);
-        let median_time_ms = wall_ms.saturating_add_signed(median_ms);
-        // The log reflects the time of most nodes, so a clock that is far behind it is wrong.
-        let is_first_peer = clocks > self.clocks_max
-            && self.is_starting(now)
-            && median_time_ms.saturating_add(STEP_MS) >= log_ms;
-        let set_ms = match clocks >= MEDIAN_CLOCKS_MIN || is_first_peer {
-            true => median_time_ms,
-            false => {
-                let slew_max = (steady - self.set_ms) as i64 / SLEW_DIVISOR;
-                // Either of the two clocks may be wrong. Following the slower one is unsafe too: time would jump
-                // forward when a third clock becomes reachable again.
-                let target_ms = steady.clamp(median_time_ms, wall_ms.saturating_add_signed(latest_ahead_ms));
-                let error = target_ms.wrapping_sub(steady) as i64;
-                steady.saturating_add_signed(error.clamp(-slew_max, slew_max))
-            }
+    pub fn set(self, now: Instant, readings: Readings<'_>) -> Self {
+        let (low_ms, high_ms, is_median) = readings.bounds_ms();
+        let steady_ms = self.now_ms(now);
+        let (clocks, is_confirmed) = (readings.ahead_ms.len() + 1, self.trust == Trust::Confirmed);
+        // The log has only times that were not ahead, so a clock that is far behind it is wrong.
+        let is_behind_log = |time_ms: u64| time_ms.saturating_add(STEP_MS) < readings.logged_ms;
+        let (set_ms, trust) = if is_median {
+            (low_ms, Trust::Confirmed)
+        } else if clocks == 1 && readings.members > 1 {
+            (steady_ms, if is_confirmed { Trust::Confirmed } else { Trust::Alone })
+        } else if is_confirmed {
+            // Either bound may be wrong. Following the lower one is unsafe too: time would jump forward when another
+            // clock becomes reachable again.
+            let slew_max = (steady_ms - self.set_ms) as i64 / SLEW_DIVISOR;
+            let error = steady_ms.clamp(low_ms, high_ms).wrapping_sub(steady_ms) as i64;
+            (steady_ms.saturating_add_signed(error.clamp(-slew_max, slew_max)), Trust::Confirmed)
+        } else if clocks == 2 && is_behind_log(low_ms) && !is_behind_log(high_ms) {
+            (high_ms, Trust::Confirmed)
+        } else if high_ms - low_ms <= AGREEMENT_MS || clocks >= readings.members {
+            // A cluster of two has no third clock that could make the time jump.
+            (low_ms, Trust::Confirmed)
+        } else {
+            (low_ms, Trust::Disputed)
         };
-        Self { set_ms, at: now, clocks_max: self.clocks_max.max(clocks), began: self.began }
+        Self { set_ms, at: now, trust }
     }
 }
 
@@ -177,54 +226,90 @@ mod tests {
         Instant::from_nanoseconds(milliseconds * 1_000_000)
     }
 
+    /// The true time at the instant 0.
+    const START_MS: i64 = 100 * HOUR;
+
+    /// A node among `members`, whose log ends `idle_ms` before its start.
+    struct Node {
+        clock: Clock,
+        members: usize,
+        idle_ms: i64,
+    }
+
+    impl Node {
+        fn start(members: usize, error_ms: i64, idle_ms: i64) -> Self {
+            Self { clock: Clock::new(at(0), (START_MS + error_ms) as u64), members, idle_ms }
+        }
+
+        /// Compares clocks with these errors, the node's own first. Returns the error of the result, and its trust.
+        fn compare(&mut self, now_ms: u64, errors_ms: &[i64]) -> (i64, Trust) {
+            let true_ms = START_MS + now_ms as i64;
+            let ahead_ms: Vec<i64> = errors_ms[1..].iter().map(|error| error - errors_ms[0]).collect();
+            let readings = Readings {
+                wall_ms: (true_ms + errors_ms[0]) as u64,
+                ahead_ms: &ahead_ms,
+                members: self.members,
+                logged_ms: (START_MS - self.idle_ms) as u64,
+            };
+            self.clock = self.clock.set(at(now_ms), readings);
+            (self.clock.now_ms(at(now_ms)) as i64 - true_ms, self.clock.trust())
+        }
+    }
+
     #[test]
     fn one_wrong_clock_of_three_is_ignored() {
-        for others in [[HOUR, 3], [-HOUR, 3], [3, 5]] {
-            let clock = Clock::new(at(0), 1_000_000).set(at(1_000), 1_001_000, 0, others);
-            let time_ms = clock.now_ms(at(2_000));
-            assert!(time_ms.abs_diff(1_002_000) <= 5, "{time_ms} beside {others:?}");
+        for errors in [[0, HOUR, 0], [0, -HOUR, 0], [HOUR, 0, 0], [-HOUR, 0, 0]] {
+            assert_eq!(Node::start(3, errors[0], 0).compare(1_000, &errors), (0, Trust::Confirmed));
         }
-        // This node's own clock is wrong from the start.
-        let clock = Clock::new(at(0), 9_000_000).set(at(1_000), 9_001_000, 0, [-8_000_000, -8_000_002]);
-        assert_eq!(clock.now_ms(at(1_000)), 1_001_000);
     }
 
     #[test]
-    fn earlier_of_two_clocks_is_used_at_startup() {
-        let hour = HOUR as u64;
-        let clock = Clock::new(at(0), hour).set(at(1_000), hour + 1_000, 0, [-HOUR]);
-        assert_eq!(clock.now_ms(at(1_000)), 1_000);
-        let clock = clock.set(at(2_000), hour + 2_000, 0, [-HOUR]);
-        assert_eq!(clock.now_ms(at(2_000)), 2_000, "from then on it runs steadily");
-        let clock =
-            clock.set(at(3_000), hour + 3_000, 0, []).set(at(4_000), hour + 4_000, 0, [-HOUR, -HOUR + 5]);
-        assert_eq!(clock.now_ms(at(4_000)), 4_005);
-        // The log time shows that the other clock is behind.
-        let clock = Clock::new(at(0), hour).set(at(1_000), hour + 1_000, hour, [-HOUR]);
-        assert_eq!(clock.now_ms(at(1_000)), hour + 1_000);
+    fn fast_clock_never_enters_the_log_however_late_the_peers_start() {
+        let mut node = Node::start(3, HOUR, 0);
+        assert_eq!(node.compare(60_000, &[HOUR]).1, Trust::Alone);
+        assert_eq!(node.clock.for_log_ms(7), 0);
+        assert_eq!(node.compare(61_000, &[HOUR, 0]), (0, Trust::Disputed));
+        assert_eq!(node.compare(62_000, &[HOUR, 0, 0]), (0, Trust::Confirmed));
     }
 
     #[test]
-    fn time_follows_a_jump_of_two_clocks_only_if_both_jump() {
-        let start_ms = 10 * HOUR;
-        for (own, peer, moved) in
-            [(HOUR, 0, 0), (-HOUR, 0, 0), (0, HOUR, 0), (0, -HOUR, 0), (HOUR, HOUR, 2_000)]
-        {
-            let wall_ms = (start_ms + 20_000 + own) as u64;
-            let clock = Clock::new(at(0), start_ms as u64).set(at(20_000), wall_ms, 0, [peer - own]);
-            assert_eq!(clock.now_ms(at(20_000)) as i64, start_ms + 20_000 + moved, "errors {own} and {peer}");
+    fn slow_clock_is_disputed_unless_the_log_refutes_it() {
+        for errors in [[0, -HOUR], [-HOUR, 0]] {
+            assert_eq!(Node::start(3, errors[0], 0).compare(1_000, &errors), (0, Trust::Confirmed));
+            assert_eq!(Node::start(3, errors[0], 2 * HOUR).compare(1_000, &errors), (-HOUR, Trust::Disputed));
+        }
+    }
+
+    #[test]
+    fn two_wrong_clocks_of_five_do_not_outvote_a_right_one() {
+        let mut node = Node::start(5, 0, 0);
+        assert_eq!(node.compare(1_000, &[0, HOUR, HOUR]), (0, Trust::Disputed));
+        assert_eq!(node.compare(2_000, &[0, HOUR, HOUR, 0, 0]), (0, Trust::Confirmed));
+        assert_eq!(node.compare(9_000, &[0, HOUR, HOUR]), (0, Trust::Confirmed));
+    }
+
+    #[test]
+    fn confirmed_time_moves_only_if_two_clocks_jump() {
+        let jumps: [(&[i64], i64); 6] = [
+            (&[HOUR], 0),
+            (&[HOUR, 0], 0),
+            (&[-HOUR, 0], 0),
+            (&[0, HOUR], 0),
+            (&[0, -HOUR], 0),
+            (&[HOUR, HOUR], 2_000),
+        ];
+        for (errors, moved) in jumps {
+            let mut node = Node::start(3, 0, 0);
+            node.compare(0, &[0, 0]);
+            assert_eq!(node.compare(20_000, errors), (moved, Trust::Confirmed), "{errors:?}");
         }
     }
 
     #[test]
     fn single_node_follows_a_clock_jump_slowly() {
-        let clock = Clock::new(at(0), 1_000_000).set(at(1_000), 1_001_000, 0, []);
-        assert_eq!(clock.now_ms(at(2_000)), 1_002_000);
-        let clock = clock.set(at(2_000), 1_002_000 + HOUR as u64, 0, []);
-        assert_eq!(clock.now_ms(at(2_000)), 1_002_100);
-        let clock = clock.set(at(3_000), 1_003_000, 0, [0]);
-        assert_eq!(clock.now_ms(at(3_000)), 1_003_000, "it is right again");
-        assert_eq!(clock.set(at(4_000), 0, 0, []).now_ms(at(4_000)), 1_003_900);
+        let mut node = Node::start(1, 0, 0);
+        let steps = [(1_000, 0), (2_000, HOUR), (3_000, 0), (4_000, -HOUR)];
+        assert_eq!(steps.map(|(now_ms, error)| node.compare(now_ms, &[error]).0), [0, 100, 0, -100]);
     }
 
     #[test]

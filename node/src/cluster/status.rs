@@ -152,6 +152,7 @@ impl<R: Runtime> StatusReporter<R> {
             status.replication_factor_target = factor::target(&cluster.state) as u32;
             status.archive = cluster.state.archive.status(self.clock.now_ms());
             status.waits = self.waits(&cluster);
+            status.problems.extend(self.clock.problem(&self.peers));
             status.problems.extend(self.meta.gossip_view().problems(self.runtime.now()));
         }
         let config = self.running.status();

@@ -54,11 +54,7 @@ impl<R: Runtime> Core<R> {
         }
         let news = self.peers.tick(now);
         if self.clock.is_due(now) {
-            self.clock.adjust(now, self.peers.clocks_ahead_ms(), || {
-                let guard = self.replicas.serving();
-                let replicas = guard.iter().flat_map(|serving| serving.replicas.values());
-                replicas.map(|replica| replica.machine().log_time_ms()).max().unwrap_or(0)
-            });
+            self.clock.adjust(&self.peers, &self.replicas);
         }
         let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return false };

@@ -93,6 +93,10 @@ impl<R: Runtime> PeerHandler for CoreBackend<R> {
         if let Some(election_timeout) = news.promise {
             self.replication.timing.on_promise(node_number, election_timeout);
         }
+        if !self.clock.is_confirmed() {
+            // These messages may elect a leader here, which needs the time before the next tick.
+            self.clock.adjust(&self.peers, &self.replicas);
+        }
         if news.has_restarted {
             self.on_peer_restart(peer);
         }

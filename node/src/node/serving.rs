@@ -65,6 +65,8 @@ impl<R: Runtime> Core<R> {
         // Apply the metadata that core 0 has already sent. On core 0, publish the metadata that was restored from disk.
         self.replication.metadata.reload(&**self);
         self.replication.metadata.publish(&**self);
+        // No request has been served yet, so this node's own clock cannot have entered a log unchecked.
+        self.clock.adjust(&self.peers, &self.replicas);
         self.repair.lost_writes.check_early_reports();
         self.replication.group_commit.publish_log_marks();
         self.replicas.set_status(condition::SERVING.to_owned(), Vec::new());

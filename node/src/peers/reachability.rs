@@ -65,6 +65,11 @@ impl<R: Runtime> Peers<R> {
         self.state.borrow().contacts.of_node(node_number).map(|contact| contact.at).max()
     }
 
+    /// The number of members, including this node.
+    pub(crate) fn member_count(&self) -> usize {
+        self.state.borrow().members.others().len() + 1
+    }
+
     /// How far each live peer's wall clock is ahead of this node's.
     pub(crate) fn clocks_ahead_ms(&self) -> Vec<i64> {
         let state = self.state.borrow();

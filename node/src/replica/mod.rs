@@ -156,6 +156,7 @@ impl<R: Runtime> Replica<R> {
             lifecycle: &self.lifecycle,
             machine: &self.state.machine,
             load: &self.state.source.load,
+            clock: &self.state.source.clock,
             log_time: &mut self.state.log_time,
             proposals: &mut self.proposals,
             history: self.role.as_mut().map(|role| &mut role.history),

@@ -3,10 +3,12 @@
 //! Each proposal gets its log time here. Its waiter is then stored in [`Proposals`] until the entry is applied, or
 //! failed at once if Raft rejects the entry.
 
+use std::cell::Cell;
+
 use futures_channel::oneshot;
 use krita_node_api::request::{Action, ClientRequest, Condition, KeyOperation, Write, request_id};
 use krita_node_api::responder::Responder;
-use krita_node_base::clock::LogTime;
+use krita_node_base::clock::{Clock, LogTime};
 use krita_node_base::failure::Failure;
 use krita_node_base::wire::Payload;
 use krita_node_machine::command::WriteCommand;
@@ -35,6 +37,7 @@ pub(crate) struct Proposer<'a> {
     pub(super) lifecycle: &'a ReplicaLifecycle,
     pub(super) machine: &'a ShardMachine,
     pub(super) load: &'a Load,
+    pub(super) clock: &'a Cell<Clock>,
     pub(super) log_time: &'a mut LogTime,
     pub(super) proposals: &'a mut Proposals,
     /// `None` unless the replica has the leader's role.
@@ -72,7 +75,10 @@ impl Proposer<'_> {
             return responder.fail(&failure);
         }
         let (now, identity) = (stamp.now, write.identity());
-        let log_time_ms = self.log_time.next(now, self.machine.log_time_ms(), stamp.clock_ms);
+        if let Err(failure) = self.check_ttls(write.operations.iter().map(|operation| &operation.action)) {
+            return responder.fail(&failure);
+        }
+        let log_time_ms = self.next_log_time_ms(stamp);
         let gets = write.operations.iter().filter(|operation| matches!(operation.action, Action::Get));
         gets.for_each(|get| self.load.count_key(&get.key));
         let (command, shape) = match build_command(write, log_time_ms, stamp.feature, self.machine) {
@@ -116,11 +122,15 @@ impl Proposer<'_> {
             return waiter.fail(failure);
         }
         let now = stamp.now;
-        let log_time_ms = self.log_time.next(now, self.machine.log_time_ms(), stamp.clock_ms);
+        let log_time_ms = self.next_log_time_ms(stamp);
         // Count no load for a commit, whose keys were counted when they were prepared, or for an import, which no
         // client has requested.
         let is_load = !matches!(step, Step::Finish { .. } | Step::Transfer(_));
         if is_load && let Err(failure) = check_index_entries(self.machine, &operations) {
+            return waiter.fail(failure);
+        }
+        if is_load && let Err(failure) = self.check_ttls(operations.iter().map(|operation| &operation.action))
+        {
             return waiter.fail(failure);
         }
         let has_digest = stamp.feature >= Feature::TransactionDigests.version() && request.digest != 0;
@@ -190,6 +200,36 @@ impl Proposer<'_> {
         match self.append(now, command) {
             Ok(at) => self.proposals.push(now, at, deadline, waiter),
             Err(error) => waiter.fail(self.group.propose_failure(error)),
+        }
+    }
+
+    #[inline]
+    fn next_log_time_ms(&mut self, stamp: Stamp) -> u64 {
+        self.log_time.next(stamp.now, self.machine.log_time_ms(), self.clock.get().for_log_ms(stamp.clock_ms))
+    }
+
+    /// Rejects a TTL that a later correction of log time could cut short. A lease is safe, because it also needs its
+    /// whole TTL on a monotonic clock.
+    #[inline]
+    fn check_ttls<'a, V: 'a>(
+        &self,
+        mut actions: impl Iterator<Item = &'a command::Action<V>>,
+    ) -> Result<(), Failure> {
+        use command::Action::{Add, PutExpiring, Touch};
+        let has_ttl = |action: &command::Action<V>| {
+            matches!(
+                action,
+                PutExpiring(_, command::Expiry::After { .. })
+                    | Touch { ttl_ms: Some(_) }
+                    | Add { ttl_ms: Some(_), .. }
+            )
+        };
+        match self.clock.get().may_be_behind() && actions.any(has_ttl) {
+            true => Err(Failure::unavailable(
+                "cannot set a TTL: no other node has confirmed the leader's clock; correct the clocks, or start the \
+                 other nodes",
+            )),
+            false => Ok(()),
         }
     }
 

@@ -108,7 +108,7 @@ impl<R: Runtime> ShardState<R> {
     /// The log time that the next command would get if this replica were the leader.
     pub(crate) fn log_time_at(&self, now: Instant, clock_ms: u64) -> u64 {
         let mut log_time = self.log_time;
-        log_time.next(now, self.machine.log_time_ms(), clock_ms)
+        log_time.next(now, self.machine.log_time_ms(), self.source.clock.get().for_log_ms(clock_ms))
     }
 
     /// Calls [`Self::log_time_at`] with the time of the core's clock.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use krita_node::base::clock::AGREEMENT_MS;
 use krita_runtime::sim::{HostId, Random};
 use krita_tests::expiry::keys::Tolerance;
 
@@ -29,7 +30,6 @@ pub(crate) enum Clocks {
 /// The clock errors that were injected so far.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Errors {
-    duration: Duration,
     was_behind: bool,
 }
 
@@ -38,18 +38,18 @@ impl Clocks {
         [Self::Right, Self::MinorityWrong, Self::MajorityWrong][random.index(3)]
     }
 
-    /// Returns how far the clock errors may shift an expiry time. An isolated node adjusts its time towards its own
-    /// clock, by a tenth of the elapsed time. A node that starts with only one peer uses the earlier of the two clocks,
-    /// even if that clock is wrong.
+    /// Returns how far the clock errors may shift an expiry time. A node that starts with only one peer uses the
+    /// earlier of the two clocks if they agree, even if that clock is slightly wrong.
     pub(crate) fn tolerance(self, errors: Errors, restarts: u64) -> Tolerance {
         match self {
             Self::Right => Tolerance { early: SKEW_MAX, late: SKEW_MAX },
             Self::MinorityWrong if !errors.was_behind || restarts == 0 => {
-                Tolerance { early: SKEW_MAX + errors.duration / 10, late: Duration::from_secs(3) }
+                Tolerance { early: SKEW_MAX, late: Duration::from_secs(3) }
             }
-            Self::MinorityWrong | Self::MajorityWrong => {
-                Tolerance { early: Duration::MAX, late: Duration::MAX }
+            Self::MinorityWrong => {
+                Tolerance { early: SKEW_MAX + Duration::from_millis(AGREEMENT_MS), late: Duration::MAX }
             }
+            Self::MajorityWrong => Tolerance { early: Duration::MAX, late: Duration::MAX },
         }
     }
 
@@ -71,17 +71,14 @@ pub(crate) async fn disturb(client: Client, mut hosts: Vec<HostId>) {
         hosts.remove(client.random().index(hosts.len()));
     }
     let signs: &[i64] = if client.random().chance(0.5) { &[1, 1, 0] } else { &[1, 1, -1, -1, 0] };
-    let (mut error_ms, mut since) = (0, client.now());
+    let mut error_ms = 0;
     let mut set_error = |to_ms: i64| {
         tracing::info!(?hosts, to_ms, "clock error");
         let mut errors = client.world.clock_errors.get();
         errors.was_behind |= to_ms < 0;
-        if error_ms != 0 {
-            errors.duration += client.now() - since;
-        }
         client.world.clock_errors.set(errors);
         hosts.iter().for_each(|host| client.worker.scene.simulation.step_wall_clock(*host, to_ms - error_ms));
-        (error_ms, since) = (to_ms, client.now());
+        error_ms = to_ms;
     };
     while client.phase() == Phase::Faults {
         client.pause(200, 1_500).await;
