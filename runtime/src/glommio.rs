@@ -42,7 +42,7 @@ pub use network::{GlommioHandoff, GlommioListener, GlommioStream};
 pub use preflight::{Preflight, PreflightError, preflight};
 pub use signals::{Signal, Signals, signals};
 pub use start::{JoinError, NodeHandle, NodeOptions, StartError, block_on, start};
-pub use watchdog::CoreHealth;
+pub use watchdog::{CoreHealth, exit_on_hung_core};
 
 use executor::EventLoop;
 use network::ListenerRegistry;

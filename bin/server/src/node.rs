@@ -15,8 +15,8 @@ use krita_node::{
     Addresses, Build, CoreMessage, NodeInput, Reload, StopSignal, claim_directory, run_core, run_first_core,
 };
 use krita_runtime::glommio::{
-    GlommioHandoff, GlommioMesh, GlommioRuntime, NodeOptions, Preflight, Signal, Signals, preflight, signals,
-    start, unpin_thread,
+    GlommioHandoff, GlommioMesh, GlommioRuntime, NodeOptions, Preflight, Signal, Signals, exit_on_hung_core,
+    preflight, signals, start, unpin_thread,
 };
 use krita_runtime::{CoreId, Disk, Runtime, Spawn, TaskClass};
 use kritaclient::Profile;
@@ -83,6 +83,7 @@ pub fn run(arguments: &NodeArguments, build: Build) -> Result<(), Failure> {
     let hint = hint(arguments.config.as_deref(), &config);
     let descriptors = krita_node::Descriptors::new(machine.open_files);
     let host_name = fs::read_to_string("/proc/sys/kernel/hostname").ok().map(|name| name.trim().to_owned());
+    exit_on_hung_core(exit_fatally);
     let input = NodeInput {
         config,
         certificates,

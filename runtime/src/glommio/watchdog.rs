@@ -2,10 +2,13 @@
 //!
 //! The wake-ups are called *beats*. A core that has not answered one although it runs no task may have been parked by
 //! glommio with tasks ready. No waker ends that sleep, so the watchdog interrupts it with a signal.
+//!
+//! A core that answers no beat for many seconds is *hung*. Only a restart helps, so the watchdog then calls the
+//! program's handler.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::{Poll, Waker};
 use std::thread;
 use std::time::Duration;
@@ -21,6 +24,23 @@ const BEAT_INTERVAL_OVERDUE: Duration = Duration::from_millis(20);
 
 /// A core that takes longer than this to answer a beat is logged and counted as stalled.
 const STALL: Duration = Duration::from_millis(200);
+
+/// A core is hung after this many visits without an answer, which take at least 10 s. The watchdog counts its own
+/// visits rather than time, so a paused process or machine does not count.
+const HUNG_AFTER_VISITS: u32 = 500;
+
+/// A thread that computes may be in a long step, which a restart would only repeat. It gets this many times as long.
+const COMPUTING_FACTOR: u32 = 6;
+
+/// How long the handler may take. It may need a lock that the hung core holds.
+const HANDLER_SECONDS_MAX: u32 = 5;
+
+static HANG_HANDLER: OnceLock<fn(&str) -> !> = OnceLock::new();
+
+/// Makes the watchdog end the process through `exit` when a core is hung. `exit` receives the reason.
+pub fn exit_on_hung_core(exit: fn(&str) -> !) {
+    HANG_HANDLER.get_or_init(|| exit);
+}
 
 /// The value of `current` while no task is being polled.
 const NO_TASK: u32 = u32::MAX;
@@ -132,6 +152,9 @@ struct Watched {
     beat: Arc<CoreBeat>,
     requested_at: Instant,
     warned: bool,
+    /// The visits since the last answer, and how many of them found the thread blocked or stopped.
+    visits_missed: u32,
+    visits_blocked: u32,
 }
 
 /// Starts the watchdog of a node. It ends once every core has ended.
@@ -139,7 +162,13 @@ pub(crate) fn start(beats: &[Arc<CoreBeat>]) -> std::io::Result<()> {
     signals::allow_interrupts()?;
     let mut cores: Vec<Watched> = beats
         .iter()
-        .map(|beat| Watched { beat: Arc::clone(beat), requested_at: clock::now(), warned: false })
+        .map(|beat| Watched {
+            beat: Arc::clone(beat),
+            requested_at: clock::now(),
+            warned: false,
+            visits_missed: 0,
+            visits_blocked: 0,
+        })
         .collect();
     thread::Builder::new().name("krita-watchdog".into()).spawn(move || {
         helper::unpin_thread();
@@ -166,7 +195,9 @@ impl Watched {
         let is_overdue = self.beat.answered.load(Ordering::Acquire) < requested;
         if is_overdue {
             self.record_stall(now.since(self.requested_at));
+            self.exit_if_hung(now.since(self.requested_at));
         } else {
+            (self.visits_missed, self.visits_blocked) = (0, 0);
             if self.warned {
                 let longest_ms = self.beat.stall_longest_us.load(Ordering::Relaxed) / 1000;
                 tracing::warn!(core = %self.beat.core, longest_ms, "a stalled core has resumed");
@@ -181,6 +212,28 @@ impl Watched {
             signals::interrupt(thread);
         }
         is_overdue
+    }
+
+    fn exit_if_hung(&mut self, waiting: Duration) {
+        let Some(exit) = HANG_HANDLER.get() else { return };
+        // A core that has never answered is still starting.
+        if self.beat.answered.load(Ordering::Relaxed) == 0 {
+            return;
+        }
+        self.visits_missed += 1;
+        self.visits_blocked += u32::from(!is_runnable(self.beat.thread.load(Ordering::Acquire)));
+        if self.visits_blocked >= HUNG_AFTER_VISITS
+            || self.visits_missed >= COMPUTING_FACTOR * HUNG_AFTER_VISITS
+        {
+            let _ = thread::Builder::new().spawn(|| {
+                thread::sleep(Duration::from_secs(HANDLER_SECONDS_MAX.into()));
+                std::process::abort();
+            });
+            let (core, seconds, task) = (self.beat.core, waiting.as_secs(), self.beat.current_name());
+            exit(&format!(
+                "{core} has been hung for {seconds} s (task: {task}); exiting so that the node is restarted"
+            ));
+        }
     }
 
     fn record_stall(&mut self, waiting: Duration) {
@@ -200,6 +253,13 @@ impl Watched {
             );
         }
     }
+}
+
+/// Whether a thread of this process runs or waits for a CPU. True if that is unknown.
+fn is_runnable(thread: i32) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/self/task/{thread}/stat")).unwrap_or_default();
+    // The state follows the thread's name, which is in parentheses.
+    status.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with('R'))
 }
 
 #[cfg(test)]
