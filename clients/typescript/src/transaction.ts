@@ -29,6 +29,7 @@ import {
   ttlOf,
 } from './operations.js';
 import { Changes, type PatchOptions } from './patch.js';
+import { PendingCalls, missingAwait } from './pending.js';
 import { RangeQuery } from './queries.js';
 import { type ItemOptions, type MatchOptions, selectionOf, shapeOf } from './selection.js';
 
@@ -40,54 +41,71 @@ export interface GetForUpdate {
   forUpdate?: boolean;
 }
 
+/** A result takes up to three microtasks to pass through each async function between the client and a helper. */
+const HELPER_MICROTASKS = 32;
+
 /**
  * One attempt of `transact`. Reads see its own writes, which are buffered until the commit. Conditions refer to a key
  * as it was before the transaction. It is valid only while the transaction's function runs.
  */
 export class Transaction {
   readonly #attempt: Attempt;
+  readonly #calls = new PendingCalls();
   #hasEnded = false;
-  /** The calls that read a key and have yet to write it. */
-  #updating = 0;
+  #wasUsedLate = false;
 
   /** @internal */
   constructor(attempt: Attempt) {
     this.#attempt = attempt;
   }
 
-  async get(key: Data, options: GetForUpdate = {}): Promise<Entry | undefined> {
-    return (await this.getMany([key], options))[0];
+  get(key: Data, options: GetForUpdate = {}): Promise<Entry | undefined> {
+    return this.track(async () => {
+      return (await this.#get([key], options))[0];
+    });
   }
 
-  async getJson<T = unknown>(key: Data, options: GetForUpdate & JsonOptions = {}): Promise<T | undefined> {
-    return (await this.get(key, options))?.json<T>(options);
+  getJson<T = unknown>(key: Data, options: GetForUpdate & JsonOptions = {}): Promise<T | undefined> {
+    return this.track(async () => {
+      return (await this.#get([key], options))[0]?.json<T>(options);
+    });
   }
 
   /** Reads many keys in few round trips. */
-  async getMany(keys: Iterable<Data>, { forUpdate = false }: GetForUpdate = {}): Promise<(Entry | undefined)[]> {
-    return this.#read((attempt) => attempt.get(checkedKeys(keys), forUpdate));
+  getMany(keys: Iterable<Data>, options: GetForUpdate = {}): Promise<(Entry | undefined)[]> {
+    return this.track(async () => {
+      return this.#get(keys, options);
+    });
   }
 
   /** Returns a range, of at most 100,000 keys. The transaction runs again if the range changes before the commit. */
-  async scan<T = unknown>(range: KeyRange, options: TransactionScanOptions = {}): Promise<Entry<T>[]> {
-    if (options.limit !== undefined) natural(options.limit, 'limit');
-    return this.#read((attempt) => attempt.scan(withoutPrefix(checkedRange(range)), options));
+  scan<T = unknown>(range: KeyRange, options: TransactionScanOptions = {}): Promise<Entry<T>[]> {
+    return this.track(async () => {
+      if (options.limit !== undefined) natural(options.limit, 'limit');
+      return this.#read((attempt) => attempt.scan(withoutPrefix(checkedRange(range)), options));
+    });
   }
 
   /** Returns up to 100,000 matches. The transaction runs again if they change before the commit. */
-  async query<T = unknown>(range: KeyRange, options: TransactionQueryOptions<T> = {}): Promise<Entry<T>[]> {
-    const limit = options.limit === undefined ? Infinity : natural(options.limit, 'limit');
-    return this.#query(range, options, (query) => query.items(shapeOf(options), limit));
+  query<T = unknown>(range: KeyRange, options: TransactionQueryOptions<T> = {}): Promise<Entry<T>[]> {
+    return this.track(async () => {
+      const limit = options.limit === undefined ? Infinity : natural(options.limit, 'limit');
+      return this.#query(range, options, (query) => query.items(shapeOf(options), limit));
+    });
   }
 
   /** Counts the matches. The transaction runs again if their number changes before the commit. */
-  async count<T = unknown>(range: KeyRange, options: MatchOptions<T> = {}): Promise<number> {
-    return this.#query(range, options, (query) => query.count());
+  count<T = unknown>(range: KeyRange, options: MatchOptions<T> = {}): Promise<number> {
+    return this.track(async () => {
+      return this.#query(range, options, (query) => query.count());
+    });
   }
 
   /** Aggregates the matches. The transaction runs again if the result changes before the commit. */
-  async aggregate<T = unknown>(range: KeyRange, options: MatchOptions<T> & Measures<T> = {}): Promise<Group[]> {
-    return this.#query(range, options, (query) => query.aggregate(new Aggregation(options)));
+  aggregate<T = unknown>(range: KeyRange, options: MatchOptions<T> & Measures<T> = {}): Promise<Group[]> {
+    return this.track(async () => {
+      return this.#query(range, options, (query) => query.aggregate(new Aggregation(options)));
+    });
   }
 
   put(key: Data, value: Data, options: Condition & Expiry = {}): void {
@@ -109,22 +127,24 @@ export class Transaction {
   }
 
   /** Reads a key and writes it back with a patch applied. With an `Increment`, it reads the key for update. */
-  async patch(key: Data, patch: object, { ifExists, ttl }: PatchOptions = {}): Promise<void> {
-    const [changes, expiry] = [new Changes(patch), ttl === undefined ? { keep_ttl: true } : { ttl: ttlOf(ttl) }];
-    await this.#update(key, changes.hasIncrements, (entry, valid) => {
-      if (ifExists && !entry) throw conditionFailed(valid, 0);
-      this.#replace(valid, changes.apply(valid, entry?.json({ decimals: true })), expiry);
+  patch(key: Data, patch: object, { ifExists, ttl }: PatchOptions = {}): Promise<void> {
+    return this.track(async () => {
+      const [changes, expiry] = [new Changes(patch), ttl === undefined ? { keep_ttl: true } : { ttl: ttlOf(ttl) }];
+      await this.#update(key, changes.hasIncrements, (entry, valid) => {
+        if (ifExists && !entry) throw conditionFailed(valid, 0);
+        this.#replace(valid, changes.apply(valid, entry?.json({ decimals: true })), expiry);
+      });
     });
   }
 
   /** Reads a key and writes it back with a new TTL in seconds. Returns `false` if it does not exist. */
-  async touch(key: Data, ttl: number): Promise<boolean> {
-    return this.#rewrite(key, { ttl: ttlOf(ttl) });
+  touch(key: Data, ttl: number): Promise<boolean> {
+    return this.track(() => this.#rewrite(key, { ttl: ttlOf(ttl) }));
   }
 
   /** Like `touch`, but removes the key's deadline. */
-  async persist(key: Data): Promise<boolean> {
-    return this.#rewrite(key, {});
+  persist(key: Data): Promise<boolean> {
+    return this.track(() => this.#rewrite(key, {}));
   }
 
   /** @internal Adds an operation on a job to the commit. */
@@ -134,15 +154,20 @@ export class Transaction {
     jobs.push(operation);
   }
 
+  /** @internal Runs a call that the transaction's function must await. */
+  track<T>(call: () => Promise<T>): Promise<T> {
+    return this.#calls.track(call);
+  }
+
   /** @internal Runs the transaction's function. */
   async run<T>(body: (transaction: Transaction) => T | PromiseLike<T>): Promise<T> {
     try {
       const result = await body(this);
-      if (this.#updating > 0) {
-        throw new TypeError(
-          'the function passed to transact() must await patch, touch and persist; nothing was written',
-        );
-      }
+      this.#hasEnded = true;
+      this.#calls.check();
+      // A helper that was not awaited may be between two calls. A timer would wait for it too, but tests fake timers.
+      for (let turn = 0; turn < HELPER_MICROTASKS; turn++) await Promise.resolve();
+      if (this.#wasUsedLate) throw missingAwait();
       if (/Generator]$/.test(Object.prototype.toString.call(result))) {
         throw new TypeError('the function passed to transact() must not be a generator; nothing was written');
       }
@@ -150,6 +175,10 @@ export class Transaction {
     } finally {
       this.#hasEnded = true;
     }
+  }
+
+  #get(keys: Iterable<Data>, { forUpdate = false }: GetForUpdate): Promise<(Entry | undefined)[]> {
+    return this.#read((attempt) => attempt.get(checkedKeys(keys), forUpdate));
   }
 
   #rewrite(key: Data, expiry: ExpiryFields): Promise<boolean> {
@@ -162,13 +191,8 @@ export class Transaction {
   /** Reads a key and calls `write` without a pause, so that concurrent updates of one key see each other. */
   async #update<T>(key: Data, forUpdate: boolean, write: (entry: Entry | undefined, key: Data) => T): Promise<T> {
     const valid = checkedKey(key);
-    this.#updating++;
-    try {
-      await this.get(valid, { forUpdate });
-      return write(this.#attempt.current(valid), valid);
-    } finally {
-      this.#updating--;
-    }
+    await this.#get([valid], { forUpdate });
+    return write(this.#attempt.current(valid), valid);
   }
 
   #replace(key: Data, value: Data | undefined, expiry: ExpiryFields, condition: Condition = {}): void {
@@ -189,6 +213,7 @@ export class Transaction {
 
   #use(): Attempt {
     if (!this.#hasEnded) return this.#attempt;
+    this.#wasUsedLate = true;
     throw new TypeError('cannot use a transaction after its function has returned: await all its reads inside it');
   }
 }

@@ -6,9 +6,10 @@ function, and rejects uses of it that would silently lose writes.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from typing import Any, TypeVar
 
 from . import _calls, _json, _native
 from ._aggregates import Fields, Groups, aggregation_of, groups_of
@@ -21,6 +22,8 @@ from .errors import KritaError
 
 T = TypeVar("T")
 
+_UNFINISHED = "the function passed to transact() returned before its calls had finished, so nothing was written"
+
 
 class BaseTransaction(Runner):
     """The transaction methods that are not coroutines in either API."""
@@ -31,15 +34,20 @@ class BaseTransaction(Runner):
         self._was_used = False
         #: The body has returned or raised, so further changes would never be committed.
         self._has_ended = False
+        self._was_used_late = False
+        self._in_flight: set[object] = set()
 
     async def _run(self, call: _native.Call[T]) -> T:
+        self._in_flight.add(call)
         # A read that was still in flight when the body returned is not validated, so its result must not be used.
         try:
             result = await self._client._run(call)
+            self._use()
         except KritaError:
             self._use()
             raise
-        self._use()
+        finally:
+            self._in_flight.remove(call)
         return result
 
     def _check_result(self, result: object, advice_for_awaitable: str) -> None:
@@ -64,6 +72,7 @@ class BaseTransaction(Runner):
     def _use(self) -> _native.Attempt:
         """Returns the attempt for a read or a write. Raises if the transaction has ended."""
         if self._has_ended:
+            self._was_used_late = True
             raise RuntimeError(
                 "cannot use a transaction after the function passed to transact() has returned: "
                 "do all reads and writes inside that function, and wait there for any threads or tasks that it starts"
@@ -270,14 +279,67 @@ class Transaction(BaseTransaction):
         finally:
             self._has_ended = True
         self._check_result(result, "use a plain def, or AsyncKritaClient")
+        if self._in_flight or self._was_used_late:
+            raise TypeError(f"{_UNFINISHED}: wait for every thread that uses the transaction")
         return result
 
 
+class _Tracked:
+    """A method that passes each of its coroutines to its object's ``_track``, even one that never starts.
+
+    Unlike a wrapper function, it still is a coroutine function for ``inspect`` and ``unittest.mock``.
+    """
+
+    def __init__(self, method: Callable[..., object]) -> None:
+        self.__wrapped__ = method
+
+    def __get__(self, instance: Any, owner: object = None) -> Callable[..., object]:  # noqa: ANN401
+        if instance is None:
+            return self.__wrapped__
+        return lambda *args, **options: instance._track(self.__wrapped__(instance, *args, **options))
+
+
+def tracking_calls(kind: type[T]) -> type[T]:
+    """Makes a class track the calls of all its public coroutine methods."""
+    for name, method in inspect.getmembers(kind, inspect.iscoroutinefunction):
+        if not name.startswith("_"):
+            setattr(kind, name, _Tracked(method))
+    return kind
+
+
+@tracking_calls
 class AsyncTransaction(TransactionMethods):
     """One attempt of :meth:`kritaclient.AsyncKritaClient.transact`. Await all methods that read a key.
 
     It is valid only while the transaction function runs. Afterwards, its methods raise :class:`RuntimeError`.
     """
+
+    def __init__(self, client: Runner, attempt: _native.Attempt) -> None:
+        super().__init__(client, attempt)
+        self._coroutines: list[Coroutine[Any, Any, object]] = []
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    def _track(self, call: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+        self._coroutines.append(call)
+        return call
+
+    async def _run(self, call: _native.Call[T]) -> T:
+        if task := asyncio.current_task():
+            self._tasks.add(task)
+        return await super()._run(call)
+
+    async def _check_calls(self) -> None:
+        """Raises if a call is unfinished, or if a task that made one has failed unnoticed."""
+        # This lets a new task make its first call, and a cancelled one end.
+        await asyncio.sleep(0)
+        for task in self._tasks:
+            # asyncio has no public way to tell that an exception was never retrieved.
+            if getattr(task, "_log_traceback", False) and not self._was_used_late:
+                task.result()
+        if self._was_used_late or any(
+            inspect.getcoroutinestate(call) != inspect.CORO_CLOSED for call in self._coroutines
+        ):
+            raise TypeError(f"{_UNFINISHED}: await every read, patch, touch and persist, and every task that makes one")
 
     async def _call(self, body: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
         try:
@@ -291,4 +353,5 @@ class AsyncTransaction(TransactionMethods):
         finally:
             self._has_ended = True
         self._check_result(result, "add the missing await")
+        await self._check_calls()
         return result
