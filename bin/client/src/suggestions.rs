@@ -6,7 +6,7 @@
 
 use std::ffi::OsString;
 
-use clap::error::{ContextKind, ContextValue};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Error};
 
 /// A space-separated list of other tools' command names, and an example of the equivalent Krita command.
@@ -44,10 +44,29 @@ const CONTROL: [Equivalent; 6] = [
     ("user acl", "token list"),
 ];
 
+/// Common synonyms of the flags for conditions, bounds and filters, and the flag itself.
+const FLAGS: [(&str, &str); 9] = [
+    ("version expected-version if-match cas revision", "if-version"),
+    ("expected-value prev-value", "if-value"),
+    ("nx if-not-exists if-none-match create-only", "if-absent"),
+    ("xx must-exist", "if-exists"),
+    ("min minimum floor", "at-least"),
+    ("max maximum ceiling", "at-most"),
+    ("filter match", "where"),
+    ("from begin", "start"),
+    ("to until before", "end"),
+];
+
 /// Replaces the misleading tips of an error from parsing `words`.
 pub(crate) fn correct(mut error: Error, program: &Command, words: &[OsString]) -> Error {
     if let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidArg).cloned() {
         retain_misspellings(&mut error, ContextKind::SuggestedArg, &typed);
+        if error.kind() == ErrorKind::UnknownArgument
+            && let Some(flag) = equivalent_flag(program, words, &typed)
+        {
+            error.remove(ContextKind::Suggested);
+            error.insert(ContextKind::SuggestedArg, ContextValue::String(format!("--{flag}")));
+        }
     }
     let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand).cloned() else {
         return error;
@@ -62,6 +81,15 @@ pub(crate) fn correct(mut error: Error, program: &Command, words: &[OsString]) -
         None => retain_misspellings(&mut error, ContextKind::SuggestedSubcommand, &typed),
     }
     error
+}
+
+/// Returns the flag of which `typed` is a synonym, if the command in `words` has it.
+fn equivalent_flag(program: &Command, words: &[OsString], typed: &str) -> Option<&'static str> {
+    let typed = typed.strip_prefix("--")?;
+    let (_, flag) = FLAGS.into_iter().find(|(names, _)| names.split(' ').any(|name| name == typed))?;
+    let command =
+        words.iter().fold(program, |command, word| command.find_subcommand(word).unwrap_or(command));
+    command.get_arguments().any(|argument| argument.get_long() == Some(flag)).then_some(flag)
 }
 
 /// Returns a tip that names the Krita equivalent of another tool's top-level command.

@@ -36,6 +36,7 @@ export class Admin {
 
   /** Creates a token with exactly these permissions, and returns its secret, which cannot be retrieved later. */
   async createToken(name: string, options: TokenOptions = {}): Promise<string> {
+    this.#cluster.options.check('createToken', options);
     const grants: Wire['Grant'][] = (['read', 'write', 'admin'] as const).flatMap((right) =>
       (options[right] ?? []).map((prefix) => ({ ...inBody('prefix', checked(prefix, 'a prefix')), rights: [right] })),
     );
@@ -47,6 +48,7 @@ export class Admin {
 
   /** Replaces a token's secret and returns the new one. The old secret stays valid for `keep` seconds. */
   async rotateToken(name: string, options: CallOptions & { keep?: number } = {}): Promise<string> {
+    this.#cluster.options.check('rotateToken', options);
     const body: Wire['RotationBody'] = { keep_ms: milliseconds(options.keep ?? 0, 'keep') };
     return (await this.#change<Wire['Secret']>(options, `/v1/tokens/${segment(name)}/rotate`, body)).secret;
   }
@@ -70,7 +72,8 @@ export class Admin {
   }
 
   /** Returns the oldest locks of transactions. */
-  listLocks(options: CallOptions & { limit?: number } = {}): Promise<LockList> {
+  async listLocks(options: CallOptions & { limit?: number } = {}): Promise<LockList> {
+    this.#cluster.options.check('listLocks', options);
     return this.#cluster.fetch(options, { method: 'GET', path: '/v1/locks', query: { limit: options.limit } });
   }
 
@@ -82,12 +85,14 @@ export class Admin {
 
   /** Starts a job that splits a shard, and returns its number. `position` is the new shard's first ring position. */
   async splitShard(shard: number, options: CallOptions & { position?: bigint } = {}): Promise<number | undefined> {
+    this.#cluster.options.check('splitShard', options);
     const body: Wire['SplitBody'] = { at: options.position?.toString(16).padStart(16, '0') };
     return this.#startJob(options, `/v1/shards/${natural(shard, 'shard')}/split`, body);
   }
 
   /** Starts a job that merges a shard into an adjacent one, and returns its number. */
   async mergeShard(shard: number, options: CallOptions & { into?: number } = {}): Promise<number | undefined> {
+    this.#cluster.options.check('mergeShard', options);
     const body: Wire['MergeBody'] = { into: options.into };
     return this.#startJob(options, `/v1/shards/${natural(shard, 'shard')}/merge`, body);
   }

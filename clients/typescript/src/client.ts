@@ -12,7 +12,6 @@ import {
   checked,
   checkedKey,
   checkedKeys,
-  checkedRange,
   identity,
   inUrl,
   natural,
@@ -49,6 +48,7 @@ import {
   resultOf,
   successOf,
 } from './operations.js';
+import { exactRange } from './options.js';
 import type { PatchOptions } from './patch.js';
 import { Queue, type QueueInfo, listQueues } from './queue.js';
 import { type ReadOptions, Reader } from './reader.js';
@@ -80,6 +80,8 @@ export interface ClientOptions {
   discover?: boolean;
   /** Send concurrent gets, and concurrent puts without conditions, in shared requests. Default: true. */
   coalesce?: boolean;
+  /** Throw a TypeError for an unknown option or an undefined condition, instead of warning once. Recommended. */
+  strict?: boolean;
   /** Returns the W3C `traceparent` for a call. Default: that of the active OpenTelemetry span, if there is one. */
   traceparent?: () => string | undefined;
   /** Returns the W3C `tracestate` that belongs to the result of `traceparent`. */
@@ -137,6 +139,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /** Like `get`, but also reports whether the absence of a key may be stale. */
   async read(key: Data, options: ReadOptions = {}): Promise<Read> {
+    this.#cluster.options.check('get', options);
     const [valid, { consistency }] = [checkedKey(key), options];
     return this.#cluster.run(options, async (call) => {
       const shared = consistency === undefined ? await this.#shared?.gets.submit(call, encodeGet(valid)) : undefined;
@@ -147,6 +150,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /** Reads keys atomically, across shards. */
   async getTogether(keys: Iterable<Data>, options: CallOptions = {}): Promise<(Entry | undefined)[]> {
+    this.#cluster.options.check('getTogether', options);
     const valid = checkedKeys(keys);
     return this.#cluster.run(options, (call) => new Source(this.#cluster).getTogether(call, valid));
   }
@@ -157,6 +161,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
    * @throws OutcomeUnknown if the write may have been applied, or may still be; see `resolve`.
    */
   async put(key: Data, value: Data, options: PutOptions = {}): Promise<number> {
+    this.#cluster.options.check('put', options);
     const [validKey, validValue] = [checkedKey(key), checked(value, 'a value')];
     const [condition, expiry] = [conditionOf(options), expiryOf(options)];
     return this.#cluster.run(options, async (call) => {
@@ -182,6 +187,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
     pairs: Iterable<readonly [Data, Data]> | Readonly<Record<string, Data>>,
     options: Expiry & CallOptions = {},
   ): Promise<number[]> {
+    this.#cluster.options.check('putMany', options);
     const expiry = expiryOf(options);
     const listed = Symbol.iterator in pairs ? [...pairs] : Object.entries(pairs);
     const puts = listed.map(([key, value]) => ({ key: checkedKey(key), value: checked(value, 'a value') }));
@@ -217,11 +223,13 @@ export abstract class Client extends Reader implements AsyncDisposable {
    * An `Increment` adds to a number.
    */
   async patch(key: Data, patch: object, options: Condition & PatchOptions & CallOptions = {}): Promise<number> {
+    this.#cluster.options.check('patch', options);
     return (await this.#one({ ...options, op: 'patch', key, patch }, options)).version as number;
   }
 
   /** Deletes a key and returns whether it existed. */
   async delete(key: Data, options: Condition & CallOptions = {}): Promise<boolean> {
+    this.#cluster.options.check('delete', options);
     return (await this.#one({ ...options, op: 'delete', key }, options)).existed as boolean;
   }
 
@@ -231,16 +239,19 @@ export abstract class Client extends Reader implements AsyncDisposable {
    * @throws AddFailed if a bound is violated, the sum overflows, or the value is not an integer.
    */
   async add(key: Data, delta: number | bigint = 1, options: AddOptions & CallOptions = {}): Promise<bigint> {
+    this.#cluster.options.check('add', options);
     return (await this.#one({ ...options, op: 'add', key, delta }, options)).sum as bigint;
   }
 
   /** Makes a key expire `ttl` seconds from now. Returns `false` if it does not exist. */
   async touch(key: Data, ttl: number, options: CallOptions = {}): Promise<boolean> {
+    this.#cluster.options.check('touch', options);
     return (await this.#one({ op: 'touch', key, ttl }, options)).existed as boolean;
   }
 
   /** Removes a key's deadline. Returns `false` if it does not exist. */
   async persist(key: Data, options: CallOptions = {}): Promise<boolean> {
+    this.#cluster.options.check('persist', options);
     return (await this.#one({ op: 'persist', key }, options)).existed as boolean;
   }
 
@@ -249,9 +260,14 @@ export abstract class Client extends Reader implements AsyncDisposable {
    * call it again. `timeout` applies to each of its requests.
    */
   async deleteRange(range: KeyRange, options: CallOptions = {}): Promise<number> {
-    const bounds = checkedRange(range);
+    this.#cluster.options.check('deleteRange', options);
+    const bounds = exactRange(range);
     if (Object.values(bounds).every((bound) => bound.length === 0)) {
       throw new RequestError('deleteRange needs a prefix or a bound that is not empty');
+    }
+    for (const [name, bound] of Object.entries(bounds)) {
+      if (bound.length === 0)
+        this.#cluster.options.warn(`${name} of deleteRange is empty, which widens the range: pass a value or omit it`);
     }
     let [total, cursor]: [number, string | undefined] = [0, undefined];
     do {
@@ -275,7 +291,12 @@ export abstract class Client extends Reader implements AsyncDisposable {
   batch(operations: Iterable<Operation>, options: CallOptions & { atomic: true }): Promise<Success[]>;
   batch(operations: Iterable<Operation>, options?: CallOptions & { atomic?: boolean }): Promise<Result[]>;
   async batch(operations: Iterable<Operation>, options: CallOptions & { atomic?: boolean } = {}): Promise<Result[]> {
-    const encoded = Array.from(operations, (operation) => encode(operation, options.atomic));
+    this.#cluster.options.check('batch', options);
+    const encoded = Array.from(operations, (operation) => {
+      const valid = encode(operation, this.#cluster.options, options.atomic);
+      this.#cluster.options.check(`batch ${operation.op}`, operation);
+      return valid;
+    });
     return this.#cluster.run(options, async (call) => {
       if (encoded.length === 0) return [];
       const outcomes = options.atomic
@@ -290,6 +311,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
    * After a conflict `body` runs again, so it must have no other effects.
    */
   async transact<T>(body: (transaction: Transaction) => T | PromiseLike<T>, options: TransactOptions = {}): Promise<T> {
+    this.#cluster.options.check('transact', options);
     return this.#cluster.run(options, (call) => this.#transactor.run(call, body, options.fence));
   }
 
@@ -304,7 +326,8 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /** Takes a consistent, read-only snapshot of a range. Close it, or declare it with `await using`. */
   async snapshot(range: KeyRange = '', options: SnapshotOptions = {}): Promise<Snapshot> {
-    const [cluster, bounds] = [this.#cluster, checkedRange(range)];
+    this.#cluster.options.check('snapshot', options);
+    const [cluster, bounds] = [this.#cluster, this.#cluster.options.range(range)];
     return cluster.run(
       options,
       async (call) => new Snapshot(cluster, await openSnapshot(cluster, call, bounds, options.complete)),
@@ -313,6 +336,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /** Watches a prefix, a range, or one key as `{ key }`. `T` is the type that `json()` of its values returns. */
   watch<T = unknown>(range: KeyRange | { key: Data } = '', options: WatchOptions<T> = {}): Watch<T> {
+    this.#cluster.options.check('watch', options);
     return new Watch(this.#cluster, range, options);
   }
 
@@ -321,6 +345,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
    * then, or after `timeout`. Without a `timeout`, it waits through any outage. It may skip versions.
    */
   async wait(key: Data, options: CallOptions & { afterVersion?: number } = {}): Promise<Entry | undefined> {
+    this.#cluster.options.check('wait', options);
     const [valid, version] = [checkedKey(key), natural(options.afterVersion ?? 0, 'afterVersion')];
     const [path, query] = [`/v1/wait/${inUrl(valid)}`, { key_encoding: 'base64url', after_version: version }];
     return this.#cluster.runWait(options, async (call, waitUntil) => {
@@ -376,6 +401,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /** Returns a view of the JSON values under a prefix, with the type `T`. */
   typed<T>(prefix: string, options: TypedOptions<T> = {}): Typed<T> {
+    this.#cluster.options.check('typed', options);
     return new Typed(this, prefix, options);
   }
 
@@ -392,7 +418,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
   }
 
   async #one(operation: Operation, options: CallOptions): Promise<Success> {
-    const encoded = encode(operation);
+    const encoded = encode(operation, this.#cluster.options);
     return successOf(encoded.key, await this.#cluster.run(options, (call) => this.#writer.one(call, encoded)));
   }
 

@@ -13,6 +13,7 @@ import {
   errorOf,
 } from './errors.js';
 import { Nodes } from './nodes.js';
+import { OptionChecker } from './options.js';
 import { type TraceSource, traceHeaders } from './tracing.js';
 import type { Exchange, HttpResponse, Transport, Wire } from './transport.js';
 
@@ -26,6 +27,7 @@ export interface Settings extends TraceSource {
   timeout?: number;
   discover: boolean;
   coalesce?: boolean;
+  strict?: boolean;
 }
 
 /** @internal */
@@ -92,6 +94,7 @@ const REQUESTS_AT_ONCE = 128;
 export class Cluster {
   readonly timeoutMs: number;
   readonly transport: Transport;
+  readonly options: OptionChecker;
   readonly resources = new Set<Resource>();
   readonly #nodes: Nodes;
   readonly #discovers: boolean;
@@ -114,6 +117,7 @@ export class Cluster {
     const { nodes, transport, token, clusterName, timeout = DEFAULT_TIMEOUT, discover } = settings;
     this.timeoutMs = milliseconds(timeout, 'timeout');
     this.transport = transport;
+    this.options = new OptionChecker(settings);
     this.#nodes = new Nodes(nodes);
     this.#discovers = discover;
     this.#traceSource = { traceparent: settings.traceparent, tracestate: settings.tracestate };

@@ -43,8 +43,8 @@ export function checkedKeys(keys: Iterable<Data>): Data[] {
   return Array.from(keys, checkedKey);
 }
 
-/** @internal */
-export function checkedRange(range: KeyRange): Bounds {
+/** @internal `onUndefined` reports a bound that is present but `undefined`. */
+export function checkedRange(range: KeyRange, onUndefined: (message: string) => void): Bounds {
   if (typeof range !== 'object' || ArrayBuffer.isView(range)) return { prefix: checked(range, 'a prefix') };
   const bounds: Bounds = {};
   for (const [name, bound] of Object.entries(range)) {
@@ -53,6 +53,7 @@ export function checkedRange(range: KeyRange): Bounds {
       throw new TypeError(`a range must have only prefix, start and end, not ${name}: pass options separately`);
     }
     if (bound !== undefined) bounds[name] = checked(bound, name);
+    else onUndefined(`${name} is undefined, which widens the range: pass a value or omit it`);
   }
   return bounds;
 }

@@ -58,6 +58,8 @@ export class Indexes {
 
   /** Declares an index, which the cluster builds in the background. Repeating the call has no effect. */
   async create<T = unknown>(name: string, definition: IndexDefinition<T>, options: CallOptions = {}): Promise<void> {
+    this.#cluster.options.check('indexes.create', options);
+    this.#cluster.options.check('an index', definition);
     const prefix = inBody('prefix', checked(definition.prefix, 'a prefix'));
     const { field, fields, unique } = definition;
     const body: Wire['IndexBody'] = {

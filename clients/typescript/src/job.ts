@@ -7,6 +7,7 @@ import { Entry } from './entry.js';
 import { NotJson, RequestError } from './errors.js';
 import { type JsonOptions, stringifyJson } from './json.js';
 import type { Encoded } from './operations.js';
+import type { OptionChecker } from './options.js';
 import { Transaction } from './transaction.js';
 import type { Wire } from './transport.js';
 
@@ -100,14 +101,16 @@ export class Job<T = unknown> extends JobInfo<T> {
   readonly #queue: string;
   readonly #visibility: number;
   readonly #commit: Commit;
+  readonly #options: OptionChecker;
 
   /** @internal */
-  constructor(wire: Wire['QueueJob'], queue: string, visibility: number, commit: Commit) {
+  constructor(wire: Wire['QueueJob'], queue: string, visibility: number, commit: Commit, options: OptionChecker) {
     super(wire);
     this.receipt = wire.receipt ?? '';
     this.#queue = queue;
     this.#visibility = visibility;
     this.#commit = commit;
+    this.#options = options;
   }
 
   /** Completes the job, which is then deleted. */
@@ -149,8 +152,14 @@ export class Job<T = unknown> extends JobInfo<T> {
       update('nack', { action, error: errorText(error), delay: durationOf(delay, 'delay') });
     return {
       ack: () => update('ack'),
-      nack: (error, options) => nack('retry', error, options?.delay),
-      release: (options) => nack('release', undefined, options?.delay),
+      nack: (error, options) => {
+        this.#options.check('nack', options);
+        nack('retry', error, options?.delay);
+      },
+      release: (options) => {
+        this.#options.check('release', options);
+        nack('release', undefined, options?.delay);
+      },
       deadLetter: (error) => nack('dead_letter', error),
       extend: (visibility = this.#visibility) => update('extend', { visibility: durationOf(visibility, 'visibility') }),
     };

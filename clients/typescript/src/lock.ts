@@ -209,6 +209,7 @@ export class Lock implements AsyncDisposable {
 
 /** @internal Waits in the key's queue until the lock is granted. */
 export async function acquire(cluster: Cluster, writer: Writer, key: Data, options: LockOptions, isScoped: boolean) {
+  cluster.options.check('lock', options);
   const lease = new Lease(cluster, writer, checkedKey(key), milliseconds(options?.ttl, 'ttl'));
   const value = checked(options.value ?? '', 'a value');
   return cluster.runWait(options, async (call, until) => {

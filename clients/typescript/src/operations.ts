@@ -4,6 +4,7 @@ import { type Data, checked, checkedKey, inBody, milliseconds, natural } from '.
 import { type Entry, entryOfResult } from './entry.js';
 import { KritaError, RequestError } from './errors.js';
 import { stringifyJson } from './json.js';
+import type { OptionChecker } from './options.js';
 import { Changes, type PatchOptions } from './patch.js';
 import type { Wire } from './transport.js';
 
@@ -84,7 +85,7 @@ export interface Addition {
 }
 
 /** @internal */
-export function encode(operation: Operation, atomic = false): Encoded {
+export function encode(operation: Operation, checker: OptionChecker, atomic = false): Encoded {
   const key = checkedKey(operation.key);
   switch (operation.op) {
     case 'get':
@@ -100,7 +101,7 @@ export function encode(operation: Operation, atomic = false): Encoded {
       return {
         key,
         isWrite: true,
-        json: stringifyJson({ patch: { ...fields, ...options, ...new Changes(patch).toWire() } }),
+        json: stringifyJson({ patch: { ...fields, ...options, ...new Changes(patch, checker).toWire() } }),
       };
     }
     case 'delete':

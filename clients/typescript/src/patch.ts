@@ -4,6 +4,7 @@ import { type Data, describe, textOf } from './data.js';
 import { NotANumber, OutOfBounds, RequestError } from './errors.js';
 import { isObject, mergePatch, parseJson, stringifyJson } from './json.js';
 import { type Numeric, add, compareNumbers, isNumeric } from './numbers.js';
+import { OptionChecker } from './options.js';
 import { pathText } from './paths.js';
 
 export interface PatchOptions {
@@ -20,9 +21,13 @@ export class Increment {
   readonly delta: Numeric;
   readonly atLeast: Numeric | undefined;
   readonly atMost: Numeric | undefined;
+  readonly #bounds: object;
 
   /** The patch fails with `OutOfBounds` if the sum is less than `atLeast` or greater than `atMost`. */
-  constructor(delta: Numeric = 1, { atLeast, atMost }: { atLeast?: Numeric; atMost?: Numeric } = {}) {
+  constructor(delta: Numeric = 1, bounds: { atLeast?: Numeric; atMost?: Numeric } = {}) {
+    this.#bounds = bounds;
+    this.check(new OptionChecker());
+    const { atLeast, atMost } = bounds;
     for (const number of [delta, atLeast === undefined ? 0 : atLeast, atMost === undefined ? 0 : atMost]) {
       if (!isNumeric(number)) throw new TypeError('an Increment takes numbers, bigints and Decimals');
       stringifyJson(number);
@@ -31,6 +36,11 @@ export class Increment {
       throw new RequestError('atLeast must not be greater than atMost');
     }
     [this.delta, this.atLeast, this.atMost] = [delta, atLeast, atMost];
+  }
+
+  /** @internal A patch repeats the constructor's check, because only its client knows about strict mode. */
+  check(checker: OptionChecker): void {
+    checker.check('Increment', this.#bounds);
   }
 
   /** Prevents it from being stored as an object. */
@@ -44,7 +54,7 @@ export class Changes {
   readonly #merge: unknown;
   readonly #increments: { names: string[]; increment: Increment }[] = [];
 
-  constructor(patch: object) {
+  constructor(patch: object, checker: OptionChecker) {
     const text = stringifyJson(this.#extract(patch, []) ?? (isObject(patch) ? {} : null));
     // A patch that is not an object would replace the whole value.
     if (!text.startsWith('{') || patch instanceof Increment) {
@@ -53,6 +63,7 @@ export class Changes {
     if (this.#increments.length > INCREMENTS_MAX) {
       throw new RequestError(`a patch must have at most ${INCREMENTS_MAX} increments`);
     }
+    for (const { increment } of this.#increments) increment.check(checker);
     this.#merge = parseJson(text, { decimals: true });
   }
 

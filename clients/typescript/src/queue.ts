@@ -73,11 +73,13 @@ export class Queue<T = unknown> {
    * @throws QueueFull if the queue has reached its maximum depth.
    */
   async send(body: T, options: SendOptions & CallOptions = {}): Promise<string> {
-    return (await this.sendMany([{ ...options, body }], options))[0] as string;
+    this.#cluster.options.check('send', options);
+    return (await this.#commit([encodeSend(this.name, { ...options, body })], options)).map(idOf)[0] as string;
   }
 
   /** Sends up to 1,000 jobs atomically, and returns their IDs. */
   async sendMany(jobs: Iterable<NewJob<T>>, options: CallOptions = {}): Promise<string[]> {
+    this.#cluster.options.check('sendMany', options);
     return (await this.#commit(this.#sends(jobs), options)).map(idOf);
   }
 
@@ -98,11 +100,13 @@ export class Queue<T = unknown> {
    * visibility timeouts run while they wait for their turn.
    */
   receive(options: ReceiveOptions & { prefetch?: number } = {}): Receiver<T> {
+    this.#cluster.options.check('receive', options);
     return new Receiver(this.#claims(options.prefetch ?? 1, options), options.signal);
   }
 
   /** Returns up to `limit` jobs, at most 1,000, as soon as there is one. Returns none after `wait`. */
   async receiveBatch(limit: number, options: ReceiveOptions = {}): Promise<Job<T>[]> {
+    this.#cluster.options.check('receiveBatch', options);
     return this.#claims(limit, options).claim(options.signal);
   }
 
@@ -128,6 +132,7 @@ export class Queue<T = unknown> {
 
   /** Returns up to `limit` jobs in a state, by default 100, without claiming them. Roughly the oldest come first. */
   async peek(state: JobState = 'ready', options: CallOptions & { limit?: number } = {}): Promise<JobInfo<T>[]> {
+    this.#cluster.options.check('peek', options);
     const [limit, jobs] = [natural(options.limit ?? 100, 'limit'), [] as JobInfo<T>[]];
     const name = state === 'inFlight' ? 'in_flight' : state;
     for (let cursor: string | null | undefined; cursor !== null && jobs.length < limit;) {
@@ -162,6 +167,7 @@ export class Queue<T = unknown> {
   async redrive(options: CallOptions & { ids?: Iterable<string> } = {}): Promise<number> {
     const request: Request = { method: 'POST', path: `${this.#path}/redrive` };
     if (Array.isArray(options) || typeof options.ids === 'string') throw new TypeError('pass a list of IDs as { ids }');
+    this.#cluster.options.check('redrive', options);
     if (options.ids === undefined) return this.#change({ ...request, json: '{}' }, options);
     let total = 0;
     for (const ids = [...options.ids]; ids.length > 0;) {
@@ -171,19 +177,23 @@ export class Queue<T = unknown> {
   }
 
   /** Deletes all jobs except dead letters or, with `dead`, only those. Returns their number. It is not atomic. */
-  purge(options: CallOptions & { dead?: boolean } = {}): Promise<number> {
+  async purge(options: CallOptions & { dead?: boolean } = {}): Promise<number> {
+    this.#cluster.options.check('purge', options);
     return this.#change({ method: 'DELETE', path: `${this.#path}/jobs`, query: { dead: options.dead } }, options);
   }
 
   /** Deletes the jobs, the dead letters and the settings. Returns the number of jobs. It is not atomic. */
-  delete(options: CallOptions = {}): Promise<number> {
+  async delete(options: CallOptions = {}): Promise<number> {
+    this.#cluster.options.check('queue.delete', options);
     return this.#change({ method: 'DELETE', path: this.#path }, options);
   }
 
   #sends(jobs: Iterable<NewJob<T>>): Encoded[] {
     const listed = [...jobs];
     checkJobCount(listed.length);
-    return listed.map((job) => encodeSend(this.name, job));
+    const sends = listed.map((job) => encodeSend(this.name, job));
+    for (const job of listed) this.#cluster.options.check('a job', job);
+    return sends;
   }
 
   #claims(limit: number, options: ReceiveOptions): Claims<T> {

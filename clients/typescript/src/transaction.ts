@@ -4,16 +4,7 @@
 import { Aggregation, type Group, type Measures } from './aggregate.js';
 import type { Attempt, TransactionScanOptions } from './attempt.js';
 import { conditionFailed } from './buffer.js';
-import {
-  type Data,
-  type KeyRange,
-  checked,
-  checkedKey,
-  checkedKeys,
-  checkedRange,
-  natural,
-  withoutPrefix,
-} from './data.js';
+import { type Data, type KeyRange, checked, checkedKey, checkedKeys, natural, withoutPrefix } from './data.js';
 import type { Entry } from './entry.js';
 import { type JsonOptions, stringifyJson } from './json.js';
 import {
@@ -28,6 +19,7 @@ import {
   expiryOf,
   ttlOf,
 } from './operations.js';
+import { type OptionChecker, exactRange } from './options.js';
 import { Changes, type PatchOptions } from './patch.js';
 import { PendingCalls, missingAwait } from './pending.js';
 import { RangeQuery } from './queries.js';
@@ -50,23 +42,27 @@ const HELPER_MICROTASKS = 32;
  */
 export class Transaction {
   readonly #attempt: Attempt;
+  readonly #options: OptionChecker;
   readonly #calls = new PendingCalls();
   #hasEnded = false;
   #wasUsedLate = false;
 
   /** @internal */
-  constructor(attempt: Attempt) {
+  constructor(attempt: Attempt, options: OptionChecker) {
+    this.#options = options;
     this.#attempt = attempt;
   }
 
   get(key: Data, options: GetForUpdate = {}): Promise<Entry | undefined> {
     return this.track(async () => {
+      this.#options.check('t.get', options);
       return (await this.#get([key], options))[0];
     });
   }
 
   getJson<T = unknown>(key: Data, options: GetForUpdate & JsonOptions = {}): Promise<T | undefined> {
     return this.track(async () => {
+      this.#options.check('t.get', options);
       return (await this.#get([key], options))[0]?.json<T>(options);
     });
   }
@@ -74,6 +70,7 @@ export class Transaction {
   /** Reads many keys in few round trips. */
   getMany(keys: Iterable<Data>, options: GetForUpdate = {}): Promise<(Entry | undefined)[]> {
     return this.track(async () => {
+      this.#options.check('t.get', options);
       return this.#get(keys, options);
     });
   }
@@ -81,14 +78,16 @@ export class Transaction {
   /** Returns a range, of at most 100,000 keys. The transaction runs again if the range changes before the commit. */
   scan<T = unknown>(range: KeyRange, options: TransactionScanOptions = {}): Promise<Entry<T>[]> {
     return this.track(async () => {
+      this.#options.check('t.scan', options);
       if (options.limit !== undefined) natural(options.limit, 'limit');
-      return this.#read((attempt) => attempt.scan(withoutPrefix(checkedRange(range)), options));
+      return this.#read((attempt) => attempt.scan(withoutPrefix(exactRange(range)), options));
     });
   }
 
   /** Returns up to 100,000 matches. The transaction runs again if they change before the commit. */
   query<T = unknown>(range: KeyRange, options: TransactionQueryOptions<T> = {}): Promise<Entry<T>[]> {
     return this.track(async () => {
+      this.#options.check('t.query', options);
       const limit = options.limit === undefined ? Infinity : natural(options.limit, 'limit');
       return this.#query(range, options, (query) => query.items(shapeOf(options), limit));
     });
@@ -97,6 +96,7 @@ export class Transaction {
   /** Counts the matches. The transaction runs again if their number changes before the commit. */
   count<T = unknown>(range: KeyRange, options: MatchOptions<T> = {}): Promise<number> {
     return this.track(async () => {
+      this.#options.check('t.count', options);
       return this.#query(range, options, (query) => query.count());
     });
   }
@@ -104,11 +104,13 @@ export class Transaction {
   /** Aggregates the matches. The transaction runs again if the result changes before the commit. */
   aggregate<T = unknown>(range: KeyRange, options: MatchOptions<T> & Measures<T> = {}): Promise<Group[]> {
     return this.track(async () => {
+      this.#options.check('t.aggregate', options);
       return this.#query(range, options, (query) => query.aggregate(new Aggregation(options)));
     });
   }
 
   put(key: Data, value: Data, options: Condition & Expiry = {}): void {
+    this.#options.check('t.put', options);
     this.#replace(key, checked(value, 'a value'), expiryOf(options), conditionOf(options));
   }
 
@@ -117,19 +119,24 @@ export class Transaction {
   }
 
   delete(key: Data, options: Condition = {}): void {
+    this.#options.check('t.delete', options);
     this.#replace(key, undefined, {}, conditionOf(options));
   }
 
   /** Adds to a counter. Adds do not conflict with each other, unless the transaction also reads the key. */
   add(key: Data, delta: number | bigint = 1, options: AddOptions = {}): void {
+    this.#options.check('t.add', options);
     const addition = additionOf(delta, options);
     this.#use().bufferOf(checkedKey(key)).push(addition);
   }
 
   /** Reads a key and writes it back with a patch applied. With an `Increment`, it reads the key for update. */
-  patch(key: Data, patch: object, { ifExists, ttl }: PatchOptions = {}): Promise<void> {
+  patch(key: Data, patch: object, options: PatchOptions = {}): Promise<void> {
     return this.track(async () => {
-      const [changes, expiry] = [new Changes(patch), ttl === undefined ? { keep_ttl: true } : { ttl: ttlOf(ttl) }];
+      this.#options.check('t.patch', options);
+      const { ifExists, ttl } = options;
+      const changes = new Changes(patch, this.#options);
+      const expiry = ttl === undefined ? { keep_ttl: true } : { ttl: ttlOf(ttl) };
       await this.#update(key, changes.hasIncrements, (entry, valid) => {
         if (ifExists && !entry) throw conditionFailed(valid, 0);
         this.#replace(valid, changes.apply(valid, entry?.json({ decimals: true })), expiry);
@@ -200,7 +207,7 @@ export class Transaction {
   }
 
   #query<T, R>(range: KeyRange, options: MatchOptions<T>, read: (query: RangeQuery) => Promise<R>): Promise<R> {
-    const bounds = checkedRange(range);
+    const bounds = exactRange(range);
     return this.#read((attempt) => read(new RangeQuery(attempt, withoutPrefix(bounds), selectionOf(bounds, options))));
   }
 

@@ -109,7 +109,7 @@ export class Transactor {
       let result: T;
       let writes: Encoded[];
       try {
-        result = await call.race(new Transaction(attempt).run(body));
+        result = await call.race(new Transaction(attempt, this.#cluster.options).run(body));
         if (fence && attempt.writes.has(identity(fence.key))) await attempt.fetch([fence.key]);
         writes = await attempt.writeOperations();
       } catch (error) {

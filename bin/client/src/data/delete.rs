@@ -36,8 +36,8 @@ pub(super) fn range(
         return Err(terminal_required(&format!("this deletes {which}")));
     }
     note_if_empty(&selection.range);
-    // Warn, because there is no prompt: an unset variable in a script would otherwise delete all keys unnoticed.
-    if (delete.yes || delete.dry_run) && selection.range.start.is_empty() && selection.range.end.is_empty() {
+    // Warn, because there is no prompt: an unset variable in a script would otherwise widen the delete unnoticed.
+    if (delete.yes || delete.dry_run) && delete.prefix.as_deref() == Some("") {
         note::say(format_args!("warning: the prefix is empty, so it matches {which}"));
     }
     let client = target.client()?;

@@ -17,6 +17,7 @@ from ._documents import BaseQueries, QueriesMethods, RangeAndIndexMethods
 from ._filters import Where, filter_of
 from ._increments import split_patch
 from ._jobs import QueueInfo, queue_info_of
+from ._options import guarded
 from ._query import Pager
 from ._resources import Resources
 from ._values import (
@@ -58,7 +59,9 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         ca: _calls.CaCertificate | None = None,
         insecure: bool = False,
         timeout: float | None = None,
+        strict: bool = False,
     ) -> None:
+        self._is_strict = strict
         self._handle = _calls.handle(host, port, cluster_name, profile, nodes, token, ca, insecure, timeout)
         self._resources = Resources(self._handle)
         self._start()
@@ -112,6 +115,7 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         for grant in grants:
             grant.report_loss()
 
+    @guarded()
     def scan(
         self,
         prefix: Bytes | None = None,
@@ -186,6 +190,7 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         self._resources.snapshots[snapshot] = threading.current_thread()
         return self._wrap_snapshot(snapshot)
 
+    @guarded()
     def watch(
         self,
         prefix: Bytes | None = None,
@@ -257,6 +262,7 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
 class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], QueriesMethods[QueryT], RangeAndIndexMethods):
     """The client methods that wait for the cluster."""
 
+    @guarded()
     async def put(
         self,
         key: Bytes,
@@ -284,6 +290,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         """
         return await self._run(self._handle.put(key, value, if_version, if_value, (ttl, keep_ttl, expires_at), timeout))
 
+    @guarded()
     async def put_json(
         self,
         key: Bytes,
@@ -305,6 +312,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         expiry = (ttl, keep_ttl, expires_at)
         return await self._run(self._handle.put(key, _json.dumps(value), if_version, None, expiry, timeout))
 
+    @guarded()
     async def patch(
         self,
         key: Bytes,
@@ -361,6 +369,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         self._before_waiting()
         return await self._run(self._handle.wait(key, after_version, _calls.seconds_of(timeout)))
 
+    @guarded()
     async def delete(
         self,
         key: Bytes,
@@ -372,6 +381,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         """Deletes a key and returns whether it existed. Conditions and errors are the same as for :meth:`put`."""
         return await self._run(self._handle.delete(key, if_version, if_value, timeout))
 
+    @guarded()
     async def add(
         self,
         key: Bytes,
@@ -578,6 +588,7 @@ class BaseSnapshot(BaseQueries[QueryT], Generic[ScanT, QueryT]):
 
     def __init__(self, client: BaseClient[ScanT, Any, Any, Any, QueryT], snapshot: _native.Snapshot) -> None:
         self._client = client
+        self._is_strict = client._is_strict
         self._snapshot = snapshot
 
     async def _run(self, call: _native.Call[T]) -> T:
@@ -601,6 +612,7 @@ class BaseSnapshot(BaseQueries[QueryT], Generic[ScanT, QueryT]):
     def _wrap_query(self, pager: Pager) -> QueryT:
         return self._client._wrap_query(pager)
 
+    @guarded()
     def scan(
         self,
         prefix: Bytes | None = None,

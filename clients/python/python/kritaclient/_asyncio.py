@@ -14,6 +14,7 @@ from . import _calls, _native
 from ._api import ClientMethods, SnapshotMethods
 from ._codecs import Codec
 from ._lock import AsyncDistributedLock, BaseLock, grant_of
+from ._options import guarded
 from ._query import AsyncQuery, Pager
 from ._queue import AsyncQueue
 from ._records import Namespace
@@ -118,6 +119,7 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         """See :meth:`kritaclient.KritaClient.lock`. Use ``async with``. A blocked event loop does not stop renewals."""
         return AsyncDistributedLock(self, key, ttl, timeout, value)
 
+    @guarded()
     async def transact(
         self,
         body: Callable[[AsyncTransaction], Awaitable[T]],

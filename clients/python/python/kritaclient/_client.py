@@ -12,6 +12,7 @@ from . import _calls, _native
 from ._api import BaseClient, BaseSnapshot, ClientMethods, SnapshotMethods
 from ._codecs import Codec
 from ._lock import BaseLock, DistributedLock, grant_of
+from ._options import guarded
 from ._query import Pager, Query
 from ._queue import Queue
 from ._records import Namespace
@@ -51,6 +52,7 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
         ``KRITA_TLS_CERT_PATH``, or the profile's ``certs`` directory.
     :param insecure: disable TLS. Anyone on the network path can then read and modify the traffic, including the token.
     :param timeout: the default timeout of a call in seconds, including retries. Default: 10.
+    :param strict: raise :class:`TypeError` for a condition that is passed as ``None``, instead of warning once.
     :raises kritaclient.ConfigurationError: no connection settings were found, or the cluster name or CA is wrong.
     :raises kritaclient.AccessError: the token is missing or invalid.
     :raises kritaclient.UnavailableError: no node is reachable, or the node's certificate has expired.
@@ -195,6 +197,7 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
         """
         return DistributedLock(self, key, ttl, timeout, value)
 
+    @guarded()
     def transact(
         self, body: Callable[[Transaction], T], *, fence: BaseLock | None = None, timeout: float | None = None
     ) -> T:

@@ -13,6 +13,7 @@ from typing import Any, Generic, TypeVar
 from . import _calls, _native
 from ._aggregates import Fields, Groups, aggregation_of, groups_of
 from ._filters import Field, Where, filter_of, path_of
+from ._options import guarded
 from ._query import Pager, check_limit, selected
 from ._running import Runner
 from ._values import Bytes, Consistency, Data, Duration
@@ -60,6 +61,7 @@ class BaseQueries(Runner, Generic[QueryT]):
     @abstractmethod
     def _wrap_query(self, pager: Pager) -> QueryT: ...
 
+    @guarded()
     def query(
         self,
         prefix: Bytes | None = None,
@@ -118,6 +120,7 @@ class BaseQueries(Runner, Generic[QueryT]):
 class QueriesMethods(BaseQueries[QueryT]):
     """The query methods of a client or a snapshot that wait for the cluster."""
 
+    @guarded()
     async def count(
         self,
         prefix: Bytes | None = None,
@@ -136,6 +139,7 @@ class QueriesMethods(BaseQueries[QueryT]):
         query = _native.Query(prefix, start, end, filter_of(where), consistency, timeout)
         return await self._run(self._source.count(query.using(index)))
 
+    @guarded()
     async def aggregate(
         self,
         prefix: Bytes | None = None,
@@ -191,7 +195,10 @@ class RangeAndIndexMethods(Runner):
         """
         bounds = [_calls.data_of(bound) for bound in (start, end) if bound is not None]
         if len(bounds) == 2 and bounds.count(b"") == 1:
-            _logger.warning("delete_range: an empty bound leaves that side of the range open; pass None if you mean it")
+            message = "delete_range: an empty bound leaves that side of the range open; pass None if you mean it"
+            if self._is_strict:
+                raise TypeError(message)
+            _logger.warning(message)
         return await self._run(self._handle.delete_range(None, start, end, timeout))
 
     async def create_index(

@@ -71,8 +71,12 @@ class Namespace(Generic[T]):
 
     def range(self, prefix: Bytes, options: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the arguments of a call on a range, with stored keys. An empty bound is no bound."""
-        bounds = {name: self.key(options[name]) if options.get(name) else None for name in ("start", "end")}
-        return {**options, **bounds, "prefix": self.key(prefix)}
+        arguments = {**options, "prefix": self.key(prefix)}
+        for name in ("start", "end"):
+            # None stays, so that a transaction can report it.
+            if options.get(name) is not None and (bound := arguments.pop(name)):
+                arguments[name] = self.key(bound)
+        return arguments
 
     def value(self, key: Bytes, value: Value | None) -> T | None:
         """Decodes the value of a stored key, if there is one."""

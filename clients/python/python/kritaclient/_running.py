@@ -39,7 +39,7 @@ def blocking(definition: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) 
         raise AssertionError(f"{definition.__name__} must await only self._run")
 
     # typing.get_type_hints resolves annotations in a function's globals, which must be those of the definition.
-    method = FunctionType(run.__code__, definition.__globals__, closure=run.__closure__)
+    method = FunctionType(run.__code__, inspect.unwrap(definition).__globals__, closure=run.__closure__)
     # functools.wraps would also set __wrapped__, and unittest.mock would then treat the method as a coroutine function.
     for name in ("__name__", "__qualname__", "__doc__", "__annotations__"):
         setattr(method, name, getattr(definition, name))
@@ -49,6 +49,9 @@ def blocking(definition: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) 
 
 class Runner(ABC):
     """An object that runs native calls, either by blocking or on an event loop."""
+
+    #: Whether a probable mistake raises instead of logging a warning.
+    _is_strict = False
 
     @abstractmethod
     async def _run(self, call: _native.Call[T]) -> T:

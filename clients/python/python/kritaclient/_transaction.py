@@ -15,6 +15,7 @@ from . import _calls, _json, _native
 from ._aggregates import Fields, Groups, aggregation_of, groups_of
 from ._filters import Field, Where, filter_of, path_of
 from ._increments import split_patch
+from ._options import guarded
 from ._query import check_limit, selected
 from ._running import Runner, blocking
 from ._values import Bytes, Duration, Item, Timestamp, Value
@@ -30,6 +31,7 @@ class BaseTransaction(Runner):
 
     def __init__(self, client: Runner, attempt: _native.Attempt) -> None:
         self._client = client
+        self._is_strict = client._is_strict
         self._attempt = attempt
         self._was_used = False
         #: The body has returned or raised, so further changes would never be committed.
@@ -80,6 +82,7 @@ class BaseTransaction(Runner):
         self._was_used = True
         return self._attempt
 
+    @guarded()
     def put(
         self,
         key: Bytes,
@@ -100,6 +103,7 @@ class BaseTransaction(Runner):
         """
         self._use().put(key, value, if_version, if_value, (ttl, keep_ttl, expires_at))
 
+    @guarded()
     def put_json(
         self,
         key: Bytes,
@@ -111,12 +115,14 @@ class BaseTransaction(Runner):
         expires_at: Timestamp | None = None,
     ) -> None:
         """Like :meth:`put`, but stores the value as JSON; see :meth:`kritaclient.KritaClient.put_json`."""
-        self.put(key, _json.dumps(value), if_version=if_version, ttl=ttl, keep_ttl=keep_ttl, expires_at=expires_at)
+        self._use().put(key, _json.dumps(value), if_version, None, (ttl, keep_ttl, expires_at))
 
+    @guarded()
     def delete(self, key: Bytes, *, if_version: int | None = None, if_value: Bytes | None = None) -> None:
         """Deletes a key when the transaction commits. The conditions are the same as for :meth:`put`."""
         self._use().delete(key, if_version, if_value)
 
+    @guarded()
     def add(
         self,
         key: Bytes,
@@ -157,6 +163,7 @@ class TransactionMethods(BaseTransaction):
         """Like :meth:`touch`, but removes the key's deadline."""
         return await self._run(self._use().persist(key))
 
+    @guarded()
     async def patch(
         self, key: Bytes, patch: Mapping[str, object], *, if_exists: bool = False, ttl: Duration | None = None
     ) -> None:
@@ -167,6 +174,7 @@ class TransactionMethods(BaseTransaction):
         """
         await self._run(self._use().patch(key, (split_patch(patch), if_exists, ttl)))
 
+    @guarded("prefix", "start", "end")
     async def scan(
         self,
         prefix: Bytes | None = None,
@@ -186,6 +194,7 @@ class TransactionMethods(BaseTransaction):
         items = await self._run(self._use().scan(prefix, start, end, keys_only, reverse, limit))
         return [_calls.item_of(item) for item in items]
 
+    @guarded("prefix", "start", "end")
     async def query(
         self,
         prefix: Bytes | None = None,
@@ -220,6 +229,7 @@ class TransactionMethods(BaseTransaction):
         )
         return list(map(_calls.item_of, await self._run(self._use().query(query.using(index), limit))))
 
+    @guarded("prefix", "start", "end")
     async def count(
         self,
         prefix: Bytes | None = None,
@@ -233,6 +243,7 @@ class TransactionMethods(BaseTransaction):
         query = _native.Query(prefix, start, end, filter_of(where), "linearizable", None)
         return await self._run(self._use().count(query.using(index)))
 
+    @guarded("prefix", "start", "end")
     async def aggregate(
         self,
         prefix: Bytes | None = None,

@@ -1,6 +1,7 @@
 // The entry point for Node.js. It adds the environment, profiles and private CAs.
 
 import { Client, type ClientOptions } from '../client.js';
+import { OptionChecker } from '../options.js';
 import { fetchTransport } from '../transport.js';
 import { findSettings } from './profile.js';
 import { nodeTransport } from './transport.js';
@@ -10,6 +11,7 @@ export * from '../api.js';
 /** A client of a Krita cluster. In the directory of `kritad demo` or `kritad init`, it needs no options. */
 export class Krita extends Client {
   constructor(options: ClientOptions = {}) {
+    new OptionChecker(options).check('Krita', options);
     const { ca, ...settings } = findSettings(options);
     super({
       ...settings,
@@ -17,6 +19,7 @@ export class Krita extends Client {
       timeout: options.timeout,
       discover: options.discover ?? true,
       coalesce: options.coalesce,
+      strict: options.strict,
       traceparent: options.traceparent,
       tracestate: options.tracestate,
     });

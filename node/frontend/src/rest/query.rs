@@ -68,7 +68,11 @@ impl Query {
                     true => "this endpoint has no query parameters".to_owned(),
                     false => format!("expected one of: {}", names.join(", ")),
                 };
-                return Err(RestError::invalid(format!("unknown query parameter {name:?}; {known}")));
+                let advice = match operation.has_header("If-Match") {
+                    true => "; pass a condition in the If-Match or If-None-Match header",
+                    false => "",
+                };
+                return Err(RestError::invalid(format!("unknown query parameter {name:?}; {known}{advice}")));
             }
             if parameters.iter().any(|(given, _)| *given == name) {
                 return Err(RestError::invalid(format!("the query parameter {name} must not be repeated")));

@@ -87,6 +87,13 @@ pub(super) async fn delete<R: Runtime>(
     if all != (start.is_empty() && end.is_empty()) {
         return Err(RestError::invalid("pass either a prefix, start or end that is not empty, or all=true"));
     }
+    // An empty bound most likely comes from an unset variable, and would widen the range.
+    let is_empty = |name: &&str| call.query.bytes(name).is_some_and(<[u8]>::is_empty);
+    if !all && let Some(name) = ["prefix", "start", "end"].into_iter().find(is_empty) {
+        return Err(RestError::invalid(format!(
+            "{name} must not be empty: omit it to delete without that bound"
+        )));
+    }
     let request = v1::DeleteRange {
         start,
         end,

@@ -4,7 +4,7 @@
 //! into an unconditional one, or a dry run into a real one. The route table lists what each operation uses; `query`
 //! applies the same rule to query parameters.
 
-use krita_net::http::{HeaderMap, IncomingBody};
+use krita_net::http::{HeaderMap, HeaderName, IncomingBody};
 
 use super::error::RestError;
 use super::kv::collect;
@@ -14,6 +14,9 @@ use crate::idempotency::{KEY_HEADER, not_for_range_deletes};
 /// The conditional headers, which decide whether a write is applied. The request id header is not rejected like these,
 /// because programs and gateways attach one to every request, and repeating an admin command is safe.
 const CONDITION_HEADERS: [&str; 2] = ["If-Match", "If-None-Match"];
+
+/// Conditions that no operation takes as a header, although their names suggest it.
+const MISTAKEN_HEADERS: [&str; 5] = ["if-version", "if-value", "if-absent", "if-exists", "if-not-exists"];
 
 /// The longest unexpected body that is read to check whether it is only a placeholder, such as `{}`.
 const PLACEHOLDER_BYTES_MAX: usize = 64;
@@ -37,9 +40,11 @@ pub(crate) fn reject_headers(headers: &HeaderMap, operation: &Operation) -> Resu
     }
     let unsupported =
         CONDITION_HEADERS.into_iter().find(|name| headers.contains_key(*name) && !operation.has_header(name));
-    let Some(name) = unsupported else { return Ok(()) };
+    let mistaken = || headers.keys().map(HeaderName::as_str).find(|name| MISTAKEN_HEADERS.contains(name));
+    let Some(name) = unsupported.or_else(mistaken) else { return Ok(()) };
     let advice = match operation.endpoint == Endpoint::Batch {
         true => "put if_version, if_value or if_absent on each operation in the body",
+        false if operation.has_header("If-Match") => "use If-Match or If-None-Match",
         false => "remove it",
     };
     Err(RestError::invalid(format!("this endpoint does not support the {name} header: {advice}")))
@@ -71,7 +76,7 @@ fn is_placeholder(body: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use krita_net::http::{HeaderName, HeaderValue};
+    use krita_net::http::HeaderValue;
 
     use super::*;
     use crate::rest::routes::operation_of;
