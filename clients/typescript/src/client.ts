@@ -49,7 +49,8 @@ import {
   successOf,
 } from './operations.js';
 import { exactRange } from './options.js';
-import type { PatchOptions } from './patch.js';
+import { Changes, type PatchOptions, type Validate } from './patch.js';
+import { Patcher } from './patcher.js';
 import { Queue, type QueueInfo, listQueues } from './queue.js';
 import { type ReadOptions, Reader } from './reader.js';
 import { Snapshot, type SnapshotOptions, openSnapshot } from './snapshot.js';
@@ -110,6 +111,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
   readonly #cluster: Cluster;
   readonly #writer: Writer;
   readonly #transactor: Transactor;
+  readonly #patcher: Patcher;
   readonly #shared: { gets: Coalescer; puts: Coalescer } | undefined;
 
   /** @internal */
@@ -120,6 +122,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
     this.#cluster = cluster;
     this.#writer = writer;
     this.#transactor = new Transactor(cluster, writer);
+    this.#patcher = new Patcher(cluster, writer);
     this.indexes = new Indexes(cluster);
     this.admin = new Admin(cluster);
     if (settings.coalesce ?? true) {
@@ -225,6 +228,18 @@ export abstract class Client extends Reader implements AsyncDisposable {
   async patch(key: Data, patch: object, options: Condition & PatchOptions & CallOptions = {}): Promise<number> {
     this.#cluster.options.check('patch', options);
     return (await this.#one({ ...options, op: 'patch', key, patch }, options)).version as number;
+  }
+
+  /** @internal Like `patch`, but validates the result before it is stored. */
+  async patchValidated(
+    key: Data,
+    patch: object,
+    validate: Validate,
+    options: Condition & PatchOptions & CallOptions = {},
+  ): Promise<number> {
+    this.#cluster.options.check('patch', options);
+    const request = { ...options, key: checkedKey(key), changes: new Changes(patch, this.#cluster.options), validate };
+    return this.#cluster.run(options, (call) => this.#patcher.run(call, request));
   }
 
   /** Deletes a key and returns whether it existed. */

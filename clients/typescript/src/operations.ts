@@ -94,16 +94,8 @@ export function encode(operation: Operation, checker: OptionChecker, atomic = fa
       return encodePut(key, checked(operation.value, 'a value'), conditionOf(operation), expiryOf(operation));
     case 'putJson':
       return encodePut(key, stringifyJson(operation.value), conditionOf(operation), expiryOf(operation));
-    case 'patch': {
-      const fields = { ...inBody('key', key), ...conditionFields(conditionOf(operation)) };
-      const { patch, ifExists, ttl } = operation;
-      const options = { if_exists: ifExists || undefined, ttl: ttl === undefined ? undefined : ttlOf(ttl) };
-      return {
-        key,
-        isWrite: true,
-        json: stringifyJson({ patch: { ...fields, ...options, ...new Changes(patch, checker).toWire() } }),
-      };
-    }
+    case 'patch':
+      return encodePatch(key, new Changes(operation.patch, checker), operation);
     case 'delete':
     case 'check':
       return encodeConditional(operation.op, key, conditionOf(operation));
@@ -127,6 +119,14 @@ export function encodeGet(key: Data): Encoded {
 export function encodePut(key: Data, value: Data, condition: Condition, expiry: ExpiryFields): Encoded {
   const put = Object.assign(inBody('key', key), inBody('value', value), conditionFields(condition), expiry);
   return encoded(key, true, { put });
+}
+
+/** @internal */
+export function encodePatch(key: Data, changes: Changes, options: Condition & PatchOptions): Encoded {
+  const { ifExists, ttl } = options;
+  const fields = { ...inBody('key', key), ...conditionFields(conditionOf(options)) };
+  const others = { if_exists: ifExists || undefined, ttl: ttl === undefined ? undefined : ttlOf(ttl) };
+  return { key, isWrite: true, json: stringifyJson({ patch: { ...fields, ...others, ...changes.toWire() } }) };
 }
 
 /** @internal */

@@ -14,6 +14,9 @@ export interface PatchOptions {
   ttl?: number;
 }
 
+/** @internal Throws if this JSON text must not be stored. It returns a promise if the check is asynchronous. */
+export type Validate = (text: string) => Promise<unknown> | undefined;
+
 const INCREMENTS_MAX = 64;
 
 /** In a patch, adds to a number exactly instead of replacing it. A missing field counts as 0. */

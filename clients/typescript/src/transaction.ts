@@ -20,7 +20,7 @@ import {
   ttlOf,
 } from './operations.js';
 import { type OptionChecker, exactRange } from './options.js';
-import { Changes, type PatchOptions } from './patch.js';
+import { Changes, type PatchOptions, type Validate } from './patch.js';
 import { PendingCalls, missingAwait } from './pending.js';
 import { RangeQuery } from './queries.js';
 import { type ItemOptions, type MatchOptions, selectionOf, shapeOf } from './selection.js';
@@ -44,6 +44,7 @@ export class Transaction {
   readonly #attempt: Attempt;
   readonly #options: OptionChecker;
   readonly #calls = new PendingCalls();
+  readonly #validations: Promise<unknown>[] = [];
   #hasEnded = false;
   #wasUsedLate = false;
 
@@ -132,6 +133,11 @@ export class Transaction {
 
   /** Reads a key and writes it back with a patch applied. With an `Increment`, it reads the key for update. */
   patch(key: Data, patch: object, options: PatchOptions = {}): Promise<void> {
+    return this.patchValidated(key, patch, undefined, options);
+  }
+
+  /** @internal Like `patch`, but validates the result before it is buffered. */
+  patchValidated(key: Data, patch: object, validate?: Validate, options: PatchOptions = {}): Promise<void> {
     return this.track(async () => {
       this.#options.check('t.patch', options);
       const { ifExists, ttl } = options;
@@ -139,7 +145,9 @@ export class Transaction {
       const expiry = ttl === undefined ? { keep_ttl: true } : { ttl: ttlOf(ttl) };
       await this.#update(key, changes.hasIncrements, (entry, valid) => {
         if (ifExists && !entry) throw conditionFailed(valid, 0);
-        this.#replace(valid, changes.apply(valid, entry?.json({ decimals: true })), expiry);
+        const text = changes.apply(valid, entry?.json({ decimals: true }));
+        this.require(validate?.(text));
+        this.#replace(valid, text, expiry);
       });
     });
   }
@@ -161,6 +169,14 @@ export class Transaction {
     jobs.push(operation);
   }
 
+  /** @internal Makes the commit wait for an asynchronous validation, and fail with it. */
+  require(validation: Promise<unknown> | undefined): void {
+    if (!validation) return;
+    // `run` throws the error.
+    validation.catch(() => undefined);
+    this.#validations.push(validation);
+  }
+
   /** @internal Runs a call that the transaction's function must await. */
   track<T>(call: () => Promise<T>): Promise<T> {
     return this.#calls.track(call);
@@ -172,6 +188,7 @@ export class Transaction {
       const result = await body(this);
       this.#hasEnded = true;
       this.#calls.check();
+      await Promise.all(this.#validations);
       // A helper that was not awaited may be between two calls. A timer would wait for it too, but tests fake timers.
       for (let turn = 0; turn < HELPER_MICROTASKS; turn++) await Promise.resolve();
       if (this.#wasUsedLate) throw missingAwait();

@@ -3,16 +3,21 @@
 import type { Group, Measures } from './aggregate.js';
 import type { CallOptions } from './call.js';
 import type { Client } from './client.js';
+import { describe } from './data.js';
 import type { Entry } from './entry.js';
-import type { Decimal, JsonOptions } from './json.js';
+import { RequestError } from './errors.js';
+import { type Decimal, type JsonOptions, parseJson, stringifyJson } from './json.js';
 import type { Condition, Expiry } from './operations.js';
-import type { Increment, PatchOptions } from './patch.js';
+import type { Increment, PatchOptions, Validate } from './patch.js';
 import type { AggregateOptions, QueryOptions, ReadOptions, ScanOptions } from './reader.js';
 import type { MatchOptions } from './selection.js';
 import type { GetForUpdate, Transaction, TransactionQueryOptions } from './transaction.js';
 
 export interface TypedOptions<T> extends JsonOptions {
-  /** Validates or converts each value that is read, like the `parse` of a schema library. Default: no check. */
+  /**
+   * Validates or converts each value that is read, like the `parse` of a schema library. A put or a patch throws
+   * `RequestError` instead of storing a value that it rejects. Default: no check.
+   */
   parse?: (json: unknown) => T;
 }
 
@@ -66,10 +71,15 @@ export class Typed<T> {
   }
 
   async put(id: string, value: T, options?: Condition & Expiry & CallOptions): Promise<number> {
-    return this.#client.putJson(this.#key(id), value, options);
+    const text = stringifyJson(value);
+    const validation = this.#validator(id)?.(text);
+    if (validation) await validation;
+    return this.#client.put(this.#key(id), text, options);
   }
 
   async patch(id: string, patch: Patch<T> & object, options?: Condition & PatchOptions & CallOptions): Promise<number> {
+    const validate = this.#validator(id);
+    if (validate) return this.#client.patchValidated(this.#key(id), patch, validate, options);
     return this.#client.patch(this.#key(id), patch, options);
   }
 
@@ -100,11 +110,15 @@ export class Typed<T> {
         const entry = await transaction.get(this.#key(id), options);
         return entry && this.#convert(entry).value;
       },
-      put: (id, value, options) => transaction.putJson(this.#key(id), value, options),
+      put: (id, value, options) => {
+        const text = stringifyJson(value);
+        transaction.require(this.#validator(id)?.(text));
+        transaction.put(this.#key(id), text, options);
+      },
       query: async (options) => (await transaction.query(this.prefix, options)).map((entry) => this.#convert(entry)),
       count: (options) => transaction.count(this.prefix, options),
       aggregate: (options) => transaction.aggregate(this.prefix, options),
-      patch: (id, patch, options) => transaction.patch(this.#key(id), patch, options),
+      patch: (id, patch, options) => transaction.patchValidated(this.#key(id), patch, this.#validator(id), options),
       delete: (id, options) => transaction.delete(this.#key(id), options),
     };
   }
@@ -112,6 +126,23 @@ export class Typed<T> {
   #key(id: string): string {
     if (typeof id !== 'string') throw new TypeError(`an ID must be a string, not ${typeof id}`);
     return this.prefix + id;
+  }
+
+  /** It checks the stored text, not the caller's object, because JSON changes some values, such as a Date. */
+  #validator(id: string): Validate | undefined {
+    if (!this.#options.parse) return undefined;
+    const reject = (cause: unknown) => {
+      const message = `cannot write ${describe(this.#key(id))}, because it could not be read back: ${String(cause)}`;
+      throw new RequestError(message, { cause });
+    };
+    return (text) => {
+      try {
+        const value = this.#options.parse?.(parseJson(text, this.#options));
+        return value instanceof Promise ? value.catch(reject) : undefined;
+      } catch (cause) {
+        return reject(cause);
+      }
+    };
   }
 
   #convert(entry: Entry): TypedEntry<T> {

@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 from . import _calls, _json
 from ._codecs import Codec
+from ._records import decodable
 from ._values import Bytes, Data, Duration
 
 #: The state of a job; see :class:`QueueInfo`.
@@ -113,6 +114,8 @@ def arguments_of(job: NewJob, codec: Codec[Any] | None) -> JobArguments:
     if codec is not None:
         body = codec.encode(body)
     data = body if isinstance(body, (str, bytes, bytearray, memoryview)) else _json.dumps(body)
+    if codec is not None:
+        decodable(codec, _calls.data_of(data), "the job")
     return data, job.delay, job.group, job.deduplication_id
 
 

@@ -30,6 +30,19 @@ class Record(Generic[T]):
     expires_in: float | None = None
 
 
+def decodable(codec: Codec[Any], data: bytes, subject: object) -> bytes:
+    """Returns ``data``, or raises an error that names ``subject`` if the codec cannot decode it."""
+    try:
+        codec.decode(Value(data))
+    except NotImplementedError:
+        # The codec only writes.
+        pass
+    except Exception as error:
+        reason = error.message if isinstance(error, DecodeError) else repr(error)
+        raise RequestError(f"cannot write {subject}, because it could not be read back: {reason}") from error
+    return data
+
+
 class Namespace(Generic[T]):
     """A prefix and the codec of its values."""
 
@@ -59,15 +72,7 @@ class Namespace(Generic[T]):
 
     def checked(self, key: bytes, data: bytes) -> bytes:
         """Returns the data for a stored key. Raises if the codec cannot decode it, as every later read would."""
-        try:
-            self.codec.decode(Value(data))
-        except NotImplementedError:
-            # The codec only writes.
-            pass
-        except Exception as error:
-            reason = error.message if isinstance(error, DecodeError) else repr(error)
-            raise RequestError(f"cannot write {Data(key)}, because it could not be read back: {reason}") from error
-        return data
+        return decodable(self.codec, data, Data(key))
 
     def range(self, prefix: Bytes, options: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the arguments of a call on a range, with stored keys. An empty bound is no bound."""
