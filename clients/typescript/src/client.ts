@@ -281,8 +281,8 @@ export abstract class Client extends Reader implements AsyncDisposable {
       throw new RequestError('deleteRange needs a prefix or a bound that is not empty');
     }
     for (const [name, bound] of Object.entries(bounds)) {
-      if (bound.length === 0)
-        this.#cluster.options.warn(`${name} of deleteRange is empty, which widens the range: pass a value or omit it`);
+      if (bound.length > 0) continue;
+      this.#cluster.options.warn(`${name} of deleteRange is empty, which widens the range: pass a value or omit it`);
     }
     let [total, cursor]: [number, string | undefined] = [0, undefined];
     do {

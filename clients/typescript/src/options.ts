@@ -39,7 +39,7 @@ const BOUNDS = names('prefix start end');
 
 /** For each kind of call, the guards that it must not ignore even if it lacks them. */
 const RELEVANT = {
-  write: names('ifVersion ifValue ifExists atLeast atMost fence atomic where'),
+  write: names('ifVersion ifValue ifExists atLeast atMost fence atomic unique where'),
   range: ['where', ...BOUNDS],
   bulkDelete: [],
   other: [],
@@ -111,7 +111,7 @@ const METHODS = {
   purge: takes('bulkDelete', `dead ${CALL}`),
   'queue.delete': takes('bulkDelete', CALL),
   'an index': takes('range', 'prefix field fields unique'),
-  'indexes.create': takes('range', CALL),
+  'indexes.create': takes('write', CALL),
   createToken: takes('range', `roles read write admin monitor lifetime ${CALL}`),
   rotateToken: takes('other', `keep ${CALL}`),
   listLocks: takes('range', `limit ${CALL}`),

@@ -55,14 +55,14 @@ export class Transaction {
   }
 
   get(key: Data, options: GetForUpdate = {}): Promise<Entry | undefined> {
-    return this.track(async () => {
+    return this.#track(async () => {
       this.#options.check('t.get', options);
       return (await this.#get([key], options))[0];
     });
   }
 
   getJson<T = unknown>(key: Data, options: GetForUpdate & JsonOptions = {}): Promise<T | undefined> {
-    return this.track(async () => {
+    return this.#track(async () => {
       this.#options.check('t.get', options);
       return (await this.#get([key], options))[0]?.json<T>(options);
     });
@@ -70,7 +70,7 @@ export class Transaction {
 
   /** Reads many keys in few round trips. */
   getMany(keys: Iterable<Data>, options: GetForUpdate = {}): Promise<(Entry | undefined)[]> {
-    return this.track(async () => {
+    return this.#track(async () => {
       this.#options.check('t.get', options);
       return this.#get(keys, options);
     });
@@ -78,7 +78,7 @@ export class Transaction {
 
   /** Returns a range, of at most 100,000 keys. The transaction runs again if the range changes before the commit. */
   scan<T = unknown>(range: KeyRange, options: TransactionScanOptions = {}): Promise<Entry<T>[]> {
-    return this.track(async () => {
+    return this.#track(async () => {
       this.#options.check('t.scan', options);
       if (options.limit !== undefined) natural(options.limit, 'limit');
       return this.#read((attempt) => attempt.scan(withoutPrefix(exactRange(range)), options));
@@ -87,7 +87,7 @@ export class Transaction {
 
   /** Returns up to 100,000 matches. The transaction runs again if they change before the commit. */
   query<T = unknown>(range: KeyRange, options: TransactionQueryOptions<T> = {}): Promise<Entry<T>[]> {
-    return this.track(async () => {
+    return this.#track(async () => {
       this.#options.check('t.query', options);
       const limit = options.limit === undefined ? Infinity : natural(options.limit, 'limit');
       return this.#query(range, options, (query) => query.items(shapeOf(options), limit));
@@ -96,7 +96,7 @@ export class Transaction {
 
   /** Counts the matches. The transaction runs again if their number changes before the commit. */
   count<T = unknown>(range: KeyRange, options: MatchOptions<T> = {}): Promise<number> {
-    return this.track(async () => {
+    return this.#track(async () => {
       this.#options.check('t.count', options);
       return this.#query(range, options, (query) => query.count());
     });
@@ -104,7 +104,7 @@ export class Transaction {
 
   /** Aggregates the matches. The transaction runs again if the result changes before the commit. */
   aggregate<T = unknown>(range: KeyRange, options: MatchOptions<T> & Measures<T> = {}): Promise<Group[]> {
-    return this.track(async () => {
+    return this.#track(async () => {
       this.#options.check('t.aggregate', options);
       return this.#query(range, options, (query) => query.aggregate(new Aggregation(options)));
     });
@@ -138,7 +138,7 @@ export class Transaction {
 
   /** @internal Like `patch`, but validates the result before it is buffered. */
   patchValidated(key: Data, patch: object, validate?: Validate, options: PatchOptions = {}): Promise<void> {
-    return this.track(async () => {
+    return this.#track(async () => {
       this.#options.check('t.patch', options);
       const { ifExists, ttl } = options;
       const changes = new Changes(patch, this.#options);
@@ -154,12 +154,12 @@ export class Transaction {
 
   /** Reads a key and writes it back with a new TTL in seconds. Returns `false` if it does not exist. */
   touch(key: Data, ttl: number): Promise<boolean> {
-    return this.track(() => this.#rewrite(key, { ttl: ttlOf(ttl) }));
+    return this.#track(() => this.#rewrite(key, { ttl: ttlOf(ttl) }));
   }
 
   /** Like `touch`, but removes the key's deadline. */
   persist(key: Data): Promise<boolean> {
-    return this.track(() => this.#rewrite(key, {}));
+    return this.#track(() => this.#rewrite(key, {}));
   }
 
   /** @internal Adds an operation on a job to the commit. */
@@ -175,11 +175,6 @@ export class Transaction {
     // `run` throws the error.
     validation.catch(() => undefined);
     this.#validations.push(validation);
-  }
-
-  /** @internal Runs a call that the transaction's function must await. */
-  track<T>(call: () => Promise<T>): Promise<T> {
-    return this.#calls.track(call);
   }
 
   /** @internal Runs the transaction's function. */
@@ -199,6 +194,12 @@ export class Transaction {
     } finally {
       this.#hasEnded = true;
     }
+  }
+
+  /** Runs a call that the transaction's function must await. */
+  #track<T>(call: () => Promise<T>): Promise<T> {
+    // After the end, only an unhandled rejection can report a failure.
+    return this.#hasEnded ? call() : this.#calls.track(call);
   }
 
   #get(keys: Iterable<Data>, { forUpdate = false }: GetForUpdate): Promise<(Entry | undefined)[]> {
