@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
-from kritaclient import AsyncKritaClient, AsyncTransaction, KritaClient, Put, Transaction
+from kritaclient import AsyncKritaClient, AsyncTransaction, KritaClient, Put, Transaction, WriteConditionFailed
 
 pytestmark = pytest.mark.filterwarnings("error")
 
@@ -138,3 +139,32 @@ def test_redis_method_name_suggests_the_equivalent(client: KritaClient) -> None:
     with pytest.raises(AttributeError, match="use 'put'") as raised:
         client.set("a", "1")  # type: ignore[attr-defined]
     assert raised.value.name is None
+
+
+def test_task_that_fails_unnoticed_aborts_the_transaction(client: KritaClient, prefix: str) -> None:
+    async def body(t: AsyncTransaction) -> None:
+        t.put(prefix, "v")
+        await asyncio.wait([asyncio.create_task(t.patch(prefix + "missing", {}, if_exists=True))])
+
+    with pytest.raises(WriteConditionFailed):
+        asyncio.run(AsyncKritaClient().transact(body))
+    assert client.get(prefix) is None
+
+
+def test_handled_failure_and_cancelled_read_still_commit(client: KritaClient, prefix: str) -> None:
+    async def body(t: AsyncTransaction) -> None:
+        t.put(prefix, "v")
+        await asyncio.gather(t.patch(prefix + "missing", {}, if_exists=True), return_exceptions=True)
+        asyncio.create_task(t.get(prefix + "other")).cancel()
+
+    asyncio.run(AsyncKritaClient().transact(body))
+    assert client.get(prefix) == "v"
+
+
+def test_mock_of_an_async_transaction_can_be_awaited() -> None:
+    asyncio.run(mock.create_autospec(AsyncTransaction, instance=True).get("key"))
+
+
+def test_condition_that_is_none_warns_once(client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture) -> None:
+    assert [client.add(prefix, at_most=None) for _ in range(2)] == [1, 2]
+    assert caplog.text.count("at_most of add() is None") == 1

@@ -2,6 +2,7 @@
 // tokens of its own. A test that changes the cluster or needs an empty one belongs in a file with its own node.
 
 import './shared/client.js';
+import './shared/mistakes.js';
 import './shared/queries.js';
 import './shared/queues.js';
 import './shared/quotas.js';

@@ -45,6 +45,7 @@ mod lost_majority;
 mod machines;
 mod manual;
 mod metrics;
+mod mistakes;
 mod network;
 mod package;
 mod partial_results;

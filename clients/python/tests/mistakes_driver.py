@@ -1,0 +1,46 @@
+"""Runs calls from tests/tests/processes/mistakes.yaml, and prints their error messages as a JSON array."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import json
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from kritaclient import AsyncKritaClient, AsyncTransaction, Increment, Json, KritaClient
+
+
+async def helper(t: AsyncTransaction) -> None:
+    t.put("copy", await t.get("doc/1") or "")
+
+
+def forgetting(call: Callable[[AsyncTransaction], object]) -> Callable[[AsyncTransaction], Any]:
+    """Returns a transaction function that writes, and does not await ``call``."""
+
+    async def body(t: AsyncTransaction) -> None:
+        t.put("count", "0")
+        call(t)
+
+    return body
+
+
+async def main(api: str, *calls: str) -> None:
+    kind = KritaClient if api == "python" else AsyncKritaClient
+    db = kind()
+    scope = {"db": db, "strict": kind(strict=True), "view": db.typed("doc/", Json(dict[str, int]))}
+    errors = []
+    for call in calls:
+        try:
+            result = eval(call, {**globals(), **scope, "Increment": Increment})
+            if inspect.isawaitable(result):
+                await result
+            errors.append("")
+        except Exception as error:
+            errors.append(str(error))
+    print(json.dumps(errors))
+
+
+if __name__ == "__main__":
+    asyncio.run(main(*sys.argv[1:]))

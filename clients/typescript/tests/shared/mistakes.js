@@ -1,0 +1,71 @@
+// What the shared table of mistakes cannot express: timing, warnings, and the correct calls that must keep working.
+
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+
+import { ConditionFailed, Increment, RequestError } from 'kritaclient';
+
+import { range, rejection } from '../support.js';
+import { db, node } from './node.js';
+
+test('a helper that is not awaited commits all or nothing, whenever the function returns', async () => {
+  for (const turns of range(30)) {
+    const keys = [`half/${turns}/a`, `half/${turns}/b`];
+    const helper = async (t) => t.putJson(keys[1], await db.typed('').within(t).get(keys[0]));
+    const body = async (t) => {
+      t.put(keys[0], '1');
+      helper(t).catch(() => {});
+      for (let turn = 0; turn < turns; turn++) await null;
+    };
+    await db.transact(body).catch((error) => assert.match(error.message, /nothing was written/));
+    assert.notEqual(await db.count(`half/${turns}/`), 1);
+  }
+});
+
+test('a failed call aborts its transaction unless the function handles it', async () => {
+  const body = (handle) => async (t) => {
+    t.put('unnoticed/a', '1');
+    t.delete('unnoticed/b');
+    handle(t.patch('unnoticed/b', {}, { ifExists: true }));
+    await t.get('unnoticed/c');
+  };
+  await rejection(db.transact(body(() => {})), ConditionFailed);
+  assert.equal(await db.count('unnoticed/'), 0);
+  await db.transact(body((call) => call.catch(() => {})));
+  assert.equal(await db.count('unnoticed/'), 1);
+});
+
+test('a harmless option warns once, and fails in strict mode', async (t) => {
+  const warn = t.mock.method(console, 'warn', () => {});
+  const strict = node.client({ strict: true });
+  for (const options of [{ retries: 1 }, { ifValue: undefined }, { overwrite: true }]) {
+    warn.mock.resetCalls();
+    for (const value of 'ab') await db.put('warned', value, options);
+    assert.equal(warn.mock.callCount(), 1);
+    await rejection(strict.put('warned', 'c', options), TypeError);
+  }
+});
+
+test('validated patches all apply under contention, and keep their conditions', async () => {
+  const views = [db, node.client()].map((client) => client.typed('validated/', { parse: (json) => json }));
+  const patch = (index) => views[index % 2].patch('a', { n: new Increment() }, { timeout: 60 });
+  const version = Math.max(...(await Promise.all(range(40).map(patch))));
+  for (const condition of [{ ifVersion: 0 }, { ifValue: '{}' }]) {
+    assert.equal((await rejection(views[0].patch('a', {}, condition), ConditionFailed)).currentVersion, version);
+  }
+  await rejection(views[0].patch('b', {}, { ifExists: true }), ConditionFailed);
+  await views[0].patch('a', {}, { ifValue: '{"n":40}', ttl: 60 });
+  assert.ok((await views[0].getEntry('a')).expiresAt);
+});
+
+test('an asynchronous parse function also rejects writes', async () => {
+  const view = db.typed('unreadable/', { parse: () => Promise.reject(new Error('invalid')) });
+  for (const write of [(it) => it.put('a', {}), (it) => it.patch('a', {})]) {
+    await rejection(write(view), RequestError);
+    await rejection(
+      db.transact((t) => write(view.within(t))),
+      RequestError,
+    );
+  }
+  assert.equal(await view.count(), 0);
+});
