@@ -290,9 +290,8 @@ fn bank_is_consistent_at_random_times_despite_kills_splits_and_merges() {
     assert_eq!(counted, bank.len());
     check(&bank, time_ms, &transfers);
 
-    // The bank has no deletes, so resuming at the latest time gives its final state.
-    run(&mut site.command(&cluster, "restore", &["-i", "key.txt", "--at", "latest", "--resume"]), &[])
-        .expect(OK);
+    cluster.client(1, &["delete", "--prefix", "", "--yes"]).expect(OK);
+    run(&mut site.command(&cluster, "restore", &["-i", "key.txt", "--at", "latest"]), &[]).expect(OK);
     assert!(read_bank(&client, "bank/") == last, "the latest state is the final one");
     assert!(client.read_cluster(true).unwrap().roles.iter().any(|role| role.name == "teller"));
 }

@@ -119,6 +119,44 @@ fn non_admin_or_mix_restore_skips_metadata_until_an_admin_resumes_it() {
 }
 
 #[test]
+fn resume_does_not_undo_writes_or_deletes_in_a_live_cluster() {
+    let is_refused = |cluster: &Cluster, backup: &str, change: &[&str]| {
+        cluster.client(1, change).expect(OK);
+        let before = cluster.client(1, &["scan"]).expect(OK).text();
+        let refused = cluster.control(1, &["backup", "restore", backup, "--resume", "--yes"]).expect(FAILED);
+        assert!(refused.stderr.contains("no interrupted restore"), "{refused:?}");
+        assert_eq!(cluster.client(1, &["scan"]).expect(OK).text(), before);
+    };
+    let source = SourceCluster::start();
+    is_refused(&source.cluster, &source.back_up(source.cluster.token()).0, &["put", "app/balance", "5"]);
+    let (source, target) = (source.into_backup(), empty_cluster());
+    target.control(1, &["backup", "restore", &source.path]).expect(OK);
+    for change in [&["put", "other", "1"][..], &["delete", "app/balance"], &["put", "app/balance", "7"]] {
+        is_refused(&target, &source.path, change);
+    }
+}
+
+#[test]
+fn resume_completes_only_the_interrupted_state_and_replaces_no_value() {
+    let source = SourceCluster::start();
+    let (older, _) = source.back_up(source.cluster.token());
+    source.cluster.client(1, &["put", "app/balance", "5"]).expect(OK);
+    let (source, target) = (source.into_backup(), empty_cluster());
+    // This token fails at the first restored key.
+    let limited = token(&target, &["limited", "--read=", "--write=~restore/"]);
+    control(&target, &limited, &["backup", "restore", &source.path]).expect(DENIED);
+    let resume = |backup: &str| target.control(1, &["backup", "restore", backup, "--resume"]);
+    assert!(resume(&older).expect(FAILED).stderr.contains("another state"));
+
+    target.client(1, &["put", "app/balance", "7"]).expect(OK);
+    assert!(resume(&source.path).expect(FAILED).stderr.contains("app/balance"));
+    target.client(1, &["delete", "app/balance", "--if-value", "7"]).expect(OK);
+    resume(&source.path).expect(OK);
+    assert_eq!(source.app_reads(&target).expect(OK).text().trim(), "5");
+    assert_eq!(target.client(1, &["list-keys"]).expect(OK).text().trim(), "app/balance");
+}
+
+#[test]
 fn non_admin_backup_omits_metadata_but_updates_the_last_backup_time() {
     let source = SourceCluster::start();
     let client = kritaclient::blocking::Client::connect(source.cluster.client_options()).unwrap();

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
-use kritaclient::admin::{SettingRow, member_name};
+use kritaclient::admin::{SettingRow, find_member, member_name};
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
 use kritaclient::{Error, v1};
@@ -56,6 +56,7 @@ pub(super) fn shrink(
     let mut names: Vec<String> =
         surplus(&state, keep).map(|it| member_name(&state, it.node_number)).collect();
     if !names.is_empty() {
+        check_names(&state, keep)?;
         check_remaining(&state, keep)?;
         if !dry_run {
             if !yes {
@@ -87,6 +88,27 @@ fn is_kept(member: &v1::MetaMember, keep: &[String]) -> bool {
 /// The members that must be decommissioned. A retired member has no data left to move.
 fn surplus<'a>(state: &'a v1::MetaSnapshot, keep: &'a [String]) -> impl Iterator<Item = &'a v1::MetaMember> {
     state.members.iter().filter(|member| member.state != RETIRED && !is_kept(member, keep))
+}
+
+/// Fails if an entry of `keep` was evidently meant to keep a node that would be removed. Warns about other unknown
+/// names, which may be typing errors or future members.
+fn check_names(state: &v1::MetaSnapshot, keep: &[String]) -> Result<(), Failure> {
+    for (position, name) in keep.iter().enumerate() {
+        let problem = match find_member(state, name.trim()) {
+            _ if name.trim().is_empty() => "one name is empty".to_owned(),
+            _ if keep[..position].contains(name) => format!("{name:?} appears twice"),
+            Some(member) if is_kept(member, keep) => continue,
+            Some(member) => format!("{name:?} would not keep {}", member_name(state, member.node_number)),
+            None => {
+                note::say(format_args!("warning: --keep names {name:?}, which is not a member"));
+                continue;
+            }
+        };
+        return Err(Failure::Usage(format!(
+            "--keep must list each node once, by its exact node_id: {problem}"
+        )));
+    }
+    Ok(())
 }
 
 /// Fails if the remaining nodes cannot hold the replicas. The cluster checks this only for one node at a time, and so
@@ -157,6 +179,13 @@ mod tests {
         let (state, keep) = (state(), ["a", "b", "c", "new"].map(String::from));
         assert_eq!(surplus(&state, &keep).map(|member| member.node_number).collect::<Vec<_>>(), [5]);
         assert!(check_remaining(&state, &keep).is_ok());
+    }
+
+    #[test]
+    fn empty_repeated_padded_or_numeric_name_removes_no_node() {
+        let check = |last| check_names(&state(), &["a", "b", "c", last].map(String::from));
+        assert!(["", "c", " e", "5"].into_iter().all(|last| check(last).is_err()));
+        assert!(["e", "new"].into_iter().all(|last| check(last).is_ok()));
     }
 
     #[test]

@@ -76,6 +76,12 @@ struct Selection {
 
 impl Selection {
     fn new(delete: &DeleteArguments) -> Result<Self, Failure> {
+        // An unset variable would turn a range within a prefix into one across the whole cluster.
+        if delete.prefix.as_deref() == Some("") && (delete.start.is_some() || delete.end.is_some()) {
+            let reason =
+                "--prefix must not be empty with --start or --end; omit it to delete across all prefixes";
+            return Err(Failure::Usage(reason.to_owned()));
+        }
         let decode = |text: &str| key_bytes(text, delete.base64);
         let prefix = delete.prefix.as_deref().unwrap_or_default();
         let given = [("prefix", &delete.prefix), ("start", &delete.start), ("end", &delete.end)];
@@ -190,6 +196,11 @@ mod tests {
         assert_eq!((&selected.range.start[..], &selected.range.end[..]), (&b"log/"[..], &b"log/2026"[..]));
         assert_eq!(selected.description(), r#"all keys with prefix "log/" and end "log/2026""#);
         assert_eq!(selection(&["--prefix", ""]).unwrap().description(), "EVERY key in the cluster");
+    }
+
+    #[test]
+    fn empty_prefix_does_not_widen_a_range() {
+        assert!(["--start", "--end"].iter().all(|bound| selection(&["--prefix", "", bound, "m"]).is_none()));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::archive::Archive;
 use super::draft;
 use super::listing::{Backups, backups_in, has_backup_name, is_backup, resolve_links};
-use super::manifest::{MANIFEST, Manifest};
+use super::manifest::{CATALOG, MANIFEST, Manifest};
 use super::storage::{Error, ErrorKind, Folder, StoredFile, in_parallel};
 use crate::failure::Failure;
 use crate::note;
@@ -159,13 +159,20 @@ fn read_complete(backup: &Folder) -> Result<Manifest, Error> {
 
 /// Caches each file's verification result, because incremental backups share files.
 #[derive(Default)]
-struct Verifier {
+pub(super) struct Verifier {
     /// By each file's path and expected checksum.
     results: BTreeMap<(String, String), Option<Error>>,
     has_skipped_decryption: bool,
 }
 
 impl Verifier {
+    /// Checks the files that a restore of the backup needs, which excludes its catalogs. Needs no key.
+    pub(super) fn check_restorable(&mut self, backup: &Folder) -> Result<(), Error> {
+        let backup = resolve_links(backup)?;
+        let mut problems = self.problems_of_files(&backup, &read_complete(&backup)?)?.into_iter();
+        problems.find(|(stored, _)| !stored.file.starts_with(CATALOG)).map_or(Ok(()), |(_, error)| Err(error))
+    }
+
     /// The problems of a backup and of the files that it depends on. Empty if it can be restored. Fails if the storage
     /// does, which says nothing about the backup.
     fn problems_of(&mut self, backup: &Folder) -> Result<Vec<Error>, Error> {

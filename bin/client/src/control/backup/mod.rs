@@ -122,7 +122,7 @@ Examples:
     },
     /// Delete the backups and archived changes that are not needed to restore a recent time.
     #[command(after_help = "\
-Keeps the newest backup and the newest window, and all that a retained backup or window depends on. It is safe to
+Keeps each cluster's newest intact backup and window, and all that a retained backup or window depends on. It is safe to
 interrupt, and to run beside `backup continuous`. It needs no key.
 
 Examples:

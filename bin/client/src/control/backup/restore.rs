@@ -9,6 +9,7 @@
 //! | [`source`] | chooses and verifies the backup and the archived changes |
 //! | [`state`] | applies the changes to the backup's keys |
 //! | [`sorter`] | sorts in bounded memory |
+//! | [`resume`] | marks an unfinished restore, and checks `--resume` against it |
 //! | [`prefix`] | restores a prefix |
 //! | [`reconcile`] | finds and writes the differences from a live cluster |
 //! | [`queues`] | pauses queues, and keeps their order |
@@ -16,6 +17,7 @@
 mod prefix;
 mod queues;
 mod reconcile;
+mod resume;
 mod sorter;
 mod source;
 mod state;
@@ -76,7 +78,7 @@ pub struct RestoreArguments {
     #[arg(long)]
     #[arg(visible_alias = "merge")]
     mix: bool,
-    /// Repeat an interrupted restore, although the cluster or the prefix of --into has keys by now.
+    /// Continue an interrupted restore of the same state, into a cluster or the prefix of --into.
     #[arg(long, conflicts_with = "mix")]
     resume: bool,
     /// Verify the backup and show what would be restored; change nothing.
@@ -165,6 +167,10 @@ fn restore_all(
     let (mode, dry_run) = (arguments.mode(), arguments.dry_run);
     let is_empty = check_cluster(client, mode)?;
     let mut state = source.state(Bytes::new()).map_err(|failure| with_outcome(failure, NOTHING_RESTORED))?;
+    if mode == Mode::Resume && !is_empty {
+        resume::check(source, &mut state, client)
+            .map_err(|failure| with_outcome(failure, NOTHING_RESTORED))?;
+    }
     if !dry_run {
         // Advancing the versions also waits until a new cluster has raised its feature version.
         advance_versions(client, version_floor(source.version_max(), SystemTime::now()))?;
@@ -174,6 +180,7 @@ fn restore_all(
         (true, false) => source.manifest.keys,
         (true, true) => state.read(source.times(client)?, |_| Ok(()))?.keys,
         (false, _) => {
+            let is_marked = mode != Mode::Mix && resume::mark(source, client, on_timeout)?;
             let restore = source.report();
             record(client, restore);
             let (done, pauses) = (AtomicU64::new(0), Pauses::new(client, on_timeout));
@@ -181,10 +188,15 @@ fn restore_all(
                 // Tokens come last, so that applications cannot connect to a partly restored cluster.
                 let mut changes = plan.iter().flat_map(|plan| &plan.changes);
                 changes.try_for_each(|change| client.change_cluster(change.clone()).map(drop))?;
-                Ok(pauses.end()?)
+                pauses.end()?;
+                if is_marked {
+                    resume::unmark(client, on_timeout)?;
+                }
+                Ok(())
             });
             let (done, time) = (done.into_inner(), source.has_changes().then(|| source.time()));
-            written.map_err(|failure| interrupted(failure, done, mode, time))?;
+            let next_mode = if is_marked { Mode::Resume } else { Mode::Mix };
+            written.map_err(|failure| interrupted(failure, done, next_mode, time))?;
             record(client, v1::ClusterRestore { keys: Some(done), ..restore });
             if mode == Mode::Resume && !is_empty {
                 warn_about_other_keys(client, done);
@@ -233,13 +245,13 @@ fn record(client: &Client, restore: v1::ClusterRestore) {
     }
 }
 
-/// Warns if the cluster has more keys than were restored, as it may if the interrupted restore had another time.
+/// Warns if the cluster has more keys than were restored, because clients have written to it meanwhile.
 fn warn_about_other_keys(client: &Client, restored: u64) {
     // The restore is complete, so a cluster that cannot count must not make it fail.
     if let Ok(others @ 1..) = client.count(ScanOptions::default()).map(|keys| keys.saturating_sub(restored)) {
         note::say(format_args!(
-            "warning: the cluster also has {others} keys that are not part of the restored state; if they come from \
-             a restore to another time, remove them with --prefix '' in place of --resume"
+            "warning: the cluster also has {others} keys that are not part of the restored state; to remove them, \
+             use --prefix '' in place of --resume"
         ));
     }
 }
@@ -335,7 +347,8 @@ fn put_all(
         false => Progress::of_keys("restoring", listed),
     };
     let totals = state.read(source.times(client)?, |mut chunk| {
-        chunk.retain(|record| !pauses.add(&record.key));
+        // A backup has a marker if it was taken during a restore.
+        chunk.retain(|record| record.key != resume::MARKER_KEY && !pauses.add(&record.key));
         pauses.begin()?;
         let count = chunk.len() as u64;
         let put = |it: Record| (it.key, it.value.unwrap_or_default(), chunks::expiry_at(it.deadline_ms));

@@ -3,6 +3,8 @@
 //! A file is deleted only after everything that refers to it, so an interrupted run leaves nothing broken, and the next
 //! run completes it. The command holds the lock that a backup needs, so no backup starts to depend on one that is being
 //! deleted. An archiver only appends to the end of the newest timeline, which is never deleted.
+//!
+//! Age alone deletes nothing: the newer backup or window that takes its place must first pass its checksums.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
@@ -11,12 +13,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde_json::json;
 
 use super::super::create::LOCK;
+use super::super::inspect::Verifier;
 use super::super::listing::{DELETING, backups_in, being_deleted, has_backup_name};
 use super::super::manifest::{MANIFEST, Manifest, SUMS};
 use super::super::storage::{Error, ErrorKind, Folder, Lock};
 use super::super::{draft, with_outcome};
 use super::timeline::{DESCRIPTION, Timeline};
-use super::{Archive, chunk, format_time, names_in};
+use super::{Archive, Point, Recovery, chunk, format_time, names_in};
 use crate::failure::Failure;
 use crate::note;
 use crate::output::Printer;
@@ -48,7 +51,7 @@ pub(in super::super) fn run(
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(keep);
     let since_ms = since.as_millis() as u64;
     let Pruned { backups, chunks, bytes } = prune(location, since_ms, lock.as_ref())
-        .map_err(|error| with_outcome(error.into(), "the retained backups are intact"))?;
+        .map_err(|error| with_outcome(error.into(), "no retained backup was changed"))?;
     let (verb, since) = (if dry_run { "would delete" } else { "deleted" }, format_time(since_ms));
     print.result(
         |out| {
@@ -78,45 +81,54 @@ fn wait_for_lock(location: &Folder) -> Result<Lock, Error> {
 
 /// Deletes what is not needed to restore any time from `since_ms` on. Without a lock, only counts it.
 pub(super) fn prune(location: &Folder, since_ms: u64, lock: Option<&Lock>) -> Result<Pruned, Error> {
-    let Archive { mut timelines, unreadable } = Archive::open(location)?;
+    let Archive { timelines, unreadable } = Archive::open(location)?;
     if let Some((_, error)) = unreadable.into_iter().next() {
         return Err(undecidable(&error));
     }
     if let Some(error) = timelines.iter().find_map(|timeline| timeline.problems.first()) {
         return Err(undecidable(error));
     }
+    let mut checks = Checks::default();
     // The newest window stays, however old it is. So do later timelines, because an archiver may be writing one.
     let newest = timelines.iter().rposition(|timeline| timeline.window().is_some());
-    let later = timelines.split_off(newest.unwrap_or(timelines.len().saturating_sub(1)));
-    let (old, mut kept): (Vec<_>, Vec<_>) =
-        timelines.into_iter().partition(|it| it.head.end.time_ms < since_ms);
-    kept.extend(later);
-    let first_needed = |timeline: &Timeline| {
-        timeline.bases.iter().rposition(|base| base.usable_from.time_ms <= since_ms).unwrap_or(0)
-    };
-    let bases = kept.iter().flat_map(|timeline| &timeline.bases[first_needed(timeline)..]);
-    let backups = unneeded_backups(location, bases.map(|base| base.backup.clone()).collect(), since_ms)?;
+    let newest = newest.unwrap_or(timelines.len().saturating_sub(1));
+    let (mut old, mut kept) = (Vec::new(), Vec::new());
+    for (position, timeline) in timelines.iter().enumerate() {
+        let is_old = position < newest && timeline.head.end.time_ms < since_ms;
+        if is_old
+            && (timeline.bases.is_empty() || checks.is_superseded(timeline, &timelines[position + 1..])?)
+        {
+            old.push(timeline);
+        } else {
+            kept.push((timeline, checks.first_needed_base(timeline, since_ms)?));
+        }
+    }
+    let bases = kept.iter().flat_map(|(timeline, first_needed)| &timeline.bases[*first_needed..]);
+    let backups =
+        unneeded_backups(location, bases.map(|base| base.backup.clone()).collect(), since_ms, &mut checks)?;
 
     let mut deletion = Deletion { lock, pruned: Pruned::default() };
-    for timeline in &old {
+    for timeline in old {
         deletion.timeline(timeline)?;
     }
-    for timeline in &kept {
-        deletion.start_of(timeline, first_needed(timeline))?;
+    for (timeline, first_needed) in kept {
+        deletion.start_of(timeline, first_needed)?;
     }
     deletion.backups(location, backups)?;
     Ok(deletion.pruned)
 }
 
-/// Selects the backups to delete. It keeps the `bases`, the backups since a time, the newest of each cluster, and
-/// the backups that any of these or an unfinished backup depend on.
+/// Selects the backups to delete. It keeps the `bases`, the backups since a time, the newest intact one of each
+/// cluster, and the backups that any of these or an unfinished backup depend on.
 fn unneeded_backups(
     location: &Folder,
     bases: BTreeSet<String>,
     since_ms: u64,
+    checks: &mut Checks,
 ) -> Result<BTreeSet<String>, Error> {
     let backups = backups_in(location)?;
-    let (mut needed, mut newest, mut dependencies) = (bases, BTreeMap::new(), BTreeMap::new());
+    let (mut needed, mut dependencies) = (bases, BTreeMap::new());
+    let mut clusters: BTreeMap<String, Vec<Candidate<'_>>> = BTreeMap::new();
     let dependencies_of =
         |manifest: &Manifest| manifest.builds_on().into_iter().map(str::to_owned).collect::<Vec<_>>();
     for backup in &backups.unfinished {
@@ -133,16 +145,119 @@ fn unneeded_backups(
             needed.insert(backup.name());
         }
         dependencies.insert(backup.name(), dependencies_of(&manifest));
-        let last = newest.entry(manifest.cluster_id).or_insert((None, String::new()));
-        *last = last.clone().max((taken_at, backup.name()));
+        let candidate = Candidate { backup, taken_at, version: manifest.version_max() };
+        // A backup with another name may be only a link to one that is deleted, so it replaces none.
+        if has_backup_name(&backup.name()) {
+            clusters.entry(manifest.cluster_id).or_default().push(candidate);
+        }
     }
-    needed.extend(newest.into_values().map(|(_, name)| name));
+    let is_resumed = !being_deleted(location)?.is_empty();
+    for mut candidates in clusters.into_values() {
+        if !is_resumed && candidates.iter().all(|it| needed.contains(&it.backup.name())) {
+            continue;
+        }
+        // Times are out of order after a wrong clock, and versions after a rollback of the cluster.
+        candidates.sort_by_key(|it| it.taken_at);
+        needed.extend(checks.last_intact_and_later(&candidates)?);
+        candidates.sort_by_key(|it| it.version);
+        needed.extend(checks.last_intact_and_later(&candidates)?);
+    }
     // A backup that is kept for another's sake is listed too, so it must stay restorable.
     let mut unvisited: Vec<String> = needed.into_iter().collect();
     while let Some(name) = unvisited.pop() {
         unvisited.extend(dependencies.remove(&name).unwrap_or_default());
     }
     Ok(dependencies.into_keys().chain(being_deleted(location)?).collect())
+}
+
+/// A backup that may be its cluster's newest.
+struct Candidate<'a> {
+    backup: &'a Folder,
+    taken_at: Option<SystemTime>,
+    version: u64,
+}
+
+/// Verifies the data that takes the place of deleted data, and warns once about each corrupt file.
+#[derive(Default)]
+struct Checks {
+    verifier: Verifier,
+    /// Whether a point can be restored, by its timeline and version.
+    points: BTreeMap<(String, u64), bool>,
+    warnings: BTreeSet<String>,
+}
+
+impl Checks {
+    /// Returns the names of the backups from the last intact one on. Fails if none is intact.
+    fn last_intact_and_later(&mut self, candidates: &[Candidate<'_>]) -> Result<Vec<String>, Error> {
+        let mut names = Vec::new();
+        for Candidate { backup, .. } in candidates.iter().rev() {
+            names.push(backup.name());
+            let checked = self.verifier.check_restorable(backup);
+            if self.passes(checked)? {
+                return Ok(names);
+            }
+        }
+        let reason = "cannot prune: all backups of a cluster are corrupt; run `kritactl backup create --full`, or \
+                      remove them";
+        Err(Error::new(ErrorKind::Corrupt, reason.to_owned()))
+    }
+
+    /// Whether one of the `later` timelines is of the same cluster, and can be restored to its end.
+    fn is_superseded(&mut self, timeline: &Timeline, later: &[Timeline]) -> Result<bool, Error> {
+        for other in
+            later.iter().rev().filter(|it| it.description.cluster_id == timeline.description.cluster_id)
+        {
+            if let Some(window) = other.window()
+                && self.is_restorable(other, window.to)?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// The position of the last intact base from which `since_ms` can be restored, or else 0.
+    fn first_needed_base(&mut self, timeline: &Timeline, since_ms: u64) -> Result<usize, Error> {
+        for (position, base) in timeline.bases.iter().enumerate().skip(1).rev() {
+            let from = base.usable_from;
+            // A base is beyond the end if the timeline has lost its last changes.
+            if from.time_ms <= since_ms
+                && from.version <= timeline.head.end.version
+                && self.is_restorable(timeline, from)?
+            {
+                return Ok(position);
+            }
+        }
+        Ok(0)
+    }
+
+    fn is_restorable(&mut self, timeline: &Timeline, point: Point) -> Result<bool, Error> {
+        let key = (timeline.folder.name(), point.version);
+        if let Some(known) = self.points.get(&key) {
+            return Ok(*known);
+        }
+        let recovery = Recovery::new(timeline, point);
+        let checked =
+            self.verifier.check_restorable(&recovery.base()).and_then(|()| recovery.verify_checksums());
+        let passes = self.passes(checked)?;
+        self.points.insert(key, passes);
+        Ok(passes)
+    }
+
+    /// Fails if the storage did, which says nothing about the data.
+    fn passes(&mut self, checked: Result<(), Error>) -> Result<bool, Error> {
+        match checked {
+            Err(error) if error.is_about_file() => {
+                if self.warnings.insert(error.to_string()) {
+                    note::say(format_args!(
+                        "warning: {error}; keeping older data; run `kritactl backup verify`"
+                    ));
+                }
+                Ok(false)
+            }
+            checked => checked.map(|()| true),
+        }
+    }
 }
 
 /// The error for a file without which it is unknown what is needed.

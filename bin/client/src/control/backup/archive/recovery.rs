@@ -3,7 +3,7 @@
 use super::super::manifest::corrupt;
 use super::super::metadata::Metadata;
 use super::super::part::Record;
-use super::super::storage::{Error, ErrorKind, Folder, in_parallel};
+use super::super::storage::{Error, ErrorKind, Folder, StoredFile, in_parallel};
 use super::chunk::{self, Chunk, Chunks};
 use super::timeline::{Base, Head, Timeline};
 use super::{Point, VERSIONS_PER_MS, Window};
@@ -66,9 +66,8 @@ impl Recovery {
 
     /// The roles, tokens, settings, feeds, indexes and quotas at the point; `None` if the timeline has none.
     pub(in super::super) fn metadata(&self) -> Result<Option<Metadata>, Error> {
-        let Timeline { folder, metadata, .. } = &self.timeline;
-        let applicable = metadata.iter().rfind(|(from_ms, _)| *from_ms <= self.point.time_ms);
-        let Some((_, stored)) = applicable.or(metadata.first()) else { return Ok(None) };
+        let folder = &self.timeline.folder;
+        let Some(stored) = self.metadata_file() else { return Ok(None) };
         let parsed = serde_json::from_slice(&chunk::read_named(folder, stored)?);
         parsed.map(Some).map_err(|error| corrupt(&folder.child(&stored.file), &error.to_string()))
     }
@@ -76,10 +75,27 @@ impl Recovery {
     /// Checks that the metadata and the changes are complete and intact, and can be decrypted. Does not check the base.
     pub(in super::super) fn verify(&self) -> Result<(), Error> {
         self.metadata()?;
+        self.verify_chunks(|chunk| chunk.read(&self.timeline.folder).map(drop))
+    }
+
+    /// Like [`Recovery::verify`], but decrypts nothing, and so needs no key.
+    pub(super) fn verify_checksums(&self) -> Result<(), Error> {
+        let folder = &self.timeline.folder;
+        self.metadata_file().map(|stored| chunk::read_stored(folder, stored)).transpose()?;
+        self.verify_chunks(|chunk| chunk::read_stored(&chunk.folder(folder), &chunk.stored).map(drop))
+    }
+
+    fn metadata_file(&self) -> Option<&StoredFile> {
+        let metadata = &self.timeline.metadata;
+        let applicable = metadata.iter().rfind(|(from_ms, _)| *from_ms <= self.point.time_ms);
+        applicable.or(metadata.first()).map(|(_, stored)| stored)
+    }
+
+    fn verify_chunks(&self, verify: impl Fn(&Chunk) -> Result<(), Error> + Sync) -> Result<(), Error> {
         let mut chain = Chain::new(&self.timeline, self.base.after, self.point.version)?;
         let progress = Progress::of_per_mille("verifying changes");
         while let Some(batch) = chain.next_batch()? {
-            in_parallel(batch, |(_, chunk)| chunk.read(&self.timeline.folder).map(drop))?;
+            in_parallel(batch, |(_, chunk)| verify(&chunk))?;
             progress.at(chain.per_mille());
         }
         Ok(())

@@ -8,11 +8,11 @@ use kritaclient::{Error as ClusterError, ErrorCode, v1};
 
 use super::super::change_log::Change;
 use super::super::listing::{backups_in, free_name};
-use super::super::manifest::{MANIFEST, Manifest, SUMS};
+use super::super::manifest::{MANIFEST, Manifest, SUMS, Span};
 use super::super::metadata::Metadata;
 use super::super::part::{Record, encode_part};
 use super::super::storage::tests::{Scratch, in_memory, key_pair, reopened};
-use super::super::storage::{ErrorKind, Keys};
+use super::super::storage::{ErrorKind, Keys, sha256_of};
 use super::archiver::{Archiver, lock};
 use super::chunk::{Chunk, Chunks};
 use super::source::{Page, Source};
@@ -22,6 +22,7 @@ use crate::failure::Failure;
 /// Ten seconds before a full hour, so that the chunks span two folders.
 const START_MS: u64 = 1_800_000_000_000 - 10_000;
 const BASE_INTERVAL: Duration = Duration::from_secs(20);
+const PART: &str = "shard-1";
 
 #[derive(Default)]
 struct World {
@@ -123,18 +124,25 @@ fn metadata(setting: u64) -> Metadata {
     .unwrap()
 }
 
-/// Adds a backup without keys, and returns its name.
+/// Adds a backup with one part, and returns its name.
 fn back_up(location: &Folder, time_ms: u64, builds_on: Option<&str>) -> String {
     let time = UNIX_EPOCH + Duration::from_millis(time_ms);
     let backup = location.child(&free_name(location, time, &[""]).unwrap());
     let mut manifest = Manifest::new("c".to_owned(), String::new(), 1);
     manifest.taken_at = humantime::format_rfc3339_seconds(time).to_string();
-    manifest.shards[0].parts.extend(builds_on.map(|name| {
-        let part = serde_json::json!({ "file": format!("{name}/shard-1"), "first_key": "", "bytes": 0, "sha256": "" });
-        serde_json::from_value(part).unwrap()
-    }));
+    let file = builds_on.map_or(PART.to_owned(), |name| format!("{name}/{PART}"));
+    let part = serde_json::json!({ "file": file, "first_key": "", "bytes": 4, "sha256": sha256_of(b"data") });
+    manifest.shards[0].parts.push(serde_json::from_value(part).unwrap());
+    let applied_index = backups_in(location).unwrap().complete.len() as u64;
+    manifest.shards[0].spans.push(Span {
+        end: None,
+        applied_index,
+        applied_index_min: None,
+        is_fresh: false,
+    });
     let text = manifest.encode(location.keys()).unwrap();
     backup.create().unwrap();
+    backup.replace(PART, "data".into()).unwrap();
     backup.replace(MANIFEST, text.clone()).unwrap();
     backup.replace(SUMS, manifest.sums(&text)).unwrap();
     backup.name()
@@ -363,4 +371,64 @@ fn prune_keeps_dependencies_and_completes_an_interrupted_run() {
     assert_eq!(listed(), [&*unneeded, &full, &newest]);
     assert_eq!(Scene::new(location.clone()).prune(START_MS + 60_000).backups, [hidden, unneeded]);
     assert_eq!(listed(), [full, newest]);
+}
+
+const MUCH_LATER_MS: u64 = START_MS + 3_600_000;
+
+fn corrupt(backup: &Folder) {
+    backup.replace(PART, "dada".into()).unwrap();
+}
+
+#[test]
+fn prune_keeps_the_last_intact_backup() {
+    for damage in [corrupt, |backup: &Folder| backup.remove(vec![PART.to_owned()]).unwrap()] {
+        let scene = Scene::new(in_memory(Keys::default()));
+        let [oldest, _intact, full] =
+            [0, 1_000, 2_000].map(|ms| back_up(&scene.location, START_MS + ms, None));
+        back_up(&scene.location, START_MS + 3_000, Some(&full));
+        damage(&scene.location.child(&full));
+        assert_eq!(scene.prune(MUCH_LATER_MS).backups, [oldest]);
+    }
+}
+
+#[test]
+fn interrupted_prune_is_not_completed_without_an_intact_backup() {
+    let location = in_memory(Keys::default());
+    let [hidden, newest] = [0, 1_000].map(|ms| back_up(&location, START_MS + ms, None));
+    location.replace(".deleting", format!("{hidden}\n").into()).unwrap();
+    corrupt(&location.child(&newest));
+    assert_eq!(prune::prune(&location, START_MS, None).unwrap_err().kind(), ErrorKind::Corrupt);
+}
+
+#[test]
+fn prune_keeps_the_newest_data_despite_a_future_dated_backup() {
+    let scene = Scene::new(in_memory(Keys::default()));
+    let [_future, older, _newest] =
+        [MUCH_LATER_MS, START_MS, START_MS + 1_000].map(|ms| back_up(&scene.location, ms, None));
+    assert_eq!(scene.prune(START_MS + 60_000).backups, [older]);
+}
+
+#[test]
+fn prune_keeps_the_base_and_the_changes_before_a_corrupt_base() {
+    let scene = Scene::new(in_memory(Keys::default()));
+    scene.archive(55, World::write);
+    let timeline = scene.open().timelines.remove(0);
+    let [first, _, last] = &timeline.bases[..] else { panic!("three bases") };
+    corrupt(&timeline.backup_of(last));
+    assert_eq!(scene.prune(MUCH_LATER_MS).backups, [&*first.backup]);
+    scene.check(last.usable_from.time_ms - 1_000);
+}
+
+#[test]
+fn prune_keeps_the_window_before_one_that_has_lost_changes() {
+    let scene = Scene::new(in_memory(Keys::default()));
+    scene.archive(5, World::write);
+    scene.world.borrow_mut().floor = (START_MS + 5_000) * VERSIONS_PER_MS;
+    scene.archive(15, World::write);
+    let (windows, last) = (scene.open().windows(), scene.open().timelines.remove(1));
+    let lost = chunk::last_before(&last.folder, last.head.after).unwrap().unwrap();
+    lost.folder(&last.folder).remove(vec![lost.stored.file]).unwrap();
+    scene.prune(MUCH_LATER_MS);
+    assert_eq!(scene.open().windows(), windows);
+    scene.check(windows[0].to.time_ms);
 }

@@ -171,6 +171,9 @@ impl PrefixRestore<'_> {
                 "note: the new prefix is inside the old one, so readers of the old one will also see the copies",
             );
         }
+        if to.is_empty() && has_keys {
+            note::say("warning: the prefix is empty, so the restore can change EVERY key in the cluster");
+        }
         let (mut wanted, keys) = self.sort_keys(pauses)?;
         if keys == 0 {
             let reason =

@@ -253,7 +253,7 @@ fn is_lease(found: &Live) -> bool {
     found.deadline.is_some_and(|deadline| deadline.is_lease)
 }
 
-fn is_equal(wanted: &Record, found: Option<&Live>) -> bool {
+pub(super) fn is_equal(wanted: &Record, found: Option<&Live>) -> bool {
     let deadline_ms = found.and_then(|found| found.deadline).map_or(0, |deadline| deadline.at_ms());
     wanted.value.as_ref() == found.map(|found| &found.value) && wanted.deadline_ms == deadline_ms
 }
