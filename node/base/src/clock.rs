@@ -8,7 +8,7 @@
 //!
 //! - With enough clocks, both bounds are the median, and the node uses it.
 //! - With fewer, it follows its monotonic clock. It runs slightly faster or slower only while it is out of bounds.
-//! - After its start, it has no time to continue from, so it uses the lower bound until the bounds agree; see [`Trust`].
+//! - After its start, it has no time to continue from, so it uses the lower bound until both agree; see [`Trust`].
 
 use std::time::Duration;
 

@@ -39,6 +39,7 @@
 //! - [`corrupt_log`]: a corrupt log entry that a lagging node needs.
 //! - [`watch_positions`]: cursors through pauses, full disks, transfers and restarts.
 //! - [`watch_shards`]: watches through the relay, and watches inside one hash tag.
+//! - [`boot_order`]: restarts in any order, with one wrong clock.
 //! - [`shutdown`]: what a clean shutdown leaves to replay.
 //! - [`cost`]: what puts and gets cost. [`counts`]: how requests, log entries and sockets grow with the cluster.
 //! - [`corruption`]: the outcome of each kind of corruption.
@@ -46,6 +47,7 @@
 
 pub mod adds;
 pub mod background;
+pub mod boot_order;
 pub mod busy_move;
 pub mod busy_scans;
 pub(crate) mod checks;

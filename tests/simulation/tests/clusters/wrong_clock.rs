@@ -1,6 +1,14 @@
 //! Correcting a wrong clock blocks no transaction and causes no wrong response.
 
-use krita_simulation::wrong_clock;
+use krita_simulation::{boot_order, wrong_clock};
+use krita_tests::seeds;
+
+#[test]
+fn one_wrong_clock_expires_no_key_in_any_boot_order() {
+    let seeds = seeds::chosen(0..12);
+    let runs = seeds::all(&seeds, ("wrong_clock::one", "KRITA_SEED"), |seed| boot_order::run(*seed));
+    assert!(runs.iter().all(|counts| counts.get("surviving keys") >= 20));
+}
 
 #[test]
 fn corrected_fast_clock_delays_no_transaction() {
