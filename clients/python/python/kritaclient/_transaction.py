@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _calls, _json, _native
 from ._aggregates import Fields, Groups, aggregation_of, groups_of
@@ -295,31 +295,30 @@ class Transaction(BaseTransaction):
         return result
 
 
-class _Tracked:
-    """A method that passes each of its coroutines to its object's ``_track``, even one that never starts.
+class TracksCalls:
+    """Records each coroutine that a public method returns, even one that never starts.
 
-    Unlike a wrapper function, it still is a coroutine function for ``inspect`` and ``unittest.mock``.
+    Decorated methods would no longer be coroutine functions for ``inspect`` and ``unittest.mock``.
     """
 
-    def __init__(self, method: Callable[..., object]) -> None:
-        self.__wrapped__ = method
+    _coroutines: list[Coroutine[Any, Any, object]]
 
-    def __get__(self, instance: Any, owner: object = None) -> Callable[..., object]:  # noqa: ANN401
-        if instance is None:
-            return self.__wrapped__
-        return lambda *args, **options: instance._track(self.__wrapped__(instance, *args, **options))
+    # Hidden from type checkers, which would otherwise accept any attribute.
+    if not TYPE_CHECKING:
+
+        def __getattribute__(self, name: str) -> object:
+            member = object.__getattribute__(self, name)
+            if name.startswith("_") or not (inspect.ismethod(member) and inspect.iscoroutinefunction(member)):
+                return member
+
+            def tracked(*args: object, **options: object) -> object:
+                self._coroutines.append(call := member(*args, **options))
+                return call
+
+            return tracked
 
 
-def tracking_calls(kind: type[T]) -> type[T]:
-    """Makes a class track the calls of all its public coroutine methods."""
-    for name, method in inspect.getmembers(kind, inspect.iscoroutinefunction):
-        if not name.startswith("_"):
-            setattr(kind, name, _Tracked(method))
-    return kind
-
-
-@tracking_calls
-class AsyncTransaction(TransactionMethods):
+class AsyncTransaction(TransactionMethods, TracksCalls):
     """One attempt of :meth:`kritaclient.AsyncKritaClient.transact`. Await all methods that read a key.
 
     It is valid only while the transaction function runs. Afterwards, its methods raise :class:`RuntimeError`.
@@ -327,12 +326,8 @@ class AsyncTransaction(TransactionMethods):
 
     def __init__(self, client: Runner, attempt: _native.Attempt) -> None:
         super().__init__(client, attempt)
-        self._coroutines: list[Coroutine[Any, Any, object]] = []
+        self._coroutines = []
         self._tasks: set[asyncio.Task[Any]] = set()
-
-    def _track(self, call: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
-        self._coroutines.append(call)
-        return call
 
     async def _run(self, call: _native.Call[T]) -> T:
         if task := asyncio.current_task():

@@ -31,7 +31,7 @@ from ._records import (
     TypedChange,
     WatchOptions,
 )
-from ._transaction import AsyncTransaction, tracking_calls
+from ._transaction import AsyncTransaction, TracksCalls
 from ._values import Bytes, Item
 from ._watch import AsyncWatch
 from .errors import ConditionFailed
@@ -137,13 +137,12 @@ class AsyncTyped(AsyncTypedReader[T]):
         return AsyncTypedReader(scope, self._namespace)
 
 
-@tracking_calls
-class AsyncTypedTransaction(Generic[T]):
+class AsyncTypedTransaction(TracksCalls, Generic[T]):
     """The asyncio version of :class:`kritaclient.TypedTransaction`. Await its reads and ``patch``."""
 
     def __init__(self, transaction: AsyncTransaction, namespace: Namespace[T]) -> None:
         self._transaction = transaction
-        self._track = transaction._track
+        self._coroutines = transaction._coroutines
         self._namespace = namespace
 
     async def get(self, key: Bytes, *, for_update: bool = False) -> T | None:
