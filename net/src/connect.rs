@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::frame::{Flags, FrameError, FrameKind, PROTOCOL_VERSION};
+use krita_proto::frame::{Flags, FrameError, FrameKind, FrameMessage, PROTOCOL_VERSION, RequestMessage};
 use krita_proto::v1;
 use krita_runtime::timeout;
 
@@ -58,6 +58,20 @@ pub enum ConnectError {
     Refused(Box<v1::Error>),
 }
 
+impl ConnectError {
+    /// Whether one end does not accept the other, as opposed to a failure of the network.
+    pub(crate) fn is_rejection(&self) -> bool {
+        match self {
+            Self::Name(_) | Self::Refused(_) => true,
+            // This is the kind of every TLS error. The alert for a rejected client certificate follows the handshake.
+            Self::Tls(error) | Self::Receive(ReceiveError::Io(error)) => {
+                error.kind() == io::ErrorKind::InvalidData
+            }
+            Self::Timeout | Self::Io(_) | Self::Receive(_) | Self::Send(_) => false,
+        }
+    }
+}
+
 /// Connects and sends the hello, after filling in the protocol version and the requested core.
 pub async fn connect<R: NetRuntime>(
     runtime: &R,
@@ -90,18 +104,27 @@ async fn connect_unbounded<R: NetRuntime>(
     let mut connection = Connection::start(runtime, transport, hello_reader(), facts, &options.connection);
     hello.protocol_version = PROTOCOL_VERSION;
     hello.wanted_core_plus_one = options.core.map_or(0, |core| u32::from(core) + 1);
-    connection.sender().send(Flags::NONE, HELLO_CORRELATION, &hello)?;
+    let reply = call(&mut connection, &hello).await?;
+    connection.raise_frame_limit();
+    Ok((connection, reply))
+}
+
+/// Sends a request on a connection that carries nothing else yet, and waits for the reply.
+pub(crate) async fn call<R: NetRuntime, Q: RequestMessage>(
+    connection: &mut Connection<R>,
+    request: &Q,
+) -> Result<Q::Reply, ConnectError> {
+    connection.sender().send(Flags::NONE, HELLO_CORRELATION, request)?;
     let frame = connection.receive().await?;
     if frame.kind == FrameKind::Error {
         let error = frame.decode().map_err(ReceiveError::Frame)?;
         return Err(ConnectError::Refused(Box::new(error)));
     }
-    let reply = frame.decode::<v1::HelloReply>().map_err(ReceiveError::Frame)?;
+    let reply = frame.decode().map_err(ReceiveError::Frame)?;
     if frame.correlation != HELLO_CORRELATION {
-        let (expected, found) = (FrameKind::HelloReply, frame.kind);
+        let (expected, found) = (Q::Reply::KIND, frame.kind);
         let error = FrameError::UnexpectedKind { expected, found, correlation: frame.correlation };
         return Err(ReceiveError::Frame(error).into());
     }
-    connection.raise_frame_limit();
-    Ok((connection, reply))
+    Ok(reply)
 }

@@ -8,7 +8,7 @@
 //!   read.
 //! - [`connect`](connect::connect) is the connecting side.
 //! - [`PeerLink`] keeps connections to the cores of other nodes alive. It carries Raft's one-way messages, and
-//!   requests with deadlines.
+//!   requests with deadlines. If its path fails, it takes a [`tunnel`] through a third node.
 //!
 //! [`memory`] bounds the bytes in flight on all connections of a core.
 //! [`http`] serves HTTP connections; [`gossip`] is a protocol of its own, without a socket.
@@ -27,6 +27,7 @@ mod outgoing;
 pub mod peer;
 pub mod tls;
 mod transport;
+pub mod tunnel;
 mod waiting;
 
 use krita_runtime::{Clock, Network, Rng, Spawn};
@@ -37,7 +38,7 @@ pub use connection::{Connection, ConnectionOptions, FrameReceiver, ReceiveError,
 pub use krita_proto::routing::{CORE_DOMAIN, core_of_server_name, server_name_for_core};
 pub use memory::{Lane, MemoryBudget, Reservation};
 pub use outgoing::{FrameSender, SendError};
-pub use peer::{LinkEvent, LinkState, PeerLink, PeerOptions, RequestError};
+pub use peer::{LinkEvent, LinkState, PeerLink, PeerOptions, RequestError, Supervisor};
 pub use tls::{TlsConfig, TlsError};
 
 /// What a connection needs from a runtime. Every `krita_runtime::Runtime` has it.

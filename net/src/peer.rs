@@ -6,10 +6,15 @@
 //! responses by correlation id.
 //!
 //! The other node sends only responses on this connection. It sends its own messages and requests on its own link.
+//!
+//! A link with a [`Supervisor`] also measures its round trip (`probes`), and avoids a faulty path (`paths`).
+
+mod paths;
+mod probes;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::future::{Future, poll_fn};
+use std::future::{Future, pending, poll_fn};
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
@@ -17,20 +22,39 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_channel::oneshot;
+use futures_util::future::{Either, select};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Flags, Frame, FrameError, FrameKind, FrameMessage, KindRole, RequestMessage};
 use krita_proto::v1;
-use krita_runtime::{Backoff, Instant, TaskClass, jitter, timeout};
+use krita_runtime::{Backoff, Instant, Notify, TaskClass, jitter, timeout};
 
 use crate::NetRuntime;
-use crate::connect::{ConnectOptions, connect};
+use crate::connect::ConnectOptions;
 use crate::connection::{FrameReceiver, ReceiveError, Received};
 use crate::memory::{Lane, MemoryBudget, UNMETERED_BYTES};
 use crate::outgoing::{FrameSender, SendError};
+use crate::peer::paths::{Alarms, Opened, Paths};
+use crate::tunnel::Detour;
 use crate::waiting::Waiters;
 
 /// A connection that has lasted this long resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
+
+/// How long the responses on a replaced connection are still awaited, if its path was faulty and if it was not.
+const DRAIN_FAULTY: Duration = Duration::from_millis(250);
+const DRAIN_HEALTHY: Duration = Duration::from_secs(5);
+
+/// What a link between members needs from its core. The link's task calls it.
+pub trait Supervisor {
+    /// One of the detours that may reach the peer. Successive turns go through all of them.
+    fn detour(&self, turn: u64) -> Option<Detour>;
+
+    /// The next probe to send.
+    fn probe(&self) -> v1::Probe;
+
+    /// Receives the result of a probe.
+    fn on_probed(&self, round_trip: Duration, reply: &v1::ProbeReply);
+}
 
 /// The settings of a link.
 #[derive(Clone)]
@@ -51,6 +75,8 @@ pub struct PeerOptions {
     pub requests_max: usize,
     /// The budget to which large frames are charged. They are charged at once, and never wait for memory.
     pub memory: MemoryBudget,
+    /// `None` for a link that sends no probes and takes no detours.
+    pub supervisor: Option<Rc<dyn Supervisor>>,
 }
 
 /// Checks the answer to a hello; see [`PeerOptions::check`].
@@ -67,6 +93,7 @@ impl PeerOptions {
             backoff: Backoff::new(Duration::from_millis(20), Duration::from_secs(1)),
             requests_max: 4096 + 32 * 1024,
             memory: MemoryBudget::new(usize::MAX),
+            supervisor: None,
         }
     }
 }
@@ -74,7 +101,9 @@ impl PeerOptions {
 /// What can happen to a link.
 #[derive(Clone, Debug)]
 pub enum LinkEvent {
-    /// A connection was established. Contains the peer's reply to the hello.
+    /// An attempt to connect directly has failed. The peer may be dead.
+    Unreachable,
+    /// A connection was established, or has replaced another. Contains the peer's reply to the hello.
     Connected(Box<v1::HelloReply>),
     /// The connection was lost: one-way messages queued on it may not have arrived.
     Lost {
@@ -90,6 +119,8 @@ pub struct LinkState {
     pub connected: bool,
     /// The most recent connection error. It is empty while the link is connected, and until the first attempt fails.
     pub problem: String,
+    /// The number of the node through which the connection passes, unless it is direct.
+    pub via_node: Option<u32>,
     /// Connections made since the start.
     pub connections: u64,
     /// One-way messages that were dropped because there was no connection or its queue was full.
@@ -137,10 +168,13 @@ struct Inner<R: NetRuntime> {
     sender: RefCell<Option<FrameSender>>,
     next_correlation: Cell<u64>,
     /// The channels of the requests that wait for a response, by correlation id. There are at most `requests_max`, and
-    /// all belong to the current connection.
+    /// all belong to the current connection, or to one that it has just replaced.
     awaiting: RefCell<BTreeMap<u64, oneshot::Sender<Result<Frame, RequestError>>>>,
     stopped: Cell<bool>,
     changed: Waiters,
+    /// Wakes the probes.
+    traffic: Notify,
+    wants_probe: Cell<bool>,
 }
 
 impl<R: NetRuntime> PeerLink<R> {
@@ -155,6 +189,8 @@ impl<R: NetRuntime> PeerLink<R> {
             awaiting: RefCell::default(),
             stopped: Cell::new(false),
             changed: Waiters::default(),
+            traffic: Notify::new(),
+            wants_probe: Cell::new(false),
         });
         runtime.spawn(TaskClass::Foreground, "peer-link", inner.clone().run());
         Self { inner }
@@ -183,6 +219,14 @@ impl<R: NetRuntime> PeerLink<R> {
     /// Whether a request has been sent and still waits for its response.
     pub fn has_pending_requests(&self) -> bool {
         !self.inner.awaiting.borrow().is_empty()
+    }
+
+    /// Makes a supervised link send a probe soon. Requests do that by themselves, but one-way messages do not.
+    #[inline]
+    pub fn request_probe(&self) {
+        if !self.inner.wants_probe.replace(true) {
+            self.inner.traffic.notify();
+        }
     }
 
     /// Sends a message that gets no answer. Returns false if it was dropped because there is no connection or its
@@ -264,7 +308,22 @@ impl<R: NetRuntime> PeerLink<R> {
         self.inner.changed.wake_all();
     }
 
-    async fn exchange(
+    async fn probe(&self, probe: &v1::Probe, deadline: Instant) -> Result<v1::ProbeReply, RequestError> {
+        let send = |sender: &FrameSender, correlation| sender.send(Flags::NONE, correlation, probe);
+        Ok(self.round_trip(send, deadline).await?.decode()?)
+    }
+
+    /// Like [`Self::round_trip`], for a request that counts as traffic.
+    fn exchange(
+        &self,
+        send: impl Fn(&FrameSender, u64) -> Result<(), SendError>,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Frame, RequestError>> {
+        self.inner.traffic.notify();
+        self.round_trip(send, deadline)
+    }
+
+    async fn round_trip(
         &self,
         send: impl Fn(&FrameSender, u64) -> Result<(), SendError>,
         deadline: Instant,
@@ -359,9 +418,9 @@ impl<R: NetRuntime> Inner<R> {
     }
 
     async fn run(self: Rc<Self>) {
-        let mut failures = 0_u32;
+        let (paths, mut failures) = (Paths::new(&self.runtime, &self.options), 0_u32);
         while !self.stopped.get() {
-            let Some(problem) = self.unless_stopped(self.connect_once(&mut failures)).await else {
+            let Some(problem) = self.unless_stopped(self.connect_once(&paths, &mut failures)).await else {
                 break;
             };
             self.state.borrow_mut().problem = problem;
@@ -375,28 +434,32 @@ impl<R: NetRuntime> Inner<R> {
         self.disconnected("the connection was shut down");
     }
 
-    /// Runs one connection from start to end, and returns what ended it.
-    async fn connect_once(&self, failures: &mut u32) -> String {
-        let connected = connect(&self.runtime, &self.options.connect, (self.options.hello)()).await;
-        let (connection, reply) = match connected {
-            Ok(connected) => connected,
-            Err(error) => return error.to_string(),
+    /// Connects, and runs until the connection is lost. Returns what ended it.
+    async fn connect_once(self: &Rc<Self>, paths: &Paths<'_, R>, failures: &mut u32) -> String {
+        let mut opened = match paths.connect(*failures).await {
+            Ok(opened) => opened,
+            Err(problem) => return problem,
         };
-        if let Err(problem) = (self.options.check)(&reply) {
-            return problem;
-        }
         let connected_at = self.runtime.now();
-        let (receiver, sender) = connection.split();
-        *self.sender.borrow_mut() = Some(sender);
-        {
-            let mut state = self.state.borrow_mut();
-            state.connected = true;
-            state.connections += 1;
-            state.problem.clear();
-        }
-        self.changed.wake_all();
-        (self.options.on_event)(LinkEvent::Connected(Box::new(reply)));
-        let problem = self.receive_answers(receiver).await;
+        let problem = loop {
+            let Opened { connection, reply, detour } = opened;
+            let boot_id = reply.node.as_ref().map_or(0, |node| node.boot_id);
+            let (receiver, sender) = connection.split();
+            self.connected(sender, reply, detour.as_ref());
+            let answers = Box::pin(self.clone().receive_answers(receiver));
+            match select(answers, pin!(self.supervise(paths, detour.as_ref()))).await {
+                Either::Left((problem, _)) => {
+                    if detour.is_none() {
+                        paths.on_lost(boot_id, self.runtime.now().since(connected_at));
+                    }
+                    break problem;
+                }
+                Either::Right((better, answers)) => {
+                    self.drain(answers, if better.detour.is_some() { DRAIN_FAULTY } else { DRAIN_HEALTHY });
+                    opened = better;
+                }
+            }
+        };
         if self.runtime.now().since(connected_at) >= STABLE_AFTER {
             *failures = 0;
         }
@@ -405,8 +468,43 @@ impl<R: NetRuntime> Inner<R> {
         problem
     }
 
+    fn connected(&self, sender: FrameSender, reply: v1::HelloReply, detour: Option<&Detour>) {
+        *self.sender.borrow_mut() = Some(sender);
+        {
+            let mut state = self.state.borrow_mut();
+            state.connected = true;
+            state.via_node = detour.map(|detour| detour.via_node);
+            state.connections += 1;
+            state.problem.clear();
+        }
+        // The probes of the previous connection may have consumed the notification.
+        self.wants_probe.set(false);
+        self.changed.wake_all();
+        (self.options.on_event)(LinkEvent::Connected(Box::new(reply)));
+    }
+
+    /// Probes the current connection, and completes when a better one is open.
+    async fn supervise(self: &Rc<Self>, paths: &Paths<'_, R>, detour: Option<&Detour>) -> Opened<R> {
+        let Some(supervisor) = &self.options.supervisor else { return pending().await };
+        let alarms = Alarms::default();
+        let probes = probes::run(PeerLink { inner: self.clone() }, &**supervisor, &alarms);
+        select(pin!(probes), pin!(paths.find_better(detour, &alarms))).await.factor_first().0
+    }
+
+    /// Receives the last responses of a connection that is being replaced, and then fails its remaining requests. They
+    /// are never sent again, because the peer may have executed them.
+    fn drain(self: &Rc<Self>, answers: impl Future + 'static, limit: Duration) {
+        // The caller installs the new connection before it yields, so all lower ids belong to earlier ones.
+        let (link, first_new) = (self.clone(), self.next_correlation.get());
+        self.runtime.spawn(TaskClass::Foreground, "peer-link-drain", async move {
+            let _ = timeout(&link.runtime, limit, answers).await;
+            // A request whose channel is dropped fails as lost.
+            link.awaiting.borrow_mut().retain(|correlation, _| *correlation >= first_new);
+        });
+    }
+
     /// Delivers responses to their requests until the connection ends.
-    async fn receive_answers(&self, mut receiver: FrameReceiver<R>) -> String {
+    async fn receive_answers(self: Rc<Self>, mut receiver: FrameReceiver<R>) -> String {
         loop {
             let frame = match receiver.receive_within(&self.options.memory).await {
                 Ok(Received::Frame(frame, _)) => frame,
@@ -436,6 +534,7 @@ impl<R: NetRuntime> Inner<R> {
         {
             let mut state = self.state.borrow_mut();
             state.connected = false;
+            state.via_node = None;
             state.problem = problem.to_owned();
         }
         let awaiting = std::mem::take(&mut *self.awaiting.borrow_mut());

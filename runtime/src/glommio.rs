@@ -114,6 +114,7 @@ impl Runtime for GlommioRuntime {
         let health = self.beat().health();
         CoreStatistics {
             busy: self.inner.event_loop.busy(),
+            cpu_time: clock::thread_cpu_time(),
             task_polls: self.inner.event_loop.task_polls(),
             stalls: health.stalls,
             stall_longest: health.stall_longest,

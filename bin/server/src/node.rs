@@ -94,6 +94,7 @@ pub fn run(arguments: &NodeArguments, build: Build) -> Result<(), Failure> {
         host_name,
         audit,
         addresses,
+        pulses: Default::default(),
         rates: Default::default(),
         descriptors,
         spans,

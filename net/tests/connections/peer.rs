@@ -71,6 +71,7 @@ fn options(events: &Rc<RefCell<Vec<String>>>) -> PeerOptions {
         events.borrow_mut().push(match event {
             LinkEvent::Connected(_) => "connected".to_owned(),
             LinkEvent::Lost { problem } => problem,
+            LinkEvent::Unreachable => return,
         });
     });
     options

@@ -25,6 +25,8 @@ pub enum Readiness {
     Initializing,
     /// The node has not caught up since it started. Only a probe that asks for this gets it.
     CatchingUp,
+    /// The node is much slower than the others.
+    Impaired,
 }
 
 impl fmt::Display for Readiness {
@@ -39,6 +41,7 @@ impl fmt::Display for Readiness {
             }
             Self::Electing { shards } => write!(f, "electing the leaders of {shards} shards"),
             Self::CatchingUp => write!(f, "catching up with the other replicas"),
+            Self::Impaired => write!(f, "the node is much slower than the others"),
             Self::Initializing => {
                 write!(f, "the new cluster does not accept transactions until every member has registered")
             }

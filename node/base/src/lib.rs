@@ -11,6 +11,7 @@ pub mod events;
 pub mod failure;
 pub mod log_fields;
 pub mod log_throttle;
+pub mod pulses;
 pub mod quota;
 pub mod rates;
 pub mod recent_log;

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use krita_node_base::addresses::Addresses;
 use krita_node_base::audit::AuditLog;
 use krita_node_base::descriptors::Descriptors;
+use krita_node_base::pulses::Pulses;
 use krita_node_base::rates::Rates;
 use krita_node_base::recent_log::RecentLog;
 use krita_node_base::spans::SpanQueue;
@@ -35,6 +36,8 @@ pub struct NodeInput {
     pub addresses: Addresses,
     /// The limiters of the tokens with a rate.
     pub rates: Rates,
+    /// The signs of life of the cores.
+    pub pulses: Pulses,
     /// The process's file descriptors.
     pub descriptors: Descriptors,
     /// Where the spans of traced requests are queued.

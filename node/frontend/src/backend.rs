@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
-use krita_net::RequestError;
+use krita_net::{ConnectOptions, RequestError};
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::metrics::TracedCore;
 use krita_node_api::readiness::Readiness;
@@ -133,6 +133,9 @@ pub trait PeerHandler {
 
     /// Handles a batch of Raft messages from a member.
     fn on_raft_burst(&self, node_number: u32, frame: Frame);
+
+    /// How to connect to a core of another member, on behalf of a peer. `None` if the node is not a member.
+    fn locate_member(&self, node_number: u32, core: u16) -> Option<ConnectOptions>;
 
     /// Handles a gossip message from a node.
     fn on_gossip(&self, peer: &v1::NodeIdentity, frame: Frame);

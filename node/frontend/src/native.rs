@@ -9,7 +9,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use krita_net::{FrameReceiver, FrameSender, Incoming, MemoryBudget, ReceiveError, Received, Reservation};
+use krita_net::{
+    FrameReceiver, FrameSender, Incoming, MemoryBudget, ReceiveError, Received, Reservation, tunnel,
+};
 use krita_node_api::access::events::Described;
 use krita_node_api::access::{Auditor, Authorizer, Caller, Origin};
 use krita_node_api::context::messages::NodeRequest;
@@ -247,6 +249,9 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
                     // Boxed, so that the task of every connection does not carry this future.
                     Box::pin(self.on_bundle(&mut session, frame, reservation)).await;
                 }
+                Ok(Received::Frame(frame, _)) if frame.kind == FrameKind::Tunnel => {
+                    return Box::pin(self.serve_tunnel(&session, &frame, receiver)).await;
+                }
                 Ok(Received::Frame(frame, None)) => self.on_frame(&session, frame),
                 Ok(Received::Frame(frame, reservation)) => {
                     session.reserved.set(reservation);
@@ -291,6 +296,14 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
                 self.runtime.pause().await;
             }
         }
+    }
+
+    /// Turns a member's connection into a tunnel to another member.
+    async fn serve_tunnel(&self, session: &Session, request: &Frame, receiver: FrameReceiver<R>) {
+        let Some(peer) = &session.peer else { return };
+        let locate =
+            |node, core| self.member_number(session).and_then(|_| self.backend.locate_member(node, core));
+        tunnel::serve(&self.runtime, request, &peer.identity, (receiver, &session.sender), locate).await;
     }
 
     fn on_frame(&self, session: &Session, mut frame: Frame) {

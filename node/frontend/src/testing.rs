@@ -422,6 +422,10 @@ fn unreachable_member<T>(node_number: u32) -> LocalBoxFuture<'static, Result<T, 
 }
 
 impl PeerHandler for Rc<FakeBackend> {
+    fn locate_member(&self, _: u32, _: u16) -> Option<krita_net::ConnectOptions> {
+        None
+    }
+
     fn on_peer_hello(&self, _: &v1::NodeIdentity) {}
 
     fn validate_peer(&self, _: &v1::NodeIdentity) -> Result<(), Failure> {

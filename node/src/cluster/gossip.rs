@@ -200,7 +200,10 @@ impl<R: Runtime> GossipService<R> {
             let vitals = Vitals {
                 load_per_mille: active.load.sample(now, &storage),
                 stored_bytes: storage.stored_bytes,
-                health: health_of(status, &storage),
+                health: match (health_of(status, &storage), self.peers.health().impairment()) {
+                    (Health::Healthy, Some(_)) => Health::Impaired,
+                    (health, _) => health,
+                },
                 shard_map_epoch: self.replicas.cluster().map_or(0, |cluster| cluster.epoch()),
                 settings_epoch: self.meta.state().as_ref().map_or(0, |state| state.settings().epoch().0),
             };

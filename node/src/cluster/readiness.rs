@@ -43,6 +43,8 @@ pub(crate) struct CoreReport {
     /// A probe on this core has found that the node has caught up.
     #[prost(bool, tag = "7")]
     has_caught_up: bool,
+    #[prost(bool, tag = "8")]
+    is_impaired: bool,
 }
 
 /// Derives the node's readiness from the reports of all its cores.
@@ -61,6 +63,8 @@ fn decide(cores: &[CoreReport]) -> Readiness {
         Readiness::Unavailable { available, total }
     } else if cores.iter().any(|core| core.is_initializing) {
         Readiness::Initializing
+    } else if cores.iter().any(|core| core.is_impaired) {
+        Readiness::Impaired
     } else {
         Readiness::Ready
     }
@@ -140,6 +144,7 @@ impl<R: Runtime> ReadinessCheck<R> {
             is_initializing: self.is_cluster_initializing(serving),
             replaying: replaying(serving),
             has_caught_up: self.catch_up.has_succeeded(),
+            is_impaired: self.peers.health().impairment().is_some(),
             ..Default::default()
         };
         let (cluster, now, reachable) = (&serving.cluster, self.runtime.now(), self.reachable_nodes(serving));

@@ -165,6 +165,10 @@ impl<R: Runtime> Scraper<R> {
         let links = self.peers.usage();
         sample.add(Id::PeerLinks, &["kept"], links.kept);
         sample.add(Id::PeerLinks, &["on_demand"], links.on_demand);
+        sample.add(Id::PeerDetours, &[], self.peers.detours().len() as u64);
+        if self.node.is_first_core() {
+            sample.add(Id::NodeImpaired, &[], u64::from(self.peers.health().impairment().is_some()));
+        }
         sample.add(Id::PeerKeepAlives, &[], links.keep_alives_sent);
         sample.add(Id::PeerRequestsRelayed, &[], links.requests_relayed);
         // Only core 0 reports the start time: the cores start at slightly different times, and a change of this value

@@ -225,6 +225,17 @@ impl<R: Runtime> StatusReporter<R> {
         if self.peers.own_space().is_full() {
             reply.problems.push("the disk is full: puts are rejected".to_owned());
         }
+        let impairment = self.peers.health().impairment();
+        reply
+            .problems
+            .extend(impairment.map(|cause| format!("{cause}: other nodes take over its leaderships")));
+        reply.problems.extend(self.peers.detours().into_iter().map(|(to, via)| {
+            let (name, address) = (to.node_id, to.address);
+            format!(
+                "the link to {name} at {address} is broken or slow: its traffic goes through {}",
+                via.node_id
+            )
+        }));
         reply.problems.extend(self.readiness.startup_problems(serving));
         reply.problems.extend(self.counters.losses.borrow().iter().cloned());
         let storage = self.storage_status(serving);

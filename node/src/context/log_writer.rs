@@ -16,6 +16,9 @@ use crate::context::compaction::ManualCompaction;
 /// A log is busy if its current and its next write have this many entries. A few clients never reach that.
 const BUSY_ENTRIES_MIN: usize = 8;
 
+/// A write's latency excludes this much for each byte, so that large values do not make a disk seem slow. It is 50 MB/s.
+const TRANSFER_NS_PER_BYTE: u64 = 20;
+
 /// One log of this core.
 pub(crate) struct LogWriter<R: Runtime> {
     pub(crate) store: Store<R>,
@@ -35,11 +38,21 @@ pub(crate) struct LogWriter<R: Runtime> {
     writing_since: Option<Instant>,
     /// The total duration of all completed writes.
     written_for: Duration,
+    recent: RecentWrites,
     /// The numbers of entries in the next write and in the last one that began.
     next_entries: usize,
     writing_entries: usize,
     /// The shards that hold back their appends until the write in flight completes.
     holding: Vec<ShardNumber>,
+}
+
+/// The writes since the last call of [`LogWriter::take_write_latency`].
+#[derive(Default)]
+struct RecentWrites {
+    count: u32,
+    bytes: u64,
+    /// The log's total write time before them.
+    after: Duration,
 }
 
 /// What a batch contains, which decides whether it may use the disk reserve.
@@ -82,6 +95,7 @@ impl<R: Runtime> LogWriter<R> {
             readies: Vec::new(),
             writing_since: None,
             written_for: Duration::ZERO,
+            recent: RecentWrites::default(),
             next_entries: 0,
             writing_entries: 0,
             holding: Vec::new(),
@@ -98,6 +112,7 @@ impl<R: Runtime> LogWriter<R> {
     }
 
     pub(crate) fn add_entry(&mut self, shard: ShardId, entry: Entry<Payload>, contents: BatchContents) {
+        self.recent.bytes += entry.payload.0.len() as u64;
         let record = krita_engine::EntryRecord {
             index: krita_engine::Index(entry.index.0),
             term: krita_engine::Term(entry.term.0),
@@ -144,6 +159,7 @@ impl<R: Runtime> LogWriter<R> {
     /// Takes the next batch and its readies. No further write is due until [`Self::end_write`].
     pub(crate) fn begin_write(&mut self, now: Instant) -> (Batch, BatchContents, Vec<PendingReady>) {
         self.writing_since = Some(now);
+        self.recent.count += u32::from(!self.batch.is_empty());
         self.writing_entries = std::mem::take(&mut self.next_entries);
         let batch = std::mem::replace(&mut self.batch, self.store.batch());
         (batch, std::mem::take(&mut self.contents), std::mem::take(&mut self.readies))
@@ -163,6 +179,17 @@ impl<R: Runtime> LogWriter<R> {
     /// The total duration of all writes, including the current one.
     pub(crate) fn write_time(&self, now: Instant) -> Duration {
         self.written_for + self.current_write_time(now)
+    }
+
+    /// The mean latency of the writes since the last call, including one that is still in flight; zero if there was none.
+    pub(crate) fn take_write_latency(&mut self, now: Instant) -> Duration {
+        let total = self.write_time(now);
+        let next = RecentWrites { after: total, ..RecentWrites::default() };
+        let RecentWrites { count, bytes, after } = std::mem::replace(&mut self.recent, next);
+        let spent = total.saturating_sub(after);
+        // Keep a remainder, because zero would mean that there was no write.
+        let waited = spent.saturating_sub(Duration::from_nanos(bytes * TRANSFER_NS_PER_BYTE)).max(spent / 16);
+        waited / count.max(1)
     }
 
     fn include(&mut self, contents: BatchContents) {

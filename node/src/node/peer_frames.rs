@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use krita_net::ConnectOptions;
 use krita_node_api::context::messages::{CoreMessage, NodeRequest, RequestFromPeer};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
@@ -103,6 +104,10 @@ impl<R: Runtime> PeerHandler for CoreBackend<R> {
         self.step_messages(node_number, messages);
     }
 
+    fn locate_member(&self, node_number: u32, core: u16) -> Option<ConnectOptions> {
+        self.peers.locate(PeerCore { node_number, core })
+    }
+
     fn on_gossip(&self, peer: &v1::NodeIdentity, frame: Frame) {
         self.cluster.gossip.receive(peer, frame);
     }
@@ -128,6 +133,9 @@ impl<R: Runtime> PeerHandler for CoreBackend<R> {
             }),
             (FrameKind::Join, _) => decode_then(frame, responder, |join, responder| {
                 self.execute_on_node(NodeRequest::Join { from: from(), join: Box::new(join) }, responder);
+            }),
+            (FrameKind::Probe, Some(node)) => decode_then(frame, responder, |probe, responder| {
+                responder.message(&self.peers.health().on_probe(node, probe, self.runtime.now()));
             }),
             (FrameKind::SnapshotBegin, Some(_)) => {
                 decode_then(frame, responder, |begin, responder| {

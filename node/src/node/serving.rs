@@ -18,6 +18,7 @@ use crate::cluster::reports::Reporter;
 use crate::core::Core;
 use crate::expiry::return_postponed_reads;
 use crate::quotas::{Meter, collect_usage};
+use crate::replication::health_monitor::HealthMonitor;
 use crate::storage::size_sampler::sample_sizes;
 
 impl<R: Runtime> Startup for Rc<Core<R>> {
@@ -101,6 +102,7 @@ impl<R: Runtime> Core<R> {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "transactions", core.transactions.resolver.clone().run());
         self.sweeper.start();
+        self.runtime.spawn(TaskClass::Foreground, "health", HealthMonitor::new(&self.handles()).run());
         self.runtime.spawn(TaskClass::Foreground, "quota-meter", Meter::new(&self.handles()).run());
         let return_reads = return_postponed_reads(&self.handles(), self.opener.postponed_reads());
         self.runtime.spawn(TaskClass::Foreground, "postponed-reads", return_reads);

@@ -30,6 +30,8 @@ const BURST_MESSAGES_RETAINED: usize = 1024;
 pub(crate) struct PeerFailures {
     /// The cores whose connections were lost. Messages in flight to them may be lost too.
     pub(crate) lost: Vec<PeerCore>,
+    /// The cores that do not accept a connection.
+    pub(crate) unreachable: Vec<PeerCore>,
     /// The cores whose keep-alives are an election timeout late, or that have left the cluster.
     pub(crate) silent: Vec<PeerCore>,
 }
@@ -50,6 +52,7 @@ impl<R: Runtime> Peers<R> {
         let mut outgoing = std::mem::take(&mut self.state.borrow_mut().outgoing);
         for (peer, messages) in outgoing.iter_mut().filter(|(_, messages)| !messages.is_empty()) {
             if let Some(link) = self.link(*peer) {
+                link.connection.request_probe();
                 match self.express_link(*peer, &link) {
                     None => self.send_all(*peer, &link, &link.connection, messages),
                     Some(express) => {
@@ -77,6 +80,7 @@ impl<R: Runtime> Peers<R> {
         }
         let changes = state.contacts.record(peer, burst, self.runtime.now());
         if changes.has_restarted {
+            self.health.forget(peer.node_number);
             // A connection to the previous process fails only when it is written to.
             state.links.of_node(peer.node_number).for_each(|(_, link)| link.hasten_keep_alive());
         }
@@ -86,9 +90,12 @@ impl<R: Runtime> Peers<R> {
     /// Sends the keep-alives that are due, and returns the peer cores that have failed since the last call.
     pub(crate) fn tick(&self, now: Instant) -> PeerFailures {
         let mut state = self.state.borrow_mut();
-        let lost = std::mem::take(&mut state.lost);
+        let (lost, unreachable) = (std::mem::take(&mut state.lost), std::mem::take(&mut state.unreachable));
         let silent = state.contacts.take_silent(now, self.election_timeout.get());
         if !silent.is_empty() {
+            // The path may be at fault, which an idle link would not notice.
+            let links = silent.iter().filter_map(|peer| state.links.get(*peer));
+            links.for_each(|link| link.connection.request_probe());
             state.refresh_at = None;
         }
         let due = state.links.iter().filter(|(_, link)| link.is_keep_alive_due(now));
@@ -100,7 +107,7 @@ impl<R: Runtime> Peers<R> {
             self.send_burst(peer, &link, express.as_ref().unwrap_or(&link.connection), &[]);
             self.keep_alives_sent.update(|count| count + 1);
         }
-        PeerFailures { lost, silent }
+        PeerFailures { lost, unreachable, silent }
     }
 
     /// The express link to a peer core, if the regular link is busy.

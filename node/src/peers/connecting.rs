@@ -13,6 +13,7 @@ use krita_runtime::{Instant, Runtime};
 use crate::peers::directory::Directory;
 use crate::peers::handshake::{check_reply, hello};
 use crate::peers::links::Link;
+use crate::peers::supervisor::LinkSupervisor;
 use crate::peers::{PeerCore, Peers, State};
 
 /// The most bytes queued for one peer core. Further bursts are dropped.
@@ -41,6 +42,12 @@ impl<R: Runtime> Peers<R> {
         let mut connect = self.connect_options(address, 0);
         connect.connection.outgoing_bytes_max = outgoing_bytes_max;
         PeerLink::start(&self.runtime, PeerOptions::new(connect, Rc::new(hello)))
+    }
+
+    /// How to connect to a member's core directly. `None` if the node is not a member.
+    pub(crate) fn locate(&self, peer: PeerCore) -> Option<ConnectOptions> {
+        let member = self.state.borrow().members.get(peer.node_number)?;
+        Some(self.connect_options(&member.address, peer.core))
     }
 
     /// The link to a member's core, which is opened on first use. `None` if the node is not a member.
@@ -93,6 +100,13 @@ impl<R: Runtime> Peers<R> {
             Rc::new(move || hello(&name, identity.clone(), remembered())),
         );
         options.memory = self.budget.clone();
+        options.supervisor = Some(Rc::new(LinkSupervisor {
+            runtime: self.runtime.clone(),
+            peer,
+            direct: options.connect.clone(),
+            state: Rc::downgrade(&self.state),
+            health: self.health.clone(),
+        }));
         let cluster_id = cluster.record.cluster_id;
         options.check = Rc::new(move |reply| check_reply(&member, &cluster_id.to_bytes(), reply));
         Some(options)
@@ -117,7 +131,16 @@ impl<R: Runtime> State<R> {
         let Some(link) = self.links.get(peer) else { return };
         match event {
             LinkEvent::Connected(reply) => {
-                tracing::debug!(node = peer.node_number, core = peer.core, "connected");
+                let (node, core) = (peer.node_number, peer.core);
+                match link.connection.state().via_node {
+                    None => tracing::debug!(node, core, "connected"),
+                    Some(via) => tracing::warn!(
+                        node,
+                        core,
+                        via,
+                        "the direct path is faulty; connected through another node"
+                    ),
+                }
                 self.is_removal_reported |= reply.removed;
                 let directory = Directory::new(Handshake { reply: Arc::new(*reply), at: now });
                 // A peer that does not serve yet has no open logs to compare with the positions in the hello.
@@ -127,6 +150,7 @@ impl<R: Runtime> State<R> {
                 link.on_connected(&directory);
                 self.directories.learn(peer.node_number, directory);
             }
+            LinkEvent::Unreachable => return self.unreachable.push(peer),
             LinkEvent::Lost { problem } => {
                 tracing::info!(node = peer.node_number, core = peer.core, problem, "connection lost");
                 link.on_lost();

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use krita_net::gossip::Health;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_api::topology::view::{Standing, View};
+use krita_node_meta::NodeNumber;
 use krita_node_meta::identity::Member;
 
 /// Combines the member list of shard 0 with the view of gossip.
@@ -21,6 +23,8 @@ pub(super) struct Members {
     moved_to: BTreeMap<u32, String>,
     /// The members that gossip suspects or has declared down.
     doubted: BTreeSet<u32>,
+    /// The members that gossip reports as impaired or failing.
+    unhealthy: BTreeSet<u32>,
 }
 
 impl Members {
@@ -59,9 +63,28 @@ impl Members {
         self.doubted.contains(&node_number)
     }
 
+    /// Whether gossip has declared the member down.
+    pub(super) fn is_down(&self, node_number: u32) -> bool {
+        let standing = self.get(node_number).and_then(|member| self.view.standing(member.node_uuid));
+        standing.is_some_and(|standing| standing.down_since().is_some())
+    }
+
+    /// Whether gossip reports the member as impaired or failing.
+    pub(super) fn is_unhealthy(&self, node_number: u32) -> bool {
+        self.unhealthy.contains(&node_number)
+    }
+
+    /// Whether the member is in this zone.
+    pub(super) fn is_in_zone(&self, node_number: u32, zone: &str) -> bool {
+        let member = self.cluster.as_ref().and_then(|cluster| cluster.state.member(NodeNumber(node_number)));
+        member.is_some_and(|member| member.node.zone == zone)
+    }
+
     /// Returns whether a member's address has changed.
     fn update(&mut self) -> bool {
         let Some(cluster) = &self.cluster else { return false };
+        let unhealthy = self.view.nodes().filter(|(_, sighting)| sighting.vitals.health != Health::Healthy);
+        self.unhealthy = unhealthy.map(|(_, sighting)| sighting.profile.node_number).collect();
         let (mut moved_to, mut doubted) = (BTreeMap::new(), BTreeSet::new());
         for member in cluster.others() {
             match self.view.standing(member.node_uuid) {

@@ -10,6 +10,7 @@
 //! - `contacts`: the latest burst of each peer core. `reachability`: whether a node is up, also without a link to it.
 //! - `members`: the nodes' addresses. `directory`: their shards' cores. `log_memory`: their logs' positions.
 //! - `peer_clock`: the estimate of a peer's wall clock.
+//! - `supervisor`: the detours and probes of a link. `health`: which nodes are slow.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -30,6 +31,7 @@ use crate::peers::contacts::Contacts;
 use crate::peers::directory::Directories;
 use crate::peers::express::ExpressLinks;
 use crate::peers::free_space::FreeSpace;
+use crate::peers::health::Health;
 use crate::peers::links::Links;
 use crate::peers::log_memory::LogMemory;
 use crate::peers::members::Members;
@@ -42,6 +44,7 @@ mod directory;
 mod express;
 pub(crate) mod free_space;
 mod handshake;
+pub(crate) mod health;
 mod keep_alive;
 mod links;
 pub(crate) mod log_memory;
@@ -50,6 +53,7 @@ mod peer_clock;
 mod reachability;
 pub(crate) mod relay;
 mod requests;
+mod supervisor;
 mod upkeep;
 mod usage;
 
@@ -99,6 +103,7 @@ pub(crate) struct Peers<R: Runtime> {
     pub(crate) unsaved_suspect_marks: Cell<u32>,
     keep_alives_sent: Cell<u64>,
     requests_relayed: Cell<u64>,
+    health: Rc<Health>,
     /// Never borrowed while a link is started, because the link's task may run at once and borrow it too.
     state: Rc<RefCell<State<R>>>,
 }
@@ -120,6 +125,8 @@ struct State<R: Runtime> {
     memory: LogMemory,
     /// Connections that were lost since the last tick.
     lost: Vec<PeerCore>,
+    /// The cores to which an attempt to connect has failed since the last tick.
+    unreachable: Vec<PeerCore>,
     /// A peer's handshake has reported that this node was removed from the cluster.
     is_removal_reported: bool,
     /// When [`Peers::refresh`] is due; `None` if it is due at once.
@@ -147,6 +154,7 @@ impl<R: Runtime> Peers<R> {
             unsaved_suspect_marks: Cell::new(0),
             keep_alives_sent: Cell::new(0),
             requests_relayed: Cell::new(0),
+            health: Rc::default(),
             state: Rc::new(RefCell::new(State {
                 members: Members::default(),
                 directories: Directories::default(),
@@ -159,6 +167,7 @@ impl<R: Runtime> Peers<R> {
                 promises: BTreeMap::new(),
                 memory: LogMemory::default(),
                 lost: Vec::new(),
+                unreachable: Vec::new(),
                 is_removal_reported: false,
                 refresh_at: None,
             })),
@@ -180,6 +189,11 @@ impl<R: Runtime> Peers<R> {
         self.election_timeout.set(election_timeout);
         self.heartbeat_interval.set(heartbeat_interval);
         self.state.borrow_mut().refresh_at = None;
+    }
+
+    /// What the probes show about this node and its peers.
+    pub(crate) fn health(&self) -> &Health {
+        &self.health
     }
 
     /// The free space on this core's disk, as last measured.

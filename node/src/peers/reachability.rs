@@ -10,6 +10,7 @@ use std::time::Duration;
 use krita_net::LinkState;
 use krita_node_api::topology::peer_summary::{Liveness, PeerNode, PeerSummary};
 use krita_node_base::clock::milliseconds;
+use krita_node_meta::identity::Member;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime};
 
@@ -63,6 +64,31 @@ impl<R: Runtime> Peers<R> {
     /// When the last burst arrived from any core of a node with which this core shares a group.
     pub(crate) fn last_contact_at(&self, node_number: u32) -> Option<Instant> {
         self.state.borrow().contacts.of_node(node_number).map(|contact| contact.at).max()
+    }
+
+    /// Whether requests should prefer other nodes to this one. This works for any node, on any core.
+    pub(crate) fn is_best_avoided(&self, node_number: u32) -> bool {
+        self.health.is_impaired(node_number) || self.state.borrow().members.is_unhealthy(node_number)
+    }
+
+    /// Ends a period of [`Health`](super::health::Health), and requests the probes that the next one needs.
+    pub(crate) fn assess_health(&self, now: Instant) {
+        let state = self.state.borrow();
+        if self.health.assess(now, |node| !state.members.is_in_zone(node, &self.input.config.zone)) {
+            // An evicted node may get no traffic, and a suspected one must be compared with others.
+            let kept = state.links.iter().filter(|(_, link)| link.is_kept());
+            kept.for_each(|(_, link)| link.connection.request_probe());
+        }
+    }
+
+    /// The members that this core reaches through another, each with that other member.
+    pub(crate) fn detours(&self) -> Vec<(Member, Member)> {
+        let state = self.state.borrow();
+        let detours = state.links.iter().filter_map(|(peer, link)| {
+            let via = state.members.get(link.connection.state().via_node?)?;
+            Some((state.members.get(peer.node_number)?, via))
+        });
+        detours.collect()
     }
 
     /// The number of members, including this node.

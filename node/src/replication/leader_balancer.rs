@@ -1,19 +1,20 @@
-//! Moves the leadership of one core's shards to the replicas that the shard map prefers.
+//! Moves the leadership of one core's shards to the replicas that the shard map prefers, and off an impaired node.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_api::context::{Lifecycle, RunningConfig};
-use krita_node_meta::node_of;
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_meta::{MemberState, node_of};
 use krita_proto::sharding::ShardNumber;
-use krita_raft::Term;
-use krita_runtime::{Instant, Runtime};
+use krita_raft::{ReplicaId, Term};
+use krita_runtime::{Backoff, Instant, Runtime};
 
 use crate::context::{ReplicaSet, Serving};
 use crate::peers::Peers;
 use crate::replica::leader::LeaderRole;
-use crate::replica::raft_time;
+use crate::replica::{Replica, raft_time};
 
 /// How often a preferred leader campaigns at startup while its shard has no leader.
 const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(100);
@@ -27,6 +28,9 @@ const NEW_LEADER_GRACE: Duration = Duration::from_millis(2_500);
 
 /// The pause after a failed transfer. A shard accepts no writes during one, and a node with a hung disk looks healthy.
 const TRANSFER_RETRY: Duration = Duration::from_secs(15);
+
+/// The pause after an impaired node has started transfers. It grows while they fail, because they block writes.
+const EVICTION_RETRY: Backoff = Backoff::new(BALANCE_INTERVAL, Duration::from_secs(8));
 
 /// Campaigns at startup, and then transfers leaderships, a few at a time.
 pub(crate) struct LeaderBalancer<R: Runtime> {
@@ -51,10 +55,49 @@ impl<R: Runtime> LeaderBalancer<R> {
     /// Runs until the node begins to shut down.
     pub(crate) async fn run(self: Rc<Self>) {
         self.campaign_at_startup().await;
+        let mut evictions = 0_u32;
         while self.is_running() {
-            self.runtime.sleep(BALANCE_INTERVAL).await;
-            self.transfer_to_preferred(self.runtime.now());
+            self.runtime.sleep(EVICTION_RETRY.delay(evictions)).await;
+            let (now, is_impaired) = (self.runtime.now(), self.peers.health().impairment().is_some());
+            evictions = if is_impaired && self.evict(now) { evictions.saturating_add(1) } else { 0 };
+            if !is_impaired {
+                self.transfer_to_preferred(now);
+            }
         }
+    }
+
+    /// Transfers every leadership for which there is a healthy successor. Returns whether it has started a transfer.
+    fn evict(&self, now: Instant) -> bool {
+        let mut guard = self.replicas.serving_mut();
+        let Some(Serving { cluster, replicas, .. }) = guard.as_mut() else { return false };
+        let mut has_started = false;
+        for (turn, replica) in replicas.values_mut().filter(|replica| replica.is_leader()).enumerate() {
+            let is_healthy = |to: &ReplicaId| {
+                is_active(cluster, *to)
+                    && self.can_take_over(replica, *to)
+                    && !self.peers.health().is_impaired(node_of(*to).0)
+                    && !self.peers.is_silent_for_shard(node_of(*to).0, replica.shard())
+            };
+            let healthy: Vec<_> = replica.raft().configuration().all_voters().filter(is_healthy).collect();
+            // Any other successor would pass the leadership on to the preferred one.
+            let preferred = cluster.leader_to_be(replica.shard()).filter(|to| healthy.contains(to));
+            let turn = turn + usize::from(self.runtime.core().0);
+            if let Some(to) = preferred.or_else(|| Some(healthy[turn.checked_rem(healthy.len())?]))
+                && replica.raft_mut().transfer_leadership(raft_time(now), to).is_ok()
+            {
+                has_started = true;
+                self.replicas.mark_dirty(replica);
+            }
+        }
+        has_started
+    }
+
+    fn can_take_over(&self, replica: &Replica<R>, to: ReplicaId) -> bool {
+        let node = node_of(to).0;
+        replica.group().is_ready_to_lead(to)
+            && self.peers.is_connected(node)
+            // Require ample space. Otherwise leadership would move back as soon as that node's disk is full again.
+            && self.peers.space_of(node, replica.shard()).is_ample()
     }
 
     fn is_running(&self) -> bool {
@@ -75,11 +118,9 @@ impl<R: Runtime> LeaderBalancer<R> {
             if to == replica.id() || transfers == TRANSFERS_MAX || now < replica.group().next_transfer_at() {
                 continue;
             }
-            if replica.group().is_ready_to_lead(to)
-                && self.peers.is_connected(preferred)
-                // Require ample space. Otherwise leadership would move back as soon as the preferred node's disk is
-                // full again.
-                && self.peers.space_of(preferred, replica.shard()).is_ample()
+            // A drain must not wait for an impaired node to recover. That node passes the leadership on.
+            if self.can_take_over(replica, to)
+                && !(self.peers.health().is_impaired(preferred) && is_active(cluster, replica.id()))
                 && replica.raft_mut().transfer_leadership(raft_time(now), to).is_ok()
             {
                 transfers += 1;
@@ -124,4 +165,9 @@ impl<R: Runtime> LeaderBalancer<R> {
         }
         is_waiting
     }
+}
+
+/// Whether a replica's node is neither joining nor leaving.
+fn is_active(cluster: &Cluster, replica: ReplicaId) -> bool {
+    cluster.state.member(node_of(replica)).is_some_and(|member| member.state == MemberState::Active)
 }

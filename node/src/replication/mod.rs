@@ -28,6 +28,7 @@ pub(crate) mod checkpointer;
 pub(crate) mod copies;
 pub(crate) mod disk_space;
 pub(crate) mod group_commit;
+pub(crate) mod health_monitor;
 pub(crate) mod leader_balancer;
 pub(crate) mod log_reader;
 pub(crate) mod membership;

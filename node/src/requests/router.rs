@@ -354,9 +354,11 @@ impl<R: Runtime> Core<R> {
             Ok(nodes) => nodes,
             Err(failure) => return responder.fail(&failure),
         };
-        // Try connected and live nodes first.
+        // Try connected, live and healthy nodes first.
         let peers = &self.peers;
-        nodes.sort_by_cached_key(|node| (!peers.is_connected(*node), peers.has_stopped_responding(*node)));
+        nodes.sort_by_cached_key(|node| {
+            (!peers.is_connected(*node), peers.has_stopped_responding(*node), peers.is_best_avoided(*node))
+        });
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "forward", async move {
             let _slot = match core.admit_forwarded(&request) {

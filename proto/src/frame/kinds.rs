@@ -264,6 +264,12 @@ kinds! {
     QuotaUsage = 114, Request;
     /// The reply to `QuotaUsage`.
     QuotaUsageReply = 115, Reply;
+    /// Measures a link's round trip.
+    Probe = 116, Request;
+    /// The reply to `Probe`.
+    ProbeReply = 117, Reply;
+    /// Extends a connection to another member.
+    Tunnel = 118, Request;
 }
 
 impl std::fmt::Display for FrameKind {
@@ -352,4 +358,6 @@ requests! {
     ClaimStep => ClaimStepReply,
     Transfer => TransferReply,
     CutShards => CutShardsReply,
+    Probe => ProbeReply,
+    Tunnel => HelloReply,
 }

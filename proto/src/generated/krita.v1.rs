@@ -6091,6 +6091,41 @@ pub mod hash_tag_report {
         }
     }
 }
+/// Measures a link's round trip, in the same queues as its other frames. A node that does not know this request responds
+/// with an error, which serves the same purpose.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Probe {
+    /// The sender observes that the receiving core is much slower than its other peers.
+    #[prost(bool, tag = "1")]
+    pub slow: bool,
+    /// The reply repeats these bytes, which tests a path with packets of full size.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub padding: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProbeReply {
+    /// The responding node is slow or has a hung core, and must not be given leaderships.
+    #[prost(bool, tag = "1")]
+    pub impaired: bool,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub padding: ::prost::bytes::Bytes,
+    /// The mean latency of the core's recent log writes, in microseconds; 0 = unknown.
+    #[prost(uint32, tag = "3")]
+    pub write_latency_us: u32,
+    /// The share of the recent time in which the core ran on a CPU, in thousandths.
+    #[prost(uint32, tag = "4")]
+    pub cpu_per_mille: u32,
+}
+/// Makes the receiver connect to another member on the sender's behalf. The reply is that member's `HelloReply`. From then
+/// on, the receiver passes all frames of this connection on unchanged, in both directions.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Tunnel {
+    #[prost(uint32, tag = "1")]
+    pub node_number: u32,
+    /// The sender's hello for that member.
+    #[prost(message, optional, tag = "2")]
+    pub hello: ::core::option::Option<Hello>,
+}
 /// What the reply to a QueuePartition must reflect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

@@ -1,5 +1,7 @@
 //! The system clocks: boot time for measuring durations, and wall time for display.
 
+use std::time::Duration;
+
 use crate::{Instant, WallTime};
 
 /// Nanoseconds since boot, including time in suspend. Read through the vDSO, without entering the kernel.
@@ -10,6 +12,11 @@ pub(crate) fn now() -> Instant {
 /// Milliseconds since 1970.
 pub(crate) fn wall_clock() -> WallTime {
     WallTime(read(libc::CLOCK_REALTIME) / 1_000_000)
+}
+
+/// The CPU time of the calling thread. This takes a system call.
+pub(crate) fn thread_cpu_time() -> Duration {
+    Duration::from_nanos(read(libc::CLOCK_THREAD_CPUTIME_ID))
 }
 
 fn read(clock: libc::clockid_t) -> u64 {

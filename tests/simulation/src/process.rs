@@ -41,6 +41,7 @@ pub fn start(
         host_name: None,
         audit: AuditLog::default(),
         addresses: Addresses::default(),
+        pulses: Default::default(),
         rates: Default::default(),
         descriptors: krita_node::Descriptors::default(),
         spans: Default::default(),

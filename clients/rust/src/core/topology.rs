@@ -102,6 +102,9 @@ pub struct Topology {
     suspects: BTreeMap<u32, Timestamp>,
     /// How long each node was last deprioritized after a failure. A node's entry is cleared when it responds.
     suspicions_ms: BTreeMap<u32, u64>,
+    /// The nodes that the cluster reports as impaired. The client sends them only requests for the shards that they lead,
+    /// unless it has no other choice.
+    impaired: Vec<u32>,
     /// When the next periodic refresh is due. `None` until the first call of `is_old`.
     old_at: Option<Timestamp>,
 }
@@ -146,6 +149,7 @@ impl Topology {
             places: BTreeMap::new(),
             suspects: BTreeMap::new(),
             suspicions_ms: BTreeMap::new(),
+            impaired: Vec::new(),
             old_at: None,
         };
         topology.update(status)?;
@@ -170,6 +174,8 @@ impl Topology {
         self.members =
             status.members.iter().map(|member| (member.node_number, member.address.clone())).collect();
         self.ring = Arc::new(ring);
+        let impaired = status.sightings.iter().filter(|sighting| sighting.health == "impaired");
+        self.impaired = impaired.map(|sighting| sighting.node_number).collect();
         let mut known = std::mem::take(&mut self.places);
         for Shard { number, nodes, leader, leader_core, .. } in shards {
             let place = match leader {
@@ -320,7 +326,8 @@ impl Topology {
         }
         let replicas = place.nodes.iter().copied().filter(|node| self.members.contains_key(node));
         let others = self.members.keys().copied().filter(|node| !place.nodes.contains(node));
-        let fit = pick(replicas.clone().filter(|node| is_fit(*node)), rotation)
+        let fit = self
+            .pick_healthy(replicas.clone().filter(|node| is_fit(*node)), rotation)
             .or_else(|| pick(others.filter(|node| is_fit(*node)), rotation))
             .or_else(|| pick(replicas, rotation))
             .or_else(|| pick(self.members.keys().copied(), rotation))?;
@@ -339,7 +346,7 @@ impl Topology {
     ) -> Option<Target> {
         let place = self.place(shard);
         let fit = place.nodes.iter().copied().filter(|node| Some(*node) != avoid && self.is_fit(*node, now));
-        match pick(fit, rotation) {
+        match self.pick_healthy(fit, rotation) {
             Some(node) => self.target_at(node, if node == place.leader { place.core } else { None }),
             None => self.shard_target(shard, avoid, rotation, now),
         }
@@ -353,6 +360,12 @@ impl Topology {
     /// Whether the shard has at least two replicas that have not failed recently.
     pub fn has_second_replica(&self, shard: u32, now: Timestamp) -> bool {
         self.place(shard).nodes.iter().filter(|node| self.is_fit(**node, now)).count() > 1
+    }
+
+    /// Like [`pick`], but picks an impaired node only if all are.
+    fn pick_healthy(&self, nodes: impl Iterator<Item = u32> + Clone, rotation: u32) -> Option<u32> {
+        pick(nodes.clone().filter(|node| !self.impaired.contains(node)), rotation)
+            .or_else(|| pick(nodes, rotation))
     }
 
     fn place(&self, shard: u32) -> &Placement {
@@ -385,7 +398,7 @@ impl Topology {
             targets.rotate_left(middle);
         }
         targets
-            .sort_by_key(|target| self.suspects.get(&target.node_number).is_some_and(|until| now < *until));
+            .sort_by_key(|it| (!self.is_fit(it.node_number, now), self.impaired.contains(&it.node_number)));
         targets
     }
 }

@@ -166,6 +166,7 @@ fn input(settings: &str) -> NodeInput {
         host_name: None,
         audit: Default::default(),
         addresses: Default::default(),
+        pulses: Default::default(),
         rates: Default::default(),
         descriptors: Default::default(),
         spans: Default::default(),

@@ -218,6 +218,10 @@ metrics! {
         "Batches of Raft messages dropped because the connection to the peer was down or its queue was full.";
     PeerLinks, Gauge, "krita_peer_links", ["kind"],
         "Connected links from this node's cores to other nodes: kept (for Raft groups) or on_demand (for requests; closed when idle).";
+    PeerDetours, Gauge, "krita_peer_detours", [],
+        "Links from this node's cores that pass through a third node, because the direct path is broken or slow.";
+    NodeImpaired, Gauge, "krita_node_impaired", [],
+        "1 while this node avoids leading shards, because it is much slower than the others or has a hung core.";
     PeerKeepAlives, Counter, "krita_peer_keep_alives_total", [], "Keep-alives sent on kept links.";
     PeerRequestsRelayed, Counter, "krita_peer_requests_relayed_total", [],
         "Requests sent to a core of another node that had to pass them to the core that serves them.";

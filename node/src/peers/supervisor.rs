@@ -1,0 +1,54 @@
+//! Gives each of a core's links its detours, and passes its probes to and from the core's [`Health`].
+
+use std::cell::RefCell;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use krita_net::tunnel::Detour;
+use krita_net::{ConnectOptions, Supervisor};
+use krita_proto::v1;
+use krita_runtime::Runtime;
+
+use crate::peers::health::Health;
+use crate::peers::{PeerCore, State};
+
+pub(super) struct LinkSupervisor<R: Runtime> {
+    pub(super) runtime: R,
+    pub(super) peer: PeerCore,
+    /// How the link connects directly.
+    pub(super) direct: ConnectOptions,
+    /// The state holds the link, so the link must not hold the state.
+    pub(super) state: Weak<RefCell<State<R>>>,
+    pub(super) health: Rc<Health>,
+}
+
+impl<R: Runtime> Supervisor for LinkSupervisor<R> {
+    fn detour(&self, turn: u64) -> Option<Detour> {
+        let state = self.state.upgrade()?;
+        let (state, to_node) = (state.borrow(), self.peer.node_number);
+        // Gossip probes through other nodes too, so no detour reaches a node that it has declared down.
+        if state.members.is_down(to_node) {
+            return None;
+        }
+        let mut nodes = state.members.others().to_vec();
+        nodes.retain(|node| *node != to_node && !state.members.is_down(*node));
+        // Different links start at different nodes and cores, which spreads the tunnels.
+        let turn = turn + u64::from(self.runtime.core().0) + u64::from(self.peer.core);
+        let via_node = nodes[turn.checked_rem(nodes.len() as u64)? as usize];
+        let core = state.directories.entry(via_node, (turn / nodes.len() as u64) as u16).core;
+        let address = state.members.get(via_node)?.address;
+        Some(Detour {
+            to_node,
+            via_node,
+            via: ConnectOptions { address, core: Some(core), ..self.direct.clone() },
+        })
+    }
+
+    fn probe(&self) -> v1::Probe {
+        self.health.probe_for(self.peer)
+    }
+
+    fn on_probed(&self, round_trip: Duration, reply: &v1::ProbeReply) {
+        self.health.on_probed(self.peer, round_trip, reply, self.runtime.now());
+    }
+}
