@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::config::Config;
 use crate::configuration::Configuration;
+use crate::failover::Failover;
 use crate::log::Log;
 use crate::membership::{Membership, Memberships};
 use crate::message::{Body, Message};
@@ -69,6 +70,8 @@ pub(crate) struct Core<P> {
     /// When the last message from a leader arrived. It is kept across term changes, because it marks the start of this
     /// replica's promise to that leader.
     pub(crate) last_seen_at: Option<Time>,
+    /// Set while that leader seems to have crashed, which shortens the promise.
+    pub(crate) failover: Option<Failover>,
     /// This replica grants no vote before this time, to honor promises made before a restart or a timing change.
     pub(crate) votes_refused_until: Time,
     /// Set while a snapshot is being installed: nothing may be appended to the log.
@@ -115,6 +118,7 @@ impl<P: Payload> Core<P> {
             log,
             now,
             last_seen_at: None,
+            failover: None,
             votes_refused_until: Time(0),
             installing: None,
             suspect: None,
@@ -222,10 +226,9 @@ impl<P: Payload> Core<P> {
     /// Whether this replica is still bound by a promise to support no other candidate. A leader's lease may rely on
     /// that promise.
     pub(crate) fn is_promised(&self) -> bool {
+        let promise = self.failover.map_or(self.config.election_timeout, |failover| failover.promise);
         self.now < self.votes_refused_until
-            || self
-                .last_seen_at
-                .is_some_and(|last_seen_at| self.now < last_seen_at.after(self.config.election_timeout))
+            || self.last_seen_at.is_some_and(|last_seen_at| self.now < last_seen_at.after(promise))
     }
 
     /// Whether this replica's oldest write has been in flight for `write_stall_max`.

@@ -2,7 +2,7 @@
 //!
 //! After a message from a leader, a voter supports no other candidate for an election timeout, because that leader's
 //! lease may rely on it. This promise also forbids its own campaigns, and survives term changes. The only exception is
-//! a leadership transfer, before which the leader forfeits its lease for the term.
+//! a leadership transfer, before which the leader forfeits its lease for the term. `failover` shortens the promise.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +40,7 @@ impl<P: Payload> Raft<P> {
         let core = &mut self.core;
         let candidate = Candidate {
             votes: BTreeMap::from([(core.id(), true)]),
-            election_due: core.next_election(),
+            election_due: core.next_pre_vote(),
             is_real: false,
         };
         self.role = Role::Candidate(candidate);
@@ -87,6 +87,7 @@ impl<P: Payload> Raft<P> {
         self.leave_role(Some(self.core.id()));
         let core = &mut self.core;
         assert!(core.suspect.is_none(), "a suspect does not lead");
+        core.failover = None;
         core.suspect_marks.clear();
         core.change(Change::BecameLeader { term: core.term() });
         self.role = Role::Leader(Box::new(Leader::new(core)));

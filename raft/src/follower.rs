@@ -44,6 +44,7 @@ impl<P: Payload> Raft<P> {
             Role::Follower(_) | Role::Candidate(_) => self.become_follower(Some(from)),
         }
         self.core.last_seen_at = Some(self.core.now);
+        self.core.failover = None;
         self.core.receive_marks(marks);
         let election_due = self.core.next_election();
         if let Role::Follower(follower) = &mut self.role {

@@ -128,6 +128,7 @@ mod config;
 mod configuration;
 mod core;
 mod election;
+mod failover;
 mod follower;
 mod healer;
 mod leader;

@@ -68,6 +68,40 @@ fn promise_not_to_vote_survives_a_term_change() {
 }
 
 #[test]
+fn suspected_crash_shortens_the_promise_until_the_leader_sends_again() {
+    let heartbeat = || message(1, 2, 1, Body::Heartbeat { commit: Index(0), round: Round(1) });
+    let votes = |suspected: u64, is_refuted: bool, milliseconds: u64| {
+        let (mut voter, now) = (three(2), Time(milliseconds * MILLISECOND));
+        voter.step(Time(0), heartbeat());
+        voter.suspect_crash(Time(0), ReplicaId(suspected), Duration::from_millis(300));
+        if is_refuted {
+            voter.step(Time(0), heartbeat());
+        }
+        voter.step(
+            now,
+            message(3, 2, 2, Body::Vote { last_index: Index(0), last_term: Term(0), transfer: false }),
+        );
+        grants(&drain(&mut voter, now))
+    };
+    assert!(!votes(1, false, 299), "the leader may be alive, and hold a lease");
+    assert!(votes(1, false, 300));
+    assert!(!votes(1, true, 999));
+    assert!(!votes(3, false, 999), "that replica is not the leader");
+}
+
+#[test]
+fn voters_campaign_in_turns_after_a_suspected_crash() {
+    let mut due = [2, 3].map(|id| {
+        let mut voter = three(id);
+        voter.step(Time(0), message(1, id, 1, Body::Heartbeat { commit: Index(0), round: Round(1) }));
+        voter.suspect_crash(Time(1), ReplicaId(1), Duration::from_millis(400));
+        voter.next_tick().0 / MILLISECOND
+    });
+    due.sort_unstable();
+    assert_eq!(due, [400, 500]);
+}
+
+#[test]
 fn promise_not_to_vote_survives_a_timing_change() {
     let shorter = Timing {
         election_timeout: Duration::from_millis(200),

@@ -174,7 +174,9 @@ pub const KEYS: [Key; 52] = [
          quorum."),
     key("leader_lease_ms", Kind::IntegerOrAuto { min: 1, max: 60_000, unit: "milliseconds" }, Some("auto"),
         "Duration of a leader lease. It must be less than election_timeout_ms reduced by max_clock_drift_percent. \
-         auto: election_timeout_ms reduced by twice that percentage."),
+         auto: a third of election_timeout_ms, or all of it if a third is less than 2.5 heartbeat intervals, reduced by \
+         twice that percentage. Only that short lease lets followers replace a crashed leader within the election \
+         timeout. Set a longer one on all nodes if the round trip to a majority exceeds 75 ms."),
     key("max_clock_drift_percent", integer(1, 40, "percent"), Some("10"),
         "Maximum difference between the clock rates of two nodes. Leader leases are safe only within this bound."),
     key("auto_join", Kind::Boolean, Some("false"),

@@ -245,6 +245,16 @@ impl Config {
         self.leader_lease.then(|| self.leader_lease_duration.unwrap_or(longest))
     }
 
+    /// How long after a leader's last message this node supports no other candidate, even if that leader seems to have
+    /// crashed. It bounds the leases of all nodes, so it is shorter than the election timeout only if heartbeats can
+    /// still renew such a lease, and the operator has not chosen a duration.
+    pub fn promise(&self) -> Duration {
+        // Whole milliseconds, as peers receive it.
+        let short = Duration::from_millis(self.election_timeout.as_millis() as u64 / 3);
+        let is_enough = self.leader_lease_duration.is_none() && 2 * short >= 5 * self.heartbeat_interval;
+        if is_enough { short } else { self.election_timeout }
+    }
+
     /// The lease duration that is safe if other nodes promise to support a leader for only the duration `promised`
     /// after they receive a message from it.
     pub fn lease_within(&self, promised: Duration) -> Option<Duration> {

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_api::context::messages::CoreMessage;
+use krita_proto::feature::Feature;
 use krita_raft::{ReplicaId, Time};
 use krita_runtime::{Instant, Runtime};
 
@@ -79,6 +80,14 @@ impl<R: Runtime> Core<R> {
         for lost in &news.lost {
             self.for_each_member_on(serving, *lost, |replica, id| {
                 replica.raft_mut().peer_unreachable(raft_time(now), id)
+            });
+        }
+        // The oldest release ignores the promise in a burst. No member runs it at this feature version.
+        for refusing in
+            news.unreachable.iter().filter(|_| self.meta.feature() >= Feature::IdleLinks.version())
+        {
+            self.for_each_member_on(serving, *refusing, |replica, id| {
+                replica.raft_mut().suspect_crash(raft_time(now), id, self.peers.own_promise())
             });
         }
         for silent in &news.silent {

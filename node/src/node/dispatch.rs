@@ -85,8 +85,8 @@ impl<R: Runtime> Core<R> {
             }
             CoreMessage::Leaders(row) => self.leader_table.learn(row),
             CoreMessage::Raft { node_number, messages } => self.step_messages(node_number, messages),
-            CoreMessage::Promise { node_number, election_timeout } => {
-                self.peers.set_promise(node_number, election_timeout);
+            CoreMessage::Promise { node_number, promise } => {
+                self.peers.set_promise(node_number, promise);
                 self.replication.timing.apply();
             }
             CoreMessage::Remembered { from, remembered } => {

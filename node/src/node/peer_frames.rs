@@ -91,8 +91,8 @@ impl<R: Runtime> PeerHandler for CoreBackend<R> {
         let core = u16::try_from(facts.from_core).unwrap_or(u16::MAX);
         let peer = PeerCore { node_number, core };
         let news = self.peers.on_burst(peer, &facts);
-        if let Some(election_timeout) = news.promise {
-            self.replication.timing.on_promise(node_number, election_timeout);
+        if let Some(promise) = news.promise {
+            self.replication.timing.on_promise(node_number, promise);
         }
         if !self.clock.is_confirmed() {
             // These messages may elect a leader here, which needs the time before the next tick.

@@ -1,7 +1,7 @@
 //! Sends and receives a core's Raft messages.
 //!
 //! All messages for one peer core are sent as one *burst* at the end of a round. Every burst also reports the sender's
-//! boot ID, clock, free space, log positions and election timeout. A keep-alive is a burst without messages.
+//! boot ID, clock, free space, log positions and promise. A keep-alive is a burst without messages.
 
 use std::rc::Rc;
 
@@ -149,7 +149,7 @@ impl<R: Runtime> Peers<R> {
             logs: self.log_marks.borrow().clone(),
             unsettled: self.unsaved_suspect_marks.get() > 0,
             wall_clock_ms: self.runtime.wall_clock().0,
-            election_timeout_ms: u32::try_from(self.election_timeout.get().as_millis()).unwrap_or(u32::MAX),
+            election_timeout_ms: u32::try_from(self.promise.get().as_millis()).unwrap_or(u32::MAX),
             keep_alive_ms: link.announced_ms(),
             node_full: self.is_node_full.get(),
         };

@@ -12,8 +12,8 @@ use crate::peers::free_space::FreeSpace;
 use crate::peers::peer_clock::PeerClock;
 use crate::peers::{ELECTION_TIMEOUT_ASSUMED, PeerCore};
 
-/// After a peer reports an election timeout, its reports of a longer timeout are ignored for this long. Bursts can be
-/// reordered, so the longer timeout may be the outdated one.
+/// After a peer reports a promise, its reports of a longer one are ignored for this long. Bursts can be reordered, so
+/// the longer one may be outdated.
 const REORDER_WINDOW: Duration = Duration::from_secs(300);
 
 /// The contacts of one core.
@@ -35,9 +35,9 @@ pub(super) struct Contact {
     /// The interval between keep-alives that the peer has announced; 0 if it is well below the election timeout.
     keep_alive_ms: u32,
     clock: PeerClock,
-    /// The peer's election timeout, or [`ELECTION_TIMEOUT_ASSUMED`] if it reported none.
+    /// The peer's promise, or [`ELECTION_TIMEOUT_ASSUMED`] if it reported none.
     promise_ms: u32,
-    /// When the peer first reported that timeout.
+    /// When the peer first reported that promise.
     promise_at: Instant,
 }
 
@@ -45,7 +45,7 @@ pub(super) struct Contact {
 pub(crate) struct BurstChanges {
     /// The sender has restarted since its previous burst.
     pub(crate) has_restarted: bool,
-    /// The sender's election timeout, if this is its first burst or the timeout has changed.
+    /// The sender's promise, if this is its first burst or the promise has changed.
     pub(crate) promise: Option<Duration>,
 }
 

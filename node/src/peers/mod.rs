@@ -25,6 +25,7 @@ use krita_node_base::wire::Queued;
 use krita_node_config::input::NodeInput;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
+use krita_raft::Timing;
 use krita_runtime::{CoreId, Instant, Runtime};
 
 use crate::peers::contacts::Contacts;
@@ -91,6 +92,8 @@ pub(crate) struct Peers<R: Runtime> {
     /// This node's election timeout. When a peer core is silent for this long, the quiescent groups that it leads wake
     /// up.
     election_timeout: Cell<Duration>,
+    /// The promise that every burst reports; see `replication::timing`.
+    promise: Cell<Duration>,
     /// The shortest interval between keep-alives.
     heartbeat_interval: Cell<Duration>,
     /// The free space on this core's disk, which every burst reports.
@@ -120,7 +123,7 @@ struct State<R: Runtime> {
     contacts: Contacts,
     /// The latest summary that core 0 has made.
     summary: Arc<PeerSummary>,
-    /// The election timeouts that members have reported, by node number.
+    /// The promises that members have reported, by node number.
     promises: BTreeMap<u32, Duration>,
     memory: LogMemory,
     /// Connections that were lost since the last tick.
@@ -147,6 +150,7 @@ impl<R: Runtime> Peers<R> {
             tls,
             budget,
             election_timeout: Cell::new(config.election_timeout),
+            promise: Cell::new(config.promise()),
             heartbeat_interval: Cell::new(config.heartbeat_interval),
             own_space: Cell::default(),
             is_node_full: Cell::new(false),
@@ -174,20 +178,26 @@ impl<R: Runtime> Peers<R> {
         }
     }
 
-    /// Records a member's election timeout. Returns false if it is unchanged.
-    pub(crate) fn set_promise(&self, node_number: u32, election_timeout: Duration) -> bool {
-        self.state.borrow_mut().promises.insert(node_number, election_timeout) != Some(election_timeout)
+    /// Records a member's promise. Returns false if it is unchanged.
+    pub(crate) fn set_promise(&self, node_number: u32, promise: Duration) -> bool {
+        self.state.borrow_mut().promises.insert(node_number, promise) != Some(promise)
     }
 
-    /// The shortest election timeout that any member has reported.
+    /// The promise that this core reports.
+    pub(crate) fn own_promise(&self) -> Duration {
+        self.promise.get()
+    }
+
+    /// The shortest promise that any member has reported.
     pub(crate) fn shortest_promise(&self) -> Option<Duration> {
         self.state.borrow().promises.values().min().copied()
     }
 
-    /// Sets the election timeout and the heartbeat interval that the links use.
-    pub(crate) fn set_timeouts(&self, election_timeout: Duration, heartbeat_interval: Duration) {
-        self.election_timeout.set(election_timeout);
-        self.heartbeat_interval.set(heartbeat_interval);
+    /// Sets the timeouts that the links use, and the promise that they report.
+    pub(crate) fn set_timeouts(&self, timing: Timing, promise: Duration) {
+        self.election_timeout.set(timing.election_timeout);
+        self.heartbeat_interval.set(timing.heartbeat_interval);
+        self.promise.set(promise);
         self.state.borrow_mut().refresh_at = None;
     }
 

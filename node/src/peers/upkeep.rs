@@ -90,11 +90,11 @@ impl<R: Runtime> Peers<R> {
         for peer in relations.keys().chain(&entries) {
             self.link(*peer);
         }
-        let own_timeout = self.election_timeout.get();
-        let election_timeout =
-            self.shortest_promise().map_or(own_timeout, |shortest| shortest.min(own_timeout));
-        let paces = Paces::new(relations.values().copied(), self.heartbeat_interval.get(), election_timeout);
         let mut state = self.state.borrow_mut();
+        // A peer with this node's promise has its election timeout too. That of any other is at least its promise.
+        let differing = state.promises.values().copied().filter(|promise| *promise != self.promise.get());
+        let election_timeout = differing.fold(self.election_timeout.get(), Duration::min);
+        let paces = Paces::new(relations.values().copied(), self.heartbeat_interval.get(), election_timeout);
         for (peer, link) in state.links.iter() {
             link.set_pace(match link.needs_heartbeats() {
                 true => Some(paces.heartbeat),

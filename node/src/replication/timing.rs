@@ -1,8 +1,8 @@
 //! The Raft timeouts of one core's replicas. They follow the configuration, which can be reloaded, and the peers.
 //!
-//! A leader's lease relies on a promise from each voter: not to vote for another candidate within its own
-//! `election_timeout` of the leader's last message. Nodes may use different values, so every burst carries its
-//! sender's, and all leases are based on the shortest.
+//! A leader's lease relies on a promise from each voter: not to vote for another candidate for some time after the
+//! leader's last message. That time is its election timeout, or less for a fast failover. Nodes may use different
+//! values, so every burst carries its sender's, and all leases are based on the shortest.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -24,8 +24,8 @@ pub(crate) struct RaftTiming<R: Runtime> {
     replicas: Rc<ReplicaSet<R>>,
     mesh: Rc<CoreMesh<R>>,
     peers: Rc<Peers<R>>,
-    /// The timeouts that the replicas currently use.
-    applied: Cell<Option<Timing>>,
+    /// The timeouts that the replicas currently use, and the promise that the bursts report.
+    applied: Cell<Option<(Timing, Duration)>>,
 }
 
 impl<R: Runtime> RaftTiming<R> {
@@ -42,7 +42,7 @@ impl<R: Runtime> RaftTiming<R> {
     /// The timeouts that a replica should use now.
     pub(crate) fn current(&self) -> Timing {
         let config = self.running.config();
-        let promised = self.peers.shortest_promise().unwrap_or(config.election_timeout);
+        let promised = self.peers.shortest_promise().unwrap_or(config.promise());
         Timing {
             election_timeout: config.election_timeout,
             // A peer's election timeout may be shorter than this node's heartbeat interval.
@@ -52,14 +52,15 @@ impl<R: Runtime> RaftTiming<R> {
         }
     }
 
-    /// Applies the current timeouts to all replicas, if they have changed. After a peer has reported a new election
-    /// timeout, this must be called before any of its messages is stepped.
+    /// Applies the current timeouts to all replicas, if they have changed. After a peer has reported a new
+    /// promise, this must be called before any of its messages is stepped.
     pub(crate) fn apply(&self) {
-        let timing = self.current();
-        if self.applied.replace(Some(timing)) == Some(timing) {
+        let (timing, promise) = (self.current(), self.running.config().promise());
+        if self.applied.replace(Some((timing, promise))) == Some((timing, promise)) {
             return;
         }
-        self.peers.set_timeouts(timing.election_timeout, timing.heartbeat_interval);
+        // A shorter promise covers only later messages: `set_timing` keeps the whole election timeout for earlier ones.
+        self.peers.set_timeouts(timing, promise);
         let now = raft_time(self.runtime.now());
         for replica in
             self.replicas.serving_mut().iter_mut().flat_map(|serving| serving.replicas.values_mut())
@@ -77,22 +78,22 @@ impl<R: Runtime> RaftTiming<R> {
         self.apply();
     }
 
-    /// Handles a peer's report of its election timeout. Its acknowledgements may arrive at any core, so all are told.
-    pub(crate) fn on_promise(&self, node_number: u32, election_timeout: Duration) {
-        if !self.peers.set_promise(node_number, election_timeout) {
+    /// Handles a peer's report of its promise. Its acknowledgements may arrive at any core, so all are told.
+    pub(crate) fn on_promise(&self, node_number: u32, promise: Duration) {
+        if !self.peers.set_promise(node_number, promise) {
             return;
         }
         let own = self.running.config().election_timeout;
-        if election_timeout != own {
+        if ![own.as_millis(), own.as_millis() / 3].contains(&promise.as_millis()) {
             tracing::warn!(
                 node = node_number,
-                theirs_ms = election_timeout.as_millis(),
+                their_promise_ms = promise.as_millis(),
                 own_ms = own.as_millis(),
                 "another node has a different election_timeout_ms; leases use the shortest value, and elections use \
                  each node's own"
             );
         }
         self.apply();
-        self.mesh.broadcast(|| CoreMessage::Promise { node_number, election_timeout });
+        self.mesh.broadcast(|| CoreMessage::Promise { node_number, promise });
     }
 }

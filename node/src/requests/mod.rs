@@ -4,6 +4,7 @@ pub(crate) mod ask;
 mod batch_parts;
 mod direct;
 mod divided_batches;
+mod failover;
 mod fallback;
 mod fan_out;
 mod node_requests;

@@ -109,7 +109,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Submits the request to this core's replica, or forwards it to the node that leads the shard.
-    fn submit(self: &Rc<Self>, mut request: ShardRequest, mut responder: Responder) {
+    pub(super) fn submit(self: &Rc<Self>, mut request: ShardRequest, mut responder: Responder) {
         if request.view_holder().is_some()
             && let Some(hop) = self.view_finder.search(&mut request)
         {
@@ -162,6 +162,10 @@ impl<R: Runtime> Core<R> {
             return;
         }
         if !replica.is_leader() {
+            if super::failover::should_wait(replica, now, deadline) {
+                drop(guard);
+                return super::failover::wait(self.clone(), request, deadline, responder);
+            }
             let leader = replica.group().leader_node();
             let failure = replica.group().not_leader();
             drop(guard);

@@ -4953,7 +4953,7 @@ pub struct RaftBurst {
     #[prost(uint64, tag = "8")]
     pub wall_clock_ms: u64,
     /// How long after a message from a leader the sender refuses to vote for another candidate; 0 = not set. Leader
-    /// leases depend on it.
+    /// leases depend on it. It is the sender's election timeout, or a third of that.
     #[prost(uint32, tag = "9")]
     pub election_timeout_ms: u32,
     /// The longest pause until the sender's next burst to this core; 0 = well below every node's election timeout. The

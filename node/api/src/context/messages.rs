@@ -65,12 +65,12 @@ pub enum CoreMessage<H> {
         /// The messages.
         messages: Vec<GroupMessage>,
     },
-    /// A peer has changed its election timeout.
+    /// A peer has changed the promise on which leases rely.
     Promise {
         /// The number of the peer.
         node_number: u32,
-        /// The peer's new election timeout.
-        election_timeout: Duration,
+        /// The peer's new promise.
+        promise: Duration,
     },
     /// A peer's report of the durable positions of this core's logs.
     Remembered {

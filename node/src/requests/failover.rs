@@ -1,0 +1,40 @@
+//! Holds a request while its shard replaces a crashed leader. A rejection would make the client back off for about as
+//! long again as the election takes.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_node_api::request::ShardRequest;
+use krita_node_api::responder::Responder;
+use krita_runtime::{Instant, Runtime, TaskClass};
+
+use crate::core::Core;
+use crate::replica::{Replica, raft_time};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A request keeps this much of its time for its execution. A write that times out has an unknown outcome.
+const EXECUTION_TIME: Duration = Duration::from_millis(250);
+
+/// Whether a request with this deadline should wait for the next leader.
+pub(super) fn should_wait<R: Runtime>(replica: &Replica<R>, now: Instant, deadline: Instant) -> bool {
+    replica.raft().is_failing_over(raft_time(now)) && now + EXECUTION_TIME < deadline
+}
+
+/// Submits the request again once it should not wait any longer. The limits on requests in flight bound these tasks.
+#[cold]
+pub(super) fn wait<R: Runtime>(
+    core: Rc<Core<R>>,
+    request: ShardRequest,
+    deadline: Instant,
+    responder: Responder,
+) {
+    core.runtime.clone().spawn(TaskClass::Foreground, "await-leader", async move {
+        let waits = |replica: &Replica<R>| should_wait(replica, core.runtime.now(), deadline);
+        while core.replicas.inspect(request.shard, waits) == Some(true) {
+            core.runtime.sleep(CHECK_INTERVAL).await;
+        }
+        let timeout = deadline.since(core.runtime.now());
+        core.submit(ShardRequest { timeout, ..request }, responder);
+    });
+}
