@@ -64,6 +64,7 @@ kinds! {
     "backup": BackupFinished "backup_finished", RestoreStarted "restore_started", RestoreFinished "restore_finished",
         ContinuousBackupChanged "continuous_backup_changed", ContinuousBackupGap "continuous_backup_gap";
     "upgrade": NodeUpgraded "node_upgraded", FeatureRaised "feature_raised";
+    "leadership": LeaderPinned "leader_pinned";
 }
 
 /// Selects events. An event must meet every condition that is set.

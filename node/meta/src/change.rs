@@ -240,7 +240,7 @@ impl MetaChange {
                         format!("cannot transfer leadership to node {node}: it is down; start it first");
                     return Err(Failure::invalid(message));
                 }
-                let command = Command::PreferLeader { shard: *number, expected: shard.version, replica };
+                let command = Command::PinLeader { shard: *number, expected: shard.version, replica };
                 Ok((shard.preferred_leader != replica).then_some(command))
             }
             Self::Describe(node) => {

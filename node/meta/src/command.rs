@@ -89,6 +89,15 @@ pub enum Command {
         /// All replicas, sorted by id.
         replicas: Vec<Replica>,
     },
+    /// An operator's [`Self::PreferLeader`]. It is logged as that command, with an event that the planner respects.
+    PinLeader {
+        /// The shard.
+        shard: ShardNumber,
+        /// The shard's expected version.
+        expected: Version,
+        /// The new preferred leader.
+        replica: ReplicaId,
+    },
     /// Sets a shard's preferred leader.
     PreferLeader {
         /// The shard.
@@ -302,6 +311,7 @@ impl Command {
             | Self::StartChange(_)
             | Self::RecordConfiguration { .. }
             | Self::PreferLeader { .. }
+            | Self::PinLeader { .. }
             | Self::ReportProgress { .. }
             | Self::CancelJob { .. }
             | Self::FinishJob { .. } => 1,

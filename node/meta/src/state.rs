@@ -193,7 +193,8 @@ impl MetaState {
             Command::RecordConfiguration { shard, configuration_index, replicas } => {
                 self.record_configuration(at, *shard, *configuration_index, replicas)
             }
-            Command::PreferLeader { shard, expected, replica } => {
+            Command::PreferLeader { shard, expected, replica }
+            | Command::PinLeader { shard, expected, replica } => {
                 self.prefer_leader(at, *shard, *expected, *replica)
             }
             Command::ReportProgress { job, expected, done } => {

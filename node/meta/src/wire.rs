@@ -116,7 +116,8 @@ fn to_wire(command: &Command) -> Wire {
                 replicas: replicas.iter().map(replica_to_wire).collect(),
             })
         }
-        Command::PreferLeader { shard, expected, replica } => Wire::PreferLeader(v1::MetaPreferLeader {
+        Command::PreferLeader { shard, expected, replica }
+        | Command::PinLeader { shard, expected, replica } => Wire::PreferLeader(v1::MetaPreferLeader {
             shard: shard.0,
             expected: expected.0,
             replica_id: replica.0,

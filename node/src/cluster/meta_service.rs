@@ -28,6 +28,7 @@ use krita_runtime::{Instant, Runtime};
 use prost::Message;
 
 use crate::cluster::host::{MetaGroup, ShardRequests};
+use crate::cluster::leader_transfers::LeaderTransfers;
 use crate::cluster::meta_leader::planning::Rebalancer;
 use crate::cluster::tag_driver::TagDriver;
 use crate::cluster::version_floor;
@@ -52,6 +53,7 @@ pub(crate) struct MetaService<R: Runtime> {
     clock: Rc<LogClock<R>>,
     meta: Rc<MetaView>,
     rebalancer: Rebalancer<R>,
+    leader_transfers: LeaderTransfers<R>,
     tag_driver: Rc<TagDriver<R>>,
     rates: RefCell<Ledger>,
     /// Set while a node is being admitted. Nodes join one at a time, because the checks for each must see the previous
@@ -66,6 +68,7 @@ impl<R: Runtime> MetaService<R> {
             clock: handles.clock.clone(),
             meta: handles.meta.clone(),
             rebalancer: Rebalancer::new(handles),
+            leader_transfers: LeaderTransfers::new(handles),
             tag_driver: Rc::new(TagDriver::new(handles)),
             rates: RefCell::default(),
             is_admitting: Cell::new(false),
@@ -127,6 +130,12 @@ impl<R: Runtime> MetaService<R> {
                 let rate_grants =
                     self.rates.borrow_mut().record(&report, |token| state.rate_of(token), self.runtime.now());
                 v1::ClusterChangeReply { rate_grants, ..Default::default() }
+            }
+            MetaChange::Lead(shard, node) => {
+                self.leader_transfers.check_target(node)?;
+                let reply = self.commit(host, &change).await?;
+                let has_moved = self.leader_transfers.complete(host, shard).await?;
+                v1::ClusterChangeReply { changed: reply.changed || has_moved, ..reply }
             }
             MetaChange::Join(_) => self.admit(host, &change).await?,
             MetaChange::Trial(_) => {

@@ -38,6 +38,7 @@ pub(crate) mod gossip;
 pub(crate) mod groups;
 pub(crate) mod host;
 mod joining;
+mod leader_transfers;
 mod links;
 mod member_cache;
 pub(crate) mod meta_leader;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::MemberState;
 use crate::planner::quota::{SCALE, divide};
 use crate::planner::table::{Node, Table, band};
-use crate::planner::{core_leaders, leader_load};
+use crate::planner::{core_leaders, leader_load, pins};
 
 /// How many pairs of shards are tried to even out the cores of one node.
 const CORE_SWAPS_TRIED_MAX: usize = 4096;
@@ -38,6 +38,12 @@ pub(super) fn move_off_leaving_nodes(table: &mut Table<'_>) {
 /// Evens out the numbers of leaderships, and then their load.
 pub(super) fn balance(table: &mut Table<'_>) {
     set_shares(table);
+    let pinned = pins::pinned_shards(table.state);
+    for row in 0..table.rows.len() {
+        // This is the last stage that moves anything, so a pin does not keep the shard's replicas in place.
+        let stays = pinned.contains(&table.shard_number(row)) && can_lead(table, table.rows[row].leader);
+        table.rows[row].is_busy |= stays;
+    }
     match table.balances_cores {
         true => core_leaders::balance(table),
         false => balance_nodes(table),

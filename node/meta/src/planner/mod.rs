@@ -42,6 +42,7 @@ mod footprint;
 mod leader_load;
 mod leaders;
 mod meta_group;
+pub mod pins;
 mod quota;
 mod repair;
 mod score;
@@ -237,7 +238,7 @@ pub fn plan(input: &Input<'_>) -> Plan {
             false => shift::shift(&mut table),
         }
     }
-    if !table.is_limit_reached() {
+    if pins::may_balance(input.state, input.now_ms) && !table.is_limit_reached() {
         leaders::balance(&mut table);
     }
     waits::of_placement(&mut table);

@@ -77,7 +77,7 @@ impl<R: Runtime> Rebalancer<R> {
         }
     }
 
-    /// Plans as if the `balance` setting were on, and starts the steps unless this is a dry run.
+    /// Plans as if the `balance` setting were on and no leader were pinned, and starts the steps unless this is a dry run.
     pub(crate) async fn rebalance(
         &self,
         group: &impl MetaGroup,
@@ -89,6 +89,7 @@ impl<R: Runtime> Rebalancer<R> {
         self.mark_failing(&mut health);
         let mut balanced = (*state).clone();
         balanced.settings.set.insert(Setting::Balance, (1, Version(0)));
+        balanced.events = Default::default();
         let plan = self.plan(&balanced, &health, self.node.started_at());
         Ok(v1::ClusterChangeReply {
             steps: plan.steps.iter().map(|step| step_text(&state, step)).collect(),
@@ -120,6 +121,8 @@ impl<R: Runtime> Rebalancer<R> {
         if !is_any_down && !Statistics::are_needed(&state) && schedule.empty_for.as_ref() == Some(&basis) {
             return false;
         }
+        // The end of this pause changes none of those inputs.
+        let is_paused = planner::pins::is_paused(&state, self.clock.now_ms());
         let mut plan = self.plan(&state, &health, leads_since);
         let balances = state.settings().get(Setting::Balance) != 0;
         plan.steps.retain(|step| is_automatic(step, balances));
@@ -129,7 +132,7 @@ impl<R: Runtime> Rebalancer<R> {
             log_findings(&plan.findings);
             schedule.findings.clone_from(&plan.findings);
         }
-        schedule.empty_for = plan.steps.is_empty().then_some(basis);
+        schedule.empty_for = (plan.steps.is_empty() && !is_paused).then_some(basis);
         self.meta.set_splits_waiting(plan.findings.iter().filter_map(Finding::waiting_shard).collect());
         self.meta.waits().update(Source::Planner, plan.waits, self.clock.now_ms());
         let started = start(group, &state, &plan.steps).await;
