@@ -268,7 +268,12 @@ impl Simulation {
         self.world.host(host).paused.set(true);
     }
 
-    /// Resumes a paused host, like SIGCONT.
+    /// Pauses one core of a host's node, if it has that core. The others continue.
+    pub fn pause_core(&self, host: HostId, core: crate::CoreId) {
+        self.world.host(host).node_core(core).inspect(|core| core.paused.set(true));
+    }
+
+    /// Resumes a paused host and all its cores, like SIGCONT.
     pub fn resume(&self, host: HostId) {
         self.world.resume_host(&self.world.host(host));
     }

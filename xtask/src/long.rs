@@ -21,6 +21,7 @@ const SIMULATIONS: [(&str, &[&str], u64); 12] = [
     ("queries", &["-p", "krita-simulation", "queries::"], 150),
     ("sharding", &["-p", "krita-simulation", "sharding::every"], 60),
     ("unique indexes", &["-p", "krita-simulation", "unique::"], 100),
+    ("lasting faults", &["-p", "krita-simulation", "liveness::"], 100),
     ("escrow", &["-p", "krita-simulation", "escrow::bounded"], 100),
     ("queues", &["-p", "krita-simulation", "queues::"], 100),
     ("idempotency keys", &["-p", "krita-simulation", "idempotency::"], 100),

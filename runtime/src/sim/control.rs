@@ -36,6 +36,13 @@ impl NetworkControl {
         self.world.network.cut.borrow_mut().insert((from, to));
     }
 
+    /// Resets the connections between two hosts and refuses new ones, as a firewall can, until [`Self::heal`]. To each
+    /// host, the other's process seems to have died.
+    pub fn reject(&self, a: HostId, b: HostId) {
+        self.world.network.refused.borrow_mut().extend([(a, b), (b, a)]);
+        self.reset_connections(a, b);
+    }
+
     /// Cuts a host off from all others, including those added later.
     pub fn isolate(&self, host: HostId) {
         self.world.network.isolated.borrow_mut().insert(host);
@@ -50,7 +57,9 @@ impl NetworkControl {
     /// Repairs both directions between two hosts. An isolated host stays isolated.
     pub fn heal(&self, a: HostId, b: HostId) {
         let network = &self.world.network;
-        network.cut.borrow_mut().retain(|link| *link != (a, b) && *link != (b, a));
+        for links in [&network.cut, &network.refused] {
+            links.borrow_mut().retain(|link| *link != (a, b) && *link != (b, a));
+        }
         self.world.network_changed();
     }
 
@@ -58,6 +67,7 @@ impl NetworkControl {
     pub fn heal_all(&self) {
         let network = &self.world.network;
         network.cut.borrow_mut().clear();
+        network.refused.borrow_mut().clear();
         network.isolated.borrow_mut().clear();
         self.world.network_changed();
     }

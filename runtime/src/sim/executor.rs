@@ -27,6 +27,8 @@ pub(crate) struct Core {
     pub(crate) id: CoreId,
     /// False once its main future has returned.
     pub(crate) running: Cell<bool>,
+    /// True while this core alone is stopped.
+    pub(crate) paused: Cell<bool>,
     /// How many times this core has listened on a port chosen by the system.
     pub(crate) ephemeral_listens: Cell<usize>,
     foreground: RefCell<Vec<TaskId>>,
@@ -43,6 +45,7 @@ impl Core {
             process,
             id,
             running: Cell::new(true),
+            paused: Cell::new(false),
             ephemeral_listens: Cell::new(0),
             foreground: RefCell::default(),
             background: RefCell::default(),
@@ -51,9 +54,9 @@ impl Core {
         }
     }
 
-    /// Whether tasks may run here: the core has not ended, and its host is neither dead nor stopped.
+    /// Whether tasks may run here: the core has not ended, and neither it nor its host is stopped.
     fn may_run(&self) -> bool {
-        self.is_alive() && !self.process.host.paused.get()
+        self.is_alive() && !self.paused.get() && !self.process.host.paused.get()
     }
 
     /// Whether the core still exists.

@@ -134,6 +134,13 @@ impl Host {
         u64::try_from(exact).unwrap_or(u64::MAX / 4).min(u64::MAX / 4)
     }
 
+    /// The core with this id of the host's node, if it runs.
+    pub(crate) fn node_core(&self, id: CoreId) -> Option<Rc<Core>> {
+        let processes = self.processes.borrow();
+        let node = processes.iter().find(|process| process.kind == ProcessKind::Node)?;
+        node.cores.borrow().get(usize::from(id.0)).cloned()
+    }
+
     /// The script process, if it is alive.
     pub(crate) fn script(&self) -> Option<Rc<Process>> {
         let processes = self.processes.borrow();
@@ -227,6 +234,7 @@ impl World {
         host.paused.set(false);
         for process in host.processes.borrow().iter() {
             for core in process.cores.borrow().iter() {
+                core.paused.set(false);
                 self.schedule_core(core);
             }
         }

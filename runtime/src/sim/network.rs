@@ -29,6 +29,8 @@ pub(crate) struct NetworkState {
     pub(crate) random: Random,
     /// Directed links that carry nothing.
     pub(crate) cut: RefCell<BTreeSet<(HostId, HostId)>>,
+    /// Directed links on which every attempt to connect is refused.
+    pub(crate) refused: RefCell<BTreeSet<(HostId, HostId)>>,
     /// Hosts cut off from all others.
     pub(crate) isolated: RefCell<BTreeSet<HostId>>,
     pub(crate) link_latency: RefCell<BTreeMap<(HostId, HostId), Latency>>,
@@ -206,6 +208,7 @@ impl NetworkState {
             random,
             cut: RefCell::default(),
             isolated: RefCell::default(),
+            refused: RefCell::default(),
             link_latency: RefCell::default(),
             connections: RefCell::default(),
             handoffs: RefCell::default(),

@@ -398,7 +398,14 @@ impl World {
                 && (entry.ip.is_unspecified() || entry.ip == attempt.target.ip())
         };
         let entry = listeners.iter().find(matches).ok_or(io::ErrorKind::ConnectionRefused)?;
-        let member = &entry.members[self.network.random.index(entry.members.len())];
+        if self.network.refused.borrow().contains(&(attempt.from, attempt.to)) {
+            return Err(io::ErrorKind::ConnectionRefused);
+        }
+        let drawn = &entry.members[self.network.random.index(entry.members.len())];
+        // The cores share one socket, so a paused core leaves its connections to the others.
+        let runs =
+            |member: &&Rc<Backlog>| host.node_core(CoreId(member.core)).is_none_or(|core| !core.paused.get());
+        let member = [drawn].into_iter().chain(&entry.members).find(runs).unwrap_or(drawn);
         if member.waiting.borrow().len() >= self.network.options.borrow().backlog_max {
             return Ok(None);
         }

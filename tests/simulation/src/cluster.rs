@@ -35,6 +35,8 @@ pub(crate) struct Node {
     /// The fatal errors of this node's processes that have not been collected yet.
     pub(crate) failures: Rc<RefCell<Vec<String>>>,
     pub(crate) boots: Cell<u64>,
+    /// The number of cores at the latest start.
+    pub(crate) cores: Cell<u16>,
 }
 
 /// The state that the test has put a node in.
@@ -59,6 +61,7 @@ impl Cluster {
             stop: RefCell::default(),
             failures: Rc::default(),
             boots: Cell::new(0),
+            cores: Cell::new(0),
         };
         Self {
             simulation: simulation.clone(),
@@ -85,6 +88,7 @@ impl Cluster {
         let node = &self.nodes[position];
         tracing::info!(node = position + 1, cores, "boot");
         node.boots.set(node.boots.get() + 1);
+        node.cores.set(cores);
         node.state.set(State::Up);
         let failures = node.failures.clone();
         let on_failure = move |core, failure| failures.borrow_mut().push(format!("{core}: {failure}"));

@@ -23,6 +23,7 @@
 //! - [`unique`]: writers that race for the values of a unique index, while shards split and merge.
 //! - [`escrow`]: concurrent bounded adds on several shards, while shards split and merge.
 //! - [`queues`]: producers and workers of a queue, while shards split and merge.
+//! - [`liveness`]: those scenarios under a partial fault that does not end.
 //! - [`quotas`]: storage quotas through failures, transfers and retries.
 //! - [`hash_tags`]: turning on hash tags, and tags that outgrow a shard. `placement`: the slice of a key.
 //! - [`idempotency`]: REST callers that retry with idempotency keys.
@@ -75,6 +76,7 @@ pub mod joining;
 mod link;
 pub mod links;
 mod lists;
+pub mod liveness;
 pub mod lost_run;
 pub mod meta;
 pub mod missed_removal;

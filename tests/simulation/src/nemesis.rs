@@ -426,6 +426,10 @@ impl Nemesis {
         };
         let others: Vec<HostId> = hosts.iter().copied().filter(|host| *host != hosts[victim]).collect();
         match fault {
+            // The followers take the leader for dead, while it still serves reads under its lease.
+            Fault::CutOffLeader if self.random.chance(0.4) => {
+                others.iter().for_each(|other| network.reject(hosts[victim], *other));
+            }
             Fault::OneWay => {
                 let outward = self.random.chance(0.5);
                 let is_partial = self.random.chance(0.4);

@@ -159,7 +159,7 @@ impl Traffic {
             recording.messages.entry(socket.remote).or_default().received += 1;
         }
         match kind.role() {
-            KindRole::Request if kind != FrameKind::Hello => {
+            KindRole::Request if !matches!(kind, FrameKind::Hello | FrameKind::Probe) => {
                 let contains =
                     |prefix: &&str| frame.windows(prefix.len()).any(|window| window == prefix.as_bytes());
                 let prefixes = [TAGGED, UNTAGGED, OTHER_UNTAGGED].into_iter().filter(contains).collect();

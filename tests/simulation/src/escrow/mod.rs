@@ -29,15 +29,18 @@ const READERS: usize = 2;
 pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
     let (event_log, resharder) = (EventLog::default(), Rc::new(Resharder::draw(seed)));
     let outcome = trace::listen(&event_log, shown, || {
-        let mut harness = Harness::new(seed, event_log.clone()).resharded_by(resharder.clone());
-        if run_phases(&mut harness, &Rc::default()).is_continue() {
-            harness.check_cluster();
-        }
-        harness.verdict()
+        run_on(Harness::new(seed, event_log.clone()).resharded_by(resharder.clone()))
     });
     let mut counts = outcome.map_err(|violations| format!("{violations}\nwith {resharder}"))?;
     counts.add("releases of held adds", event_log.releases_of_held_adds());
     Ok([counts, resharder.counts()].into_iter().sum())
+}
+
+pub(crate) fn run_on(mut harness: Harness) -> Result<Counts, String> {
+    if run_phases(&mut harness, &Rc::default()).is_continue() {
+        harness.check_cluster();
+    }
+    harness.verdict()
 }
 
 /// Runs the phases in order, and stops at the first step that does not finish in time.

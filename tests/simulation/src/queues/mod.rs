@@ -41,26 +41,25 @@ type Board = Rc<RefCell<History>>;
 pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
     let (event_log, resharder) = (EventLog::default(), Rc::new(Resharder::draw(seed)));
     let outcome = trace::listen(&event_log, shown, || {
-        let mut harness = Harness::new(seed, event_log.clone()).resharded_by(resharder.clone());
-        let board = Board::default();
-        let mut violations = Vec::new();
-        if run_phases(&mut harness, &board).is_continue() {
-            harness.check_cluster();
-            violations = rules::check_completion(&board.borrow());
-        }
-        let counts = &harness.world.counts;
-        violations.extend(rules::check(
-            &board.borrow(),
-            &harness.expiry_tolerance(),
-            &mut counts.borrow_mut(),
-        ));
-        for violation in violations {
-            harness.run.scene.violation(violation);
-        }
-        harness.verdict()
+        run_on(Harness::new(seed, event_log.clone()).resharded_by(resharder.clone()))
     });
     let counts = outcome.map_err(|violations| format!("{violations}\nwith {resharder}"))?;
     Ok([counts, resharder.counts()].into_iter().sum())
+}
+
+pub(crate) fn run_on(mut harness: Harness) -> Result<Counts, String> {
+    let board = Board::default();
+    let mut violations = Vec::new();
+    if run_phases(&mut harness, &board).is_continue() {
+        harness.check_cluster();
+        violations = rules::check_completion(&board.borrow());
+    }
+    let counts = &harness.world.counts;
+    violations.extend(rules::check(&board.borrow(), &harness.expiry_tolerance(), &mut counts.borrow_mut()));
+    for violation in violations {
+        harness.run.scene.violation(violation);
+    }
+    harness.verdict()
 }
 
 /// Runs the phases in order, and stops at the first step that does not finish in time.

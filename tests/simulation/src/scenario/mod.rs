@@ -21,6 +21,7 @@ use krita_tests::expiry::keys::Tolerance;
 
 use crate::client::Shared;
 use crate::cluster::State;
+use crate::liveness::LastingFault;
 use crate::plan::Plan;
 use crate::rot::Rot;
 use crate::sharding::Resharder;
@@ -95,6 +96,8 @@ pub(crate) struct Harness {
     pub(crate) run: Run,
     pub(crate) world: Rc<World>,
     disturbing: Running,
+    /// If set, this fault replaces the random faults, the wrong clocks and the operator.
+    lasting: Option<Rc<LastingFault>>,
     client_count: Cell<usize>,
 }
 
@@ -133,7 +136,27 @@ impl Harness {
         });
         tracing::info!(clocks = ?world.clocks, "plan");
         let run = Run::with_plan(seed, event_log, &plan, rot);
-        Self { run, world, disturbing: Running::default(), client_count: Cell::new(0) }
+        Self { run, world, disturbing: Running::default(), lasting: None, client_count: Cell::new(0) }
+    }
+
+    /// A cluster whose only fault lasts from [`Self::run_faults`] until [`Self::check_cluster`].
+    pub(crate) fn with_lasting_fault(
+        seed: u64,
+        event_log: EventLog,
+        plan: &Plan,
+        fault: Rc<LastingFault>,
+    ) -> Self {
+        let world = Rc::new(World {
+            shard_count: plan.shards,
+            clocks: Clocks::Right,
+            clock_errors: Cell::default(),
+            has_bad_disk: false,
+            history_retain_ms: None,
+            phase: Cell::new(Phase::Faults),
+            counts: RefCell::default(),
+        });
+        let run = Run::with_plan(seed, event_log, plan, None);
+        Self { run, world, disturbing: Running::default(), lasting: Some(fault), client_count: Cell::new(0) }
     }
 
     /// Forms the cluster, and starts the observer, the wrong clocks and the operator.
@@ -148,6 +171,9 @@ impl Harness {
             crate::observer::observe(runtime, addresses, observed, scene)
         });
         self.run.start_resharding();
+        if self.lasting.is_some() {
+            return;
+        }
         let hosts = self.run.cluster.nodes.iter().map(|node| node.host).collect();
         self.spawn(&self.disturbing, |client| clocks::disturb(client, hosts));
         self.spawn(&self.disturbing, |client| operator::work(client, self.run.cluster.nodes.len()));
@@ -155,7 +181,10 @@ impl Harness {
 
     /// Injects faults for [`LOAD`]. Then enters [`Phase::Calm`], and waits until the cluster serves again.
     pub(crate) fn run_faults(&mut self) -> ControlFlow<()> {
-        self.run.nemesis.run_with_some_faults();
+        match self.lasting.clone() {
+            Some(fault) => fault.begin(self)?,
+            None => self.run.nemesis.run_with_some_faults(),
+        }
         self.run.stop_resharding();
         self.world.phase.set(Phase::Calm);
         let disturbing = self.disturbing.clone();
@@ -212,6 +241,9 @@ impl Harness {
     /// Checks the conditions that must hold at the end of every run, such as equal replicas.
     pub(crate) fn check_cluster(&mut self) {
         self.run.finish_resharding();
+        if self.lasting.clone().is_some_and(|fault| fault.end(self).is_break()) {
+            return;
+        }
         let statuses = self.run.wait_for_equality();
         checks::at_the_end(&self.run.scene, &self.run.event_log, statuses, self.world.has_bad_disk);
     }

@@ -85,7 +85,9 @@ impl Resharder {
     }
 
     pub(crate) fn stop(&self) {
-        self.activity.set(Activity::Stopping);
+        if self.activity.get() == Activity::Working {
+            self.activity.set(Activity::Stopping);
+        }
     }
 
     /// Waits for the transfers to end, and then merges and splits once more. Without faults, both must succeed.

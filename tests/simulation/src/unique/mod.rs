@@ -57,21 +57,21 @@ struct User {
 pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
     let (event_log, resharder) = (EventLog::default(), Rc::new(Resharder::draw(seed)));
     let outcome = trace::listen(&event_log, shown, || {
-        let mut harness = Harness::new(seed, event_log.clone()).resharded_by(resharder.clone());
-        let board = Rc::<Board>::default();
-        if run_phases(&mut harness, &board).is_continue() {
-            harness.check_cluster();
-        }
-        if let Some(write) = board.rejected.borrow().intersection(&board.seen.borrow()).next() {
-            harness
-                .run
-                .scene
-                .violation(format!("write {write} was reported as not applied, but has been read"));
-        }
-        harness.verdict()
+        run_on(Harness::new(seed, event_log.clone()).resharded_by(resharder.clone()))
     });
     let counts = outcome.map_err(|violations| format!("{violations}\nwith {resharder}"))?;
     Ok([counts, resharder.counts()].into_iter().sum())
+}
+
+pub(crate) fn run_on(mut harness: Harness) -> Result<Counts, String> {
+    let board = Rc::<Board>::default();
+    if run_phases(&mut harness, &board).is_continue() {
+        harness.check_cluster();
+    }
+    if let Some(write) = board.rejected.borrow().intersection(&board.seen.borrow()).next() {
+        harness.run.scene.violation(format!("write {write} was reported as not applied, but has been read"));
+    }
+    harness.verdict()
 }
 
 /// Runs the phases in order, and stops at the first step that does not finish in time.

@@ -20,6 +20,7 @@ mod idempotency;
 mod joining;
 mod limits;
 mod links;
+mod liveness;
 mod load;
 mod meta;
 mod money;

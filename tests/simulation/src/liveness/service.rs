@@ -1,0 +1,127 @@
+//! What a cluster must deliver under a lasting fault: quick transactions and snapshots, service through every healthy
+//! node, and a status that names the faulty part and no other.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_proto::v1;
+use krita_tests::data::key_on;
+use kritaclient::core::message::Request;
+
+use super::{Fault, Kind};
+use crate::client::node_status;
+use crate::cluster::{CLUSTER_NAME, Cluster};
+use crate::scenario::client::{Client, put};
+use crate::single_node::NodeClient;
+
+const PREFIX: &str = "lasting";
+
+/// Two thirds of the transactions must be this quick. Every fault that delays adds more.
+const TRANSACTION_MAX: Duration = Duration::from_millis(70);
+const TRANSACTIONS: usize = 24;
+
+/// A transfer of a range or a leadership may be in progress, so a request without retries is sent this many times.
+const ATTEMPTS: usize = 4;
+
+/// How the status of an evicted node ends.
+const EVICTED: &str = "take over its leaderships";
+
+pub(super) async fn check((cluster, fault): (Rc<Cluster>, Fault), mut client: Client) {
+    let shards = client.world.shard_count;
+    let keys: Vec<Bytes> = (1..=shards).map(|shard| key_on(PREFIX, shard, shards, 0)).collect();
+    check_status(&cluster, fault, &client).await;
+    let mut latencies = Vec::new();
+    for _ in 0..TRANSACTIONS {
+        let began = client.now();
+        if let Err(failure) =
+            client.transact(keys.iter().map(|key| put(key, "1".into(), None, None)).collect()).await
+        {
+            client.violation(format!("a transaction failed: {failure:?}"));
+        }
+        latencies.push(client.now() - began);
+    }
+    latencies.sort();
+    if fault.kind != Kind::UniformOverload && latencies[2 * TRANSACTIONS / 3] > TRANSACTION_MAX {
+        client.violation(format!("transactions are slow: {latencies:.0?}"));
+    }
+    // A backup reads a snapshot.
+    let items = match client.take_snapshot(PREFIX).await {
+        Some(snapshot) => client.read_snapshot(&snapshot, PREFIX).await,
+        None => None,
+    };
+    if items.as_ref().map(Vec::len) != Some(keys.len()) {
+        client.violation(format!("a snapshot returned {items:?}"));
+    }
+    for position in
+        (0..cluster.nodes.len()).filter(|position| fault.spares_nodes() || *position != fault.node)
+    {
+        for key in &keys {
+            if !forwards(&client, &cluster.nodes[position].address, key).await {
+                client.violation(format!("node {} cannot serve {key:?}", position + 1));
+            }
+        }
+    }
+    // Some scenarios account for every key in the cluster.
+    for key in &keys {
+        while client.delete(key, None).await.is_err() {}
+    }
+}
+
+/// Whether this node serves a key for a client that knows no other node.
+async fn forwards(client: &Client, address: &str, key: &Bytes) -> bool {
+    let (runtime, get) =
+        (&client.worker.lane.runtime, Request::Get(v1::Get { key: key.clone(), ..Default::default() }));
+    for _ in 0..ATTEMPTS {
+        if let Some(mut node) = NodeClient::reach(runtime, address).await
+            && node.link.call(runtime, &get, Duration::from_millis(500)).await.is_ok()
+        {
+            return true;
+        }
+        client.pause(300, 300).await;
+    }
+    false
+}
+
+async fn check_status(cluster: &Cluster, fault: Fault, client: &Client) {
+    let statuses = statuses(cluster, client).await;
+    let reports = |position: usize, text: &str| {
+        statuses[position].iter().flat_map(|status| &status.problems).any(|problem| problem.contains(text))
+    };
+    for position in (0..statuses.len()).filter(|position| fault.spares_nodes() || *position != fault.node) {
+        if reports(position, EVICTED) {
+            client.violation(format!("the healthy node {} is evicted", position + 1));
+        }
+    }
+    // A node whose only core is hung is simply down.
+    let Some(faulty) = &statuses[fault.node] else { return };
+    let leads = faulty.shards.iter().any(|shard| shard.role == "leader");
+    if !fault.spares_nodes() && leads {
+        client.violation(format!("the faulty node still leads: {:?}", faulty.problems));
+    }
+    if let Some(symptom) =
+        fault.symptom().filter(|text| !reports(fault.node, text) && !reports(fault.peer, text))
+    {
+        client.violation(format!("no status says \"{symptom}\": {:?}", faulty.problems));
+    }
+}
+
+/// Waits until no node reports a problem.
+pub(super) async fn await_recovery(cluster: Rc<Cluster>, client: Client) {
+    let is_healthy =
+        |status: &Option<v1::NodeStatusReply>| status.as_ref().is_some_and(|it| it.problems.is_empty());
+    while !statuses(&cluster, &client).await.iter().all(is_healthy) {
+        client.pause(500, 500).await;
+    }
+}
+
+async fn statuses(cluster: &Cluster, client: &Client) -> Vec<Option<v1::NodeStatusReply>> {
+    let mut statuses = Vec::new();
+    for node in &cluster.nodes {
+        let limit = Duration::from_secs(3);
+        statuses.push(
+            node_status(&client.worker.lane.runtime, CLUSTER_NAME, &node.address, &mut None, limit).await,
+        );
+    }
+    statuses
+}

@@ -1,0 +1,21 @@
+//! Faults that do not end: see `krita_simulation::liveness` for what is checked.
+
+use krita_simulation::{Counts, liveness};
+use krita_tests::seeds;
+
+#[test]
+fn every_request_completes_under_a_lasting_fault() {
+    let seeds = seeds::chosen(0..liveness::KINDS.len() as u64);
+    let runs = seeds::all(&seeds, ("liveness::every", "KRITA_SEED"), |seed| {
+        liveness::run(*seed, seeds::one().is_some())
+    });
+    println!("{} seeds: {}", seeds.len(), runs.into_iter().sum::<Counts>());
+}
+
+#[test]
+fn one_wrong_clock_expires_no_key_in_any_boot_order() {
+    let seeds = seeds::chosen(0..12);
+    let runs =
+        seeds::all(&seeds, ("liveness::one_wrong", "KRITA_SEED"), |seed| liveness::boot_order::run(*seed));
+    assert!(runs.iter().all(|counts| counts.get("surviving keys") >= 20));
+}
