@@ -8,8 +8,8 @@
 //!   idleness. [`watchdog`] then interrupts it, and also reports stalls.
 //! - A panic ends one executor silently. [`start`](fn@start) makes each core report its exit.
 //!
-//! Threads: one per core, one watchdog, one helper for blocking file system calls, one for name resolution (started
-//! with the first name that is not a literal address), and one for signals if requested.
+//! Threads: one per core, one watchdog, one helper for blocking file system calls, one for each running name lookup,
+//! and one for signals if requested.
 
 mod clock;
 mod disk;
@@ -19,6 +19,7 @@ mod mesh;
 mod network;
 mod preflight;
 mod random;
+mod resolver;
 mod ring;
 mod signals;
 mod start;
@@ -40,6 +41,7 @@ pub use helper::unpin_thread;
 pub use mesh::GlommioMesh;
 pub use network::{GlommioHandoff, GlommioListener, GlommioStream};
 pub use preflight::{Preflight, PreflightError, preflight};
+pub use resolver::set_address_file;
 pub use signals::{Signal, Signals, signals};
 pub use start::{JoinError, NodeHandle, NodeOptions, StartError, block_on, start};
 pub use watchdog::{CoreHealth, exit_on_hung_core};

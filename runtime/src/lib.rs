@@ -239,7 +239,8 @@ pub trait Network {
     /// of the connections. If another process uses the address, the error is `AddrInUse`.
     fn listen(&self, address: SocketAddr) -> impl Future<Output = io::Result<Self::Listener>>;
 
-    /// Connects to `host:port`, within `timeout`. Names are resolved again at every call, outside the core.
+    /// Connects to `host:port`, within `timeout`. Names are resolved again at every call, outside the core. If that is
+    /// slow or fails, the last answer is used.
     fn connect(&self, address: &str, timeout: Duration) -> impl Future<Output = io::Result<Self::Stream>>;
 
     /// Detaches a stream from this core, so that it can be sent to another core. No operation on it may be in flight.

@@ -8,6 +8,7 @@ use std::io;
 use std::path::Path;
 
 use crate::Failure;
+use crate::node::ADDRESS_FILE;
 
 const MARKER_FILE: &str = "erasing";
 const LOCK_FILE: &str = "lock";
@@ -67,9 +68,8 @@ fn order_of_erasing(name: &str) -> Option<u8> {
     };
     match bare {
         "identity" => Some(0),
-        "cluster" | "ownership" | "meta.created" | "founded-ms" | "members" | "promised-ms" | "removed" => {
-            Some(1)
-        }
+        "cluster" | "ownership" | "meta.created" | "founded-ms" | "members" | "promised-ms" | "removed"
+        | ADDRESS_FILE => Some(1),
         _ => (is_numbered("log-") || is_numbered("peer-logs-")).then_some(1),
     }
 }

@@ -16,7 +16,7 @@ use krita_node::{
 };
 use krita_runtime::glommio::{
     GlommioHandoff, GlommioMesh, GlommioRuntime, NodeOptions, Preflight, Signal, Signals, exit_on_hung_core,
-    preflight, signals, start, unpin_thread,
+    preflight, set_address_file, signals, start, unpin_thread,
 };
 use krita_runtime::{CoreId, Disk, Runtime, Spawn, TaskClass};
 use kritaclient::Profile;
@@ -31,6 +31,9 @@ use crate::{audit, erase, in_place, log, readable, systemd, traces};
 
 /// How long a shutdown may take before the process exits anyway. Acknowledged writes are already durable.
 const STOP_TIMEOUT: Duration = Duration::from_secs(9);
+
+/// The file in the data directory with the last known IP addresses of the peers.
+pub(crate) const ADDRESS_FILE: &str = "peer-addresses";
 
 /// Runs a node until it is stopped.
 ///
@@ -111,6 +114,8 @@ pub fn run(arguments: &NodeArguments, build: Build) -> Result<(), Failure> {
     handle.join().map_err(|error| Failure::new(error.to_string()))?;
     tracing::info!("stopped");
     if outcome.erases() {
+        // A late answer to a lookup must not leave a file in the erased directory.
+        set_address_file(None);
         erase::erase(&data_directory)?;
         tracing::warn!(data = %data_directory.display(), "erased the data directory");
     }
@@ -205,6 +210,7 @@ async fn core_main(
     // Write the pid file only after claiming the data directory, so that an accidental second start cannot overwrite
     // the running node's file.
     pid_file.write().unwrap_or_else(|failure| exit_fatally(&failure.0));
+    set_address_file(Some(directory.join(ADDRESS_FILE)));
     run_first_core(runtime, mesh, input, claimed, reloads.into_stream(), systemd::notify_ready)
         .await
         .unwrap_or_else(|failure| exit_fatally(&failure.0));

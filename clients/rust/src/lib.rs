@@ -44,6 +44,8 @@ mod random;
 #[cfg(feature = "tokio")]
 mod reachability;
 #[cfg(feature = "tokio")]
+mod resolver;
+#[cfg(feature = "tokio")]
 mod scan;
 #[cfg(feature = "tokio")]
 mod snapshot;

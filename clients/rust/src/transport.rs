@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -21,7 +21,7 @@ use krita_proto::trace_context::TraceContext;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -32,6 +32,7 @@ use crate::core::connection::{Connection, ConnectionError, Event, Greeting, IN_F
 use crate::core::message::{Request, Response};
 use crate::error::{Error, Result};
 use crate::options::{Options, Security};
+use crate::resolver::Resolver;
 use crate::staggered::{HEAD_START, first_success};
 use crate::tls_error::handshake_error;
 use crate::traceparent::TraceSource;
@@ -173,6 +174,7 @@ pub(crate) struct Connector {
     token: String,
     client_name: String,
     connect_timeout: Duration,
+    resolver: Resolver,
     tls: Option<TlsConnector>,
     trace_source: TraceSource,
 }
@@ -188,6 +190,7 @@ impl Connector {
             token: options.token.clone(),
             client_name: options.client_name.clone(),
             connect_timeout: options.connect_timeout,
+            resolver: Resolver::new(options.connect_timeout),
             trace_source: options.trace_source.clone(),
             tls,
         })
@@ -235,10 +238,12 @@ impl Connector {
 
     /// Tries all addresses of a host name. Some may be unresponsive, for example if a firewall drops IPv6.
     async fn connect_to_any(&self, address: &str) -> std::io::Result<TcpStream> {
-        let found: Vec<SocketAddr> = match with_zone(address) {
-            Some(place) => lookup_host(place).await?.collect(),
-            None => lookup_host(address).await?.collect(),
+        let lookup = |address: &str| {
+            let found =
+                with_zone(address).map_or_else(|| address.to_socket_addrs(), |it| it.to_socket_addrs());
+            found.map(Iterator::collect)
         };
+        let found = self.resolver.resolve(address, lookup).await?;
         // Shorten the head start so that every address is tried within the timeout.
         let turns = u32::try_from(found.len()).unwrap_or(u32::MAX).max(1);
         let head_start = HEAD_START.min(self.connect_timeout / turns);

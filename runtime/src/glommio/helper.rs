@@ -1,5 +1,4 @@
-//! Threads for calls that block: one for file system metadata, one for name resolution (a resolver may hang for half
-//! a minute, which must not delay a rename). Each is started on first use, once per process.
+//! The thread for blocking file system calls, which starts on first use, and the CPU affinity of all threads.
 
 use std::io;
 use std::sync::OnceLock;
@@ -9,11 +8,10 @@ use futures_channel::oneshot;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Maximum number of queued jobs. A full queue means that the disk or the resolver hangs, so further jobs fail.
+/// Maximum number of queued jobs. A full queue means that the disk hangs, so further jobs fail.
 const JOBS_MAX: usize = 1024;
 
 static FILES: OnceLock<Helper> = OnceLock::new();
-static NAMES: OnceLock<Helper> = OnceLock::new();
 
 struct Helper {
     jobs: flume::Sender<Job>,
@@ -56,13 +54,6 @@ pub(crate) async fn files<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     FILES.get_or_init(|| Helper::start("krita-files")).run(work).await
-}
-
-/// Runs a name resolution off the core.
-pub(crate) async fn names<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    NAMES.get_or_init(|| Helper::start("krita-names")).run(work).await
 }
 
 /// The process's CPU affinity, recorded before any executor is pinned.

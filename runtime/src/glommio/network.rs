@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::{Future, poll_fn};
 use std::io::{self, Read as _, Write as _};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream as StdStream, ToSocketAddrs};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream as StdStream};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, Weak};
@@ -17,8 +17,9 @@ use std::time::Duration;
 use futures_util::io::{AsyncRead, AsyncWrite};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
+use super::GlommioRuntime;
+use super::resolver::RESOLVER;
 use super::ring::{Readiness, Ring};
-use super::{GlommioRuntime, helper};
 use crate::{Clock, Instant, Listener, Network, Stream, timeout};
 
 /// The listen backlog; the kernel caps it at `net.core.somaxconn`.
@@ -262,17 +263,8 @@ fn connect_timeout_error(address: impl fmt::Display, limit: Duration) -> io::Err
 async fn connect(runtime: &GlommioRuntime, address: &str, deadline: Instant) -> io::Result<GlommioStream> {
     let addresses = match address.parse::<SocketAddr>() {
         Ok(literal) => vec![literal],
-        Err(_) => {
-            let name = address.to_owned();
-            helper::names(move || Ok(name.to_socket_addrs()?.collect::<Vec<_>>())).await?
-        }
+        Err(_) => RESOLVER.resolve(runtime, address).await?,
     };
-    if addresses.is_empty() {
-        return Err(io::Error::new(
-            io::ErrorKind::NotFound,
-            format!("{address} does not resolve to an IP address"),
-        ));
-    }
     connect_to_first(runtime, &addresses, deadline, |address| connect_to(runtime.ring(), address)).await
 }
 

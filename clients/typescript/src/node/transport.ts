@@ -7,6 +7,7 @@ import { type PeerCertificate, checkServerIdentity, createSecureContext } from '
 
 import { ConfigurationError } from '../errors.js';
 import { type HttpResponse, type Transport, WRONG_PEER } from '../transport.js';
+import { cachingLookup } from './resolver.js';
 
 /** A name in every node's certificate. With the cluster's own CA, it identifies a node at any address. */
 const NODE_NAME = 'any.node.krita.internal';
@@ -16,7 +17,7 @@ const IDLE_MS = 30_000;
 
 /** @internal `ca` is PEM text. Without it, the system's CAs are trusted. */
 export function nodeTransport(ca: string | undefined): Transport {
-  const pooling = { keepAlive: true, timeout: IDLE_MS };
+  const pooling = { keepAlive: true, timeout: IDLE_MS, lookup: cachingLookup() };
   const trust = ca === undefined ? {} : { secureContext: createSecureContext({ ca }), checkServerIdentity: checkNode };
   const agents = { plain: new http.Agent(pooling), secure: new https.Agent({ ...pooling, ...trust }) };
   return {

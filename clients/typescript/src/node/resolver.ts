@@ -1,0 +1,52 @@
+// Resolves a client's host names, so that slow or absent DNS does not separate it from nodes that it has reached.
+
+import dns, { type LookupAddress, type LookupAllOptions } from 'node:dns';
+import type { LookupFunction } from 'node:net';
+import { clearTimeout, setTimeout } from 'node:timers';
+
+/** How long a lookup may take before connections use the last answer. */
+const REFRESH_WAIT_MS = 100;
+
+const NAMES_MAX = 1024;
+
+interface Name {
+  /** The last successful answer. */
+  known?: LookupAddress[];
+  /** Set while a lookup runs: the addresses for the connections that open meanwhile. */
+  pending?: Promise<LookupAddress[]> | undefined;
+}
+
+/**
+ * @internal Returns a `lookup` that falls back to a name's last answer, however late that came. It runs one lookup per
+ * name at a time, so that a dead name occupies only one of the few threads that Node.js has for lookups.
+ */
+export function cachingLookup(): LookupFunction {
+  // The least recently used name comes first.
+  const names = new Map<string, Name>();
+  return (host, options, callback) => {
+    const name = names.get(host) ?? {};
+    names.delete(host);
+    names.set(host, name);
+    const [oldest = host] = names.keys();
+    if (names.size > NAMES_MAX) names.delete(oldest);
+    name.pending ??= refresh(name, host, { ...options, all: true });
+    name.pending.then(
+      (all) => (options.all || !all[0] ? callback(null, all) : callback(null, all[0].address, all[0].family)),
+      (error: unknown) => callback(error as Error, []),
+    );
+  };
+}
+
+function refresh(name: Name, host: string, options: LookupAllOptions): Promise<LookupAddress[]> {
+  return new Promise((resolve, reject) => {
+    const { known } = name;
+    const timer = known && setTimeout(() => resolve(known), REFRESH_WAIT_MS);
+    dns.lookup(host, options, (error, addresses) => {
+      clearTimeout(timer);
+      name.pending = undefined;
+      if (!error) resolve((name.known = addresses));
+      else if (known) resolve(known);
+      else reject(error);
+    });
+  });
+}
