@@ -105,9 +105,8 @@ def test_package_passes_strict_mypy() -> None:
     targets = ["-p", "kritaclient"]
     checked = subprocess.run([*mypy, *targets], cwd=HERE, capture_output=True, text=True)
     assert checked.returncode == 0, checked.stdout + checked.stderr
-    checked = subprocess.run(
-        [*mypy, ".", str(PROJECT.parent.parent / "examples/shop/python")], cwd=HERE, capture_output=True, text=True
-    )
+    programs = [str(PROJECT.parent.parent / path) for path in ("examples/shop/python", "benches/failures")]
+    checked = subprocess.run([*mypy, ".", *programs], cwd=HERE, capture_output=True, text=True)
     assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
