@@ -96,6 +96,22 @@ tests:
               summary: 6 shards have been under-replicated for ten minutes
               action: "Do not stop other nodes. Check for a failed node or disk, and run kritactl job list to see which replicas are being rebuilt."
 
+  - name: a background task that keeps failing, and one that has just begun to
+    interval: 1m
+    input_series:
+      - series: 'krita_background_tasks_failing{job="krita", instance="lasting"}'
+        values: "0 2 2 2 2"
+      - series: 'krita_background_tasks_failing{job="krita", instance="brief"}'
+        values: "0 1 0 0 1"
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: KritaBackgroundTaskFailing
+        exp_alerts:
+          - exp_labels: { severity: page, job: krita, instance: lasting }
+            exp_annotations:
+              summary: A background task of lasting keeps failing
+              action: "Run kritactl status, which names the task and its error. The task resumes by itself once the cause is fixed."
+
   - name: a disk that is full, and one that will be
     interval: 2m
     input_series:

@@ -50,6 +50,15 @@ groups:
           summary: "{{ $value }} shards have been under-replicated for ten minutes"
           action: "Do not stop other nodes. Check for a failed node or disk, and run kritactl job list to see which replicas are being rebuilt."
 
+      - alert: KritaBackgroundTaskFailing
+        expr: krita_background_tasks_failing > 0
+        for: 2m
+        labels:
+          severity: page
+        annotations:
+          summary: "A background task of {{ $labels.instance }} keeps failing"
+          action: "Run kritactl status, which names the task and its error. The task resumes by itself once the cause is fixed."
+
       - alert: KritaDiskFull
         expr: krita_disk_full == 1
         labels:

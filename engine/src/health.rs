@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_runtime::{Notify, Runtime, TaskClass};
+use krita_runtime::{FailingTask, Notify, Runtime, TaskClass};
 
 use crate::error::{Corruption, CorruptionReport, LogError, ReadError};
 use crate::index::Relocated;
@@ -191,6 +191,11 @@ impl<R: Runtime> Store<R> {
             inner.publish(changes, then).await.map(drop)
         };
         self.detached(TaskClass::Foreground, "suspicion", set).await
+    }
+
+    /// The store's own background tasks that keep failing.
+    pub fn failing_tasks(&self) -> Vec<FailingTask> {
+        self.inner.task_failures.failing(self.inner.runtime.now())
     }
 
     /// How much disk space is left for this log.

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
+use krita_runtime::{Instant, Notify, Runtime, TaskClass, TaskFailures, timeout};
 
 use crate::cache::ValueCache;
 use crate::checkpoint::CheckpointIdentity;
@@ -71,6 +71,7 @@ pub(crate) struct Inner<R: Runtime> {
     /// The number to assign to the next checkpoint file or [`Floor`].
     pub(crate) next_number: Cell<u64>,
     pub(crate) statistics: RefCell<Statistics>,
+    pub(crate) task_failures: TaskFailures,
     /// Corruption reports that the node has not fetched yet.
     pub(crate) corruptions: CorruptionReports,
     /// The file system's free bytes at the last check.
@@ -151,6 +152,7 @@ impl<R: Runtime> Inner<R> {
             poison: RefCell::new(None),
             next_number: Cell::new(parts.next_number),
             statistics: RefCell::default(),
+            task_failures: TaskFailures::default(),
             corruptions: CorruptionReports::default(),
             available: Cell::new(u64::MAX),
             unwritten_cached: Cell::new(None),
@@ -419,7 +421,9 @@ impl<R: Runtime> Inner<R> {
             previous: 0,
         };
         let pause = async |zeroed, took| self.rest_from_zeroing(zeroed, took).await;
-        match segment::make(&self.runtime, directory, length, header, self.nonce(), pause).await {
+        let made = segment::make(&self.runtime, directory, length, header, self.nonce(), pause).await;
+        self.task_failures.record(self.runtime.now(), "create a log segment", None, made.as_ref().err());
+        match made {
             Ok(spare) => {
                 self.segments.borrow_mut().spare.push_back(spare);
                 self.statistics.borrow_mut().zeroed_bytes += u64::from(length);

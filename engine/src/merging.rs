@@ -7,6 +7,7 @@
 use std::cell::RefCell;
 use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 
 use krita_runtime::{Runtime, timeout};
 
@@ -20,9 +21,12 @@ use crate::shard::Shard;
 use crate::spaces::{self, Urgency};
 use crate::types::{ShardId, Space};
 
+/// The pause before a merge is retried after an I/O error, unless a checkpoint comes first.
+const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(10);
+
 /// Merges runs whenever the merge policy requires it. Ends when the store is closed.
 pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
-    // A shard whose merge failed is skipped until a checkpoint next wakes this task.
+    // A shard whose merge failed is skipped until this task next wakes.
     let mut failed: Vec<(ShardId, LogError)> = Vec::new();
     loop {
         if inner.closed.get() {
@@ -34,7 +38,12 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
         let Some((shard, space, range)) = due else {
             drop(pass);
             if !inner.compaction.borrow().wants_merges() {
-                inner.merging_wake.notified().await;
+                if failed.iter().any(|(_, error)| matches!(error, LogError::Io(_) | LogError::DiskFull(_))) {
+                    // The merge is retried after both a notification and a timeout.
+                    let _ = timeout(&inner.runtime, RETRY_AFTER_FAILURE, inner.merging_wake.notified()).await;
+                } else {
+                    inner.merging_wake.notified().await;
+                }
                 failed.clear();
             } else if timeout(&inner.runtime, SPACE_POLL_INTERVAL, inner.merging_wake.notified())
                 .await
@@ -47,7 +56,9 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
             }
             continue;
         };
-        if let Err(error) = merge(&inner, shard, space, range).await {
+        let error = merge(&inner, shard, space, range).await.err();
+        inner.task_failures.record(inner.runtime.now(), "merge sorted runs", Some(shard.0), error.as_ref());
+        if let Some(error) = error {
             tracing::warn!(log = %inner.options.log, %shard, %error, "cannot merge sorted runs");
             failed.push((shard, error));
         }

@@ -14,12 +14,14 @@
 //! A `Runtime` value is a cheap handle that belongs to one core. Only what crosses the mesh is `Send`; futures are
 //! `!Send` and run where they were spawned.
 //!
-//! The crate also has the pure helpers that the layers above share: [`RateLimiter`], [`Backoff`] and [`ByteReader`].
+//! The crate also has the pure helpers that the layers above share: [`RateLimiter`], [`Backoff`], [`ByteReader`] and
+//! [`TaskFailures`].
 
 mod backoff;
 mod byte_reader;
 mod rate_limit;
 pub mod sim;
+mod task_failures;
 mod time;
 mod wait;
 
@@ -42,6 +44,7 @@ use futures_util::io::{AsyncRead, AsyncWrite};
 pub use backoff::{Backoff, jitter};
 pub use byte_reader::ByteReader;
 pub use rate_limit::{Rate, RateLimiter};
+pub use task_failures::{FailingTask, TaskFailures};
 pub use time::{Instant, WallTime};
 pub use wait::{Elapsed, Notify, timeout};
 

@@ -279,6 +279,8 @@ async fn learn_ends<R: Runtime>(inner: &Inner<R>) {
 async fn evacuate<R: Runtime>(inner: &Rc<Inner<R>>, victim: Candidate, live: (u64, u64)) {
     let segment = victim.segment;
     let end = inner.compaction.borrow().end_of(segment);
+    let record =
+        |error: Option<&str>| inner.task_failures.record(inner.runtime.now(), "compact the log", None, error);
     let (retry_after, why) = match Pass::new(inner, victim, end, live).run().await {
         Ok(Outcome { values, bytes, live_bytes, packed_bytes, copied_bytes, corruptions }) => {
             inner.compaction.borrow_mut().overhead.learn(live_bytes, packed_bytes);
@@ -289,6 +291,7 @@ async fn evacuate<R: Runtime>(inner: &Rc<Inner<R>>, victim: Candidate, live: (u6
             drop(statistics);
             if corruptions.is_empty() {
                 inner.evacuated(segment, copied_bytes);
+                record(None);
                 return;
             }
             let why = format!("{} values are corrupt", corruptions.len());
@@ -309,6 +312,7 @@ async fn evacuate<R: Runtime>(inner: &Rc<Inner<R>>, victim: Candidate, live: (u6
         }
     };
     tracing::warn!(log = %inner.options.log, %segment, why, "cannot garbage-collect a segment; will retry");
+    record(Some(&why));
     inner.compaction.borrow_mut().not_before.insert(segment, inner.runtime.now() + retry_after);
 }
 

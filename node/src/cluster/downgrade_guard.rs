@@ -16,21 +16,28 @@ pub(crate) struct DowngradeGuard {
 
 impl DowngradeGuard {
     /// Marks the directory if the cluster's feature version requires it. After an error, the next call tries again.
-    pub(crate) async fn follow(&mut self, disk: &impl Disk, directory: &Path, node: &Identity, feature: u32) {
+    pub(crate) async fn follow(
+        &mut self,
+        disk: &impl Disk,
+        directory: &Path,
+        node: &Identity,
+        feature: u32,
+    ) -> Result<(), String> {
         let mark = match feature {
             _ if feature >= Feature::HashTags.version() => FormatMark::HashTags,
             _ if feature >= Feature::Sharding.version() => FormatMark::HashRanges,
             _ if feature >= Feature::Expiry.version() => FormatMark::KeySpaces,
             _ if feature >= Feature::ClockVersions.version() => FormatMark::ClockVersions,
-            _ => return,
+            _ => return Ok(()),
         };
         if self.marked >= Some(mark) {
-            return;
+            return Ok(());
         }
-        match identity::exclude_older_releases(disk, directory, node, mark).await {
-            Ok(()) => self.marked = Some(mark),
-            Err(error) => tracing::debug!(%error, "cannot mark the data directory as upgraded yet"),
-        }
+        identity::exclude_older_releases(disk, directory, node, mark)
+            .await
+            .map_err(|error| error.to_string())?;
+        self.marked = Some(mark);
+        Ok(())
     }
 }
 
@@ -50,7 +57,7 @@ mod tests {
             for (feature, format) in [(9, 1), (11, 2), (12, 3), (10, 3), (15, 4), (17, 5)] {
                 let node =
                     identity::load_or_create_identity(&runtime, directory, &[], "node1").await.unwrap();
-                DowngradeGuard::default().follow(&runtime, directory, &node, feature).await;
+                DowngradeGuard::default().follow(&runtime, directory, &node, feature).await.unwrap();
                 let file = runtime.read_small_file(&directory.join(identity::IDENTITY_FILE), 4096).await;
                 assert_eq!(file.unwrap()[8], format, "at feature version {feature}");
             }

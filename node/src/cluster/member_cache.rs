@@ -28,29 +28,35 @@ pub(super) struct MemberCache {
 impl MemberCache {
     /// Saves the metadata once two updates in a row have seen the same members, because a new leader may not have
     /// applied its whole log yet. After an error, the next update tries again.
-    pub(super) async fn update(&mut self, disk: &impl Disk, directory: &Path, cluster: &Cluster) {
+    pub(super) async fn update(
+        &mut self,
+        disk: &impl Disk,
+        directory: &Path,
+        cluster: &Cluster,
+    ) -> std::io::Result<()> {
         let others: Members = cluster.others().map(|member| (member.number, member.address)).collect();
         let is_founder = |(number, address): &(u32, String)| {
             let mut founders = cluster.record.members.iter();
             founders.any(|founder| (founder.number, &founder.address) == (*number, address))
         };
         if others.iter().all(is_founder) {
-            return;
+            return Ok(());
         }
         let is_stable = self.seen == others;
         self.seen.clone_from(&others);
         if !is_stable || others == self.written {
-            return;
+            return Ok(());
         }
         let state = cluster.state.encode();
         let file = [&crc32fast::hash(&state).to_le_bytes()[..], &state].concat();
-        match disk.replace_small_file(&directory.join(FILE), &file).await {
-            Ok(()) => self.written = others,
-            Err(error) => tracing::warn!(
+        disk.replace_small_file(&directory.join(FILE), &file).await.inspect_err(|error| {
+            tracing::warn!(
                 %error,
                 "cannot save the member list; this node may not find the other members after a restart"
-            ),
-        }
+            );
+        })?;
+        self.written = others;
+        Ok(())
     }
 }
 

@@ -61,8 +61,15 @@ impl<R: Runtime, H: MembershipFollower> MembershipRefresher<R, H> {
         let mut leaderless_since = None;
         while !self.must_stop() {
             self.runtime.sleep(CHECK_INTERVAL).await;
-            guard.follow(&self.runtime, directory, self.node.identity(), self.meta.feature()).await;
+            let marked =
+                guard.follow(&self.runtime, directory, self.node.identity(), self.meta.feature()).await;
             let now = self.runtime.now();
+            self.replicas.task_failures().record(
+                now,
+                "mark the data directory as upgraded",
+                None,
+                marked.err(),
+            );
             if self.peers.take_removal_report() {
                 self.refresh(|| false).await;
                 continue;
@@ -70,7 +77,8 @@ impl<R: Runtime, H: MembershipFollower> MembershipRefresher<R, H> {
             leaderless_since = match (self.is_up_to_date(), leaderless_since) {
                 (true, _) => {
                     if let Some(cluster) = self.replicas.cluster() {
-                        cache.update(&self.runtime, directory, &cluster).await;
+                        let saved = cache.update(&self.runtime, directory, &cluster).await;
+                        self.replicas.task_failures().record(now, "save the member list", None, saved.err());
                     }
                     None
                 }

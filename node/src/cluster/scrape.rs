@@ -155,6 +155,7 @@ impl<R: Runtime> Scraper<R> {
         sample.add(Id::InFlightLimit, &[], memory.limit_bytes as u64);
         sample.add(Id::InFlightWaiting, &[], memory.waiting as u64);
         sample.add(Id::InFlightRejected, &[], memory.rejected);
+        sample.add(Id::TasksFailing, &[], self.replicas.failing_tasks(self.runtime.now()).len() as u64);
         sample.add(Id::Repaired, &[], self.counters.values_repaired.get());
         sample.add(Id::Divergences, &[], self.counters.divergences.get());
         for member in self.replicas.cluster().iter().flat_map(|cluster| cluster.others()) {

@@ -238,6 +238,10 @@ impl<R: Runtime> StatusReporter<R> {
         }));
         reply.problems.extend(self.readiness.startup_problems(serving));
         reply.problems.extend(self.counters.losses.borrow().iter().cloned());
+        // One cause usually affects many shards, so the first stands for all.
+        let mut failing = self.replicas.failing_tasks(now);
+        failing.dedup_by_key(|task| task.action);
+        reply.problems.extend(failing.iter().map(ToString::to_string));
         let storage = self.storage_status(serving);
         if storage.log_write_waits_ms >= DISK_STALL_MS {
             let seconds = storage.log_write_waits_ms / 1_000;

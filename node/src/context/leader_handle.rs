@@ -133,6 +133,19 @@ impl<R: Runtime> LeaderTerm<R> {
         self.handle.replicas.with_replica(self.shard, change).ok_or_else(deposed)
     }
 
+    /// Records one attempt of a background task of this shard; see [`krita_runtime::TaskFailures`].
+    pub(crate) fn record_attempt(&self, action: &'static str, failure: Option<&Failure>) {
+        let LeaderHandle { runtime, replicas, .. } = &self.handle;
+        // A task that ends with its leadership has not failed.
+        let failure = failure.filter(|_| self.inspect(Replica::is_leader).unwrap_or(false));
+        replicas.task_failures().record(
+            runtime.now(),
+            action,
+            Some(self.shard.0),
+            failure.map(Failure::logged),
+        );
+    }
+
     /// Proposes a step, and waits until it is applied.
     pub(crate) async fn commit(
         &self,

@@ -20,7 +20,7 @@ use krita_proto::frame::FrameKind;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
-use krita_runtime::{Instant, Notify, Runtime};
+use krita_runtime::{FailingTask, Instant, Notify, Runtime, TaskFailures};
 
 use crate::context::log_writer::LogWriter;
 use crate::replica::Replica;
@@ -33,6 +33,7 @@ pub(crate) struct ReplicaSet<R: Runtime> {
     /// The shards whose replicas may have output, each at most once.
     dirty: RefCell<Vec<ShardNumber>>,
     round: Notify,
+    task_failures: TaskFailures,
     status: RefCell<ServingStatus>,
 }
 
@@ -75,6 +76,7 @@ impl<R: Runtime> ReplicaSet<R> {
             serving: RefCell::new(None),
             dirty: RefCell::default(),
             round: Notify::new(),
+            task_failures: TaskFailures::default(),
             status: RefCell::new(ServingStatus {
                 state: "starting".to_owned(),
                 problems: Vec::new(),
@@ -100,6 +102,20 @@ impl<R: Runtime> ReplicaSet<R> {
     /// Borrows the logs and replicas mutably. The caller must [`Self::mark_dirty`] each replica that it changes.
     pub(crate) fn serving_mut(&self) -> RefMut<'_, Option<Serving<R>>> {
         self.serving.borrow_mut()
+    }
+
+    /// Where the core's background tasks record the results of their attempts.
+    pub(crate) fn task_failures(&self) -> &TaskFailures {
+        &self.task_failures
+    }
+
+    /// The background tasks of the core and of its logs that keep failing.
+    pub(crate) fn failing_tasks(&self, now: Instant) -> Vec<FailingTask> {
+        let mut failing = self.task_failures.failing(now);
+        for log in self.serving().iter().flat_map(|serving| &serving.logs) {
+            failing.extend(log.store.failing_tasks());
+        }
+        failing
     }
 
     /// The cluster as this core knows it, if the core serves.

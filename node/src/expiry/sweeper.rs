@@ -160,6 +160,7 @@ impl<R: Runtime> Sweeper<R> {
             return Duration::ZERO;
         };
         let Some(front) = read_front(&source, queue, from_ms, checked_ms).await else {
+            self.record_attempt(shard, Some("the deadlines are unreadable"));
             self.rest(shard, queue, REST_AFTER_ERROR);
             return Duration::ZERO;
         };
@@ -185,8 +186,10 @@ impl<R: Runtime> Sweeper<R> {
         let sweeper = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "await-sweep", async move {
             let Ok(Ok(Outcome::Applied(results))) = outcome.await else {
+                sweeper.record_attempt(shard, Some("the deletion did not commit"));
                 return sweeper.rest(shard, queue, REST);
             };
+            sweeper.record_attempt(shard, None);
             sweeper
                 .metrics
                 .expiry
@@ -195,6 +198,10 @@ impl<R: Runtime> Sweeper<R> {
             sweeper.wake[queue as usize].notify();
         });
         self.pace.borrow().pause_after(queue, front.items, lag_ms)
+    }
+
+    fn record_attempt(&self, shard: ShardNumber, error: Option<&str>) {
+        self.replicas.task_failures().record(self.runtime.now(), "delete expired keys", Some(shard.0), error);
     }
 
     fn rest(&self, shard: ShardNumber, queue: Queue, duration: Duration) {

@@ -137,6 +137,7 @@ impl<R: Runtime> HashTags<R> {
             Work::Census => scanner.take_census().await,
             Work::DropCensus => scanner.record(|findings| findings.census = None),
         };
+        term.record_attempt("inspect hash tags", result.as_ref().err());
         if let Err(failure) = result {
             tracing::debug!(shard = term.shard().0, reason = failure.message, "a task for hash tags failed");
             self.runtime.sleep(RETRY_INTERVAL).await;

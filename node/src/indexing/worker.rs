@@ -44,7 +44,7 @@ impl<R: Runtime> Worker<R> {
             if jobs.is_empty() {
                 break;
             }
-            let mut has_failed = false;
+            let mut last_failure = None;
             for job in jobs {
                 if let Err(failure) = self.execute(job).await {
                     tracing::debug!(
@@ -52,10 +52,11 @@ impl<R: Runtime> Worker<R> {
                         reason = %failure.message,
                         "cannot maintain an index now"
                     );
-                    has_failed = true;
+                    last_failure = Some(failure);
                 }
             }
-            match has_failed {
+            self.leader.record_attempt("maintain an index", last_failure.as_ref());
+            match last_failure.is_some() {
                 true => runtime.sleep(REST_AFTER_FAILURE).await,
                 false => runtime.pause().await,
             }

@@ -64,6 +64,12 @@ impl<R: Runtime> Store<R> {
         Self { leadership, layout }
     }
 
+    /// Records the result of a step for the node's status. The message is left out, because it may name the queue.
+    pub(super) fn record_step(&self, failure: Option<&Failure>) {
+        let failure = failure.map(|failure| Failure::new(failure.code, failure.code.to_string()));
+        self.leadership.term.record_attempt("serve a queue", failure.as_ref());
+    }
+
     pub(super) fn runtime(&self) -> &R {
         &self.leadership.source.runtime
     }

@@ -102,6 +102,7 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
                     if self.store.clocks().is_err() || self.mailbox.is_evicted.get() {
                         return;
                     }
+                    self.store.record_step(Some(&failure));
                     self.failures.update(|failures| failures.saturating_add(1));
                     self.store.runtime().sleep(BACKOFF.delay(self.failures.get())).await;
                 }
@@ -199,6 +200,7 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
         // After a failure, the requests are dropped, which fails them too.
         let delivered = partition.step(&claims, flush_through.unwrap_or(0)).await?;
         self.failures.set(0);
+        self.store.record_step(None);
         self.stored_counts.set(StoredCounts::Trusted);
         self.offers
             .update(|offers| offers.map(|(open, until)| (open.saturating_sub(claims.len() as u64), until)));

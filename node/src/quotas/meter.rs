@@ -68,7 +68,9 @@ impl<R: Runtime> Meter<R> {
         };
         let mut pages_left = PAGES_PER_PASS;
         for term in terms {
-            if let Err(failure) = self.measure(&term, quotas, &mut pages_left).await {
+            let measured = self.measure(&term, quotas, &mut pages_left).await;
+            term.record_attempt("measure quotas", measured.as_ref().err());
+            if let Err(failure) = measured {
                 tracing::debug!(shard = term.shard().0, reason = failure.message, "cannot measure quotas");
                 with_usage(&term, Usage::invalidate).ok();
             }

@@ -81,7 +81,14 @@ impl<R: Runtime> LostWriteDetector<R> {
             self.runtime.sleep(SAVE_INTERVAL).await;
             let memory = self.peers.memory();
             if memory != saved && !self.lifecycle.is_ending() {
-                match self.runtime.replace_small_file(&path, &memory.encode()).await {
+                let written = self.runtime.replace_small_file(&path, &memory.encode()).await;
+                self.replicas.task_failures().record(
+                    self.runtime.now(),
+                    "save the peers' log positions",
+                    None,
+                    written.as_ref().err(),
+                );
+                match written {
                     Ok(()) => saved = memory,
                     Err(error) => {
                         tracing::warn!(path = %path.display(), %error, "cannot save the log positions of the peers")

@@ -132,7 +132,14 @@ impl<R: Runtime> Checkpointer<R> {
         let Some(store) = store else { return Vec::new() };
         if !store.inlines_values() && self.meta.feature() >= Feature::InlineValues.version() {
             // The next round retries. If the log is poisoned, the node shuts down.
-            if let Err(error) = store.enable_inline_values().await {
+            let upgraded = store.enable_inline_values().await;
+            self.replicas.task_failures().record(
+                self.runtime.now(),
+                "upgrade the format of a log",
+                None,
+                upgraded.as_ref().err(),
+            );
+            if let Err(error) = upgraded {
                 tracing::warn!(%error, "cannot upgrade the format of a log; will retry");
             }
         }
@@ -157,7 +164,14 @@ impl<R: Runtime> Checkpointer<R> {
     async fn checkpoint_shard(&self, store: &Store<R>, shard: ShardId) -> Result<(), LogError> {
         let meta = self.replicas.inspect_stored(ShardNumber(shard.0), Replica::checkpoint_meta);
         let meta = meta.ok_or(LogError::UnknownShard(shard))?;
-        if let Err(error) = store.checkpoint(shard, meta).await {
+        let written = store.checkpoint(shard, meta).await;
+        self.replicas.task_failures().record(
+            self.runtime.now(),
+            "write a checkpoint",
+            Some(shard.0),
+            written.as_ref().err(),
+        );
+        if let Err(error) = written {
             // After a failure, the log retains the data that the checkpoint would have freed. If the log is poisoned,
             // the node shuts down.
             tracing::warn!(shard = shard.0, %error, "checkpoint failed");

@@ -82,6 +82,12 @@ impl<R: Runtime> LogReader<R> {
         let from = replica.applied().next();
         self.runtime.spawn(TaskClass::Foreground, "fetch-to-apply", async move {
             let fetched = wanted.read(&store, ShardId(shard.0)).await;
+            reader.replicas.task_failures().record(
+                reader.runtime.now(),
+                "read keys to apply the log",
+                Some(shard.0),
+                fetched.as_ref().err(),
+            );
             if let Err(error) = &fetched {
                 reader.back_off_if_transient(error).await;
             }
@@ -174,7 +180,14 @@ impl<R: Runtime> LogReader<R> {
         bytes_max: usize,
     ) -> Result<Vec<Entry<Payload>>, LoadError> {
         let (from, through) = (krita_engine::Index(from.0), krita_engine::Index(through.0));
-        let records = match store.read_entries(ShardId(shard.0), from, through, bytes_max).await {
+        let read = store.read_entries(ShardId(shard.0), from, through, bytes_max).await;
+        self.replicas.task_failures().record(
+            self.runtime.now(),
+            "read the log",
+            Some(shard.0),
+            read.as_ref().err(),
+        );
+        let records = match read {
             Ok(records) => records,
             Err(error) => {
                 self.back_off_if_transient(&error).await;

@@ -163,7 +163,14 @@ impl<R: Runtime> ReplicaMembership<R> {
         if changing.len() < CHANGING_MAX + serving.retained.len() && changing.insert(shard) {
             let membership = self.clone();
             self.runtime.spawn(TaskClass::Foreground, "open-replica", async move {
-                if let Err(reason) = membership.create(id, &members).await {
+                let created = membership.create(id, &members).await;
+                membership.replicas.task_failures().record(
+                    membership.runtime.now(),
+                    "create a replica",
+                    Some(shard.0),
+                    created.as_ref().err(),
+                );
+                if let Err(reason) = created {
                     tracing::warn!(shard = shard.0, replica = id.0, reason, "cannot open a new replica");
                     membership.runtime.sleep(RETRY).await;
                 }
@@ -225,7 +232,14 @@ impl<R: Runtime> ReplicaMembership<R> {
                 let log = serving.cluster.log_of(shard)?;
                 (log, serving.notes.of(|shard| serving.cluster.log_of(shard) == Some(log)))
             };
-            match notes.store(&self.runtime, self.node.config(), log).await {
+            let saved = notes.store(&self.runtime, self.node.config(), log).await;
+            self.replicas.task_failures().record(
+                self.runtime.now(),
+                "save the list of replicas",
+                None,
+                saved.as_ref().err(),
+            );
+            match saved {
                 Ok(()) => return Some(()),
                 Err(error) => tracing::warn!(log, %error, "cannot save the list of local replicas; retrying"),
             }
@@ -307,7 +321,14 @@ impl<R: Runtime> ReplicaMembership<R> {
         self.views.release_shard(shard);
         let store = self.replicas.serving_mut().as_mut()?.retained.remove(shard)?.store().clone();
         loop {
-            match store.remove_shard(krita_engine::ShardId(shard.0)).await {
+            let removed = store.remove_shard(krita_engine::ShardId(shard.0)).await;
+            self.replicas.task_failures().record(
+                self.runtime.now(),
+                "delete a replica",
+                Some(shard.0),
+                removed.as_ref().err(),
+            );
+            match removed {
                 Ok(()) | Err(LogError::UnknownShard(_)) => return Some(()),
                 Err(error) => {
                     tracing::warn!(shard = shard.0, %error, "cannot delete the data of a removed replica yet")

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use krita_engine::{CheckpointMeta, Deadline, Installer, ShardId, SnapshotItem, Space};
+use krita_engine::{CheckpointMeta, Deadline, Installer, LogError, ShardId, SnapshotItem, Space};
 use krita_node_api::responder::Responder;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
@@ -188,7 +188,7 @@ impl<R: Runtime> SnapshotReceiver<R> {
 
     async fn write_chunk(&self, chunk: v1::SnapshotChunk) -> Result<v1::SnapshotReply, Failure> {
         let unknown = || Failure::invalid("no such snapshot is being received");
-        let mut installer = {
+        let (shard, mut installer) = {
             let mut incoming = self.incoming.borrow_mut();
             let incoming = incoming.get_mut(&chunk.snapshot).ok_or_else(unknown)?;
             if incoming.next_sequence != chunk.sequence {
@@ -200,14 +200,17 @@ impl<R: Runtime> SnapshotReceiver<R> {
                 return Err(Failure::invalid("the snapshot's state machine is larger than announced"));
             }
             incoming.active_at = self.runtime.now();
-            incoming
+            let installer = incoming
                 .installer
                 .take()
-                .ok_or_else(|| Failure::invalid("the previous snapshot chunk is still being processed"))?
+                .ok_or_else(|| Failure::invalid("the previous snapshot chunk is still being processed"))?;
+            (incoming.shard, installer)
         };
         let items: Vec<SnapshotItem> = chunk.items.into_iter().map(item_from_wire).collect();
         if !items.is_empty() {
-            installer.add(items).await.map_err(|error| Failure::unavailable(error.to_string()))?;
+            let added =
+                installer.add(items).await.inspect_err(|error| self.record_attempt(shard, Some(error)));
+            added.map_err(|error| Failure::unavailable(error.to_string()))?;
         }
         if chunk.last {
             let incoming = self.incoming.borrow_mut().remove(&chunk.snapshot).ok_or_else(unknown)?;
@@ -255,7 +258,9 @@ impl<R: Runtime> SnapshotReceiver<R> {
         let index = meta.position.index;
         let hard_state = self.replicas.inspect(shard, |replica| replica.hard_state_for_snapshot(index));
         let hard_state = engine_hard_state(hard_state.ok_or_else(closed)?);
-        if let Err(error) = installer.finish(checkpoint, hard_state).await {
+        let finished = installer.finish(checkpoint, hard_state).await;
+        self.record_attempt(shard, finished.as_ref().err());
+        if let Err(error) = finished {
             self.abort_install(shard);
             return Err(Failure::unavailable(error.to_string()));
         }
@@ -269,6 +274,15 @@ impl<R: Runtime> SnapshotReceiver<R> {
             "installed a snapshot"
         );
         Ok(v1::SnapshotReply { accepted: next_sequence, installed: true })
+    }
+
+    fn record_attempt(&self, shard: ShardNumber, error: Option<&LogError>) {
+        self.replicas.task_failures().record(
+            self.runtime.now(),
+            "install a Raft snapshot",
+            Some(shard.0),
+            error,
+        );
     }
 
     fn abort_where(&self, is_selected: impl Fn(&Incoming<R>) -> bool) {

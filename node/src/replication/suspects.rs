@@ -95,6 +95,12 @@ impl<R: Runtime> SuspectTracker<R> {
             Some(text) => store.mark_suspect(ShardId(shard.0), text).await,
             None => store.clear_suspect(ShardId(shard.0)).await,
         };
+        self.replicas.task_failures().record(
+            self.runtime.now(),
+            "save a suspect mark",
+            Some(shard.0),
+            saved.as_ref().err(),
+        );
         if let Err(error) = saved {
             tracing::warn!(shard = shard.0, %error, "cannot save the replica's suspect state yet");
             self.runtime.sleep(SAVE_RETRY).await;

@@ -24,7 +24,7 @@ pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A [`LeaderTerm`] whose methods also fail while the replica cannot serve as the leader, and once the core ends.
 pub(super) struct Leader<R: Runtime> {
     pub(super) transfers: Rc<Transfers<R>>,
-    term: LeaderTerm<R>,
+    pub(super) term: LeaderTerm<R>,
 }
 
 /// Pins a view of the shard's current state.

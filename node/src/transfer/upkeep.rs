@@ -26,7 +26,9 @@ pub(super) fn must_purge(ownership: &Ownership) -> bool {
 /// Deletes the keys that the shard does not own, until none is left or a round fails.
 pub(super) async fn purge<R: Runtime>(leader: &Leader<R>) {
     loop {
-        match purge_page(leader).await {
+        let purged = purge_page(leader).await;
+        leader.term.record_attempt("delete the keys of a moved range", purged.as_ref().err());
+        match purged {
             Ok(Some(rest)) => leader.rest(rest).await,
             Ok(None) => return,
             Err(failure) => {

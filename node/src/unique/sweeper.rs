@@ -92,7 +92,9 @@ impl<R: Runtime> ClaimSweeper<R> {
 
     async fn sweep(&self, host: &impl Host, leader: &LeaderTerm<R>, mut start: Bytes) {
         while !self.lifecycle.is_ending() {
-            match self.sweep_page(host, leader, &start).await {
+            let swept = self.sweep_page(host, leader, &start).await;
+            leader.record_attempt("delete unique claims", swept.as_ref().err());
+            match swept {
                 Ok(Some(next)) => start = next,
                 Ok(None) => return,
                 Err(failure) => {

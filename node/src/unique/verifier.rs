@@ -120,7 +120,9 @@ impl<R: Runtime> Verifier<R> {
     async fn run(&self, host: &impl Host, leader: &LeaderTerm<R>) {
         while !self.lifecycle.is_ending() {
             let Ok(Some(job)) = leader.inspect(|replica| self.job(replica)) else { break };
-            match self.execute(host, leader, job).await {
+            let result = self.execute(host, leader, job).await;
+            leader.record_attempt("verify a unique index", result.as_ref().err());
+            match result {
                 Ok(()) => self.runtime.pause().await,
                 Err(failure) => {
                     tracing::debug!(

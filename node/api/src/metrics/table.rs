@@ -212,6 +212,8 @@ metrics! {
         "Times a shard led by this node dropped changes because its history exceeded history_disk_percent.";
     DiskFree, Gauge, "krita_disk_free_bytes", [], "Free space on the file system of the data directory.";
     DiskFull, Gauge, "krita_disk_full", [], "1 while puts are rejected because the disk is full.";
+    TasksFailing, Gauge, "krita_background_tasks_failing", [],
+        "Background tasks, such as the checkpoints of a shard, that have kept failing for at least 10 s. kritactl status names them.";
     PeerConnected, Gauge, "krita_peer_connected", ["peer"], "1 while this node is connected to the peer.";
     PeerConnections, Counter, "krita_peer_connections_total", ["peer"], "Connections opened to the peer, summed over all cores.";
     PeerBurstsDropped, Counter, "krita_peer_bursts_dropped_total", ["peer"],

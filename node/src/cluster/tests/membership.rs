@@ -44,7 +44,7 @@ async fn request_join(fixture: &Fixture, number: u8, clock_offset_ms: u64) -> Rc
 async fn cache(fixture: &Fixture, cluster: &Cluster, updates: u32) {
     let mut cache = MemberCache::default();
     for _ in 0..updates {
-        cache.update(&fixture.runtime, &fixture.node.config().data_directory, cluster).await;
+        cache.update(&fixture.runtime, &fixture.node.config().data_directory, cluster).await.unwrap();
     }
 }
 

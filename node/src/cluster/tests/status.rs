@@ -1,6 +1,7 @@
 //! The reports that combine all cores of a node: status, readiness, metrics and manual compaction.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use krita_engine::ShardId;
 use krita_net::MemoryBudget;
@@ -8,8 +9,8 @@ use krita_node_api::readiness::Readiness;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::{condition, v1};
-use krita_runtime::CoreId;
 use krita_runtime::sim::SimRuntime;
+use krita_runtime::{Clock as _, CoreId};
 
 use super::{Fixture, run};
 use crate::cluster::compaction::Compactor;
@@ -53,6 +54,24 @@ fn node_status_sums_the_reports_of_all_cores() {
         assert_eq!((own.shards_total, status.shards_total, status.storage.unwrap().logs), (2, 7, 2));
         assert_eq!(status.problems.len(), own.problems.len(), "duplicates are removed");
         assert_eq!(status.state, format!("{} 1/3", condition::WAITING));
+    });
+}
+
+#[test]
+fn task_that_keeps_failing_on_several_shards_is_one_problem() {
+    run(async |fixture| {
+        serve_isolated(&fixture).await;
+        for shard in [1, 2].repeat(3) {
+            fixture.runtime.sleep(Duration::from_secs(3)).await;
+            fixture.replicas.task_failures().record(
+                fixture.runtime.now(),
+                "work",
+                Some(shard),
+                Some("no inodes"),
+            );
+        }
+        let problems = reporter(&fixture).core_status(false).problems;
+        assert_eq!(problems.iter().filter(|problem| problem.ends_with("no inodes")).count(), 1);
     });
 }
 

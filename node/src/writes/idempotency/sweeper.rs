@@ -75,7 +75,14 @@ impl<R: Runtime> IdempotencyRecords<R> {
     async fn run_rounds(self: Rc<Self>, first: (ShardNumber, RecordKey)) {
         let mut round = Some(first);
         while let Some((shard, start)) = round {
-            match self.sweep_round(shard, start).await {
+            let swept = self.sweep_round(shard, start).await;
+            self.replicas.task_failures().record(
+                self.runtime.now(),
+                "delete idempotency records",
+                Some(shard.0),
+                swept.as_ref().err().map(Failure::logged),
+            );
+            match swept {
                 Ok(next) => self.schedule.borrow_mut().advance(shard, next),
                 Err(failure) => {
                     let failures = self.schedule.borrow_mut().fail(self.runtime.now(), shard);
