@@ -5,6 +5,7 @@ mod any_node;
 pub(crate) mod bundles;
 pub(crate) mod fan_out;
 pub(crate) mod map;
+pub(crate) mod outage;
 mod parallel;
 pub(crate) mod routing;
 mod timeout;
@@ -403,7 +404,7 @@ impl Cluster {
         request: &mut Request,
         ticket: &mut Option<OpenTicket<'a>>,
     ) -> Result<Retry> {
-        let retry = self.after_failure(call, attempt).await?;
+        let retry = self.after_shard_failure(call, attempt, *slice, request).await?;
         *slice = self.ring().and_then(|ring| relocate(&ring, request)).unwrap_or(*slice);
         call.check_route(|| self.ring().is_some_and(|ring| is_divided(&ring, *slice, request)))?;
         if let Some(log_time_ms) = retry.new_session_at_ms

@@ -17,6 +17,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 use crate::cluster::fan_out::Part;
+use crate::cluster::outage::inherit_holder;
 use crate::cluster::{Cluster, in_parallel, unexpected};
 use crate::core::call::CallKind;
 use crate::core::merge::{Fetch, Merge, Merged};
@@ -253,7 +254,7 @@ impl Scan {
                 bundled.extend(parts_of(&cluster, requests, timeout));
             } else {
                 let fetch = async move { (part, read_pages(&cluster, requests, timeout).await) };
-                self.fetching.spawn(self.cluster.options.trace_source.inherit(fetch));
+                self.fetching.spawn(self.cluster.options.trace_source.inherit(inherit_holder(fetch)));
             }
         }
         if bundled.is_empty() {
@@ -263,7 +264,7 @@ impl Scan {
         let keys_max = self.options.limit.filter(|_| self.is_one_page()).map_or(0, |limit| limit as u32);
         for (part, response) in bundled_parts.into_iter().zip(self.cluster.start_parts(bundled, keys_max)) {
             let fetch = async move { (part, page_of(response.await)) };
-            self.fetching.spawn(self.cluster.options.trace_source.inherit(fetch));
+            self.fetching.spawn(self.cluster.options.trace_source.inherit(inherit_holder(fetch)));
         }
     }
 

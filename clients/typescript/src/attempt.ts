@@ -12,6 +12,12 @@ import { closeSnapshot, openSnapshot } from './snapshot.js';
 import { Source, distinct } from './source.js';
 import type { Wire } from './transport.js';
 
+/**
+ * A first attempt releases its locks if a get takes longer, because the get's shard may be lost, which a node reports
+ * only after its own retries. Later attempts keep their locks, so that a distant client does not starve.
+ */
+const LOCKED_READ_MS_MAX = 100;
+
 /** @internal How an attempt avoids the conflict of the previous one. */
 export type Strategy =
   | { kind: 'optimistic' }
@@ -154,8 +160,13 @@ export class Attempt {
     }
     const missing = unread();
     this.#readTimes += missing.length;
-    const entries = await this.#reading(this.#source.getMany(() => this.#call, missing).then(throwFirst));
-    record(missing, entries);
+    const mayYield = this.#strategy.kind === 'optimistic' && this.#locks.token !== undefined;
+    const timer = mayYield ? setTimeout(() => this.#locks.release(), LOCKED_READ_MS_MAX) : undefined;
+    try {
+      record(missing, await this.#reading(this.#source.getMany(() => this.#call, missing).then(throwFirst)));
+    } finally {
+      clearTimeout(timer);
+    }
   }
 
   /** Reads a range, including the attempt's own writes. */

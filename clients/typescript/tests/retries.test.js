@@ -234,3 +234,21 @@ test("the client works over Node.js's own fetch", async () => {
   const untrusted = await rejection(node.client({ fetch }).connect(), krita.ConfigurationError);
   assert.match(untrusted.message, /NODE_EXTRA_CA_CERTS/);
 });
+
+test('a transaction releases its locks while a read is stuck, and still validates them', async () => {
+  let isReleased = false;
+  const stuck = intercepted(node, async (url, _, send) => {
+    if (url.includes('/locks/release')) return send().finally(() => (isReleased = true));
+    if (url.includes('/v1/kv/') && !isReleased) {
+      await until(() => isReleased);
+      await db.put('yielded', 'other');
+    }
+    return send();
+  });
+  await stuck.transact(async (t) => {
+    const entry = await t.get('yielded', { forUpdate: true });
+    await t.get('stuck');
+    t.put('yielded', `${entry?.text()}+own`);
+  });
+  assert.equal((await db.get('yielded')).text(), 'other+own');
+});

@@ -1,11 +1,12 @@
 //! One attempt of a transaction on its coordinator: prepare, decide, and start the second phase.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use krita_node_api::rejection::{add_failed, was_settled};
 use krita_node_api::request::{Action, ClientRequest, KeyOperation, KeyOperationExt as _};
 use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::{FailedOperation, Outcome, ranks};
@@ -13,6 +14,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
+use krita_runtime::{Spawn as _, TaskClass};
 
 use crate::replica::proposer::command_operation;
 use crate::transaction::finisher::Finisher;
@@ -23,6 +25,7 @@ use crate::transaction::lock_manager::{
     Adds, Guard, LockManager, WaitError, claims_of, conflict, stale_condition,
 };
 use crate::transaction::lock_queue::Priority;
+use crate::transaction::outages::Outages;
 use crate::transaction::participant::Participant;
 use crate::transaction::prepare::{
     AttemptError, Part, Request, condition_failed, is_rejection, position_of, prepare_all, rejection_in,
@@ -30,6 +33,7 @@ use crate::transaction::prepare::{
 };
 use crate::transaction::resolver::READ_WITHIN;
 use crate::transaction::unique_values::UniqueValues;
+use crate::transaction::wire::{STEP_TIMEOUT, send};
 
 /// The result of an attempt. If it committed, this holds the results of the gets.
 pub(super) type AttemptResult = Result<Vec<v1::OperationResult>, AttemptError>;
@@ -39,6 +43,7 @@ pub(super) struct Attempt<'a, H: Host> {
     pub(super) locks: &'a Rc<LockManager<H>>,
     pub(super) finisher: &'a Rc<Finisher<H>>,
     pub(super) participant: &'a Participant<H>,
+    pub(super) outages: &'a Outages,
     pub(super) request: &'a Request,
     pub(super) id: TransactionId,
     /// The ring by which this attempt is planned. Each shard checks that it owns its part.
@@ -93,6 +98,7 @@ impl<H: Host> Attempt<'_, H> {
             }
         }
         let unique = UniqueValues::of(self.host, self.request, self.ring).await?;
+        self.outages.check(&self, parts.keys().copied().chain(unique.shards(self.ring))).await?;
         // A transaction with claims prepares on its coordinator, which escrow does not support.
         self.id.escrow &= !unique.needs_claims();
         let is_distributed_read =
@@ -113,6 +119,9 @@ impl<H: Host> Attempt<'_, H> {
                 self.prepare_others(&parts, &own, writers, unique.clearance).await
             }
         };
+        if let Err(error) = &commit {
+            self.outages.observe(self.host, parts.keys().copied().chain(unique.shards(self.ring)), error);
+        }
         let participants = parts.into_keys().collect();
         // Check again: a retry may have been rejected while this copy was prepared, and it must then not commit.
         match commit.and_then(|commit| {
@@ -123,6 +132,34 @@ impl<H: Host> Attempt<'_, H> {
                 self.finisher.broadcast(self.id, participants, Decision::Abort);
                 Err(error)
             }
+        }
+    }
+
+    /// Releases the owner's advisory locks on the coordinator's shard, and in the background on `others`. If that
+    /// fails, they expire.
+    pub(super) fn release_advisory_locks(
+        &self,
+        owner: v1::LockOwner,
+        others: impl Iterator<Item = ShardNumber>,
+    ) {
+        self.locks.release(self.request.shard, Priority { began_ms: owner.began_ms, id: owner.id });
+        let others: BTreeSet<ShardNumber> = others.filter(|shard| *shard != self.request.shard).collect();
+        for range in others.into_iter().filter_map(|shard| self.ring.range_of(shard)) {
+            let release = v1::Batch {
+                shard: SliceNumber::at(range.first(), self.ring.slice_count()).0,
+                hash_range: Some(HashRange::at(range.first()).to_wire()),
+                lock: Some(v1::LockRequest {
+                    owner: Some(owner),
+                    release: true,
+                    ..v1::LockRequest::default()
+                }),
+                timeout_ms: timeout_ms(STEP_TIMEOUT),
+                ..v1::Batch::default()
+            };
+            let sender = self.host.clone();
+            self.host.runtime().spawn(TaskClass::Foreground, "release-locks", async move {
+                drop(send(&sender, release, Tenant::default()).await);
+            });
         }
     }
 

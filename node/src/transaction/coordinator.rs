@@ -31,6 +31,7 @@ use crate::transaction::finisher::Finisher;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::lock_manager::{LockManager, conflict};
 use crate::transaction::lock_queue::Priority;
+use crate::transaction::outages::Outages;
 use crate::transaction::pacing::within_share;
 use crate::transaction::participant::Participant;
 use crate::transaction::patches::run_with_patches;
@@ -64,6 +65,7 @@ pub(crate) struct Coordinator<H: Host> {
     participant: Rc<Participant<H>>,
     lock_shares: Rc<LockShares>,
     range_order: RangeOrder,
+    outages: Outages,
 }
 
 impl<H: Host> Coordinator<H> {
@@ -74,7 +76,15 @@ impl<H: Host> Coordinator<H> {
         participant: Rc<Participant<H>>,
         lock_shares: Rc<LockShares>,
     ) -> Self {
-        Self { host, locks, finisher, participant, lock_shares, range_order: RangeOrder::default() }
+        Self {
+            host,
+            locks,
+            finisher,
+            participant,
+            lock_shares,
+            range_order: RangeOrder::default(),
+            outages: Outages::default(),
+        }
     }
 
     /// Runs a transaction that `shard` coordinates, and sends the response.
@@ -173,7 +183,7 @@ impl<H: Host> Coordinator<H> {
     }
 
     async fn retry(&self, request: &Request) -> TransactResult {
-        let Self { host, locks, finisher, participant, .. } = self;
+        let Self { host, locks, finisher, participant, outages, .. } = self;
         check_feature(host.feature(), &request.transaction)?;
         let owner = request.transaction.lock_owner;
         let retried = Retried::write(request.transaction.request.id);
@@ -188,7 +198,7 @@ impl<H: Host> Coordinator<H> {
                 host.feature() >= Feature::Contention.version() && !request.transaction.changes_data();
             id.escrow = uses_escrow(host.feature(), request);
             let ring = host.ring()?;
-            let attempt = Attempt { host, locks, finisher, participant, request, id, ring: &ring };
+            let attempt = Attempt { host, locks, finisher, participant, outages, request, id, ring: &ring };
             let result = match request.transaction.has_patches() {
                 // Boxed, so that other transactions do not pay for the size of its future.
                 true => Box::pin(run_with_patches(attempt)).await,

@@ -30,6 +30,7 @@ mod host;
 mod listing;
 mod lock_manager;
 mod lock_queue;
+mod outages;
 mod pacing;
 mod participant;
 mod patches;

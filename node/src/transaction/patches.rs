@@ -8,8 +8,6 @@
 //! The advisory locks have the transaction's priority, which all its attempts share. Transactions that patch one key
 //! thus queue instead of invalidating each other, and the oldest always commits.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use krita_node_api::request::patch::resolve as resolve_patch;
 use krita_node_api::request::transaction::Transaction;
@@ -20,15 +18,14 @@ use krita_proto::batch::Size;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::TRANSACTION_BYTES_MAX;
-use krita_proto::sharding::{ShardNumber, ShardRing};
+use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
-use krita_runtime::{Spawn as _, TaskClass};
+use krita_runtime::Spawn as _;
 
 use crate::transaction::attempt::{Attempt, AttemptResult};
 use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::lock_manager::conflict;
-use crate::transaction::lock_queue::Priority;
 use crate::transaction::prepare::{AttemptError, Request, condition_failed};
 use crate::transaction::wire::{STEP_TIMEOUT, send};
 
@@ -37,7 +34,7 @@ const BYTES_PER_TURN: usize = 32 << 10;
 
 /// Runs one attempt of a transaction that has patches.
 pub(super) async fn run_with_patches<H: Host>(attempt: Attempt<'_, H>) -> AttemptResult {
-    let Attempt { host, locks, request, id, ring, .. } = attempt;
+    let Attempt { host, outages, request, id, ring, .. } = attempt;
     let Request { shard, ref transaction, .. } = *request;
     let (session, anchor) = (transaction.request, transaction.position);
     if host
@@ -48,12 +45,17 @@ pub(super) async fn run_with_patches<H: Host>(attempt: Attempt<'_, H>) -> Attemp
         return attempt.run().await;
     }
     host.check_owns(shard, HashRange::at(anchor))?;
+    outages
+        .check(&attempt, transaction.operations.iter().map(|(_, operation)| ring.shard_of(&operation.key)))
+        .await?;
+    let patched_shards = || patches(transaction).map(|(_, key)| ring.shard_of(key));
 
     let owner =
         transaction.lock_owner.unwrap_or(v1::LockOwner { began_ms: id.began_ms, id: id.number.max(1) });
     let result = async {
         request.stages.enter("lock");
-        let stored = read_for_update(host, request, ring, owner).await?;
+        let stored = read_for_update(host, request, ring, owner).await;
+        let stored = stored.inspect_err(|error| outages.observe(host, patched_shards(), error))?;
         // Do not wait for memory: waiters would hold the values that they have read, and locks that others need.
         let bytes = stored.iter().map(|stored| stored.value.len()).sum();
         let _memory = host.try_reserve_patched(bytes).ok_or_else(|| {
@@ -71,11 +73,8 @@ pub(super) async fn run_with_patches<H: Host>(attempt: Attempt<'_, H>) -> Attemp
     }
     .await;
 
-    locks.release(shard, Priority { began_ms: owner.began_ms, id: owner.id });
     // A participant releases its advisory locks when it prepares, but a failed attempt may not have got that far.
-    if result.is_err() {
-        release_on_participants(host, request, ring, owner);
-    }
+    attempt.release_advisory_locks(owner, patched_shards().filter(|_| result.is_err()));
     result
 }
 
@@ -182,25 +181,6 @@ fn retry_if_changed(resolved: &Transaction, error: AttemptError) -> AttemptError
         | AttemptError::Fatal(_) => false,
     };
     if has_changed { AttemptError::Retry(conflict()) } else { error }
-}
-
-/// Releases the owner's advisory locks on the other shards, in the background. If that fails, they expire.
-fn release_on_participants(host: &impl Host, request: &Request, ring: &ShardRing, owner: v1::LockOwner) {
-    let shards: BTreeMap<ShardNumber, &Bytes> =
-        patches(&request.transaction).map(|(_, key)| (ring.shard_of(key), key)).collect();
-    for (_, key) in shards.into_iter().filter(|(shard, _)| *shard != request.shard) {
-        let release = v1::Batch {
-            shard: ring.slice_of(key).0,
-            hash_range: Some(HashRange::at(ring.position(key)).to_wire()),
-            lock: Some(v1::LockRequest { owner: Some(owner), release: true, ..v1::LockRequest::default() }),
-            timeout_ms: timeout_ms(STEP_TIMEOUT),
-            ..v1::Batch::default()
-        };
-        let sender = host.clone();
-        host.runtime().spawn(TaskClass::Foreground, "release-patched", async move {
-            drop(send(&sender, release, Tenant::default()).await);
-        });
-    }
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::unique::{Demands, Enforced, UniqueValue};
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::TRANSACTION_BYTES_MAX;
-use krita_proto::sharding::ShardRing;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 
 use crate::transaction::claimant::{Verdict, claim};
@@ -45,6 +45,11 @@ impl UniqueValues {
 
     pub(super) fn needs_claims(&self) -> bool {
         !self.demands.wanted().is_empty()
+    }
+
+    /// The shards that store the claims.
+    pub(super) fn shards(&self, ring: &ShardRing) -> impl Iterator<Item = ShardNumber> + Clone {
+        self.demands.wanted().iter().map(|demand| ring.shard_at(demand.value.position))
     }
 
     /// Claims the values. The transaction must hold the locks on all its keys.

@@ -3,11 +3,14 @@
 
 #![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use krita_tests::data::key_on;
 use krita_tests::process::{Cluster, wait_until};
 use krita_tests::rest::{Response, Rest};
 use kritaclient::blocking::Client;
+use kritaclient::{Error, v1};
 use serde_json::json;
 
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -59,6 +62,28 @@ fn survivors_stay_ready_with_two_of_five_nodes_down() {
         await_probe(node, "/readyz", |answer| answer.status == 200);
         node.get("/healthz").expect(503);
     }
+
+    let key_where = |is_lost: bool| {
+        let has_both = |place: &v1::ShardPlace| down.iter().all(|node| place.nodes.contains(&number(*node)));
+        let place = map.shards.iter().find(|place| has_both(place) == is_lost).expect("both kinds exist");
+        key_on("k", place.shard, 32, 0)
+    };
+    calls_for_a_lost_shard_end_before_their_timeout(&client, &key_where(true), &key_where(false));
+}
+
+fn calls_for_a_lost_shard_end_before_their_timeout(client: &Client, lost: &Bytes, healthy: &Bytes) {
+    let (client, began) = (client.with_timeout(WAIT_MAX), Instant::now());
+    let read = client.get(lost.clone()).map(drop);
+    let commit = client.transact(|transaction| {
+        transaction.put(healthy.clone(), "1");
+        transaction.put(lost.clone(), "1");
+        Ok(())
+    });
+    for result in [read, commit] {
+        assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
+    }
+    assert!(began.elapsed() < WAIT_MAX - Duration::from_secs(10));
+    assert_eq!(client.get(healthy.clone()).expect("the key is not locked"), None);
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use super::Cluster;
+use super::outage::inherit_holder;
 
 /// Runs `run` on each item, at most `limit` concurrently. Returns the results in the order of `work`.
 pub(crate) async fn in_parallel<W, R, F>(
@@ -23,7 +24,7 @@ where
         while tasks.len() < limit
             && let Some((position, item)) = work.next()
         {
-            let future = cluster.options.trace_source.inherit(run(cluster.clone(), item));
+            let future = cluster.options.trace_source.inherit(inherit_holder(run(cluster.clone(), item)));
             tasks.spawn(async move { (position, future.await) });
         }
         match tasks.join_next().await {

@@ -412,7 +412,8 @@ impl Call {
         Next::Fail(self.final_error(error))
     }
 
-    fn final_error(&self, error: Error) -> Error {
+    /// Returns `error`, or an unknown outcome if an earlier attempt may have been applied.
+    pub(crate) fn final_error(&self, error: Error) -> Error {
         if !self.is_ambiguous {
             return error;
         }

@@ -105,6 +105,8 @@ pub struct Topology {
     /// The nodes that the cluster reports as impaired. The client sends them only requests for the shards that they lead,
     /// unless it has no other choice.
     impaired: Vec<u32>,
+    /// The members that the last status reported as down.
+    down: Vec<u32>,
     /// When the next periodic refresh is due. `None` until the first call of `is_old`.
     old_at: Option<Timestamp>,
 }
@@ -117,6 +119,9 @@ const AGE_MAX_MS: u64 = 10_000;
 /// that is still down can cost a call two seconds.
 const SUSPICION_MS_MIN: u64 = 1_000;
 const SUSPICION_MS_MAX: u64 = 32_000;
+
+/// A node that has been down for less than this may only be restarting.
+const DOWN_MS_MIN: u64 = 5_000;
 
 /// Why a cluster status cannot be used.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -150,6 +155,7 @@ impl Topology {
             suspects: BTreeMap::new(),
             suspicions_ms: BTreeMap::new(),
             impaired: Vec::new(),
+            down: Vec::new(),
             old_at: None,
         };
         topology.update(status)?;
@@ -166,6 +172,7 @@ impl Topology {
         let ring = Ring::new(status.shards.len() as u32, starts).filter(|_| !status.members.is_empty());
         let ring = ring.ok_or(unusable(status))?.with_placement(KeyPlacement::from_wire(status.hash_tags));
         self.feature_version = self.feature_version.max(status.feature_version);
+        self.down = down_members(status);
         if status.epoch < self.epoch {
             return Ok(());
         }
@@ -368,6 +375,16 @@ impl Topology {
             .or_else(|| pick(nodes, rotation))
     }
 
+    /// Whether the shard has no quorum without the nodes that are down. A node counts as down only if it has failed
+    /// this client too, because a client may reach both sides of a partition.
+    pub fn is_lost(&self, shard: u32) -> bool {
+        let nodes = &self.place(shard).nodes;
+        let down =
+            nodes.iter().filter(|node| self.down.contains(node) && self.suspicions_ms.contains_key(node));
+        // A shard lists both the old and the new voter during a move, so half of its nodes may be a quorum.
+        2 * down.count() > nodes.len()
+    }
+
     fn place(&self, shard: u32) -> &Placement {
         static UNKNOWN: Placement = Placement { nodes: Vec::new(), leader: 0, core: None };
         self.places.get(&shard).unwrap_or(&UNKNOWN)
@@ -401,6 +418,17 @@ impl Topology {
             .sort_by_key(|it| (!self.is_fit(it.node_number, now), self.impaired.contains(&it.node_number)));
         targets
     }
+}
+
+/// The members that gossip has found to be down. Empty unless the reporting node sees a majority alive, because that
+/// node may otherwise be the one that is cut off, or the whole cluster may be restarting.
+fn down_members(status: &v1::ClusterStatusReply) -> Vec<u32> {
+    let members = || status.sightings.iter().filter(|node| node.node_number != 0);
+    if 2 * members().filter(|node| node.state == "alive").count() <= status.members.len() {
+        return Vec::new();
+    }
+    let down = members().filter(|node| matches!(&*node.state, "dead" | "left") && node.for_ms >= DOWN_MS_MIN);
+    down.map(|node| node.node_number).collect()
 }
 
 fn unusable(status: &v1::ClusterStatusReply) -> TopologyError {
@@ -552,5 +580,31 @@ mod tests {
         let other = v1::ClusterStatusReply { cluster_id: "x".into(), ..status(9, &[1]) };
         assert_eq!(topology.update(&other), Err(TopologyError::OtherCluster));
         assert!(Topology::new(&status(1, &[])).is_err());
+    }
+
+    #[test]
+    fn shard_is_lost_only_if_a_majority_and_the_client_agree_that_its_nodes_are_down() {
+        let is_lost = |dead: &[u32], for_ms, failed: &[u32]| {
+            let sighting = |node_number| {
+                let state = if dead.contains(&node_number) { "dead" } else { "alive" }.to_owned();
+                v1::NodeSighting { node_number, state, for_ms, ..Default::default() }
+            };
+            let status = v1::ClusterStatusReply {
+                members: (1..=5)
+                    .map(|node_number| v1::Member { node_number, ..Default::default() })
+                    .collect(),
+                shards: vec![v1::ShardPlace { shard: 1, nodes: vec![1, 2, 3], ..Default::default() }],
+                sightings: (1..=5).map(sighting).collect(),
+                ..Default::default()
+            };
+            let mut map = Topology::new(&status).unwrap();
+            failed.iter().for_each(|node| map.failed(*node, Timestamp(0)));
+            map.is_lost(1)
+        };
+        assert!(is_lost(&[1, 2], 5_000, &[1, 2]));
+        assert!(!is_lost(&[1, 4], 5_000, &[1, 2, 4]), "a failover");
+        assert!(!is_lost(&[1, 2], 4_000, &[1, 2]), "a restart");
+        assert!(!is_lost(&[1, 2], 5_000, &[1]), "the client reaches node 2");
+        assert!(!is_lost(&[1, 2, 3], 5_000, &[1, 2]), "the report of a minority");
     }
 }

@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use crate::aggregate::Aggregates;
 use crate::client::Client;
 use crate::client::query::{self, QueryResults};
+use crate::cluster::outage::{LockHolder, on_behalf_of};
 use crate::core::call::CallKind;
 use crate::core::message::Response;
 use crate::core::queue::{JobUpdate, NewJob};
@@ -218,7 +219,9 @@ impl TransactionAttempt {
                     // The deadline may have just passed. Send the request anyway, so that a local timeout error is not
                     // mistaken for the commit's response.
                     let timeout = shared.remaining().unwrap_or_default();
-                    let response = shared.send(exchange, None, &mut early, timeout).await;
+                    let holder = Arc::downgrade(&shared);
+                    let response =
+                        on_behalf_of(holder, shared.send(exchange, None, &mut early, timeout)).await;
                     shared.decide(|transaction, context| transaction.received(response, context))
                 }
                 Step::Snapshot { range: KeyRange { start, end }, timeout_ms } => {
@@ -334,7 +337,9 @@ impl TransactionAttempt {
     /// page has its own timeout.
     async fn before_deadline<T>(&self, read: impl Future<Output = Result<T>>) -> Result<T> {
         let remaining = self.shared.remaining().unwrap_or_default();
-        let result = tokio::time::timeout(remaining.saturating_add(DEADLINE_GRACE), read).await;
+        let holder = Arc::downgrade(&self.shared);
+        let result =
+            tokio::time::timeout(remaining.saturating_add(DEADLINE_GRACE), on_behalf_of(holder, read)).await;
         match result {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(error)) => {
@@ -405,6 +410,12 @@ impl Shared {
         let responses = cluster.exchange_all(exchanges.clone(), Some(timeout)).await;
         early.extend(exchanges.into_iter().zip(responses));
         early.pop_front().expect("every request has a response").1
+    }
+}
+
+impl LockHolder for Shared {
+    fn on_outage(&self) {
+        self.decide(|transaction, _| transaction.yield_locks());
     }
 }
 

@@ -467,5 +467,6 @@ scripts! {
     snapshot_waits_for_prepared_transaction,
     snapshot_waits_for_range_in_transit,
     stale_transaction_does_not_wound,
+    unavailable_participant,
     writer_is_not_overtaken,
 }

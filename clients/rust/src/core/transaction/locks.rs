@@ -64,6 +64,8 @@ struct HeldLocks {
     ranges: Vec<KeyRange>,
     /// The keys whose lock requests had to wait in a queue.
     waited: BTreeSet<Bytes>,
+    /// True if the locks were released early, and none has been granted since.
+    are_yielded: bool,
 }
 
 #[derive(Debug, Default)]
@@ -175,6 +177,7 @@ impl Locks {
         match &reply.lock_owner {
             Some(owner) => {
                 self.began_ms.get_or_insert(owner.began_ms);
+                self.held.are_yielded = false;
                 self.held.keys.extend(keys.iter().cloned());
                 if reply.waited {
                     self.held.waited.extend(keys.iter().map(|(key, _)| key.clone()));
@@ -240,8 +243,13 @@ impl Locks {
     /// Releases the attempt's remaining locks. The next attempt has a new owner id, so a late release cannot free its
     /// locks.
     pub(super) fn release(&mut self) {
+        self.queue_releases();
+        self.held = HeldLocks::default();
+    }
+
+    fn queue_releases(&mut self) {
         let owner = self.current_owner();
-        for shard in std::mem::take(&mut self.held).shards {
+        for &shard in &self.held.shards {
             let lock = v1::LockRequest { owner: Some(owner), release: true, ..Default::default() };
             self.releases.push(Exchange::lock(shard, v1::Batch { lock: Some(lock), ..Default::default() }));
         }
@@ -274,6 +282,16 @@ impl Locks {
 }
 
 impl Transaction {
+    /// Releases the locks while a request waits for an unavailable shard; see [`Transaction::take_releases`].
+    ///
+    /// The attempt continues as if their leases had expired, which is safe because the commit validates its reads. It
+    /// keeps its record of them, so that its end also releases a lock whose request is still in flight.
+    pub fn yield_locks(&mut self) {
+        if self.locks.owner().is_some() && !std::mem::replace(&mut self.locks.held.are_yielded, true) {
+            self.locks.queue_releases();
+        }
+    }
+
     /// Returns the lock requests that will probably follow the one in flight, if the driver may send them with it.
     /// `plan` is that of [`Transaction::next_lock`], or `None` for a [`super::Step::Send`]. When the transaction
     /// later returns an equal request, the driver passes it the response that it already has.

@@ -198,3 +198,16 @@ fn reader_inside_a_tag_is_retried_without_a_snapshot_of_all_shards() {
     driver.conflict(1);
     driver.expect(&["read c{t}@1 [g{t}a,g{t}b)#1", "lock c{t}? [g{t}a,g{t}b)"]);
 }
+
+#[test]
+fn outage_releases_the_locks_once_and_the_commit_still_validates_the_reads() {
+    let mut driver = Driver::after_conflict();
+    driver.respond(Ok(granted(2)));
+    for releases in [1, 0] {
+        driver.transaction.yield_locks();
+        assert_eq!(driver.transaction.take_releases().len(), releases);
+    }
+    driver.update_x();
+    driver.succeed();
+    driver.expect(&["run", "commit x=5@2 price@2", "done"]);
+}
