@@ -86,6 +86,7 @@ mod cache;
 mod chain;
 mod checkpoint;
 mod compact;
+mod discard;
 mod epochs;
 mod error;
 mod format;

@@ -18,6 +18,7 @@ use krita_runtime::{File, Rate, Runtime, TaskClass};
 
 use crate::batch::{self, BATCH_HEADER_BYTES, CheckedHeader};
 use crate::checkpoint;
+use crate::discard::Discard;
 use crate::error::{Corruption, CorruptionReport, ReadError};
 use crate::format::{BLOCK, length_u32, padded};
 use crate::gate::detached;
@@ -124,7 +125,9 @@ impl<R: Runtime> ScrubPass<R> {
         let inner = &self.inner;
         let (runs, file) = {
             let shards = inner.shards.borrow();
-            let Some(state) = shards.get(&shard) else { return Ok(()) };
+            let Some(state) = shards.get(&shard).filter(|state| state.discard != Discard::Done) else {
+                return Ok(());
+            };
             state.check_intact()?;
             (state.runs().cloned().collect::<Vec<_>>(), state.file.clone())
         };

@@ -14,6 +14,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use krita_runtime::Runtime;
 
+use crate::discard::Discard;
 use crate::error::Corruption;
 use crate::index::ShardIndex;
 use crate::manifest::{MetaFileRecord, Settled};
@@ -87,6 +88,7 @@ pub(crate) struct Shard<R: Runtime> {
     pub(crate) gap: bool,
     /// True while the shard is being replaced or removed. Writes are then refused.
     pub(crate) closing: bool,
+    pub(crate) discard: Discard,
     /// Why this replica may have lost acknowledged data, as recorded in the manifest.
     pub(crate) suspect: Option<String>,
     /// Known corruption in the log, as recorded in the manifest.
@@ -137,6 +139,7 @@ impl<R: Runtime> Shard<R> {
             holds: BTreeMap::new(),
             gap: false,
             closing: false,
+            discard: Discard::No,
             suspect: None,
             settled: Settled::default(),
             damaged: None,

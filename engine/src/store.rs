@@ -9,6 +9,7 @@ use bytes::Bytes;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::compact;
+use crate::discard::Discard;
 use crate::error::{CorruptionReport, LogError, OpenError, ReadError};
 use crate::format::VALUES_VERSION;
 use crate::gate::{Gate, GateGuard, detached};
@@ -496,6 +497,9 @@ fn to_work<R: Runtime>(inner: &Inner<R>, batch: &Batch) -> Result<Vec<(ShardId, 
     for id in batch.hard_states.keys().chain(batch.changes.iter().map(|(id, _)| id)) {
         match shards.get(id) {
             None => return Err(LogError::UnknownShard(*id)),
+            Some(shard) if shard.discard == Discard::Pending => {
+                return Err(LogError::DiskFull(format!("{id} is being discarded")));
+            }
             Some(shard) if shard.closing => {
                 return Err(LogError::Refused(format!("{id} is being replaced or removed")));
             }
@@ -507,6 +511,9 @@ fn to_work<R: Runtime>(inner: &Inner<R>, batch: &Batch) -> Result<Vec<(ShardId, 
     works.extend(states.map(|(id, state)| (*id, shards[id].replica, Work::HardState(*state))));
     for (id, change) in &batch.changes {
         let shard = shards.get_mut(id).expect("every shard was just looked up");
+        if shard.discard == Discard::Done {
+            continue;
+        }
         let work = match change {
             &submission::Change::TruncateAfter(index) => {
                 assert!(index >= shard.applied, "an applied entry is never truncated");

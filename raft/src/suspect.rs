@@ -192,7 +192,7 @@ impl fmt::Display for Suspicion {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
             Suspicion::LostWrites => "it may have lost acknowledged entries",
-            Suspicion::NeedsSnapshot => "its state is corrupt",
+            Suspicion::NeedsSnapshot => "its state is corrupt or missing",
         })
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use krita_runtime::{Instant, Notify, Runtime, timeout};
 
-use crate::error::ReadError;
+use crate::error::{ReadError, lacks_descriptors};
 use crate::inner::Inner;
 use crate::segment::{SegmentFile, Segments};
 use crate::types::{SegmentId, ShardId};
@@ -337,6 +337,14 @@ async fn trim<R: Runtime>(inner: &Rc<Inner<R>>, before: Sizes) {
         if let Err(error) = inner.runtime.remove_file(&path).await {
             tracing::warn!(path = %path.display(), %error, "cannot delete an unused segment file");
             return;
+        }
+        // A file system may release the space only once the removal is durable, and a full log creates no file that
+        // would flush the directory.
+        if now.is_disk_low
+            && let Err(error) = inner.runtime.sync_directory(&inner.options.directory).await
+            && !lacks_descriptors(&error)
+        {
+            inner.poison("cannot flush the directory".to_owned(), &error);
         }
     }
 }

@@ -6,7 +6,7 @@ use crate::common::contents::snapshot_item;
 use crate::common::node::*;
 use crate::common::*;
 use bytes::Bytes;
-use krita_engine::{CheckpointMeta, Headroom, Index, LogError, Options, ReplicaId, ShardId, Term};
+use krita_engine::{CheckpointMeta, HardState, Headroom, Index, LogError, Options, ReplicaId, ShardId, Term};
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock, Disk, File, OpenOptions};
 
@@ -420,4 +420,38 @@ fn batch_with_a_truncation_can_be_retried() {
     let (store, shards) = world.open();
     assert_eq!((shards[0].last_index, &shards[0].suspect), (Index(2), &None));
     assert_eq!(store.term_at(SHARD, Index(2)), Some(Term(2)));
+}
+
+#[test]
+fn discard_unblocks_a_completely_full_log_and_keeps_the_vote() {
+    let world = World::new(1);
+    let store = create(&world, unsealed());
+    world.simulation.run_for(Duration::from_secs(1));
+    let disk = world.simulation.disk(world.host);
+    disk.set_capacity(Some(disk.used_bytes()));
+    let voted = HardState { term: Term(3), vote: Some(2), commit: Index(0) };
+    world.run(async move {
+        write_hard_state(&store, SHARD, voted).await;
+        let mut batch = store.batch();
+        for index in 1.. {
+            batch = store.batch();
+            batch.entry(SHARD, entry(index, 1, &[put("a", "1")]));
+            if store.write(&batch).await.is_err() {
+                break;
+            }
+        }
+        store.discard(SHARD, "no space").await.unwrap();
+        store.write(&batch).await.expect("the entry is dropped");
+        assert!(store.get(SHARD, b"a").await.is_err(), "a discarded key must not look absent");
+        assert!(store.clear_suspect(SHARD).await.is_err(), "only a snapshot repairs the shard");
+        assert_eq!(store.scrub(u64::MAX).await, []);
+    });
+    world.simulation.crash(world.host);
+    disk.set_capacity(None);
+    let shard = world.open().1.remove(0);
+    assert!(shard.is_state_corrupt);
+    assert_eq!(
+        (shard.suspect.as_deref(), shard.hard_state, shard.last_index),
+        (Some("no space"), voted, Index(0))
+    );
 }

@@ -85,6 +85,7 @@ impl<R: Runtime> Core<R> {
         });
         self.runtime.spawn(TaskClass::Background, "checkpoint", self.replication.checkpointer.clone().run());
         self.runtime.spawn(TaskClass::Foreground, "disk-space", self.replication.disk_space.clone().run());
+        self.runtime.spawn(TaskClass::Background, "rebuild", self.replication.rebuilder.clone().run());
         self.runtime.spawn(TaskClass::Background, "memory", self.repair.lost_writes.clone().save_positions());
         self.runtime.spawn(TaskClass::Foreground, "history-upkeep", self.history.upkeep.clone().run());
         self.runtime.spawn(TaskClass::Background, "compare", self.repair.divergence.clone().run());

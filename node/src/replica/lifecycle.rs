@@ -151,6 +151,11 @@ impl ReplicaLifecycle {
         !self.is_removing() && !self.is_installing() && self.suspect.is_mark_durable()
     }
 
+    /// Whether the state may be discarded. No other task may be about to replace it, or to store a suspect mark.
+    pub(crate) fn may_discard(&self) -> bool {
+        self.may_apply() && !self.is_installing() && !self.suspect.is_saving()
+    }
+
     pub(super) fn is_installing(&self) -> bool {
         self.sender().is_some()
     }

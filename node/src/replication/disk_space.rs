@@ -2,7 +2,8 @@
 //!
 //! The leader rejects a put before it enters any log, once its own disk, or those of too many followers, have nothing
 //! left beyond the reserve. A full follower alone does not stop its group: it stops acknowledging, and catches up when
-//! it has space again. Reads and deletes always continue.
+//! it has space again. Reads and deletes always continue. `rebuilder` frees the disk of a follower that is too far
+//! behind to receive the deletes.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -41,6 +42,8 @@ pub(crate) struct DiskSpaceMonitor<R: Runtime> {
     peers: Rc<Peers<R>>,
     /// The free space that this core's checkpoints and its largest merge need, as of the last measurement.
     pending_bytes: Cell<u64>,
+    /// Since when every measurement has found the disk full.
+    full_since: Cell<Option<Instant>>,
 }
 
 impl<R: Runtime> DiskSpaceMonitor<R> {
@@ -51,7 +54,24 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         replicas: Rc<ReplicaSet<R>>,
         peers: Rc<Peers<R>>,
     ) -> Self {
-        Self { runtime, node, lifecycle, replicas, peers, pending_bytes: Cell::new(0) }
+        Self {
+            runtime,
+            node,
+            lifecycle,
+            replicas,
+            peers,
+            pending_bytes: Cell::new(0),
+            full_since: Cell::new(None),
+        }
+    }
+
+    /// For how long the node's status has reported a full disk; zero if it does not.
+    pub(crate) fn full_for(&self) -> Duration {
+        self.full_since.get().map_or(Duration::ZERO, |since| self.runtime.now().since(since))
+    }
+
+    pub(crate) fn pending_bytes(&self) -> u64 {
+        self.pending_bytes.get()
     }
 
     /// The error for a write that the leader must not propose because disks are full; `None` if it may.
@@ -74,7 +94,12 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
             true => self.local_space(replica),
             false => self.peers.space_of(node_of(id).0, replica.shard()),
         };
-        let full = blocking_replicas(replica.raft().configuration(), replica.id(), |id| space(id).is_full());
+        // A voter that is down stores nothing either. A put that needed the full one would block all later deletes.
+        let is_down = |id: ReplicaId| id != replica.id() && self.peers.has_stopped_responding(node_of(id).0);
+        let mut full = blocking_replicas(replica.raft().configuration(), replica.id(), |id| {
+            space(id).is_full() || is_down(id)
+        });
+        full.retain(|id| space(*id).is_full());
         if full.is_empty() {
             return None;
         }
@@ -105,14 +130,13 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
     /// Measures free space, reports it to the peers and the logs, and transfers leaderships while the disk is full.
     /// Runs until the core shuts down.
     pub(crate) async fn run(self: Rc<Self>) {
-        let mut was_full = false;
         while !self.lifecycle.is_ending() {
             let space = self.measure().await;
             self.peers.set_own_space(space);
             self.for_each_log(|store| store.set_disk_low(!space.is_ample()));
             self.check_logs();
-            if space.is_full() != was_full {
-                was_full = space.is_full();
+            if space.is_full() != self.full_since.get().is_some() {
+                self.full_since.set(space.is_full().then(|| self.runtime.now()));
                 self.log_change(space);
             }
             if space.is_full() {

@@ -17,6 +17,7 @@ use crate::replication::log_reader::LogReader;
 use crate::replication::membership::ReplicaMembership;
 use crate::replication::metadata::MetadataPublisher;
 use crate::replication::node_removal::NodeRemoval;
+use crate::replication::rebuilder::Rebuilder;
 use crate::replication::snapshot_receiver::SnapshotReceiver;
 use crate::replication::snapshot_sender::SnapshotSender;
 use crate::replication::suspects::SuspectTracker;
@@ -34,6 +35,7 @@ pub(crate) mod log_reader;
 pub(crate) mod membership;
 pub(crate) mod metadata;
 pub(crate) mod node_removal;
+pub(crate) mod rebuilder;
 pub(crate) mod snapshot_receiver;
 pub(crate) mod snapshot_sender;
 pub(crate) mod suspects;
@@ -52,6 +54,7 @@ pub(crate) struct Replication<R: Runtime> {
     pub(crate) membership: Rc<ReplicaMembership<R>>,
     pub(crate) metadata: MetadataPublisher<R>,
     pub(crate) node_removal: Rc<NodeRemoval<R>>,
+    pub(crate) rebuilder: Rc<Rebuilder<R>>,
     pub(crate) snapshot_receiver: Rc<SnapshotReceiver<R>>,
     pub(crate) snapshot_sender: Rc<SnapshotSender<R>>,
     pub(crate) suspects: Rc<SuspectTracker<R>>,
@@ -98,6 +101,7 @@ impl<R: Runtime> Replication<R> {
                 snapshot_sender.clone(),
                 node_removal.clone(),
             ),
+            rebuilder: Rc::new(Rebuilder::new(handles, disk_space.clone(), suspects.clone())),
             disk_space,
             node_removal,
             snapshot_receiver,

@@ -9,14 +9,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use krita_engine::{CheckpointMeta, Deadline, Installer, LogError, ShardId, SnapshotItem, Space};
+use krita_engine::{CheckpointMeta, Deadline, Headroom, Installer, LogError, ShardId, SnapshotItem, Space};
 use krita_node_api::responder::Responder;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{Index, Membership, Position, ReplicaId, SnapshotMeta, Term};
-use krita_runtime::{Instant, Runtime, TaskClass};
+use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 
 use crate::context::ReplicaSet;
 use crate::context::log_writer::engine_hard_state;
@@ -32,6 +32,9 @@ const IDLE_MAX: Duration = Duration::from_secs(25);
 
 /// How often a duplicate chunk checks whether the original has been written.
 const WRITTEN_POLL: Duration = Duration::from_millis(20);
+
+/// On a full disk, a log write that has taken this long is assumed to wait for space.
+const BLOCKED_AFTER: Duration = Duration::from_secs(1);
 
 /// Handles the snapshot requests of other nodes.
 pub(crate) struct SnapshotReceiver<R: Runtime> {
@@ -107,6 +110,7 @@ impl<R: Runtime> SnapshotReceiver<R> {
         let position = Position { index: Index(begin.index), term: Term(begin.index_term) };
         let meta = SnapshotMeta { position, membership };
         self.abort_shards(&[ShardNumber(begin.shard)]);
+        self.check_log(ShardNumber(begin.shard))?;
         if self.incoming.borrow().len() >= INCOMING_MAX {
             return Err(Failure::overloaded(
                 "this core is already receiving the maximum number of snapshots",
@@ -253,7 +257,9 @@ impl<R: Runtime> SnapshotReceiver<R> {
         });
         let flushed = flushed.ok_or_else(closed)?;
         while self.replicas.inspect(shard, |replica| replica.log().has_pending_writes()).unwrap_or(false) {
-            flushed.notified().await;
+            if timeout(&self.runtime, BLOCKED_AFTER, flushed.notified()).await.is_err() {
+                self.check_log(shard).inspect_err(|_| self.abort_install(shard))?;
+            }
         }
         let index = meta.position.index;
         let hard_state = self.replicas.inspect(shard, |replica| replica.hard_state_for_snapshot(index));
@@ -274,6 +280,21 @@ impl<R: Runtime> SnapshotReceiver<R> {
             "installed a snapshot"
         );
         Ok(v1::SnapshotReply { accepted: next_sequence, installed: true })
+    }
+
+    /// Fails if the replica's writes wait for disk space. An installation would wait for them, and meanwhile keep
+    /// `rebuilder` from freeing that space.
+    fn check_log(&self, shard: ShardNumber) -> Result<(), Failure> {
+        let guard = self.replicas.serving();
+        let log = guard.as_ref().and_then(|serving| {
+            let writes = serving.replicas.get(shard)?.log();
+            writes.has_pending_writes().then(|| &serving.logs[writes.position()])
+        });
+        let is_blocked = log.is_some_and(|log| {
+            log.store.headroom() == Headroom::Full
+                && log.current_write_time(self.runtime.now()) >= BLOCKED_AFTER
+        });
+        if is_blocked { Err(Failure::unavailable("the replica's disk is full")) } else { Ok(()) }
     }
 
     fn record_attempt(&self, shard: ShardNumber, error: Option<&LogError>) {

@@ -47,6 +47,9 @@ const CAUGHT_UP_LAG_MAX: u64 = 2_000;
 /// The longest pause before a chunk, so that the receiver does not abort the snapshot as idle.
 const THROTTLE_PAUSE_MAX: Duration = Duration::from_secs(1);
 
+/// The pause after a failed snapshot to a follower that is short of disk space.
+const LOW_SPACE_PAUSE: Duration = Duration::from_secs(2);
+
 /// The most bytes of the encoded state machine in one message.
 const MACHINE_PART_BYTES: usize = 8 << 20;
 
@@ -90,6 +93,9 @@ impl<R: Runtime> SnapshotSender<R> {
         let transfer = self.transfers.begin(shard, to);
         self.runtime.spawn(TaskClass::Background, "send-snapshot", async move {
             let sent = sender.send_checkpoint(&store, transfer).await;
+            if sent.is_err() && !sender.peers.space_of(node_of(to).0, shard).is_ample() {
+                sender.runtime.sleep(LOW_SPACE_PAUSE).await;
+            }
             // A newer transfer has replaced this one, and will report to Raft instead.
             if !sender.transfers.is_newest(transfer) {
                 return;
@@ -159,6 +165,10 @@ impl<R: Runtime> SnapshotSender<R> {
         let node = node_of(to).0;
         if store.checkpoint_meta(ShardId(shard.0)).is_none_or(|meta| meta.applied.0 == 0) {
             store.checkpoint(ShardId(shard.0), fresh).await.map_err(|error| error.to_string())?;
+        } else if self.needs_new_checkpoint(store, transfer)
+            && store.checkpoint(ShardId(shard.0), fresh).await.is_ok()
+        {
+            self.replicas.with_replica(shard, Replica::update_log_start);
         }
         let mut source = store.snapshot_source(ShardId(shard.0)).await.map_err(|error| error.to_string())?;
         let meta = source.meta().clone();
@@ -232,6 +242,17 @@ impl<R: Runtime> SnapshotSender<R> {
             }
         }
         unreachable!("a snapshot ends")
+    }
+
+    /// A suspect follower may have discarded its data for lack of space. An old checkpoint and the log after it would
+    /// fill its disk again, with values that have been deleted since.
+    fn needs_new_checkpoint(&self, store: &Store<R>, Transfer { shard, to, .. }: Transfer) -> bool {
+        let id = ShardId(shard.0);
+        let is_suspect = self.replicas.inspect(shard, |replica| {
+            replica.lifecycle().has_valid_state()
+                && replica.raft().status().followers.iter().any(|it| it.id == to && it.suspect)
+        });
+        store.has_changed_since_checkpoint(id) && is_suspect == Some(true)
     }
 
     /// Sends a chunk, and resends it after connection errors.

@@ -18,6 +18,13 @@ use crate::replica::{Replica, raft_time};
 /// The pause after a mark could not be saved.
 const SAVE_RETRY: Duration = Duration::from_millis(200);
 
+/// What happens to a replica's data when its mark is saved.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Data {
+    Keep,
+    Discard,
+}
+
 /// Takes reports of lost or corrupt data from the other components.
 pub(crate) struct SuspectTracker<R: Runtime> {
     runtime: R,
@@ -69,8 +76,28 @@ impl<R: Runtime> SuspectTracker<R> {
         }
     }
 
+    /// Quarantines a replica, and deletes its state and log in the background. The order of the steps makes that safe:
+    ///
+    /// 1. The replica stops voting, appending and applying. A crash now restarts it with all its data.
+    /// 2. The store records the mark and the deletion atomically.
+    /// 3. Only then does the mark count as durable, which a snapshot must wait for. So the deletion cannot overtake the
+    ///    repair, and hit a replica that counts for quorums again.
+    pub(crate) fn discard(self: &Rc<Self>, replica: &mut Replica<R>, reason: &str) {
+        assert!(replica.lifecycle().may_discard(), "the caller has checked the replica's state");
+        if replica.become_suspect(raft_time(self.runtime.now()), Suspicion::NeedsSnapshot, reason)
+            == Marked::New
+        {
+            self.replicas.mark_dirty(replica);
+            self.spawn_save(replica, Data::Discard);
+        }
+    }
+
     /// Saves the replica's current mark in the background, or clears the stored one if it has none.
     pub(crate) fn save_mark(self: &Rc<Self>, replica: &mut Replica<R>) {
+        self.spawn_save(replica, Data::Keep);
+    }
+
+    fn spawn_save(self: &Rc<Self>, replica: &mut Replica<R>, data: Data) {
         if !replica.lifecycle_mut().suspect.begin_save() {
             return;
         }
@@ -78,7 +105,7 @@ impl<R: Runtime> SuspectTracker<R> {
         let unsaved = &self.peers.unsaved_suspect_marks;
         unsaved.set(unsaved.get() + 1);
         self.runtime.spawn(TaskClass::Foreground, "record-doubt", async move {
-            while !tracker.lifecycle.is_ending() && !tracker.try_save_mark(shard, &store).await {}
+            while !tracker.lifecycle.is_ending() && !tracker.try_save_mark(shard, &store, data).await {}
             let unsaved = &tracker.peers.unsaved_suspect_marks;
             unsaved.set(unsaved.get() - 1);
         });
@@ -86,11 +113,12 @@ impl<R: Runtime> SuspectTracker<R> {
 
     /// Saves the mark once. Returns false if the write failed or the mark changed meanwhile; the caller must then try
     /// again.
-    async fn try_save_mark(&self, shard: ShardNumber, store: &Store<R>) -> bool {
+    async fn try_save_mark(&self, shard: ShardNumber, store: &Store<R>, data: Data) -> bool {
         let mark =
             self.replicas.inspect(shard, |replica| replica.lifecycle().suspect_mark().map(SuspectMark::text));
         let Some(mark) = mark else { return true };
         let saved = match &mark {
+            Some(text) if data == Data::Discard => store.discard(ShardId(shard.0), text).await,
             _ if store.suspect(ShardId(shard.0)) == mark => Ok(()),
             Some(text) => store.mark_suspect(ShardId(shard.0), text).await,
             None => store.clear_suspect(ShardId(shard.0)).await,

@@ -28,6 +28,7 @@ use crate::context::testing::{self, Responses, TestContext};
 use crate::peers::free_space::FreeSpace;
 use crate::replica::applying::Applied;
 use crate::replica::history::WakeOn;
+use crate::replica::install::SnapshotOffer;
 use crate::replica::{Replica, raft_time};
 use crate::replication::metadata::MetadataObserver;
 use crate::replication::node_removal::REMOVED_FILE;
@@ -256,6 +257,24 @@ fn suspect_mark_is_saved() {
         node.settle().await;
         assert_eq!(node.context.store().suspect(ShardId(SHARD.0)).as_deref(), Some("damaged: bad block"));
         assert!(!node.replica(|replica| replica.is_using_store()));
+    });
+}
+
+#[test]
+fn snapshot_cannot_overtake_a_discard() {
+    run(3, async |node| {
+        node.replica(|replica| {
+            node.replication.suspects.discard(replica, "no space");
+            let position = krita_raft::Position { index: Index(9), term: Term(1) };
+            let meta = krita_raft::SnapshotMeta { position, membership: replica.raft().membership().clone() };
+            assert_eq!(replica.begin_install(node.now(), id(2, 0), &meta), SnapshotOffer::Rejected);
+        });
+        node.settle().await;
+        assert!(node.context.store().get(ShardId(SHARD.0), b"k").await.is_err());
+        node.begin_snapshot().await;
+        node.send_chunk(0, Some(0)).await;
+        assert!(node.snapshot_reply().installed);
+        assert!(node.replica(|replica| replica.lifecycle().is_suspect()), "only its leader can heal it");
     });
 }
 

@@ -23,6 +23,8 @@ pub(crate) struct Cluster {
     pub(crate) snapshot_ttl: Cell<Option<Duration>>,
     /// Makes the nodes that start after it is set behave like an earlier release.
     pub(crate) feature_version_max: Cell<Option<u32>>,
+    /// Overrides the default disk reserve on nodes that start after it is set.
+    pub(crate) disk_reserve_bytes: Cell<Option<u64>>,
     random: Random,
 }
 
@@ -69,6 +71,7 @@ impl Cluster {
             nodes: (1..=plan.nodes).map(node).collect(),
             snapshot_ttl: Cell::new(None),
             feature_version_max: Cell::new(None),
+            disk_reserve_bytes: Cell::new(None),
             random: simulation.random(),
         }
     }
@@ -116,6 +119,7 @@ impl Cluster {
         config.checkpoint_after_bytes = self.plan.checkpoint_after_bytes;
         config.block_cache_bytes = self.plan.block_cache_bytes;
         config.value_cache_bytes = self.plan.value_cache_bytes;
+        config.disk_reserve_bytes = self.disk_reserve_bytes.get().unwrap_or(config.disk_reserve_bytes);
         config.snapshot_ttl = self.snapshot_ttl.get().unwrap_or(config.snapshot_ttl);
         config.feature_version_max = self.feature_version_max.get().unwrap_or(config.feature_version_max);
         if self.plan.has_uneven_timeouts {
