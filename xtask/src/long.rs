@@ -13,7 +13,7 @@ use crate::{counts, minimum_rust, nextest, package, planted};
 
 /// The seeded simulations: a name, the arguments of `cargo test`, and the number of seeds that take about a minute on
 /// two cores.
-const SIMULATIONS: [(&str, &[&str], u64); 12] = [
+const SIMULATIONS: [(&str, &[&str], u64); 13] = [
     ("clusters", &["-p", "krita-simulation", "cluster::"], 40),
     ("moves", &["-p", "krita-simulation", "moves::replicas_move"], 20),
     ("contention", &["-p", "krita-simulation", "contention::"], 60),

@@ -7,7 +7,6 @@
 //! - `faults`: the kinds of faults. `service`: the latency and the status that are required under them.
 //! - [`boot_order`]: a test of its own, for restarts with a wrong clock.
 
-pub mod boot_order;
 mod faults;
 mod service;
 

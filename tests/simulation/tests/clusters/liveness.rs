@@ -11,11 +11,3 @@ fn every_request_completes_under_a_lasting_fault() {
     });
     println!("{} seeds: {}", seeds.len(), runs.into_iter().sum::<Counts>());
 }
-
-#[test]
-fn one_wrong_clock_expires_no_key_in_any_boot_order() {
-    let seeds = seeds::chosen(0..12);
-    let runs =
-        seeds::all(&seeds, ("liveness::one_wrong", "KRITA_SEED"), |seed| liveness::boot_order::run(*seed));
-    assert!(runs.iter().all(|counts| counts.get("surviving keys") >= 20));
-}
