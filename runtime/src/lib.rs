@@ -19,6 +19,7 @@
 
 mod backoff;
 mod byte_reader;
+mod names;
 mod rate_limit;
 pub mod sim;
 mod task_failures;

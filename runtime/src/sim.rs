@@ -109,7 +109,7 @@ use crate::{CoreId, TaskClass};
 use host::{Host, ProcessKind};
 use world::World;
 
-pub use control::{DiskControl, NetworkControl};
+pub use control::{DiskControl, NameServer, NetworkControl};
 pub use disk::{SimBuffer, SimFile};
 pub use mesh::SimMesh;
 pub use options::{

@@ -164,7 +164,7 @@ impl Setting {
                 "The rate at which each node sends data to new replicas; 0 is unlimited"
             }
             Self::ReadFallback => "1 allows stale reads when no leader is reachable",
-            Self::Balance => "0 moves replicas only for repairs and on request",
+            Self::Balance => "0 moves replicas and leaders only for repairs and on request",
             Self::HistoryRetainMs => {
                 "How long changes to watched keys are retained, unless a feed asks for longer"
             }

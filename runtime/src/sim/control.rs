@@ -23,7 +23,21 @@ pub struct NetworkControl {
     pub(crate) world: Rc<World>,
 }
 
+/// How a host's name lookups behave. By default they succeed at once.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct NameServer {
+    /// How long each lookup takes.
+    pub delay: Duration,
+    /// Whether it then fails.
+    pub fails: bool,
+}
+
 impl NetworkControl {
+    /// Changes a host's name lookups.
+    pub fn set_name_server(&self, host: HostId, name_server: NameServer) {
+        self.world.host(host).name_server.set(name_server);
+    }
+
     /// Partitions two hosts. Bytes in flight are held until [`Self::heal`]. If they wait too long, the connection
     /// breaks at the sender's end.
     pub fn partition(&self, a: HostId, b: HostId) {

@@ -5,12 +5,14 @@ use std::net::IpAddr;
 use std::rc::Rc;
 
 use super::HostId;
+use super::control::NameServer;
 use super::disk::DiskState;
 use super::executor::Core;
 use super::network::ListenerEntry;
 use super::options::CrashOptions;
 use super::random::{Random, nanoseconds};
 use super::world::World;
+use crate::names::Names;
 use crate::{CoreId, Instant, WallTime};
 
 /// The wall time at which every simulation begins: 2026-01-01 UTC, in milliseconds.
@@ -27,6 +29,9 @@ pub(crate) struct Host {
     pub(crate) processes: RefCell<Vec<Rc<Process>>>,
     pub(crate) listeners: RefCell<Vec<ListenerEntry>>,
     pub(crate) next_port: Cell<u16>,
+    /// They outlive the host's processes, as the file of a real node does.
+    pub(crate) names: Names,
+    pub(crate) name_server: Cell<NameServer>,
     pub(crate) disk: Rc<DiskState>,
     pub(crate) crash_options: Cell<CrashOptions>,
     clock: Cell<HostClock>,
@@ -100,6 +105,8 @@ impl Host {
             processes: RefCell::default(),
             listeners: RefCell::default(),
             next_port: Cell::new(32_768),
+            names: Names::default(),
+            name_server: Cell::default(),
             disk: Rc::new(DiskState::new(random.fork(1), world.options.disk.clone())),
             crash_options: Cell::new(world.options.crash),
             clock: Cell::new(HostClock {

@@ -161,7 +161,21 @@ impl Network for SimRuntime {
 
     async fn connect(&self, address: &str, timeout: Duration) -> io::Result<SimStream> {
         let Inner { world, core, .. } = &*self.inner;
-        Rc::clone(world).connect(Rc::clone(core), address.to_owned(), timeout).await
+        let (host, began) = (&core.process.host, self.now());
+        let target = match host.name_server.get() == super::NameServer::default() {
+            // A lookup that takes no time needs no timer.
+            true => {
+                let target = world.resolve(host, address)?;
+                host.names.record(address, Ok(vec![target]));
+                target
+            }
+            false => {
+                let lookup = host.names.resolve(self, address, || world.start_lookup(host, address));
+                crate::timeout(self, timeout, lookup).await.map_err(|_| io::ErrorKind::TimedOut)??[0]
+            }
+        };
+        let left = timeout.saturating_sub(self.now().since(began));
+        Rc::clone(world).connect(Rc::clone(core), target, left).await
     }
 
     fn detach(&self, stream: SimStream) -> SimHandoff {

@@ -323,11 +323,10 @@ impl World {
     pub(crate) async fn connect(
         self: Rc<Self>,
         core: Rc<Core>,
-        address: String,
+        target: SocketAddr,
         timeout: Duration,
     ) -> io::Result<SimStream> {
         let process = Rc::clone(&core.process);
-        let target = self.resolve(&process.host, &address)?;
         let mut limit = std::pin::pin!(self.sleep(&process.host, timeout));
         let own = target.ip().is_loopback() || target.ip() == process.host.address.get();
         let to = if own { Some(Rc::clone(&process.host)) } else { self.host_at(target.ip()) };
@@ -355,7 +354,17 @@ impl World {
         .await
     }
 
-    fn resolve(&self, from: &Host, address: &str) -> io::Result<SocketAddr> {
+    /// Looks up a name at the host's name server, which may be slow or failing.
+    pub(crate) fn start_lookup(self: &Rc<Self>, host: &Rc<Host>, name: &str) {
+        let (server, host, name) = (host.name_server.get(), Rc::clone(host), name.to_owned());
+        self.after(super::random::nanoseconds(server.delay), move |world| {
+            let answer =
+                if server.fails { Err(io::ErrorKind::TimedOut.into()) } else { world.resolve(&host, &name) };
+            host.names.record(&name, answer.map(|address| vec![address]));
+        });
+    }
+
+    pub(crate) fn resolve(&self, from: &Host, address: &str) -> io::Result<SocketAddr> {
         if let Ok(address) = address.parse() {
             return Ok(address);
         }

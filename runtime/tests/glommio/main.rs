@@ -3,6 +3,7 @@
 #![allow(missing_docs)]
 
 mod event_loop;
+mod hung_core;
 
 use std::cell::{Cell, RefCell};
 use std::fs;

@@ -22,6 +22,7 @@ const BACK: Duration = Duration::from_secs(12);
 pub fn longest_waits(seed: u64) -> Result<Vec<Duration>, String> {
     let mut plan = Plan::draw(&Random::new(seed ^ 0x6661_696c));
     (plan.nodes, plan.shards, plan.cores_max) = (3, SHARDS, 2);
+    plan.has_uneven_timeouts = false;
     let steady = LoadedCluster { world: JoiningCluster::of(seed, &plan), load: Rc::default() };
     // A lost packet could delay an election, and networks inside a data center rarely lose any.
     steady.world.simulation.network().set_loss_chance(0.0);

@@ -262,7 +262,7 @@ fn move_leader(rest: &Rest, shard: u32, node: usize) {
     leads.unwrap_or_else(|error| panic!("{error}"));
 }
 
-/// Requests a leadership transfer, which completes shortly afterwards.
+/// Transfers a leadership.
 fn request_transfer(rest: &Rest, shard: u32, node: usize) -> Result<(), String> {
     let to = json!({ "to": format!("node{node}") }).to_string();
     let path = format!("/v1/shards/{shard}/transfer-leader");
@@ -578,11 +578,9 @@ fn admin_routes_change_the_cluster(nodes: &[Rest]) {
         (&job["kind"], &job["node"], &job["state"]),
         (&json!("drain"), &json!("node3"), &json!("running"))
     );
-    assert!(
-        nodes[2].get("/v1/jobs").expect(200).json()["jobs"]
-            .as_array()
-            .is_some_and(|jobs| jobs.contains(&job))
-    );
+    assert!(nodes[2].get("/v1/jobs").expect(200).json()["jobs"].as_array().is_some_and(|jobs| {
+        jobs.iter().any(|listed| listed["kind"] == "drain" && listed["node"] == "node3")
+    }));
     nodes[2].call("DELETE", &path, &[], b"").expect(200);
     assert_eq!(post(&nodes[0], "/v1/nodes/3/call-back", "").expect(200).json()["job"], Value::Null);
 

@@ -4,7 +4,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -12,11 +12,13 @@ use std::task::{Context, Poll, Waker};
 use bytes::Buf;
 use futures_channel::oneshot;
 use futures_rustls::TlsConnector;
+use futures_util::future::select;
 use futures_util::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use krita_proto::routing::{CORE_DOMAIN, server_name_for_core};
 use krita_proto::v1;
 use krita_runtime::glommio::GlommioRuntime;
-use krita_runtime::{Network, Spawn, TaskClass, timeout};
+use krita_runtime::{Clock, Network, Spawn, TaskClass, timeout};
+use kritaclient::RetryPolicy;
 use kritaclient::core::connection::{Connection, Event, Greeting};
 use kritaclient::core::message::{Request, Response, ServerError};
 use rustls::ClientConfig;
@@ -24,6 +26,9 @@ use rustls_pki_types::ServerName;
 
 use super::CONNECT_TIMEOUT;
 use crate::target::Problem;
+
+/// How many times a link checks for silence within the client library's attempt timeout.
+const SILENCE_CHECKS: u32 = 4;
 
 /// A byte stream, plain or TLS.
 trait Stream: AsyncRead + AsyncWrite + Unpin {}
@@ -42,6 +47,8 @@ struct State {
     /// The callers that wait for a response, by correlation id.
     waiting: BTreeMap<u64, oneshot::Sender<CallResult>>,
     waker: Option<Waker>,
+    /// How many checks in a row have found callers waiting, and no bytes received.
+    silent_checks: u32,
 }
 
 /// Why a connection attempt failed.
@@ -115,10 +122,9 @@ impl Link {
             }
             connection.received(bytes);
         };
-        let state = State { connection, waiting: BTreeMap::new(), waker: None };
+        let state = State { connection, waiting: BTreeMap::new(), waker: None, silent_checks: 0 };
         let link = Rc::new(Self { state: RefCell::new(state), is_open: Cell::new(true) });
-        let driven = link.clone();
-        runtime.spawn(TaskClass::Foreground, "link", async move { driven.drive(stream).await });
+        runtime.spawn(TaskClass::Foreground, "link", link.clone().drive(runtime.clone(), stream));
         Ok((link, reply))
     }
 
@@ -145,14 +151,20 @@ impl Link {
         receiver.await.map_err(|_| Problem::unknown("CONNECTION_LOST"))
     }
 
-    /// Does the I/O until the connection closes, and then fails the pending requests.
-    async fn drive(self: Rc<Self>, mut stream: Box<dyn Stream>) {
-        let mut is_flushed = true;
-        poll_fn(|context| {
+    /// Completes when the server has stopped responding. One timer for the link is cheaper than one for each request.
+    async fn await_silence(&self, runtime: &GlommioRuntime) {
+        while self.state.borrow().silent_checks <= SILENCE_CHECKS {
+            runtime.sleep(RetryPolicy::default().attempt_timeout / SILENCE_CHECKS).await;
             let mut state = self.state.borrow_mut();
-            state.poll(context, &mut stream, &mut is_flushed)
-        })
-        .await;
+            state.silent_checks += u32::from(!state.waiting.is_empty());
+        }
+    }
+
+    /// Does the I/O until the connection closes or falls silent, and then fails the pending requests.
+    async fn drive(self: Rc<Self>, runtime: GlommioRuntime, mut stream: Box<dyn Stream>) {
+        let mut is_flushed = true;
+        let io = poll_fn(|context| self.state.borrow_mut().poll(context, &mut stream, &mut is_flushed));
+        select(io, pin!(self.await_silence(&runtime))).await;
         self.is_open.set(false);
         self.state.borrow_mut().waiting.clear();
     }
@@ -190,6 +202,7 @@ impl State {
                 Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(()),
                 Poll::Ready(Ok(bytes)) => self.connection.received(bytes),
             }
+            self.silent_checks = 0;
             loop {
                 match self.connection.next_event() {
                     Ok(None) => break,

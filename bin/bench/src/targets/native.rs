@@ -193,12 +193,16 @@ impl Native {
             }
             Err(_) => {
                 *group.slots[slot].borrow_mut() = Slot::Empty;
-                // Mark the node as failed, so that the retry goes to another node, which knows the new leader.
-                self.topology.borrow_mut().failed(group.destination.node_number, self.now());
-                self.by_shard.borrow_mut().clear();
+                self.avoid(group);
                 Err(Problem::refused("NOT_CONNECTED"))
             }
         }
+    }
+
+    /// Marks a node as failed, so that the retry goes to another node, which knows the new leader.
+    fn avoid(&self, group: &Group) {
+        self.topology.borrow_mut().failed(group.destination.node_number, self.now());
+        self.by_shard.borrow_mut().clear();
     }
 
     /// Sends a request once, to the leader of its shard, and updates the map from the response.
@@ -209,7 +213,10 @@ impl Native {
         let served_by = match &outcome {
             Ok(Ok(response)) => response.served_by(),
             Ok(Err(error)) => error.message.hint.as_ref(),
-            Err(_) => None,
+            Err(_) => {
+                self.avoid(&group);
+                None
+            }
         };
         if let Some(served_by) = served_by
             && (served_by.node_number != group.destination.node_number

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use krita_runtime::CoreId;
-use krita_runtime::sim::{Latency, Random};
+use krita_runtime::sim::{Latency, NameServer, Random};
 
 use crate::cluster::Cluster;
 use crate::scenario::client::Client;
@@ -36,14 +36,18 @@ pub enum Kind {
     SlowDisk,
     /// No disk operation of a node completes.
     HungDisk,
+    /// The name lookups of all nodes take longer than an attempt to connect, and may then fail.
+    SlowNames,
     /// A node's wall clock is a day ahead or behind.
     WrongClock,
+    /// One node is far from the others from its start, which must not evict it.
+    DistantNode,
     /// All disks are slow, which must evict no node.
     UniformOverload,
 }
 
 /// All kinds.
-pub const KINDS: [Kind; 14] = {
+pub const KINDS: [Kind; 16] = {
     use Kind::*;
     [
         CutLink,
@@ -58,7 +62,9 @@ pub const KINDS: [Kind; 14] = {
         HungCore,
         SlowDisk,
         HungDisk,
+        SlowNames,
         WrongClock,
+        DistantNode,
         UniformOverload,
     ]
 };
@@ -105,14 +111,28 @@ impl Fault {
             HungDisk => Some("stalled"),
             WrongClock => Some("the clock is"),
             // An intermittent link is tried again from time to time.
-            FlappingLink | ResettingLink | UniformOverload => None,
+            FlappingLink | ResettingLink | SlowNames | DistantNode | UniformOverload => None,
         }
     }
 
     /// How late the fault can make the readings of other nodes' clocks.
     pub(super) fn clock_lag_ms(self) -> u64 {
         use Kind::*;
-        if matches!(self.kind, SlowLink | SlowNetwork | SlowNode | SlowCore) { self.delay_ms } else { 0 }
+        if matches!(self.kind, SlowLink | SlowNetwork | SlowNode | SlowCore | DistantNode) {
+            self.delay_ms
+        } else {
+            0
+        }
+    }
+
+    /// Sets up what must be in place before the nodes start.
+    pub(super) fn prepare(self, cluster: &Cluster) {
+        let (network, host) = (cluster.simulation.network(), cluster.nodes[self.node].host);
+        let latency = Some(Latency::millis(self.delay_ms / 8, self.delay_ms / 7));
+        for other in cluster.nodes.iter().filter(|_| self.kind == Kind::DistantNode) {
+            network.set_link_latency(host, other.host, latency);
+            network.set_link_latency(other.host, host, latency);
+        }
     }
 
     /// Keeps the fault in place until `is_repaired` is set.
@@ -128,6 +148,13 @@ impl Fault {
         let latency = Some(Latency::millis(self.delay_ms / 3, self.delay_ms / 2));
         let error_ms = if self.kind == Kind::WrongClock { client.pick(&[DAY_MS, -DAY_MS]) } else { 0 };
         simulation.step_wall_clock(host, error_ms);
+        if self.kind == Kind::SlowNames {
+            let server = NameServer { delay: Duration::from_secs(5), fails: client.random().chance(0.5) };
+            for host in &hosts {
+                network.set_name_server(*host, server);
+                hosts.iter().for_each(|other| _ = network.reset_connections(*host, *other));
+            }
+        }
         while !is_repaired.get() {
             match self.kind {
                 Kind::CutLink | Kind::FlappingLink => network.partition(host, peer),
@@ -143,7 +170,7 @@ impl Fault {
                 Kind::UniformOverload => {
                     hosts.iter().for_each(|host| simulation.disk(*host).slow(TIME_SLICE))
                 }
-                Kind::WrongClock => {}
+                Kind::SlowNames | Kind::WrongClock | Kind::DistantNode => {}
             }
             client.sleep(delay).await;
             if matches!(self.kind, Kind::SlowNode | Kind::SlowCore) {
@@ -161,6 +188,7 @@ impl Fault {
         simulation.disk(host).unhang();
         for other in hosts {
             delay_link(other, None);
+            network.set_name_server(other, NameServer::default());
             simulation.disk(other).slow(Duration::ZERO);
         }
     }

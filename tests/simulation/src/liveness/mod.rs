@@ -4,8 +4,7 @@
 //! scenario's own demands for progress, including a split and a merge, must be met while the fault lasts. It is repaired
 //! only for the comparison of the replicas.
 //!
-//! - `faults`: the kinds of faults. `service`: the latency and the status that are required under them.
-//! - [`boot_order`]: a test of its own, for restarts with a wrong clock.
+//! `faults` has the kinds of faults, and `service` the latency and the status that are required under them.
 
 mod faults;
 mod service;
@@ -42,6 +41,7 @@ pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
     let outcome = trace::listen(&event_log, shown, || {
         let harness = Harness::with_lasting_fault(seed, event_log.clone(), &plan, LastingFault::new(fault));
         let harness = harness.resharded_by(resharder.clone());
+        fault.prepare(&harness.run.cluster);
         match scenario {
             0 => expiry_watch::run_on(harness, Workloads::Both),
             1 => queries::run_on(harness),

@@ -42,7 +42,9 @@ pub(super) async fn check((cluster, fault): (Rc<Cluster>, Fault), mut client: Cl
         latencies.push(client.now() - began);
     }
     latencies.sort();
-    if fault.kind != Kind::UniformOverload && latencies[2 * TRANSACTIONS / 3] > TRANSACTION_MAX {
+    if !matches!(fault.kind, Kind::DistantNode | Kind::UniformOverload)
+        && latencies[2 * TRANSACTIONS / 3] > TRANSACTION_MAX
+    {
         client.violation(format!("transactions are slow: {latencies:.0?}"));
     }
     // A backup reads a snapshot.

@@ -1,4 +1,4 @@
-//! When any node dies, its shards accept writes again within three seconds of virtual time. `processes/kills.rs`
+//! When any node's process dies, its shards accept writes again within 500 ms of virtual time. `processes/kills.rs`
 //! measures the same on real processes.
 
 use std::time::Duration;
@@ -7,7 +7,7 @@ use krita_simulation::failover;
 use krita_tests::seeds;
 
 /// The documented failover time.
-const RESUME_MAX: Duration = Duration::from_secs(3);
+const RESUME_MAX: Duration = Duration::from_millis(500);
 
 #[test]
 fn batch_of_gets_fails_on_a_node_without_a_quorum() {
@@ -15,7 +15,7 @@ fn batch_of_gets_fails_on_a_node_without_a_quorum() {
 }
 
 #[test]
-fn failover_takes_at_most_three_seconds() {
+fn failover_takes_at_most_half_a_second() {
     for seed in seeds::chosen(1..3) {
         let waits = failover::longest_waits(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         println!("seed {seed}: {waits:?}");
