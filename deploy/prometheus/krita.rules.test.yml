@@ -96,6 +96,46 @@ tests:
               summary: 6 shards have been under-replicated for ten minutes
               action: "Do not stop other nodes. Check for a failed node or disk, and run kritactl job list to see which replicas are being rebuilt."
 
+  - name: an impaired node that relapses, and one that recovers
+    interval: 1m
+    input_series:
+      - series: 'krita_node_impaired{job="krita", instance="lasting"}'
+        values: "0 1 1 0 1 1 1 0x4"
+      - series: 'krita_node_impaired{job="krita", instance="brief"}'
+        values: "0 1 1 0x8"
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: KritaNodeImpaired
+      - eval_time: 6m
+        alertname: KritaNodeImpaired
+        exp_alerts:
+          - exp_labels: { severity: page, job: krita, instance: lasting }
+            exp_annotations:
+              summary: lasting is much slower than the other nodes
+              action: "Run kritactl status, which names the slow core or disk. Check the machine's CPU, disk and network. The node leads again by itself once it has recovered."
+      - eval_time: 10m
+        alertname: KritaNodeImpaired
+
+  - name: a link that keeps taking a detour, and one that took it once
+    interval: 1m
+    input_series:
+      - series: 'krita_peer_detours{job="krita", instance="lasting"}'
+        values: "0 2x3 0 1x5 0x4"
+      - series: 'krita_peer_detours{job="krita", instance="brief"}'
+        values: "0 2x3 0x11"
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: KritaLinkDetoured
+      - eval_time: 11m
+        alertname: KritaLinkDetoured
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: krita, instance: lasting }
+            exp_annotations:
+              summary: lasting reaches a peer through a third node
+              action: "Run kritactl status, which names the link. Check the firewall, routes, MTU and packet loss between its two nodes. Until then, do not stop the node that relays it."
+      - eval_time: 15m
+        alertname: KritaLinkDetoured
+
   - name: a background task that keeps failing, and one that has just begun to
     interval: 1m
     input_series:

@@ -23,6 +23,26 @@ groups:
           summary: "Core {{ $labels.core }} of {{ $labels.instance }} does not respond"
           action: "Its connections and replicas make no progress. Check the machine's CPU, swap and kernel log, then restart the node."
 
+      # A node that is slow only while it leads recovers and relapses, so a short gap must not reset the alert.
+      - alert: KritaNodeImpaired
+        expr: max_over_time(krita_node_impaired[2m]) > 0
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.instance }} is much slower than the other nodes"
+          action: "Run kritactl status, which names the slow core or disk. Check the machine's CPU, disk and network. The node leads again by itself once it has recovered."
+
+      # An intermittent link returns to its direct path from time to time.
+      - alert: KritaLinkDetoured
+        expr: max_over_time(krita_peer_detours[2m]) > 0
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }} reaches a peer through a third node"
+          action: "Run kritactl status, which names the link. Check the firewall, routes, MTU and packet loss between its two nodes. Until then, do not stop the node that relays it."
+
       - alert: KritaShardWithoutLeader
         expr: krita_shards_without_leader > 0
         for: 30s
