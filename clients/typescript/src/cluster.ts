@@ -84,6 +84,7 @@ const ATTEMPT_MS_MAX = 600_000;
 /** How long after its own time limit a node may respond. A late error is better than an unknown outcome. */
 const GRACE_MS = 400;
 const DISCOVERY_INTERVAL_MS = 60_000;
+const PROBE_MS_MAX = 1500;
 
 /** The longest wait of one long poll. It bounds the time to notice a node that hangs. */
 const POLL_MS_MAX = 5000;
@@ -118,7 +119,7 @@ export class Cluster {
     this.timeoutMs = milliseconds(timeout, 'timeout');
     this.transport = transport;
     this.options = new OptionChecker(settings);
-    this.#nodes = new Nodes(nodes);
+    this.#nodes = new Nodes(nodes, (node) => this.#isReady(node));
     this.#discovers = discover;
     this.#traceSource = { traceparent: settings.traceparent, tracestate: settings.tracestate };
     if (token && /[^!-~]/.test(token)) throw new ConfigurationError('a token must be ASCII text without spaces');
@@ -281,6 +282,22 @@ export class Cluster {
     this.#greetedAt = performance.now();
   }
 
+  /** Probes a node. An impaired node still serves requests, and reports its state only at `/readyz`. */
+  async #isReady(node: string): Promise<boolean> {
+    if (this.closing.aborted) return false;
+    let exchange: Exchange | undefined;
+    try {
+      exchange = this.transport.send(`${node}/readyz`, { method: 'GET', headers: {} });
+      const status = exchange.response.then((head) => head.bytes().then(() => head.status));
+      const limit = { ms: PROBE_MS_MAX, expired: () => new DeadlineExceeded('no response in time') };
+      // A proxy may not pass this path on, which is no fault of its node.
+      return (await new Call(PROBE_MS_MAX, [this.closing]).race(status, limit)) < 500;
+    } catch {
+      exchange?.cancel();
+      return false;
+    }
+  }
+
   async #awaitSlot(call: Call): Promise<void> {
     let grant!: () => void;
     const granted = new Promise<void>((resolve) => this.#waitingForSlot.add((grant = resolve)));
@@ -302,8 +319,10 @@ export class Cluster {
 
   async #exchange(call: Call, request: Request, headers?: Record<string, string>): Promise<Reply> {
     const { node, exchange, limitMs } = this.#start(call, request, headers);
+    const sentAt = performance.now();
     const complete = exchange.response.then(async (head) => new Reply(node, head, await head.bytes()));
     const reply = await this.#await(call, node, exchange, complete, limitMs);
+    if (request.waitUntil === undefined) this.#nodes.observe(node, performance.now() - sentAt);
     if (reply.head.status < 300) return reply;
     // A proxy's 404 must not pass for a missing key.
     const isFromNode = reply.head.status === 304 || reply.head.header('content-type') === 'application/json';

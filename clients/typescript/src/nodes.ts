@@ -1,11 +1,15 @@
-// The addresses of the cluster, and the choice among them. All requests go to one node until it fails.
+// The addresses of the cluster, and the choice among them. All requests go to one node until it fails, or is slow
+// and not ready. Latency alone moves nothing: only the cluster can tell an impaired node from a distant or busy one.
 
 import { ConfigurationError } from './errors.js';
 
 const DEFAULT_PORT = 8080;
 
-/** How long a node that did not respond is skipped. */
-const DOWN_MS = 5000;
+/** A response that takes this long is a reason to probe its node. */
+const SLOW_MS = 50;
+
+/** The shortest time between two probes of the current node, or of an avoided one. */
+const PROBE_INTERVAL_MS = 2000;
 
 /** @internal Returns the base URL of a URL, a `host:port` or a host. */
 export function baseUrl(address: string, insecure = false, port = DEFAULT_PORT): string {
@@ -26,16 +30,21 @@ export function baseUrl(address: string, insecure = false, port = DEFAULT_PORT):
 /** @internal */
 export class Nodes {
   readonly #seeds: string[];
-  readonly #downUntil = new Map<string, number>();
+  readonly #isReady: (node: string) => Promise<boolean>;
+  /** The nodes that did not respond or were not ready. Only a probe clears one, so that no call waits to find out. */
+  readonly #avoided = new Set<string>();
+  readonly #probedAt = new Map<string, number>();
   #all: string[];
   #current: string;
 
-  constructor(seeds: string[]) {
+  /** `isReady` probes a node, and never rejects. */
+  constructor(seeds: string[], isReady: (node: string) => Promise<boolean>) {
     // A random start spreads many clients over the nodes.
     const first = seeds[Math.floor(Math.random() * seeds.length)];
     if (first === undefined) throw new ConfigurationError('nodes must name at least one node');
     this.#seeds = this.#all = [...new Set(seeds)];
     this.#current = first;
+    this.#isReady = isReady;
   }
 
   get current(): string {
@@ -51,15 +60,50 @@ export class Nodes {
   /** Moves on from a node that could not serve a request, unless another request has already done so. */
   leave(node: string): void {
     if (node !== this.#current) return;
-    const after = this.#all.indexOf(node) + 1;
-    const order = [...this.#all.slice(after), ...this.#all.slice(0, after)];
-    const now = performance.now();
-    this.#current = order.find((other) => (this.#downUntil.get(other) ?? 0) <= now) ?? order[0] ?? node;
+    this.#current = this.#next();
+    this.#probeAvoided();
   }
 
   /** Moves on from a node that did not respond. */
   markDown(node: string): void {
-    this.#downUntil.set(node, performance.now() + DOWN_MS);
+    this.#avoided.add(node);
+    this.#probedAt.set(node, performance.now());
     this.leave(node);
+  }
+
+  /** Records how long a node took to respond. */
+  observe(node: string, latencyMs: number): void {
+    if (latencyMs >= SLOW_MS && node === this.#current && this.#mayProbe(node)) void this.#leaveIfNotReady(node);
+  }
+
+  async #leaveIfNotReady(node: string): Promise<void> {
+    if ((await this.#probe(node)) || node !== this.#current) return;
+    this.#probeAvoided();
+    // A slow node is better than an address that this client cannot reach.
+    const next = this.#next();
+    if (!this.#avoided.has(next) && (await this.#probe(next)) && node === this.#current) this.#current = next;
+  }
+
+  /** The next node in turn. It is an avoided one only if all are. */
+  #next(): string {
+    const after = this.#all.indexOf(this.#current) + 1;
+    const order = [...this.#all.slice(after), ...this.#all.slice(0, after)];
+    return order.find((node) => !this.#avoided.has(node)) ?? order[0] ?? this.#current;
+  }
+
+  #probeAvoided(): void {
+    for (const node of this.#all) if (this.#avoided.has(node) && this.#mayProbe(node)) void this.#probe(node);
+  }
+
+  #mayProbe(node: string): boolean {
+    return this.#all.length > 1 && performance.now() - (this.#probedAt.get(node) ?? -Infinity) >= PROBE_INTERVAL_MS;
+  }
+
+  async #probe(node: string): Promise<boolean> {
+    this.#probedAt.set(node, performance.now());
+    const isReady = await this.#isReady(node);
+    if (isReady) this.#avoided.delete(node);
+    else this.#avoided.add(node);
+    return isReady;
   }
 }

@@ -1,0 +1,116 @@
+// The choice of a node, against a mock cluster with a mock clock.
+
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+import { setImmediate as nextTurn } from 'node:timers/promises';
+
+import { PACKAGE, range } from './support.js';
+
+const { Cluster } = await import(`${PACKAGE}/dist/cluster.js`);
+
+const IMPAIRED = { latencyMs: 300, readyz: 503 };
+
+/** Connects to node `a`. A test may change `nodes` at any time. The path `/lost` is unavailable on all of them. */
+async function connect(t, nodes) {
+  let now = 0;
+  t.mock.method(performance, 'now', () => now);
+  t.mock.timers.enable({ apis: ['setTimeout'] });
+  const [probed, canceled] = [[], []];
+  const members = Object.keys(nodes).map((address) => ({ address }));
+  const reply = (status, body) => ({ status, header() {}, bytes: async () => Buffer.from(JSON.stringify(body)) });
+  async function respond({ hostname, pathname }) {
+    const { latencyMs = 1, readyz = 200, isDown } = nodes[hostname];
+    if (pathname === '/readyz') probed.push(hostname);
+    if (isDown) throw new Error('refused');
+    if (pathname === '/readyz') return readyz === 'hangs' ? new Promise(() => {}) : reply(readyz, {});
+    if (pathname === '/v1/cluster') return reply(200, { cluster_name: 'mock', log_time_ms: 1, members });
+    await nextTurn();
+    now += latencyMs;
+    return pathname === '/lost' ? reply(503, { error: { name: 'UNAVAILABLE', message: '' } }) : reply(200, hostname);
+  }
+  const send = (url) => ({ response: respond(new URL(url)), mayBeSent: () => true, cancel: () => canceled.push(url) });
+  const cluster = new Cluster({ nodes: ['http://a:8080'], transport: { send, close() {} }, discover: true });
+  await cluster.run({}, (call) => cluster.ready(call));
+
+  /** Makes attempts in sequence, and returns the node that served each, or `-` for a failure. */
+  async function attempts(count, request) {
+    let served = '';
+    while (served.length < count) {
+      const attempt = cluster.run({}, (call) => cluster.attempt(call, { method: 'GET', path: '/key', ...request }));
+      served += await attempt.then((reply) => reply.json()).catch(() => '-');
+      await nextTurn();
+    }
+    return served;
+  }
+  const advance = (ms) => ((now += ms), t.mock.timers.tick(ms), nextTurn());
+  return { cluster, attempts, advance, probed, canceled };
+}
+
+test('the client leaves an impaired node', async (t) => {
+  const { attempts } = await connect(t, { a: IMPAIRED, b: {} });
+  assert.equal(await attempts(3), 'abb');
+});
+
+test('the client leaves a slow node whose probe hangs', async (t) => {
+  const { attempts, advance } = await connect(t, { a: { ...IMPAIRED, readyz: 'hangs' }, b: {} });
+  assert.equal(await attempts(1), 'a');
+  await advance(1500);
+  assert.equal(await attempts(1), 'b');
+});
+
+for (const readyz of [200, 404]) {
+  test(`a distant node whose probe returns ${readyz} is kept, and rarely probed`, async (t) => {
+    const { attempts, probed } = await connect(t, { a: { latencyMs: 300, readyz }, b: {} });
+    assert.match(await attempts(10), /^a+$/);
+    assert.deepEqual(probed, ['a', 'a']);
+  });
+}
+
+test('quick responses and long polls cause no probe', async (t) => {
+  const nodes = { a: {}, b: {} };
+  const { attempts, probed } = await connect(t, nodes);
+  await attempts(3);
+  nodes.a = { latencyMs: 1000 };
+  await attempts(3, { waitUntil: Infinity });
+  assert.deepEqual(probed, []);
+});
+
+test('the only node is not probed', async (t) => {
+  const { attempts, probed } = await connect(t, { a: IMPAIRED });
+  assert.deepEqual([await attempts(2), probed], ['aa', []]);
+});
+
+test('an impaired node is kept until another is ready', async (t) => {
+  const nodes = { a: IMPAIRED, b: { isDown: true }, c: IMPAIRED };
+  const { attempts } = await connect(t, nodes);
+  assert.match(await attempts(20), /^a+$/);
+  nodes.c = {};
+  assert.match(await attempts(20), /^a+c+$/);
+});
+
+test('errors of a lost shard send no calls to a dead node until it is back', async (t) => {
+  const nodes = { a: {}, b: { isDown: true } };
+  const { attempts, advance } = await connect(t, nodes);
+  const afterError = async () => (await advance(6000), await attempts(1, { path: '/lost' }), attempts(1));
+  assert.equal(await afterError(), '-');
+  for (const round of range(3)) assert.equal(await afterError(), 'a', `round ${round}`);
+  nodes.b = {};
+  assert.deepEqual([await afterError(), await afterError()], ['a', 'b']);
+});
+
+test('nodes are tried in turn once all have failed', async (t) => {
+  const nodes = { a: {}, b: { isDown: true } };
+  const { attempts } = await connect(t, nodes);
+  nodes.a = { isDown: true };
+  assert.equal(await attempts(2), '--');
+  nodes.b = { readyz: 503 };
+  assert.equal(await attempts(3), '-bb');
+});
+
+test('close cancels a probe, and starts no other', async (t) => {
+  const { cluster, attempts, probed, canceled } = await connect(t, { a: { ...IMPAIRED, readyz: 'hangs' }, b: {} });
+  await attempts(1);
+  await cluster.close();
+  await nextTurn();
+  assert.deepEqual([probed, canceled], [['a'], ['http://a:8080/readyz']]);
+});
