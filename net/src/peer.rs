@@ -40,7 +40,8 @@ use crate::waiting::Waiters;
 /// A connection that has lasted this long resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 
-/// How long the responses on a replaced connection are still awaited, if its path was faulty and if it was not.
+/// How long a replaced connection may go without a response before it is closed, if its path was faulty and if it was
+/// not.
 const DRAIN_FAULTY: Duration = Duration::from_millis(250);
 const DRAIN_HEALTHY: Duration = Duration::from_secs(5);
 
@@ -444,13 +445,17 @@ impl<R: NetRuntime> Inner<R> {
         let problem = loop {
             let Opened { connection, reply, detour } = opened;
             let boot_id = reply.node.as_ref().map_or(0, |node| node.boot_id);
+            if paths.on_connected(boot_id) {
+                // The backoff of the previous process must not delay the detection of this one's crash.
+                *failures = 0;
+            }
             let (receiver, sender) = connection.split();
             self.connected(sender, reply, detour.as_ref());
             let answers = Box::pin(self.clone().receive_answers(receiver));
             match select(answers, pin!(self.supervise(paths, detour.as_ref()))).await {
                 Either::Left((problem, _)) => {
                     if detour.is_none() {
-                        paths.on_lost(boot_id, self.runtime.now().since(connected_at));
+                        paths.on_lost(self.runtime.now().since(connected_at));
                     }
                     break problem;
                 }
@@ -497,7 +502,15 @@ impl<R: NetRuntime> Inner<R> {
         // The caller installs the new connection before it yields, so all lower ids belong to earlier ones.
         let (link, first_new) = (self.clone(), self.next_correlation.get());
         self.runtime.spawn(TaskClass::Foreground, "peer-link-drain", async move {
-            let _ = timeout(&link.runtime, limit, answers).await;
+            let (mut answers, pending) =
+                (pin!(answers), || link.awaiting.borrow().range(..first_new).count());
+            let mut before = usize::MAX;
+            while pending() < before {
+                before = pending();
+                if timeout(&link.runtime, limit, &mut answers).await.is_ok() {
+                    break;
+                }
+            }
             // A request whose channel is dropped fails as lost.
             link.awaiting.borrow_mut().retain(|correlation, _| *correlation >= first_new);
         });

@@ -389,6 +389,16 @@ impl<P: Payload> Raft<P> {
         }
     }
 
+    /// Asks the best follower to campaign, and steps down without waiting for it to catch up. Unlike a transfer, this
+    /// may discard uncommitted entries, but it also works if this replica can barely send.
+    pub fn abdicate(&mut self, now: Time) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.hand_over(&mut self.core);
+        }
+        // The message leaves only with the next `Ready`, so the lease ends before the follower campaigns.
+        self.step_down(now);
+    }
+
     /// Reports that this replica's data is corrupt or lost. The replica does not count towards quorums until a leader
     /// has healed it ([`Change::Healed`](crate::Change::Healed)). If it leads, it asks its best follower to campaign
     /// and steps down. The driver must persist the suspicion before it starts to install a snapshot; see

@@ -29,6 +29,7 @@ const CATEGORIES = {
   schema: { title: 'Indexes and feeds', icon: 'indexes' },
   backup: { title: 'Backups and restores', icon: 'backups' },
   upgrade: { title: 'Upgrades', icon: 'upgrades' },
+  leadership: { title: 'Pinned leaders', icon: 'shards' },
 };
 
 /**

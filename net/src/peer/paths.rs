@@ -38,6 +38,10 @@ const TRIAL_ROUNDS: usize = 8;
 const TRIAL_PADDING: &[u8] = &[0; 4096];
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The padding with which an abandoned path is tested. That path is idle, so only a large exchange reveals a lack of
+/// bandwidth.
+const TEST_PADDING: &[u8] = &[0; 32 << 10];
+
 /// The preferred path loses a trial only if it takes twice as long as the other, plus this.
 const MARGIN: Duration = Duration::from_millis(100);
 
@@ -82,26 +86,35 @@ pub(super) struct Paths<'a, R> {
     turn: Cell<u64>,
     recent_detours: Cell<u32>,
     returned_at: Cell<Instant>,
-    /// The boot ID of the peer's process, and how many direct connections to it in a row were short-lived.
-    short_lives: Cell<(u64, u32)>,
+    /// Identifies the peer's process.
+    boot_id: Cell<u64>,
+    /// How many direct connections to that process in a row were short-lived.
+    short_lives: Cell<u32>,
 }
 
 impl<'a, R: NetRuntime> Paths<'a, R> {
     pub(super) fn new(runtime: &'a R, options: &'a PeerOptions) -> Self {
-        let (turn, recent_detours, returned_at, short_lives) = Default::default();
-        Self { runtime, options, turn, recent_detours, returned_at, short_lives }
+        let (turn, recent_detours, returned_at, boot_id, short_lives) = Default::default();
+        Self { runtime, options, turn, recent_detours, returned_at, boot_id, short_lives }
+    }
+
+    /// Records a new connection. Returns whether it is the first to this process of the peer.
+    pub(super) fn on_connected(&self, boot_id: u64) -> bool {
+        let is_first = self.boot_id.replace(boot_id) != boot_id;
+        if is_first {
+            self.short_lives.set(0);
+        }
+        is_first
     }
 
     /// Records the loss of a direct connection.
-    pub(super) fn on_lost(&self, boot_id: u64, lasted: Duration) {
-        let (known, count) = self.short_lives.get();
-        let earlier = if known == boot_id { count } else { 0 };
-        self.short_lives.set((boot_id, if lasted < STABLE_AFTER { earlier + 1 } else { 0 }));
+    pub(super) fn on_lost(&self, lasted: Duration) {
+        self.short_lives.update(|count| if lasted < STABLE_AFTER { count + 1 } else { 0 });
     }
 
     /// Connects after this many consecutive failures. The error is that of the direct path.
     pub(super) async fn connect(&self, failures: u32) -> Result<Opened<R>, String> {
-        if self.short_lives.get().1 >= SHORT_LIVES_MAX
+        if self.short_lives.get() >= SHORT_LIVES_MAX
             && let Some(opened) = self.open_detour().await
         {
             self.short_lives.take();
@@ -179,11 +192,14 @@ impl<'a, R: NetRuntime> Paths<'a, R> {
         loop {
             self.runtime.sleep(TEST_INTERVAL).await;
             let began = self.runtime.now();
-            let direct = self.exercise(None).await;
+            let direct = self.exercise(None, TEST_PADDING).await;
             let lead = self.runtime.now().since(began).saturating_sub(MARGIN) / 2;
             let is_outrun = direct.is_some()
                 && !lead.is_zero()
-                && matches!(timeout(self.runtime, lead, self.exercise(Some(detour))).await, Ok(Some(_)));
+                && matches!(
+                    timeout(self.runtime, lead, self.exercise(Some(detour), TEST_PADDING)).await,
+                    Ok(Some(_))
+                );
             let now = self.runtime.now();
             match direct.filter(|_| !is_outrun) {
                 None => good_since = now,
@@ -199,7 +215,9 @@ impl<'a, R: NetRuntime> Paths<'a, R> {
     /// Runs a trial. Returns the connection on the path `other` if it wins clearly.
     async fn challenge(&self, current: Option<&Detour>, other: Option<&Detour>) -> Option<Opened<R>> {
         let began = self.runtime.now();
-        match select(pin!(self.exercise(current)), pin!(self.exercise(other))).await {
+        match select(pin!(self.exercise(current, TRIAL_PADDING)), pin!(self.exercise(other, TRIAL_PADDING)))
+            .await
+        {
             Either::Left((Some(_), _)) | Either::Right((None, _)) => None,
             Either::Left((None, other)) => other.await,
             Either::Right((Some(other), current)) => {
@@ -210,8 +228,8 @@ impl<'a, R: NetRuntime> Paths<'a, R> {
     }
 
     /// Opens a connection, and runs the exchange of a trial on it.
-    async fn exercise(&self, detour: Option<&Detour>) -> Option<Opened<R>> {
-        let probe = v1::Probe { slow: false, padding: Bytes::from_static(TRIAL_PADDING) };
+    async fn exercise(&self, detour: Option<&Detour>, padding: &'static [u8]) -> Option<Opened<R>> {
+        let probe = v1::Probe { slow: false, padding: Bytes::from_static(padding) };
         let exchange = async {
             let mut opened = self.open(detour).await.ok()?;
             for _ in 0..TRIAL_ROUNDS {

@@ -20,7 +20,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const INTERVAL_WAITING: Duration = Duration::from_secs(2);
 
 /// A probe is late if it takes this much longer than twice the connection's fastest.
-const LATE_AFTER: Duration = Duration::from_millis(30);
+const LATE_AFTER: Duration = Duration::from_millis(15);
 
 /// A link is stalled if a probe takes this long. The alarm repeats at doubling intervals.
 const STALLED_AFTER: Duration = Duration::from_millis(400);
@@ -34,7 +34,7 @@ pub(super) async fn run<R: NetRuntime, T>(
     alarms: &Alarms,
 ) -> T {
     let (runtime, traffic) = (&link.inner.runtime, &link.inner.traffic);
-    let mut fastest: Option<Duration> = None;
+    let (mut fastest, mut count) = (Duration::MAX, 0_u64);
     loop {
         match link.has_pending_requests() {
             true => _ = timeout(runtime, INTERVAL_WAITING, traffic.notified()).await,
@@ -62,10 +62,11 @@ pub(super) async fn run<R: NetRuntime, T>(
             Err(_) => continue,
         };
         let round_trip = runtime.now().since(began);
-        if round_trip > 2 * fastest.unwrap_or_default() + LATE_AFTER {
+        (fastest, count) = (fastest.min(round_trip), count + 1);
+        // A path may have been slow from the start. It is questioned ever more rarely, because it may just be long.
+        if round_trip > 2 * fastest + LATE_AFTER || (fastest > LATE_AFTER && count.is_power_of_two()) {
             alarms.late.notify();
         }
-        fastest = Some(fastest.map_or(round_trip, |fastest| fastest.min(round_trip)));
         supervisor.on_probed(round_trip, &reply);
     }
 }

@@ -111,7 +111,7 @@ const fn integer(min: u64, max: u64, unit: &'static str) -> Kind {
 
 /// Every key, in the order of the documentation.
 #[rustfmt::skip]
-pub const KEYS: [Key; 52] = [
+pub const KEYS: [Key; 53] = [
     key("cluster_name", Kind::Name, None,
         "Name of the cluster. Nodes and clients that use a different name are rejected."),
     key("node_id", Kind::Name, None,
@@ -166,9 +166,12 @@ pub const KEYS: [Key; 52] = [
          Changes have no effect after the cluster is formed."),
     key("election_timeout_ms", integer(100, 60_000, "milliseconds"), Some("750"),
         "Raft election timeout. A follower starts an election after a random time between this value and twice this \
-         value without a message from the leader."),
+         value without a message from the leader, or sooner if the leader refuses connections."),
     key("heartbeat_interval_ms", integer(10, 10_000, "milliseconds"), Some("100"),
         "Interval between Raft heartbeats. It must be at most half of election_timeout_ms."),
+    key("evict_when_slow", Kind::Boolean, Some("true"),
+        "Transfer this node's leaderships and fail /readyz while its peers find it much slower than the others. Set it \
+         to false on a node whose hardware is slower by design."),
     key("leader_lease", Kind::Boolean, Some("true"),
         "Let a leader serve reads locally while it holds a lease from a quorum. false: every read is confirmed with a \
          quorum."),

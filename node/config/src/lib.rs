@@ -90,6 +90,8 @@ pub struct Config {
     pub heartbeat_interval: Duration,
     /// Whether a leader may serve reads locally while it holds a lease; see [`Config::lease`].
     pub leader_lease: bool,
+    /// Whether the node becomes impaired when its peers find it slow.
+    pub evict_when_slow: bool,
     /// The maximum difference between two nodes' clock rates, in percent; see [`Config::clock_drift_max`].
     pub max_clock_drift_percent: u32,
     /// The configured duration of a lease; `None` = `election_timeout` minus twice the drift.
@@ -397,6 +399,7 @@ fn assemble(values: &Values<'_>, errors: &mut Errors<'_>, warnings: &mut Vec<Str
         election_timeout: values.milliseconds("election_timeout_ms"),
         heartbeat_interval: values.milliseconds("heartbeat_interval_ms"),
         leader_lease: values.boolean("leader_lease"),
+        evict_when_slow: values.boolean("evict_when_slow"),
         max_clock_drift_percent: values.number_u32("max_clock_drift_percent"),
         leader_lease_duration: values
             .optional("leader_lease_ms")

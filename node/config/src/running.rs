@@ -3,7 +3,7 @@
 use super::Config;
 
 /// The keys that take effect without a restart. `docs/reference/configuration.md` marks them.
-pub const RUNNING: [&str; 29] = [
+pub const RUNNING: [&str; 30] = [
     "tls_cert_path",
     "token",
     "token_sha256",
@@ -15,6 +15,7 @@ pub const RUNNING: [&str; 29] = [
     "scrub_bytes_per_second",
     "election_timeout_ms",
     "heartbeat_interval_ms",
+    "evict_when_slow",
     "leader_lease",
     "leader_lease_ms",
     "max_clock_drift_percent",
@@ -75,6 +76,7 @@ impl Config {
             election_timeout,
             heartbeat_interval,
             leader_lease,
+            evict_when_slow,
             max_clock_drift_percent,
             leader_lease_duration,
             segment_bytes,
@@ -113,6 +115,7 @@ impl Config {
             ("scrub_bytes_per_second", self.scrub_bytes_per_second != *scrub_bytes_per_second),
             ("election_timeout_ms", self.election_timeout != *election_timeout),
             ("heartbeat_interval_ms", self.heartbeat_interval != *heartbeat_interval),
+            ("evict_when_slow", self.evict_when_slow != *evict_when_slow),
             ("leader_lease", self.leader_lease != *leader_lease),
             ("leader_lease_ms", self.leader_lease_duration != *leader_lease_duration),
             ("max_clock_drift_percent", self.max_clock_drift_percent != *max_clock_drift_percent),
@@ -184,6 +187,7 @@ impl Config {
             election_timeout: *election_timeout,
             heartbeat_interval: *heartbeat_interval,
             leader_lease: *leader_lease,
+            evict_when_slow: *evict_when_slow,
             leader_lease_duration: *leader_lease_duration,
             max_clock_drift_percent: *max_clock_drift_percent,
             request_timeout: *request_timeout,

@@ -240,8 +240,7 @@ impl MetaChange {
                         format!("cannot transfer leadership to node {node}: it is down; start it first");
                     return Err(Failure::invalid(message));
                 }
-                let command = Command::PinLeader { shard: *number, expected: shard.version, replica };
-                Ok((shard.preferred_leader != replica).then_some(command))
+                Ok(crate::planner::pins::command(state, *number, replica))
             }
             Self::Describe(node) => {
                 let mut members = state.members();

@@ -98,6 +98,18 @@ pub enum Command {
         /// The new preferred leader.
         replica: ReplicaId,
     },
+    /// Like [`Self::PinLeader`], for the current preferred leader. Replicas drop the event of a command that changes
+    /// nothing, so it is logged as a [`Self::SetSetting`] that rewrites `balance`.
+    KeepLeader {
+        /// The shard.
+        shard: ShardNumber,
+        /// Its preferred leader.
+        replica: ReplicaId,
+        /// The setting's value.
+        balance: u64,
+        /// The setting's expected version.
+        expected: Version,
+    },
     /// Sets a shard's preferred leader.
     PreferLeader {
         /// The shard.
@@ -312,6 +324,7 @@ impl Command {
             | Self::RecordConfiguration { .. }
             | Self::PreferLeader { .. }
             | Self::PinLeader { .. }
+            | Self::KeepLeader { .. }
             | Self::ReportProgress { .. }
             | Self::CancelJob { .. }
             | Self::FinishJob { .. } => 1,

@@ -188,6 +188,9 @@ impl MetaState {
             Command::SetSetting { setting, value, expected } => {
                 self.set_setting(at, *setting, *value, *expected)
             }
+            Command::KeepLeader { balance, expected, .. } => {
+                self.set_setting(at, Setting::Balance, *balance, *expected)
+            }
             Command::RaiseFeature { to, expected } => self.raise_feature(at, *to, *expected),
             Command::StartChange(start) => self.start_change(at, start),
             Command::RecordConfiguration { shard, configuration_index, replicas } => {

@@ -105,6 +105,9 @@ fn to_wire(command: &Command) -> Wire {
         Command::SetSetting { setting, value, expected } => {
             Wire::SetSetting(v1::MetaSetSetting { setting: setting.number(), value, expected: expected.0 })
         }
+        Command::KeepLeader { balance: value, expected, .. } => {
+            to_wire(&Command::SetSetting { setting: Setting::Balance, value, expected })
+        }
         Command::RaiseFeature { to, expected } => {
             Wire::RaiseFeature(v1::MetaRaiseFeature { to, expected: expected.0 })
         }

@@ -134,12 +134,16 @@ impl<R: Runtime> State<R> {
                 let (node, core) = (peer.node_number, peer.core);
                 match link.connection.state().via_node {
                     None => tracing::debug!(node, core, "connected"),
-                    Some(via) => tracing::warn!(
-                        node,
-                        core,
-                        via,
-                        "the direct path is faulty; connected through another node"
-                    ),
+                    Some(via) => {
+                        tracing::warn!(
+                            node,
+                            core,
+                            via,
+                            "the direct path is faulty; connected through another node"
+                        );
+                        // An idle link to that node would notice the fault only by losing a request.
+                        self.links.of_node(node).for_each(|(_, link)| link.connection.request_probe());
+                    }
                 }
                 self.is_removal_reported |= reply.removed;
                 let directory = Directory::new(Handshake { reply: Arc::new(*reply), at: now });

@@ -10,6 +10,8 @@ use krita_node_api::topology::view::{Standing, View};
 use krita_node_meta::NodeNumber;
 use krita_node_meta::identity::Member;
 
+use crate::peers::health::Zone;
+
 /// Combines the member list of shard 0 with the view of gossip.
 #[derive(Default)]
 pub(super) struct Members {
@@ -74,10 +76,14 @@ impl Members {
         self.unhealthy.contains(&node_number)
     }
 
-    /// Whether the member is in this zone.
-    pub(super) fn is_in_zone(&self, node_number: u32, zone: &str) -> bool {
+    /// Compares the member's zone with this node's.
+    pub(super) fn zone_of(&self, node_number: u32, own: &str) -> Zone {
         let member = self.cluster.as_ref().and_then(|cluster| cluster.state.member(NodeNumber(node_number)));
-        member.is_some_and(|member| member.node.zone == zone)
+        match member.is_some_and(|member| member.node.zone == own) {
+            true if own.is_empty() => Zone::Unknown,
+            true => Zone::Same,
+            false => Zone::Other,
+        }
     }
 
     /// Returns whether a member's address has changed.

@@ -74,11 +74,16 @@ impl<R: Runtime> Peers<R> {
     /// Ends a period of [`Health`](super::health::Health), and requests the probes that the next one needs.
     pub(crate) fn assess_health(&self, now: Instant) {
         let state = self.state.borrow();
-        if self.health.assess(now, |node| !state.members.is_in_zone(node, &self.input.config.zone)) {
+        if self.health.assess(now, |node| state.members.zone_of(node, &self.input.config.zone)) {
             // An evicted node may get no traffic, and a suspected one must be compared with others.
             let kept = state.links.iter().filter(|(_, link)| link.is_kept());
             kept.for_each(|(_, link)| link.connection.request_probe());
         }
+    }
+
+    /// The node through which this core reaches another, if any link to that one takes a detour.
+    pub(crate) fn relay_to(&self, node_number: u32) -> Option<u32> {
+        self.state.borrow().links.of_node(node_number).find_map(|(_, link)| link.connection.state().via_node)
     }
 
     /// The members that this core reaches through another, each with that other member.

@@ -5,12 +5,18 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use krita_net::tunnel::Detour;
-use krita_net::{ConnectOptions, Supervisor};
+use krita_net::{ConnectOptions, LinkState, Supervisor};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use crate::peers::health::Health;
 use crate::peers::{PeerCore, State};
+
+/// A node whose keep-alive is this late may be behind the same fault as the peer.
+const LATE_AFTER: Duration = Duration::from_millis(250);
+
+/// The first half of each cycle of turns considers only the nodes that this core reaches well.
+const TURNS_PER_CYCLE: u64 = 14;
 
 pub(super) struct LinkSupervisor<R: Runtime> {
     pub(super) runtime: R,
@@ -32,6 +38,19 @@ impl<R: Runtime> Supervisor for LinkSupervisor<R> {
         }
         let mut nodes = state.members.others().to_vec();
         nodes.retain(|node| *node != to_node && !state.members.is_down(*node));
+        let is_good = |node: &u32| {
+            let is_direct = |link: LinkState| link.connected && link.via_node.is_none();
+            !self.health.is_impaired(*node)
+                && state.links.of_node(*node).all(|(_, link)| is_direct(link.connection.state()))
+                && state
+                    .contacts
+                    .of_node(*node)
+                    .all(|contact| !contact.is_late(self.runtime.now(), LATE_AFTER))
+        };
+        // This core cannot see the second hop, so it eventually tries every node.
+        if nodes.iter().any(is_good) && turn % TURNS_PER_CYCLE < TURNS_PER_CYCLE / 2 {
+            nodes.retain(is_good);
+        }
         // Different links start at different nodes and cores, which spreads the tunnels.
         let turn = turn + u64::from(self.runtime.core().0) + u64::from(self.peer.core);
         let via_node = nodes[turn.checked_rem(nodes.len() as u64)? as usize];

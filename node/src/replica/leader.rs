@@ -105,7 +105,7 @@ impl<R: Runtime> Replica<R> {
             )));
         }
         let (applied, owned, log_time) = (state.applied, &state.source.owned, &mut state.log_time);
-        Ok(LedHistory { leader, group, machine, applied, owned, log_time })
+        Ok(LedHistory { leader, group, machine, applied, owned, log_time, clock: state.source.clock.get() })
     }
 
     pub(super) fn become_leader(&mut self, term: Term, now: Instant) {

@@ -92,7 +92,17 @@ pub(crate) fn copies<R: Runtime>(
         status.followers.iter().filter(|follower| is_current(follower)).map(|it| it.id).collect();
     let configuration = replica.raft().configuration();
     let wanted = wanted(cluster, replica.shard(), configuration);
-    Some(Copies::of(configuration, wanted, |id| id == replica.id() || current.contains(&id)))
+    let is_current = |id| id == replica.id() || current.contains(&id);
+    let mut copies = Copies::of(configuration, wanted, is_current);
+    // A voter that is reached through another node may be lost with that node.
+    let relay_of = |id| peers.relay_to(node_of(id).0);
+    for relay in configuration.all_voters().filter_map(relay_of) {
+        let remains = |id| is_current(id) && node_of(id).0 != relay && relay_of(id) != Some(relay);
+        if !configuration.is_quorum(remains) && !copies.needed_nodes.contains(&relay) {
+            copies.needed_nodes.push(relay);
+        }
+    }
+    Some(copies)
 }
 
 /// How many of the shards that this core leads have fewer copies than they should.

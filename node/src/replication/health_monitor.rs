@@ -5,7 +5,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::{Lifecycle, LocalNode};
+use krita_node_api::context::{Lifecycle, LocalNode, RunningConfig};
 use krita_node_base::pulses::Pulse;
 use krita_runtime::{CoreId, Instant, Runtime};
 
@@ -25,6 +25,7 @@ const MISSED_PULSES_MAX: u32 = 4;
 pub(crate) struct HealthMonitor<R: Runtime> {
     runtime: R,
     node: Rc<LocalNode>,
+    running: Rc<RunningConfig>,
     lifecycle: Rc<Lifecycle>,
     replicas: Rc<ReplicaSet<R>>,
     peers: Rc<Peers<R>>,
@@ -41,6 +42,7 @@ impl<R: Runtime> HealthMonitor<R> {
         Self {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),
+            running: handles.running.clone(),
             lifecycle: handles.lifecycle.clone(),
             replicas: handles.replicas.clone(),
             peers: handles.peers.clone(),
@@ -64,7 +66,7 @@ impl<R: Runtime> HealthMonitor<R> {
                 // A verdict keeps the cause with which it began.
                 pulse.has_slow_writes = health.has_slow_writes();
             }
-            pulse.is_slow = health.is_slow(now);
+            pulse.is_slow = health.is_slow(now) && self.running.config().evict_when_slow;
             let pulses =
                 self.node.input().pulses.exchange(self.runtime.core().0.into(), self.siblings.0.len(), pulse);
             let impairment = self.siblings.check(pulses);

@@ -32,6 +32,9 @@ const TRANSFER_RETRY: Duration = Duration::from_secs(15);
 /// The pause after an impaired node has started transfers. It grows while they fail, because they block writes.
 const EVICTION_RETRY: Backoff = Backoff::new(BALANCE_INTERVAL, Duration::from_secs(8));
 
+/// After this many rounds of transfers, an impaired node abdicates. Its followers may never catch up with it.
+const EVICTION_TRANSFERS_MAX: u32 = 3;
+
 /// Campaigns at startup, and then transfers leaderships, a few at a time.
 pub(crate) struct LeaderBalancer<R: Runtime> {
     runtime: R,
@@ -59,43 +62,54 @@ impl<R: Runtime> LeaderBalancer<R> {
         while self.is_running() {
             self.runtime.sleep(EVICTION_RETRY.delay(evictions)).await;
             let (now, is_impaired) = (self.runtime.now(), self.peers.health().impairment().is_some());
-            evictions = if is_impaired && self.evict(now) { evictions.saturating_add(1) } else { 0 };
+            evictions =
+                if is_impaired && self.evict(now, evictions) { evictions.saturating_add(1) } else { 0 };
             if !is_impaired {
                 self.transfer_to_preferred(now);
             }
         }
     }
 
-    /// Transfers every leadership for which there is a healthy successor. Returns whether it has started a transfer.
-    fn evict(&self, now: Instant) -> bool {
+    /// Transfers every leadership for which there is a healthy successor. Returns whether there was one.
+    fn evict(&self, now: Instant, round: u32) -> bool {
         let mut guard = self.replicas.serving_mut();
         let Some(Serving { cluster, replicas, .. }) = guard.as_mut() else { return false };
-        let mut has_started = false;
+        let mut has_successor = false;
         for (turn, replica) in replicas.values_mut().filter(|replica| replica.is_leader()).enumerate() {
             let is_healthy = |to: &ReplicaId| {
-                is_active(cluster, *to)
-                    && self.can_take_over(replica, *to)
+                *to != replica.id()
+                    && is_active(cluster, *to)
+                    && self.can_lead(replica, *to)
                     && !self.peers.health().is_impaired(node_of(*to).0)
                     && !self.peers.is_silent_for_shard(node_of(*to).0, replica.shard())
             };
-            let healthy: Vec<_> = replica.raft().configuration().all_voters().filter(is_healthy).collect();
+            let mut healthy: Vec<_> =
+                replica.raft().configuration().all_voters().filter(is_healthy).collect();
+            has_successor |= !healthy.is_empty();
+            if round >= EVICTION_TRANSFERS_MAX
+                && replica.raft().configuration().is_quorum(|id| healthy.contains(&id))
+            {
+                replica.raft_mut().abdicate(raft_time(now));
+                self.replicas.mark_dirty(replica);
+                continue;
+            }
+            healthy.retain(|to| replica.group().is_ready_to_lead(*to));
             // Any other successor would pass the leadership on to the preferred one.
             let preferred = cluster.leader_to_be(replica.shard()).filter(|to| healthy.contains(to));
             let turn = turn + usize::from(self.runtime.core().0);
             if let Some(to) = preferred.or_else(|| Some(healthy[turn.checked_rem(healthy.len())?]))
                 && replica.raft_mut().transfer_leadership(raft_time(now), to).is_ok()
             {
-                has_started = true;
                 self.replicas.mark_dirty(replica);
             }
         }
-        has_started
+        has_successor
     }
 
-    fn can_take_over(&self, replica: &Replica<R>, to: ReplicaId) -> bool {
+    /// Whether a replica's node could lead, once the replica has caught up.
+    fn can_lead(&self, replica: &Replica<R>, to: ReplicaId) -> bool {
         let node = node_of(to).0;
-        replica.group().is_ready_to_lead(to)
-            && self.peers.is_connected(node)
+        self.peers.is_connected(node)
             // Require ample space. Otherwise leadership would move back as soon as that node's disk is full again.
             && self.peers.space_of(node, replica.shard()).is_ample()
     }
@@ -119,7 +133,8 @@ impl<R: Runtime> LeaderBalancer<R> {
                 continue;
             }
             // A drain must not wait for an impaired node to recover. That node passes the leadership on.
-            if self.can_take_over(replica, to)
+            if replica.group().is_ready_to_lead(to)
+                && self.can_lead(replica, to)
                 && !(self.peers.health().is_impaired(preferred) && is_active(cluster, replica.id()))
                 && replica.raft_mut().transfer_leadership(raft_time(now), to).is_ok()
             {

@@ -300,9 +300,7 @@ fn shorter_election_timeout_of_a_peer_shortens_leases_on_all_cores() {
         assert!(after.lease.expect("leases are on") < shorter && Some(shorter) < before.lease);
         assert_eq!(after.election_timeout, before.election_timeout);
         let message = node.context.other_core.receive().await;
-        assert!(
-            matches!(message, CoreMessage::Promise { node_number: 2, election_timeout } if election_timeout == shorter)
-        );
+        assert!(matches!(message, CoreMessage::Promise { node_number: 2, promise } if promise == shorter));
     });
 }
 

@@ -132,7 +132,7 @@ impl CoreBeat {
 
     fn current_name(&self) -> &'static str {
         let index = self.current.load(Ordering::Relaxed);
-        let names = self.names.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let Ok(names) = self.names.try_lock() else { return "none" };
         usize::try_from(index).ok().and_then(|index| names.get(index)).copied().unwrap_or("none")
     }
 }
@@ -200,13 +200,17 @@ impl Watched {
             (self.visits_missed, self.visits_blocked) = (0, 0);
             if self.warned {
                 let longest_ms = self.beat.stall_longest_us.load(Ordering::Relaxed) / 1000;
-                tracing::warn!(core = %self.beat.core, longest_ms, "a stalled core has resumed");
+                let core = self.beat.core;
+                detach(move || tracing::warn!(%core, longest_ms, "a stalled core has resumed"));
                 self.warned = false;
             }
             self.requested_at = now;
             self.beat.requested.store(requested + 1, Ordering::Release);
         }
-        self.beat.waker().iter().for_each(Waker::wake_by_ref);
+        // A core that holds this lock is about to answer, or is hung.
+        if let Ok(waker) = self.beat.waker.try_lock() {
+            waker.iter().for_each(Waker::wake_by_ref);
+        }
         let thread = self.beat.thread.load(Ordering::Acquire);
         if is_overdue && thread != 0 && self.beat.current.load(Ordering::Relaxed) == NO_TASK {
             signals::interrupt(thread);
@@ -225,7 +229,7 @@ impl Watched {
         if self.visits_blocked >= HUNG_AFTER_VISITS
             || self.visits_missed >= COMPUTING_FACTOR * HUNG_AFTER_VISITS
         {
-            let _ = thread::Builder::new().spawn(|| {
+            detach(|| {
                 thread::sleep(Duration::from_secs(HANDLER_SECONDS_MAX.into()));
                 std::process::abort();
             });
@@ -245,14 +249,16 @@ impl Watched {
         if !self.warned {
             self.warned = true;
             self.beat.stalls.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(
-                core = %self.beat.core,
-                duration_ms = microseconds / 1000,
-                task = self.beat.current_name(),
-                "a core is stalled"
-            );
+            let (core, duration_ms, task) = (self.beat.core, microseconds / 1000, self.beat.current_name());
+            detach(move || tracing::warn!(%core, duration_ms, task, "a core is stalled"));
         }
     }
+}
+
+/// Runs `work` on a new thread, if one can be started. The watchdog must not block, and a hung core may hold the log's
+/// lock.
+fn detach(work: impl FnOnce() + Send + 'static) {
+    let _ = thread::Builder::new().spawn(work);
 }
 
 /// Whether a thread of this process runs or waits for a CPU. True if that is unknown.

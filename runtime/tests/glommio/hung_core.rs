@@ -18,7 +18,7 @@ fn blocked_core_ends_the_process_but_a_pause_of_the_process_does_not() {
     let output = child.args(["--exact", test, "--nocapture"]).env(CHILD, "1").output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     assert_eq!(output.status.code(), Some(42), "{text}");
-    assert!(text.contains("resumed") && text.contains("core 0 has been hung"), "{text}");
+    assert!(text.contains("resumed") && text.contains("core0 has been hung"), "{text}");
 }
 
 fn pause_and_then_block() {

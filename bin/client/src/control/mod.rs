@@ -364,7 +364,7 @@ pub enum Job {
 /// The subcommands of `kritactl cluster`.
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
-    /// Start rebalancing the cluster now, even if the setting `balance` is off.
+    /// Start rebalancing the cluster now, even if the setting `balance` is off or leaders are pinned.
     #[command(after_help = "Examples:\n  kritactl cluster rebalance --dry-run\n  kritactl cluster rebalance")]
     Rebalance {
         /// Show the planned steps; start nothing.

@@ -250,11 +250,16 @@ impl Topology {
         if hint.node_number == 0 {
             return is_newer;
         }
-        place.leader = hint.node_number;
+        let is_new_leader = std::mem::replace(&mut place.leader, hint.node_number) != hint.node_number;
         place.core = u16::try_from(hint.core).ok();
-        // Another node has just been in contact with this leader, so stop avoiding it. If the leader is down anyway,
-        // the next failed attempt makes it a suspect again.
-        self.clear_suspicion(hint.node_number);
+        // Another node has just been in contact with this leader, so stop avoiding it. But if it keeps failing this
+        // client, the path to it is broken, and the other node must keep forwarding.
+        if is_new_leader {
+            self.clear_suspicion(hint.node_number);
+        } else if self.suspicions_ms.get(&hint.node_number).is_none_or(|last_ms| *last_ms == SUSPICION_MS_MIN)
+        {
+            self.suspects.remove(&hint.node_number);
+        }
         is_newer || !self.members.contains_key(&hint.node_number)
     }
 
@@ -525,6 +530,17 @@ mod tests {
         assert!(topology.has_second(1, now), "1 and 2 are left");
         topology.failed(2, now);
         assert!(!topology.has_second(1, now) && topology.has_second(1, now.after(1_000)));
+    }
+
+    #[test]
+    fn leader_that_only_other_nodes_reach_stays_avoided() {
+        let mut topology = Topology::new(&status(1, &[2])).unwrap();
+        let is_chosen = [(); 2].map(|()| {
+            topology.failed(2, NOW);
+            topology.hint(&v1::ServedBy { shard: 1, node_number: 2, ..Default::default() });
+            node(&topology, None, 0) == 2
+        });
+        assert_eq!(is_chosen, [true, false]);
     }
 
     #[test]

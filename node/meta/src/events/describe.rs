@@ -55,7 +55,7 @@ pub fn describe(state: &MetaState, command: &Command, now_ms: u64) -> Option<v1:
         Command::SetSetting { setting, value, .. } => setting_changed(state, *setting, *value)?,
         Command::SetTagPhase { phase: TagPhase::On, .. } => setting_changed(state, Setting::HashTags, 1)?,
         Command::RecordConfiguration { shard, replicas, .. } => recovered(state, *shard, replicas)?,
-        Command::PinLeader { shard, replica, .. } => {
+        Command::PinLeader { shard, replica, .. } | Command::KeepLeader { shard, replica, .. } => {
             let predicate = format!("was chosen to lead shard {shard}");
             about(state.member(node_of(*replica))?, Kind::LeaderPinned, &predicate)
                 .shards(&[*shard])

@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use krita_proto::events::EventKind;
 use krita_proto::v1;
+use krita_raft::ReplicaId;
 
-use crate::{MetaState, Setting, ShardNumber, node_of};
+use crate::{Command, MetaState, Setting, ShardNumber, node_of};
 
 /// How long after a pin no other leadership is balanced either. An operator who moves several leaderships off a node
 /// does not want it to get others instead.
@@ -17,6 +18,18 @@ const PAUSE_MS: u64 = 600_000;
 /// Whether an operator has pinned a leader so recently that balancing pauses.
 pub fn is_paused(state: &MetaState, now_ms: u64) -> bool {
     events(state).next_back().is_some_and(|event| now_ms < event.at_ms.saturating_add(PAUSE_MS))
+}
+
+/// The command that pins a shard's leadership to one of its replicas; `None` if nothing would change.
+pub(crate) fn command(state: &MetaState, shard: ShardNumber, replica: ReplicaId) -> Option<Command> {
+    let entry = state.map().shard(shard)?;
+    if entry.preferred_leader != replica {
+        return Some(Command::PinLeader { shard, expected: entry.version, replica });
+    }
+    let (balance, expected) =
+        (state.settings().get(Setting::Balance), state.settings().version(Setting::Balance));
+    let is_needed = state.records_events() && !pinned_shards(state).contains(&shard);
+    is_needed.then_some(Command::KeepLeader { shard, replica, balance, expected })
 }
 
 /// Whether the planner may move leaderships merely to even them out.

@@ -20,6 +20,7 @@ use krita_proto::v1;
 use krita_runtime::{CoreId, Instant};
 
 use self::observations::Observations;
+pub(super) use self::observations::Zone;
 use self::verdict::Verdict;
 use crate::peers::PeerCore;
 
@@ -86,7 +87,7 @@ impl Health {
         self.vitals.get().write_latency > observations::DELAY_MIN
     }
 
-    /// Whether another node reports that it is impaired, or this core accuses it.
+    /// Whether another node reports that it is impaired.
     pub(crate) fn is_impaired(&self, node_number: u32) -> bool {
         self.observations.borrow().is_impaired(node_number)
     }
@@ -118,11 +119,11 @@ impl Health {
     }
 
     /// Ends a period. Returns whether the next one needs probes even of idle links.
-    pub(super) fn assess(&self, now: Instant, is_distant: impl Fn(u32) -> bool) -> bool {
-        self.observations.borrow_mut().assess(now, self.vitals.get(), is_distant)
+    pub(super) fn assess(&self, now: Instant, zone_of: impl Fn(u32) -> Zone) -> bool {
+        self.observations.borrow_mut().assess(now, self.vitals.get(), zone_of)
     }
 
-    /// Forgets a node that has restarted.
+    /// Forgets a node that has restarted, except for its distance.
     pub(super) fn forget(&self, node_number: u32) {
         self.observations.borrow_mut().forget(node_number);
     }

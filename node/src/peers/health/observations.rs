@@ -32,6 +32,23 @@ const BUSY_PER_MILLE_MIN: u32 = 250;
 const SCORE_TTL: Duration = Duration::from_secs(15);
 const PEER_TTL: Duration = Duration::from_secs(3_600);
 
+/// The longest round trip that distance explains, within a zone and anywhere.
+const DISTANCE_IN_ZONE_MAX: Duration = Duration::from_millis(5);
+const DISTANCE_MAX: Duration = Duration::from_millis(350);
+
+/// The most that a new route between zones adds to the round trip.
+const REROUTE_MAX: Duration = Duration::from_millis(150);
+
+/// A peer's zone, compared with this node's.
+#[derive(Clone, Copy, Default)]
+pub(crate) enum Zone {
+    Same,
+    Other,
+    /// Neither node names its zone.
+    #[default]
+    Unknown,
+}
+
 #[derive(Default)]
 pub(super) struct Observations(BTreeMap<PeerCore, Observed>);
 
@@ -43,6 +60,8 @@ struct Observed {
     /// The round trips of the current period.
     round_trips: Vec<Duration>,
     fastest: Option<Duration>,
+    /// The fastest round trip of each of the last periods. They are too few to make an accusation.
+    recent_fastest: [Option<Duration>; 3],
     /// The delay and the write latency with which other peers are compared. They follow a rise at once and a fall
     /// slowly, so that noise which affects all peers, but at different times, singles out none.
     usual_delay: Duration,
@@ -72,23 +91,24 @@ impl Observations {
     }
 
     pub(super) fn is_impaired(&self, node_number: u32) -> bool {
-        self.0.range(PeerCore::all_of(node_number)).any(|(_, it)| it.is_accused || it.reports_impairment)
+        self.0.range(PeerCore::all_of(node_number)).any(|(_, it)| it.reports_impairment)
     }
 
     pub(super) fn forget(&mut self, node_number: u32) {
-        self.0.retain(|peer, _| peer.node_number != node_number);
+        for (_, it) in self.0.range_mut(PeerCore::all_of(node_number)) {
+            *it = Observed { responded_at: it.responded_at, fastest: it.fastest, ..Observed::default() };
+        }
     }
 
     /// Ends a period of one second. Returns whether any peer is in doubt.
-    pub(super) fn assess(&mut self, now: Instant, own: Vitals, is_distant: impl Fn(u32) -> bool) -> bool {
+    pub(super) fn assess(&mut self, now: Instant, own: Vitals, zone_of: impl Fn(u32) -> Zone) -> bool {
         self.0.retain(|_, observed| now < observed.responded_at + PEER_TTL);
         let mut periods = Vec::new();
         for (peer, observed) in &mut self.0 {
             if now >= observed.responded_at + SCORE_TTL {
                 (observed.score, observed.is_accused, observed.reports_impairment) = (0, false, false);
             }
-            periods
-                .extend(observed.end_period(|| is_distant(peer.node_number)).map(|delays| (*peer, delays)));
+            periods.extend(observed.end_period(|| zone_of(peer.node_number)).map(|delays| (*peer, delays)));
         }
         let mut is_any_delayed = false;
         for (peer, (mean, longest)) in periods {
@@ -128,20 +148,23 @@ impl Observations {
 
 impl Observed {
     /// Returns the mean and the longest delay of the period; `None` if it had no response.
-    fn end_period(&mut self, is_distant: impl FnOnce() -> bool) -> Option<(Duration, Duration)> {
+    fn end_period(&mut self, zone: impl FnOnce() -> Zone) -> Option<(Duration, Duration)> {
         let round_trips = std::mem::take(&mut self.round_trips);
         let (least, most) = (*round_trips.iter().min()?, *round_trips.iter().max()?);
-        let fastest = match self.fastest {
-            // Routes between zones change, so a steady round trip is the new distance.
-            Some(_) if round_trips.len() > 1 && most - least < least / 8 && is_distant() => least,
-            Some(fastest) => fastest.min(least),
-            None => least,
-        };
-        self.fastest = Some(fastest);
-        let mean = (round_trips.iter().sum::<Duration>() / round_trips.len() as u32).saturating_sub(fastest);
+        let fastest = *self.fastest.insert(self.fastest.map_or(least, |fastest| fastest.min(least)));
+        self.recent_fastest.rotate_right(1);
+        self.recent_fastest[0] = Some(least);
+        let distance = DISTANCE_MAX.min(match zone() {
+            Zone::Same => fastest.min(DISTANCE_IN_ZONE_MAX),
+            Zone::Other => {
+                self.recent_fastest.into_iter().flatten().fold(fastest + REROUTE_MAX, Duration::min)
+            }
+            Zone::Unknown => fastest,
+        });
+        let mean = (round_trips.iter().sum::<Duration>() / round_trips.len() as u32).saturating_sub(distance);
         self.usual_delay = mean.max(self.usual_delay * 2 / 3);
         self.usual_write_latency = self.vitals.write_latency.max(self.usual_write_latency * 2 / 3);
-        Some((mean, most - fastest))
+        Some((mean, most - distance))
     }
 }
 
@@ -161,9 +184,9 @@ mod tests {
     struct Observer {
         observations: Observations,
         now: Instant,
-        /// What node 2 reports, and whether it is in another zone.
+        /// What node 2 reports, and its zone.
         reply: v1::ProbeReply,
-        is_distant: bool,
+        zone: Zone,
     }
 
     impl Observer {
@@ -182,9 +205,9 @@ mod tests {
                     self.observations.record(PeerCore::first_of(node), round_trip, reply, self.now);
                 }
                 let own = Vitals { write_latency: Duration::from_millis(1), cpu_per_mille: 300 };
-                self.observations.assess(self.now, own, |_| self.is_distant);
+                self.observations.assess(self.now, own, |_| self.zone);
             }
-            assert!(!self.observations.is_impaired(3));
+            assert!(!self.observations.accuses(PeerCore::first_of(3)));
             self.observations.accuses(PeerCore::first_of(2))
         }
     }
@@ -211,7 +234,17 @@ mod tests {
     #[test]
     fn distance_is_not_a_fault() {
         assert!(!Observer::default().run(60, [80, 1]));
-        assert!(!Observer { is_distant: true, ..Observer::warm() }.run(60, [80, 1]), "the route has changed");
+        let mut rerouted = Observer { zone: Zone::Other, ..Observer::warm() };
+        assert!((0..60).all(|_| !rerouted.run(1, [80, 1])));
+    }
+
+    #[test]
+    fn delay_that_distance_cannot_explain_is_a_fault() {
+        assert!(Observer { zone: Zone::Same, ..Observer::default() }.run(4, [80, 1]));
+        assert!(Observer { zone: Zone::Other, ..Observer::warm() }.run(60, [300, 1]));
+        let mut observer = Observer::warm();
+        observer.observations.forget(2);
+        assert!(observer.run(4, [80, 1]), "a restart does not move a node");
     }
 
     #[test]

@@ -38,6 +38,7 @@ pub(crate) struct LedHistory<'a> {
     pub(super) applied: Index,
     pub(super) owned: &'a Owned,
     pub(super) log_time: &'a mut LogTime,
+    pub(super) clock: krita_node_base::clock::Clock,
 }
 
 /// What a leader keeps in memory for the readers of its history. It lasts for one term.
@@ -58,7 +59,7 @@ impl<'a> LedHistory<'a> {
     /// The log time that a command with this stamp would get.
     pub(crate) fn log_time_ms(&self, stamp: Stamp) -> u64 {
         let mut log_time = *self.log_time;
-        log_time.next(stamp.now, self.machine.log_time_ms(), stamp.clock_ms)
+        log_time.next(stamp.now, self.machine.log_time_ms(), self.clock.for_log_ms(stamp.clock_ms))
     }
 
     /// The hash range by which a read of `part` must filter the records. A shard keeps the records of ranges that it
@@ -123,7 +124,8 @@ impl<'a> LedHistory<'a> {
         if stamp.feature < Feature::WatchFilters.version() && matches!(step, HistoryStep::RecordPrevious(_)) {
             return Err(Failure::needs_upgrade("watch filters"));
         }
-        let log_time_ms = self.log_time.next(stamp.now, self.machine.log_time_ms(), stamp.clock_ms);
+        let log_time_ms =
+            self.log_time.next(stamp.now, self.machine.log_time_ms(), self.clock.for_log_ms(stamp.clock_ms));
         let proposed = self.leader.propose(self.group.raft_mut(), stamp.now, step_payload(log_time_ms, step));
         let (_, index) = proposed.map_err(|error| self.group.propose_failure(error))?;
         self.log_time.proposed(stamp.now, log_time_ms);

@@ -6,7 +6,7 @@ use super::MINUTE_MS;
 use super::cluster::Cluster;
 use crate::events::describe;
 use crate::testing::{apply, raise_feature, set_state};
-use crate::{Command, MemberState, NodeNumber, Setting, ShardNumber};
+use crate::{MemberState, NodeNumber, Setting, ShardNumber};
 
 /// Three nodes with twelve shards, of which the first nine are pinned to node 1.
 fn pinned() -> Cluster {
@@ -16,7 +16,7 @@ fn pinned() -> Cluster {
     for shard in (1..=9).map(ShardNumber) {
         let entry = cluster.state.map().shard(shard).unwrap();
         let replica = entry.replica_on(NodeNumber(1)).unwrap().id;
-        let command = Command::PinLeader { shard, expected: entry.version, replica };
+        let command = crate::planner::pins::command(&cluster.state, shard, replica).unwrap();
         let event = describe(&cluster.state, &command, cluster.now_ms);
         let outcome = apply(&mut cluster.state, &command);
         cluster.state.annotate(&outcome, v1::MetaAnnotation { at_ms: cluster.now_ms, event });
