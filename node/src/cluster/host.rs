@@ -7,7 +7,7 @@ use krita_engine::{LogError, ShardId, Store};
 use krita_node_api::context::messages::{NodeRequest, Serve};
 use krita_node_base::audit::AuditEvent;
 use krita_node_base::failure::Failure;
-use krita_node_meta::{Command, Effect, MetaState, Outcome};
+use krita_node_meta::{Command, Effect, META_SHARD, MetaState, Outcome};
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -32,9 +32,18 @@ pub(crate) trait MetaGroup {
     /// The replica is not the leader, or the outcome is unknown.
     async fn propose_command(&self, command: &Command) -> Result<Outcome, Failure>;
 
+    /// Records one attempt of a background task of the leader; see [`krita_runtime::TaskFailures`].
+    fn record_attempt(&self, action: &'static str, shard: ShardNumber, error: Option<&str>);
+
     /// Proposes a command and logs the outcome. Returns whether the state changed.
     async fn try_command(&self, command: &Command) -> bool {
-        match self.propose_command(command).await {
+        let outcome = self.propose_command(command).await;
+        self.record_attempt(
+            "change the cluster metadata",
+            META_SHARD,
+            outcome.as_ref().err().map(Failure::logged),
+        );
+        match outcome {
             Ok(Ok(effect)) => {
                 tracing::debug!(?command, ?effect, "cluster metadata changed");
                 effect != Effect::Unchanged

@@ -54,15 +54,23 @@ impl<R: Runtime, H: ShardRequests> RateReporter<R, H> {
         let (rates, nodes) = (&self.node.input().rates, cluster.state.members().count());
         let tokens = rates.take_reports(|token| cluster.state.rate_of(token), nodes, self.runtime.now());
         let pause = REPORT_INTERVAL.max(TIME_PER_TOKEN * (tokens.len() * nodes) as u32);
+        let record = |error: Option<&str>| {
+            self.replicas.task_failures().record(self.runtime.now(), "share rate limits", None, error);
+        };
         if tokens.is_empty() {
+            record(None);
             return pause;
         }
         let report = v1::RateReport { node_number: cluster.node_number, tokens };
         let change = v1::ClusterChange { change: Some(Change::ReportRates(report)), timeout_ms: TIMEOUT_MS };
         match self.shards.send_request(&change).await {
-            Ok(reply) => rates.on_grants(&reply.rate_grants, self.runtime.now()),
+            Ok(reply) => {
+                record(None);
+                rates.on_grants(&reply.rate_grants, self.runtime.now());
+            }
             Err(failure) => {
                 tracing::debug!(reason = failure.message, "cannot report the use of tokens' rates");
+                record(Some(failure.logged()));
                 rates.on_failed_report();
             }
         }

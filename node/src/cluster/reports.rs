@@ -51,6 +51,7 @@ impl<R: Runtime, H: ShardRequests> Reporter<R, H> {
             let is_first = self.is_placeholder() && self.is_description_outdated();
             self.runtime.sleep(if is_first { FIRST_DESCRIBE_INTERVAL } else { DESCRIBE_INTERVAL }).await;
             if !self.is_description_outdated() {
+                self.record_description(None);
                 continue;
             }
             let change = v1::ClusterChange {
@@ -62,8 +63,16 @@ impl<R: Runtime, H: ShardRequests> Reporter<R, H> {
                     reason = failure.message,
                     "cannot update this node's entry in the cluster metadata yet"
                 );
+                self.record_description(Some(failure.logged()));
+            } else {
+                self.record_description(None);
             }
         }
+    }
+
+    fn record_description(&self, error: Option<&str>) {
+        let action = "update this node's entry in the cluster metadata";
+        self.replicas.task_failures().record(self.runtime.now(), action, None, error);
     }
 
     /// Reports token uses, so that an operator can find unused tokens. Runs on every core. `take_used` returns the

@@ -101,6 +101,12 @@ impl<R: Runtime> MetaGroup for Rc<Core<R>> {
         self.barrier(META_SHARD, deadline).await.map(drop)
     }
 
+    fn record_attempt(&self, action: &'static str, shard: ShardNumber, error: Option<&str>) {
+        // A task that ends with its leadership has not failed.
+        let error = error.filter(|_| self.replication.metadata.leader_state().is_some());
+        self.replicas.task_failures().record(self.runtime.now(), action, Some(shard.0), error);
+    }
+
     async fn propose_command(&self, command: &Command) -> Result<Outcome, Failure> {
         let now = self.runtime.now();
         let (gossip, now_ms) = (self.meta.gossip_view(), self.clock.now_ms());

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
 use krita_node_api::context::Lifecycle;
-use krita_node_meta::{Command, MetaState, QuotaCommand, Quotas};
+use krita_node_base::failure::Failure;
+use krita_node_meta::{Command, META_SHARD, MetaState, QuotaCommand, Quotas};
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::Runtime;
@@ -41,7 +42,13 @@ pub(crate) async fn collect_usage(
         // restarts enforces the change before shard 0 has a leader again.
         if !usages.is_empty() || previous != state.quotas {
             let command = Command::Quota(QuotaCommand::RecordUsage(usages));
-            if let Err(failure) = host.propose_command(&command).await {
+            let failure = host.propose_command(&command).await.err();
+            host.record_attempt(
+                "record the usage of quotas",
+                META_SHARD,
+                failure.as_ref().map(Failure::logged),
+            );
+            if let Some(failure) = failure {
                 tracing::debug!(reason = failure.message, "cannot record the usage of quotas");
             }
         }
@@ -49,13 +56,15 @@ pub(crate) async fn collect_usage(
     }
 }
 
-async fn poll(host: &impl ShardRequests, state: &MetaState) -> Vec<Report> {
+async fn poll(host: &(impl MetaGroup + ShardRequests), state: &MetaState) -> Vec<Report> {
     if state.quotas.all().is_empty() {
         return Vec::new();
     }
     let polls = stream::iter(state.map().ring().shards()).map(|(shard, range)| async move {
         let request = v1::QuotaUsage { shard: shard.0, timeout_ms: POLL_TIMEOUT_MS };
-        (range, host.send_request(&request).await.ok())
+        let report = host.send_request(&request).await;
+        host.record_attempt("collect the usage of quotas", shard, report.as_ref().err().map(Failure::logged));
+        (range, report.ok())
     });
     polls.buffer_unordered(POLLS_AT_ONCE).collect().await
 }

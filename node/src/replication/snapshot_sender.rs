@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_engine::{ShardId, SnapshotItem, SnapshotSource, Store};
+use krita_engine::{ReadError, ShardId, SnapshotItem, SnapshotSource, Store};
 use krita_net::RequestError;
 use krita_node_api::context::Lifecycle;
 use krita_node_meta::node_of;
@@ -170,7 +170,20 @@ impl<R: Runtime> SnapshotSender<R> {
         {
             self.replicas.with_replica(shard, Replica::update_log_start);
         }
-        let mut source = store.snapshot_source(ShardId(shard.0)).await.map_err(|error| error.to_string())?;
+        // Only local errors are this node's problem. A follower that cannot install the snapshot reports that itself.
+        let record = |error: Option<&ReadError>| {
+            self.replicas.task_failures().record(
+                self.runtime.now(),
+                "read a Raft snapshot",
+                Some(shard.0),
+                error,
+            );
+        };
+        let unreadable = |error: ReadError| {
+            record(Some(&error));
+            error.to_string()
+        };
+        let mut source = store.snapshot_source(ShardId(shard.0)).await.map_err(unreadable)?;
         let meta = source.meta().clone();
         let snapshot = self.runtime.random_u64();
         let mut machine = meta.machine.clone();
@@ -212,7 +225,7 @@ impl<R: Runtime> SnapshotSender<R> {
             }
             let part = next_part(&mut machine);
             let items = match part.is_empty() {
-                true => source.next(PAGE_BYTES_MAX).await.map_err(|error| error.to_string())?,
+                true => source.next(PAGE_BYTES_MAX).await.map_err(unreadable)?,
                 false => Vec::new(),
             };
             let last = items.is_empty() && part.is_empty();
@@ -227,6 +240,7 @@ impl<R: Runtime> SnapshotSender<R> {
             };
             let reply = self.send_chunk(node, shard, &chunk).await?;
             if last {
+                record(None);
                 return match reply.installed {
                     true => Ok(source),
                     false => Err("the follower did not install it".to_owned()),

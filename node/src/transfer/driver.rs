@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::select;
 use krita_node_api::context::Lifecycle;
+use krita_node_base::failure::Failure;
 use krita_node_machine::command::transfer::{TransferAction, TransferId};
 use krita_node_machine::ownership::Stage;
 use krita_node_meta::{
@@ -163,6 +164,8 @@ impl<'a, R: Runtime, H: MetaGroup + ShardRequests> JobDriver<'a, R, H> {
             Next::Order(shard, action) => {
                 let slice_count = situation.state.map().ring().slice_count();
                 let result = self.remote(shard).commit(slice_count, action.clone(), Vec::new()).await;
+                let error = result.as_ref().err().map(Failure::logged);
+                self.host.record_attempt("commit a step of a split or merge", shard, error);
                 match &result {
                     Ok(_) => {
                         tracing::debug!(job = job.0, shard = shard.0, ?action, "committed a transfer step")
@@ -198,7 +201,9 @@ impl<'a, R: Runtime, H: MetaGroup + ShardRequests> JobDriver<'a, R, H> {
     }
 
     async fn may_reset(&self, state: &MetaState, shard: ShardNumber, memory: &mut Memory) -> bool {
-        let Err(conflict) = check_reset(self.host, state, shard).await else { return true };
+        let conflict = check_reset(self.host, state, shard).await.err();
+        self.host.record_attempt("reset the hash range", shard, conflict.map(|it| it.to_string()).as_deref());
+        let Some(conflict) = conflict else { return true };
         if memory.conflict.replace(conflict) != Some(conflict) {
             tracing::warn!(
                 job = self.number.0,

@@ -103,7 +103,9 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
     pub(super) async fn run(mut self) {
         let mut failures = 0;
         while let Some(stage) = self.stage() {
-            let rest = match self.round(stage).await {
+            let round = self.round(stage).await;
+            self.leader.term.record_attempt("copy a range for a split or merge", round.as_ref().err());
+            let rest = match round {
                 Ok(rest) => {
                     failures = 0;
                     rest

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_api::context::{Lifecycle, MetaView};
+use krita_node_base::failure::Failure;
 use krita_node_base::log_throttle::LogThrottle;
 use krita_node_machine::Machine;
 use krita_node_machine::command::history::HistoryStep;
@@ -105,10 +106,13 @@ impl<R: Runtime> HistoryUpkeep<R> {
             let trimmed = if let HistoryStep::Trim(through) = step { Some(through) } else { None };
             let early = trimmed.filter(|_| trimmed > machine.history().buckets().excess(by_age, now_ms));
             // After a failure, the next pass tries again.
-            if replica.led_history().and_then(|mut history| history.propose(stamp, step)).is_ok()
+            let proposed = replica.led_history().and_then(|mut history| history.propose(stamp, step));
+            let (shard, error) = (replica.shard(), proposed.as_ref().err().map(Failure::logged));
+            self.replicas.task_failures().record(stamp.now, "maintain the history", Some(shard.0), error);
+            if proposed.is_ok()
                 && let Some(through) = early
             {
-                self.report_trim_for_space(replica.shard(), through, bytes_max, stamp.now);
+                self.report_trim_for_space(shard, through, bytes_max, stamp.now);
             }
             self.replicas.mark_dirty(replica);
         }

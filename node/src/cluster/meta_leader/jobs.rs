@@ -116,6 +116,8 @@ impl JobDriver {
                 progress.full_node = Some(node);
                 next = Next::Propose(Command::CancelJob { job: job.number, expected: job.version });
             }
+            let mut failure =
+                view.is_none().then(|| Failure::unavailable("the shard's leader does not respond"));
             let is_done = match next {
                 Next::Wait(waiting) => {
                     tracing::debug!(job = number.0, ?waiting, "job is waiting");
@@ -124,11 +126,16 @@ impl JobDriver {
                 }
                 Next::Propose(command) => host.try_command(&command).await,
                 Next::Order(order) => {
-                    let is_done = execute(host, number, &order).await;
+                    let executed = execute(host, number, &order).await;
+                    let is_done = matches!(executed, Ok(OrderOutcome::Done));
+                    failure = executed.err();
                     progress.waiting = (!is_done).then_some((number, Waiting::ForLeader));
                     is_done
                 }
             };
+            if let Some(shard) = shard {
+                host.record_attempt("change the replicas", shard, failure.as_ref().map(Failure::logged));
+            }
             if !is_done {
                 break;
             }
@@ -165,8 +172,12 @@ async fn inspect(shards: &impl ShardRequests, shard: ShardNumber) -> Option<Shar
     view_of(&shards.send_request(&to_wire(shard, Order::Look, INSPECT_TIMEOUT)).await.ok()?)
 }
 
-/// Sends a command to the leader of its shard, and returns whether it was executed. Repeating it is safe.
-async fn execute(shards: &impl ShardRequests, job: JobNumber, order: &ShardOrder) -> bool {
+/// Sends a command to the leader of its shard. Repeating it is safe.
+async fn execute(
+    shards: &impl ShardRequests,
+    job: JobNumber,
+    order: &ShardOrder,
+) -> Result<OrderOutcome, Failure> {
     let ShardOrder { shard, configuration_index, action } = *order;
     let request = to_wire(shard, Order::Act { configuration_index, action }, COMMAND_TIMEOUT);
     let reply = shards.send_request(&request).await.and_then(|reply| match view_of(&reply) {
@@ -179,11 +190,11 @@ async fn execute(shards: &impl ShardRequests, job: JobNumber, order: &ShardOrder
         Ok(reply) => {
             let outcome = reply.outcome();
             tracing::debug!(job = job.0, ?order, ?outcome, reason = reply.reason, "sent a shard command");
-            outcome == OrderOutcome::Done
+            Ok(outcome)
         }
         Err(failure) => {
             tracing::debug!(job = job.0, ?order, reason = failure.message, "shard command failed");
-            false
+            Err(failure)
         }
     }
 }

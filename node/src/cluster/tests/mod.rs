@@ -171,6 +171,8 @@ impl MetaGroup for Rc<FakeHost> {
         self.leader_state().map(drop).ok_or_else(|| Failure::unavailable("not the leader"))
     }
 
+    fn record_attempt(&self, _: &'static str, _: ShardNumber, _: Option<&str>) {}
+
     async fn propose_command(&self, command: &Command) -> Result<Outcome, Failure> {
         self.proposals.set(self.proposals.get() + 1);
         if let Some(competing) = self.competing.borrow_mut().pop() {

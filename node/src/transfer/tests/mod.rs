@@ -396,6 +396,8 @@ impl MetaGroup for Rc<Fixture> {
         unreachable!("transfers do not call it")
     }
 
+    fn record_attempt(&self, _: &'static str, _: ShardNumber, _: Option<&str>) {}
+
     async fn propose_command(&self, command: &Command) -> Result<meta::Outcome, Failure> {
         self.sleep(MILLISECOND).await;
         Ok(self.change_metadata(|state| apply(state, command)))
