@@ -9,7 +9,7 @@ use krita_proto::error::ErrorCode;
 use super::Cluster;
 use crate::core::call::{Attempt, Call, Retry};
 use crate::core::message::Request;
-use crate::core::routing::shard_for;
+use crate::core::routing::{position_of_range, shard_for};
 use crate::core::topology::Topology;
 use crate::error::{Error, Result};
 use crate::v1;
@@ -81,14 +81,71 @@ fn is_outage(attempt: &Attempt) -> bool {
 
 /// A lost shard that the request cannot do without. Long polls and admin requests are meant to outlast an outage.
 fn lost_shard(map: &Topology, slice: u32, request: &Request) -> Option<u32> {
-    let operations = match request {
-        _ if request.takes_any() => return None,
-        Request::Transact(transact) => &transact.operations[..],
-        Request::Get(_) | Request::Put(_) | Request::Delete(_) | Request::Scan(_) => &[],
+    let (ring, addressed) = (map.ring(), shard_for(map.ring(), slice, request));
+    let of_range = || -> Vec<u32> {
+        match position_of_range(ring.placement(), request) {
+            Some(position) => vec![ring.shard_at(position)],
+            None => ring.shards().map(|(shard, _)| shard).collect(),
+        }
+    };
+    let needed = match request {
+        _ if request.takes_any() || request.wait_ms() != 0 => return None,
+        Request::Transact(transact) => {
+            let keys = transact.operations.iter().filter_map(v1::Operation::key);
+            keys.map(|key| ring.shard_of(key)).chain([addressed]).collect()
+        }
+        // The views of a snapshot need no quorum.
+        Request::Query(query) if query.snapshot.is_none() => of_range(),
+        Request::DeleteRange(_) => of_range(),
+        Request::Get(_) | Request::Put(_) | Request::Delete(_) | Request::Scan(_) | Request::Acquire(_) => {
+            vec![addressed]
+        }
         // The parts of a bundle fail one by one.
-        Request::Batch(batch) if batch.parts.is_empty() => &[],
+        Request::Batch(batch) if batch.parts.is_empty() => vec![addressed],
         _ => return None,
     };
-    let participants = operations.iter().filter_map(v1::Operation::key).map(|key| map.ring().shard_of(key));
-    participants.chain([shard_for(map.ring(), slice, request)]).find(|shard| map.is_lost(*shard))
+    // The client never contacts the other shards of a request, so it has no evidence about them. It needs none if one
+    // of the shards is with the majority, because no side of a partition then has them all.
+    let needs_majority = needed.iter().any(|shard| !map.is_reported_lost(*shard));
+    needed.into_iter().find(|shard| map.is_lost(*shard) || (needs_majority && map.is_reported_lost(*shard)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::Timestamp;
+
+    /// Nodes 1 and 2 of five are dead. Shard 1 needs them, and shard 2 does not.
+    fn map() -> Topology {
+        let sighting = |node_number: u32| {
+            let state = if node_number <= 2 { "dead" } else { "alive" }.to_owned();
+            v1::NodeSighting { node_number, state, for_ms: 60_000, ..Default::default() }
+        };
+        let place = |shard, nodes| v1::ShardPlace { shard, nodes, ..Default::default() };
+        let status = v1::ClusterStatusReply {
+            members: (1..=5).map(|node_number| v1::Member { node_number, ..Default::default() }).collect(),
+            shards: vec![place(1, vec![1, 2, 3]), place(2, vec![3, 4, 5])],
+            sightings: (1..=5).map(sighting).collect(),
+            ..Default::default()
+        };
+        Topology::new(&status).unwrap()
+    }
+
+    #[test]
+    fn query_needs_shards_that_the_client_has_not_contacted() {
+        let lost = |query: v1::Query| lost_shard(&map(), 2, &Request::Query(Box::new(query)));
+        assert_eq!(lost(v1::Query::default()), Some(1));
+        assert_eq!(lost(v1::Query { consistency: v1::Consistency::Any as i32, ..Default::default() }), None);
+        assert_eq!(lost(v1::Query { snapshot: Some(Default::default()), ..Default::default() }), None);
+    }
+
+    #[test]
+    fn acquire_fails_fast_unless_it_waits() {
+        let acquire = |wait_ms| Request::Acquire(v1::Acquire { wait_ms, ..Default::default() });
+        let mut map = map();
+        assert_eq!(lost_shard(&map, 1, &acquire(0)), None, "the client may reach the nodes");
+        map.failed(1, Timestamp(0));
+        map.failed(2, Timestamp(0));
+        assert_eq!([0, 1_000].map(|wait_ms| lost_shard(&map, 1, &acquire(wait_ms))), [Some(1), None]);
+    }
 }

@@ -390,6 +390,12 @@ impl Topology {
         2 * down.count() > nodes.len()
     }
 
+    /// Whether the cluster's majority lacks a quorum of the shard, whatever this client can reach.
+    pub fn is_reported_lost(&self, shard: u32) -> bool {
+        let nodes = &self.place(shard).nodes;
+        2 * nodes.iter().filter(|node| self.down.contains(node)).count() > nodes.len()
+    }
+
     fn place(&self, shard: u32) -> &Placement {
         static UNKNOWN: Placement = Placement { nodes: Vec::new(), leader: 0, core: None };
         self.places.get(&shard).unwrap_or(&UNKNOWN)
