@@ -42,6 +42,11 @@ export function isTransient(error: unknown): error is KritaError {
   return error.code !== 'RESOURCE_EXHAUSTED' || Boolean(error.retryAfter);
 }
 
+/** A node suggests so long a delay only if a shard has lost its quorum. */
+function isLostShard(error: KritaError): boolean {
+  return error.code === 'UNAVAILABLE' && (error.retryAfter ?? 0) >= 1;
+}
+
 /** @internal */
 export class Call {
   readonly #deadline: number;
@@ -111,9 +116,10 @@ export class Call {
     }
   }
 
-  /** Waits before the next attempt. Throws `error` if it is permanent or if no time is left. */
+  /** Waits before the next attempt. Throws `error` if it is permanent, or likely to outlast the call. */
   async backOff(error: unknown): Promise<void> {
     if (!isTransient(error)) throw error;
+    if (isLostShard(error) && Number.isFinite(this.timeoutMs)) throw error;
     const ceilingMs = Math.min(BACKOFF_MS_MAX, BACKOFF_MS_MIN * 2 ** this.#failures++);
     const delayMs = Math.max((error.retryAfter ?? 0) * 1000, ceilingMs * (0.5 + Math.random() / 2));
     if (delayMs + BACKOFF_MS_MIN > this.remainingMs) throw error;

@@ -252,3 +252,21 @@ test('a transaction releases its locks while a read is stuck, and still validate
   });
   assert.equal((await db.get('yielded')).text(), 'other+own');
 });
+
+test('a call retries during an election, but not for a lost shard', async () => {
+  for (const [retry_after_ms, expected] of [
+    [50, ['done', 2]],
+    [1000, ['UNAVAILABLE', 1]],
+  ]) {
+    let writes = 0;
+    const error = { code: 7, name: 'UNAVAILABLE', message: 'no leader', retry_after_ms };
+    const flaky = intercepted(node, (_, init, send) =>
+      isWrite(init) && ++writes === 1 ? Response.json({ error }, { status: 503 }) : send(),
+    );
+    const outcome = await flaky.put('lost', '').then(
+      () => 'done',
+      ({ code }) => code,
+    );
+    assert.deepEqual([outcome, writes], expected);
+  }
+});

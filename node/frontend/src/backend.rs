@@ -16,7 +16,7 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_proto::frame::{Frame, FrameKind, RequestMessage};
-use krita_proto::sharding::ShardRing;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 
 use crate::range_request::RangeRequest;
@@ -26,6 +26,9 @@ use crate::range_request::RangeRequest;
 pub trait Backend {
     /// Which shard owns which hash range, as far as this core knows. `None`: the core does not serve yet.
     fn ring(&self) -> Option<Arc<ShardRing>>;
+
+    /// A shard that has been without a quorum for longer than a failover takes: `only`, or else any data shard.
+    fn lost_shard(&self, only: Option<ShardNumber>) -> Option<ShardNumber>;
 
     /// Decodes a request with [`ShardRequest::decode`] and the core's current ring. Fails if the core does not serve
     /// yet.

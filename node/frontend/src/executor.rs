@@ -18,8 +18,10 @@ use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_api::tracer::Span;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
+use krita_node_meta::META_SHARD;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage, RequestMessage};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Runtime, timeout};
 use prost::Message as _;
@@ -32,6 +34,9 @@ use crate::range_request::RangeRequest;
 const RETRY_DURATION_MAX: Duration = Duration::from_millis(1_500);
 
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The suggested delay after a request for a lost shard. Clients tell that error from an election by this value.
+const LOST_SHARD_RETRY_AFTER_MS: u32 = 1_000;
 
 /// How long after its timeout a read may still respond, usually with the reason why it failed.
 const READ_GRACE: Duration = Duration::from_millis(500);
@@ -226,7 +231,17 @@ impl<R: Runtime> Executor<R> {
             if failure.is_redirect() {
                 leaderless_until = deadline.min(now + RETRY_DURATION_MAX);
             }
-            if now + RETRY_INTERVAL >= leaderless_until {
+            let is_last = now + RETRY_INTERVAL >= leaderless_until;
+            if let Some(shard) = request.lost_shard(backend, is_last) {
+                let message = format!(
+                    "shard {shard} has no quorum, because too many of its nodes are down: start them"
+                );
+                return Err(Failure {
+                    retry_after_ms: LOST_SHARD_RETRY_AFTER_MS,
+                    ..Failure::unavailable(message)
+                });
+            }
+            if is_last {
                 return Err(failure);
             }
             self.runtime.sleep(RETRY_INTERVAL).await;
@@ -338,6 +353,21 @@ enum Authorized {
         body: Bytes,
         sees_keys: bool,
     },
+}
+
+impl Authorized {
+    /// The lost shard that explains a transient failure. A request for several shards may not need a lost one, so it is
+    /// blamed only after the last attempt.
+    fn lost_shard(&self, backend: &dyn Backend, is_last: bool) -> Option<ShardNumber> {
+        match self {
+            Self::Shard(request) if is_last && request.kind == FrameKind::Transact => {
+                backend.lost_shard(None)
+            }
+            Self::Shard(request) if request.shard != META_SHARD => backend.lost_shard(Some(request.shard)),
+            Self::Range { .. } if is_last => backend.lost_shard(None),
+            Self::Shard(_) | Self::Range { .. } | Self::Node { .. } => None,
+        }
+    }
 }
 
 fn execute_on_node(

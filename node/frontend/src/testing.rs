@@ -30,7 +30,7 @@ use krita_node_machine::command::receipt::Receipt;
 use krita_node_meta::Rights;
 use krita_proto::frame::{Frame, FrameKind, FrameMessage, PROTOCOL_VERSION};
 use krita_proto::ring::slice_of;
-use krita_proto::sharding::ShardRing;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Network as _, Spawn as _, TaskClass, WallTime};
@@ -303,6 +303,10 @@ impl FakeBackend {
 }
 
 impl Backend for Rc<FakeBackend> {
+    fn lost_shard(&self, _: Option<ShardNumber>) -> Option<ShardNumber> {
+        None
+    }
+
     fn ring(&self) -> Option<Arc<ShardRing>> {
         self.ring.borrow().clone()
     }

@@ -17,7 +17,7 @@ use krita_node_base::tenant::Tenant;
 use krita_node_frontend::backend::Backend;
 use krita_node_frontend::range_request::RangeRequest;
 use krita_proto::frame::{FrameKind, RequestMessage};
-use krita_proto::sharding::ShardRing;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
 use krita_runtime::{Runtime, TaskClass};
@@ -61,6 +61,15 @@ impl<R: Runtime> Core<R> {
 }
 
 impl<R: Runtime> Backend for CoreBackend<R> {
+    fn lost_shard(&self, only: Option<ShardNumber>) -> Option<ShardNumber> {
+        super::failover::lost_shard(
+            &*self.replicas.cluster()?,
+            &self.meta.gossip_view(),
+            only,
+            self.runtime.now(),
+        )
+    }
+
     fn ring(&self) -> Option<Arc<ShardRing>> {
         self.replicas.serving().as_ref().map(|serving| serving.cluster.ring().clone())
     }

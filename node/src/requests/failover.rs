@@ -1,11 +1,14 @@
 //! Holds a request while its shard replaces a crashed leader. A rejection would make the client back off for about as
-//! long again as the election takes.
+//! long again as the election takes. Also recognizes a shard for which no election can be expected.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_api::request::ShardRequest;
 use krita_node_api::responder::Responder;
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_api::topology::view::View;
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::core::Core;
@@ -15,6 +18,33 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A request keeps this much of its time for its execution. A write that times out has an unknown outcome.
 const EXECUTION_TIME: Duration = Duration::from_millis(250);
+
+/// A node that has been down for less than this may be restarting.
+const LOST_AFTER: Duration = Duration::from_secs(5);
+
+/// A shard most of whose voters are down: `only`, or else any data shard.
+pub(super) fn lost_shard(
+    cluster: &Cluster,
+    view: &View,
+    only: Option<ShardNumber>,
+    now: Instant,
+) -> Option<ShardNumber> {
+    let down_since = |node| view.standing(cluster.member(node)?.node_uuid)?.down_since();
+    let is_lost = |shard: &ShardNumber| {
+        let voters = cluster.voting_nodes(*shard);
+        let down =
+            voters.iter().filter_map(|node| down_since(*node)).filter(|since| *since + LOST_AFTER <= now);
+        2 * down.count() > voters.len()
+    };
+    let lost = match only {
+        Some(shard) => Some(shard).filter(is_lost),
+        None => cluster.ring().shards().map(|(shard, _)| shard).find(is_lost),
+    };
+    // A node that misses half of the cluster may be the one that is cut off.
+    lost.filter(|_| {
+        2 * cluster.members().filter_map(|it| down_since(it.number)).count() < cluster.members().count()
+    })
+}
 
 /// Whether a request with this deadline should wait for the next leader.
 pub(super) fn should_wait<R: Runtime>(replica: &Replica<R>, now: Instant, deadline: Instant) -> bool {

@@ -81,7 +81,7 @@ impl Outages {
         let scan = probe_of(ring, shard, STEP_TIMEOUT.min(request.deadline.since(host.now())));
         let reason = match send(host, scan, Tenant::default()).await {
             Ok(page) if page.stale => "no quorum confirms its reads".to_owned(),
-            Err(failure) if !failure.contended => failure.message,
+            Err(failure) if !failure.contended && failure.code != ErrorCode::Overloaded => failure.message,
             Ok(_) | Err(_) => {
                 self.doubted.borrow_mut().remove(&shard);
                 return Ok(());

@@ -69,6 +69,10 @@ fn survivors_stay_ready_with_two_of_five_nodes_down() {
         key_on("k", place.shard, 32, 0)
     };
     calls_for_a_lost_shard_end_before_their_timeout(&client, &key_where(true), &key_where(false));
+    let path = format!("/v1/kv/{}", String::from_utf8_lossy(&key_where(true)));
+    let refusal =
+        await_probe(&survivors[0], &path, |answer| answer.json()["error"]["retry_after_ms"] == 1_000);
+    refusal.expect(503);
 }
 
 fn calls_for_a_lost_shard_end_before_their_timeout(client: &Client, lost: &Bytes, healthy: &Bytes) {
