@@ -12,7 +12,7 @@
 //! The last frame is stored twice, because no later frame proves that it was durable. With one copy, corruption of it
 //! would look like a torn write, and its changes would be silently lost.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -43,6 +43,10 @@ pub(crate) const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"KMAN");
 pub(crate) const FLAG_FULL_STATE: u32 = 1;
 /// The minimum length of a manifest file.
 const FILE_BYTES_MIN: usize = 256 << 10;
+/// A file of zeros that becomes the next manifest file; see [`Manifest::reserve_next_file`].
+const BALLAST: &str = "ballast";
+/// A smaller disk reserve cannot spare that file, because merges need the space.
+pub(crate) const BALLAST_RESERVE_BYTES_MIN: u64 = 4 * FILE_BYTES_MIN as u64;
 /// How many times to retry an operation that lacks a file descriptor, and the delay between attempts.
 const DESCRIPTOR_ATTEMPTS: u32 = 25;
 const DESCRIPTOR_RETRY: Duration = Duration::from_millis(200);
@@ -140,6 +144,7 @@ pub(crate) struct Manifest<R: Runtime> {
     pub(crate) identity: LogIdentity,
     gate: Rc<Gate>,
     state: RefCell<State<R>>,
+    has_ballast: Cell<bool>,
 }
 
 struct State<R: Runtime> {
@@ -206,6 +211,7 @@ impl<R: Runtime> Manifest<R> {
             identity,
             gate: Rc::new(Gate::default()),
             state: RefCell::new(state),
+            has_ballast: Cell::new(false),
         }
     }
 
@@ -333,6 +339,21 @@ impl<R: Runtime> Manifest<R> {
         self.state.borrow().version
     }
 
+    /// Sets space aside for the next file, if there still is any. Everything that frees space needs a frame, so a full
+    /// manifest on a full disk would be a deadlock.
+    pub(crate) async fn reserve_next_file(&self, runtime: &R) {
+        if !self.has_ballast.get() {
+            let _pass = self.gate.enter().await;
+            self.create_ballast(runtime).await;
+        }
+    }
+
+    /// The caller must hold the gate, or this could overwrite a file that has become the manifest.
+    async fn create_ballast(&self, runtime: &R) {
+        self.has_ballast
+            .set(preallocate(runtime, &self.directory.join(BALLAST), FILE_BYTES_MIN).await.is_ok());
+    }
+
     /// Locks the manifest for appending.
     pub(crate) async fn appender(&self) -> Appender<'_, R> {
         Appender { manifest: self, _pass: self.gate.enter().await }
@@ -420,8 +441,13 @@ impl<R: Runtime> Appender<'_, R> {
         }
         let directory = &manifest.directory;
         let first = FrameHeader { number: header.number + 1, offset: 0, flags: FLAG_FULL_STATE, ..header };
+        let (path, had_ballast) = (Manifest::<R>::path(directory, first.number), manifest.has_ballast.take());
+        if had_ballast {
+            // A crash here leaves a file without a valid frame, which recovery ignores. After an error, a new file may
+            // still fit.
+            let _ = runtime.rename(&directory.join(BALLAST), &path).await;
+        }
         let state = write_new_file(runtime, directory, first, contents).await?;
-        let path = Manifest::<R>::path(directory, state.number);
         if !can_append(&state.file, &path, &state.next(manifest.identity)).await {
             // Fall back to the old file. If removing the new file fails, recovery chooses between the two.
             let _ = runtime.remove_file(&path).await;
@@ -436,6 +462,9 @@ impl<R: Runtime> Appender<'_, R> {
         let synced = with_descriptor(runtime, async || runtime.sync_directory(directory).await).await;
         synced.map_err(AppendError::Unknown)?;
         *manifest.state.borrow_mut() = state;
+        if had_ballast {
+            manifest.create_ballast(runtime).await;
+        }
         Ok(())
     }
 }

@@ -16,6 +16,7 @@ use krita_runtime::{Instant, Notify, Runtime, timeout};
 
 use crate::error::{ReadError, lacks_descriptors};
 use crate::inner::Inner;
+use crate::manifest::BALLAST_RESERVE_BYTES_MIN;
 use crate::segment::{SegmentFile, Segments};
 use crate::types::{SegmentId, ShardId};
 use choose::{Candidate, Sizes};
@@ -151,6 +152,9 @@ pub(crate) async fn evaluate<R: Runtime>(inner: &Rc<Inner<R>>) -> (Option<Candid
     let (sizes, candidates) = survey(inner).await;
     inner.statistics.borrow_mut().dead_bytes = sizes.used.saturating_sub(sizes.live);
     trim(inner, sizes).await;
+    if sizes.is_disk_low && inner.options.reserve_bytes >= BALLAST_RESERVE_BYTES_MIN {
+        inner.manifest.reserve_next_file(&inner.runtime).await;
+    }
     let is_urgent = inner.options.regions_of.is_some() && sizes.urgency() > 0.0;
     let is_due = is_urgent && !sizes.has_enough_copies();
     let worth = choose::victim(&candidates, sizes.segment);

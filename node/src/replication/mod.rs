@@ -101,7 +101,12 @@ impl<R: Runtime> Replication<R> {
                 snapshot_sender.clone(),
                 node_removal.clone(),
             ),
-            rebuilder: Rc::new(Rebuilder::new(handles, disk_space.clone(), suspects.clone())),
+            rebuilder: Rc::new(Rebuilder::new(
+                handles,
+                disk_space.clone(),
+                suspects.clone(),
+                snapshot_receiver.clone(),
+            )),
             disk_space,
             node_removal,
             snapshot_receiver,

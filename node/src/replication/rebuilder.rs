@@ -10,7 +10,7 @@
 //!    that still wait for the disk. Whatever it has acknowledged, or is about to, thus stays durable on a majority.
 //! 2. Two replicas never rely on each other. A voter counts only if it is not suspect and its disk is not full. It
 //!    would itself ask for reports only after a full [`ROUND`], and its own report is used for less than that. By
-//!    then, this replica is suspect.
+//!    then, this replica is suspect. A replica whose disk is not full relies only on voters that are strictly ahead.
 //! 3. Consensus depends on neither rule: the replica is suspect before it loses anything, so it counts for no quorum
 //!    until its leader has repaired it. See [`SuspectTracker::discard`].
 
@@ -31,6 +31,7 @@ use crate::peers::Peers;
 use crate::replica::Replica;
 use crate::replica::receipts::record_bytes;
 use crate::replication::disk_space::DiskSpaceMonitor;
+use crate::replication::snapshot_receiver::SnapshotReceiver;
 use crate::replication::suspects::SuspectTracker;
 
 /// How long the disk must be full, and a replica must apply nothing, before the replica is discarded.
@@ -57,6 +58,7 @@ pub(crate) struct Rebuilder<R: Runtime> {
     peers: Rc<Peers<R>>,
     disk_space: Rc<DiskSpaceMonitor<R>>,
     suspects: Rc<SuspectTracker<R>>,
+    receiver: Rc<SnapshotReceiver<R>>,
 }
 
 /// What decides whether one local replica is discarded.
@@ -88,6 +90,7 @@ impl<R: Runtime> Rebuilder<R> {
         handles: &Handles<'_, R>,
         disk_space: Rc<DiskSpaceMonitor<R>>,
         suspects: Rc<SuspectTracker<R>>,
+        receiver: Rc<SnapshotReceiver<R>>,
     ) -> Self {
         Self {
             runtime: handles.runtime.clone(),
@@ -98,6 +101,7 @@ impl<R: Runtime> Rebuilder<R> {
             peers: handles.peers.clone(),
             disk_space,
             suspects,
+            receiver,
         }
     }
 
@@ -106,15 +110,43 @@ impl<R: Runtime> Rebuilder<R> {
         while !self.lifecycle.is_ending() {
             let (applied, compacted) = self.progress();
             self.runtime.sleep(ROUND).await;
-            if self.disk_space.full_for() < ROUND {
+            if self.receiver.lacking_space().is_empty() && self.disk_space.full_for() < ROUND {
                 continue;
             }
             let asked_at = self.runtime.now();
             let reports = self.collect_reports().await;
             let age = self.runtime.now().since(asked_at);
-            if age <= REPORT_AGE_MAX && self.disk_space.full_for() >= ROUND + age {
-                self.discard(&reports, &applied, compacted);
+            if age <= REPORT_AGE_MAX {
+                if self.disk_space.full_for() >= ROUND + age {
+                    self.discard(&reports, &applied, compacted);
+                }
+                self.discard_for_snapshot(&reports);
             }
+        }
+    }
+
+    /// Discards one replica whose snapshot would fit in its place. Each failed snapshot frees its space again, so the
+    /// disk does not stay full.
+    fn discard_for_snapshot(&self, reports: &Reports) {
+        let shards = self.receiver.lacking_space();
+        let Config { disk_reserve_bytes, segment_bytes, .. } = *self.node.config();
+        let mut guard = self.replicas.serving_mut();
+        let Some(serving) = guard.as_mut() else { return };
+        let dead_bytes: u64 = serving.logs.iter().map(|log| log.store.statistics().dead_bytes).sum();
+        let spare_bytes = self.peers.own_space().free_bytes.saturating_add(dead_bytes);
+        let helps = |replica: &&mut Replica<R>| {
+            let Candidate { shard, bytes, bytes_needed, is_redundant, .. } =
+                candidate(replica, reports, &BTreeMap::new());
+            let (raft, kept_bytes) = (replica.raft(), disk_reserve_bytes + 2 * segment_bytes);
+            shard != META_SHARD
+                && is_redundant
+                && is_stored_elsewhere(raft.configuration(), Index(raft.last_index().0 + 1), reports)
+                && with_margin(bytes_needed) <= spare_bytes.saturating_add(bytes).saturating_sub(kept_bytes)
+        };
+        if let Some(replica) =
+            serving.replicas.values_mut().filter(|it| shards.contains(&it.shard())).find(helps)
+        {
+            self.suspects.discard(replica, "its outdated data was discarded to make space for a snapshot");
         }
     }
 
@@ -179,6 +211,10 @@ fn segments_compacted<R: Runtime>(serving: &Serving<R>) -> u64 {
     serving.logs.iter().map(|log| log.store.statistics().segments_compacted).sum()
 }
 
+fn with_margin(bytes: u64) -> u64 {
+    bytes.saturating_add(bytes / ERROR_DIVISOR)
+}
+
 /// Rule 2.
 fn usable_reports(nodes: impl Iterator<Item = v1::NodeStatusReply>) -> Reports {
     let with_space = nodes.filter(|node| node.storage.is_some_and(|storage| !storage.full));
@@ -221,7 +257,6 @@ fn candidate<R: Runtime>(
 /// The replicas to discard. There are none unless all replicas fit afterwards: an outdated replica can still vote, and
 /// catches up if the disk is enlarged, whereas a discarded one needs all other voters for its repair.
 fn choose(candidates: &[Candidate], capacity: Capacity) -> BTreeSet<ShardNumber> {
-    let with_margin = |bytes: u64| bytes.saturating_add(bytes / ERROR_DIVISOR);
     let needed = || candidates.iter().map(|it| it.bytes_needed);
     let merge_bytes = capacity.pending_bytes.min(needed().max().unwrap_or(0));
     if with_margin(needed().fold(0, u64::saturating_add)).saturating_add(merge_bytes) > capacity.bytes {

@@ -43,6 +43,8 @@ pub(crate) struct SnapshotReceiver<R: Runtime> {
     /// The snapshots in progress, keyed by the sender's snapshot ID. The replica of each entry is in the receiving
     /// state.
     incoming: RefCell<BTreeMap<u64, Incoming<R>>>,
+    /// The shards whose last snapshots did not fit on the disk, each with its applied index and the number of them.
+    misfits: RefCell<BTreeMap<ShardNumber, (Index, u32)>>,
 }
 
 /// A partially received snapshot.
@@ -60,7 +62,16 @@ struct Incoming<R: Runtime> {
 
 impl<R: Runtime> SnapshotReceiver<R> {
     pub(crate) fn new(runtime: R, replicas: Rc<ReplicaSet<R>>) -> Self {
-        Self { runtime, replicas, incoming: RefCell::default() }
+        Self { runtime, replicas, incoming: RefCell::default(), misfits: RefCell::default() }
+    }
+
+    /// The replicas that cannot catch up, because their snapshots do not fit next to their current state.
+    pub(crate) fn lacking_space(&self) -> Vec<ShardNumber> {
+        let mut misfits = self.misfits.borrow_mut();
+        misfits
+            .retain(|shard, (applied, _)| self.replicas.inspect(*shard, |it| it.applied()) == Some(*applied));
+        // Compaction may have freed enough since a single failure.
+        misfits.iter().filter(|(_, (_, count))| *count > 1).map(|(shard, _)| *shard).collect()
     }
 
     /// Handles a leader's offer of a snapshot.
@@ -298,6 +309,11 @@ impl<R: Runtime> SnapshotReceiver<R> {
     }
 
     fn record_attempt(&self, shard: ShardNumber, error: Option<&LogError>) {
+        if let (Some(LogError::DiskFull(_)), Some(applied)) =
+            (error, self.replicas.inspect(shard, |it| it.applied()))
+        {
+            self.misfits.borrow_mut().entry(shard).or_insert((applied, 0)).1 += 1;
+        }
         self.replicas.task_failures().record(
             self.runtime.now(),
             "install a Raft snapshot",
