@@ -121,6 +121,10 @@ class Krita(Cluster):
         """Returns the output of `kritactl status`."""
         return self._run("kritactl", "status", check=False).strip()
 
+    def stop_balancing(self) -> None:
+        """Keeps the planner from transferring leaderships by load, which would count as elections."""
+        self._run("kritactl", "cluster", "set", "balance", 0)
+
     def is_evicted(self, host: Host) -> bool | None:
         """Returns whether a node is marked as slow or hung, or None if its release has no such gauge."""
         series = self._metric(host, "krita_node_impaired")

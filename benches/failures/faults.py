@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -111,6 +111,7 @@ def slow_disk(cluster: Cluster, victim: Host) -> Iterator[None]:
 # The baseline comes first, because the results of the others refer to it.
 FAULTS: dict[str, Callable[[Cluster, Host], AbstractContextManager[None]]] = {
     "dead-node": dead_node,
+    "no-fault": lambda _cluster, _victim: nullcontext(),
     "broken-link": partial(drop_packets, ""),
     "lossy-link": partial(drop_packets, f"numgen random mod 100 < {LOSS_PERCENT}"),
     "slow-node": slow_node,

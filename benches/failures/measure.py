@@ -99,6 +99,8 @@ def failover(cluster: Cluster, kills: int) -> Rows:
 
 def overload(cluster: Cluster, seconds: int, clients: int) -> Rows:
     """Saturates a healthy cluster, and counts elections and evictions."""
+    if isinstance(cluster, Krita):
+        cluster.stop_balancing()
     before = cluster.terms()
     with ExitStack() as stack:
         # Transfers start first, because krita-bench begins by reading all accounts.

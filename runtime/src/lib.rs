@@ -90,7 +90,8 @@ pub trait Runtime: Clock + Disk + Network + Rng + Spawn + Clone + 'static {
 pub struct CoreStatistics {
     /// Time spent running tasks.
     pub busy: Duration,
-    /// Time in which the core's thread ran on a CPU. Unlike `busy`, it excludes the time in which the thread was stopped.
+    /// Time in which the core's thread ran on a CPU. Unlike `busy`, it excludes the time in which the thread was
+    /// stopped.
     pub cpu_time: Duration,
     /// How many times a task was polled.
     pub task_polls: u64,

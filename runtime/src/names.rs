@@ -2,8 +2,8 @@
 //! cores of a process share them. The runtime supplies the lookups.
 //!
 //! Every connection attempt starts a lookup, unless one is running for that name. A lookup outlives the attempt, so a
-//! late answer serves the next one. If the lookup is slow or fails, the attempt uses the last answer. An outdated answer
-//! is safe: the handshake identifies the peer.
+//! late answer serves the next one. If the lookup is slow or fails, the attempt uses the last answer. An outdated
+//! answer is safe: the handshake identifies the peer.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -57,7 +57,7 @@ impl Resharding {
         let plan = match self {
             Self::Split { position, .. } => TransferPlan::Split {
                 position: position.unwrap_or_else(|| split_position(range, map.ring().slice_count())),
-                node: emptiest_node(state).ok_or_else(|| cannot("no active node is up"))?,
+                node: emptiest_node(state, |_| true).ok_or_else(|| cannot("no active node is up"))?,
             },
             Self::Merge { neighbour, .. } => {
                 let target = neighbour.or_else(|| narrower_neighbour(state, source));
@@ -90,10 +90,10 @@ pub fn steps(state: &MetaState, start: &StartTransfer) -> Vec<String> {
     }
 }
 
-/// The active node with the fewest replicas.
-fn emptiest_node(state: &MetaState) -> Option<NodeNumber> {
+/// The active node with the fewest replicas, preferably a healthy one.
+pub fn emptiest_node(state: &MetaState, is_healthy: impl Fn(NodeNumber) -> bool) -> Option<NodeNumber> {
     let usable = state.members().filter(|member| member.state == MemberState::Active && !member.is_down());
-    usable.map(|member| member.number).min_by_key(|node| state.map().held_by(*node))
+    usable.map(|member| member.number).min_by_key(|node| (!is_healthy(*node), state.map().held_by(*node)))
 }
 
 /// The adjacent shard with the smaller range, preferring one that is in no transfer.

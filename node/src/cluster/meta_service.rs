@@ -8,6 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_net::gossip::Health;
 use krita_node_api::context::MetaView;
 use krita_node_api::topology::view::View;
 use krita_node_base::auth::{TOKEN_RANDOM_BYTES, Token};
@@ -19,7 +20,7 @@ use krita_node_meta::permissions::Permissions;
 use krita_node_meta::planner::admission;
 use krita_node_meta::{
     Command, Effect, Grant, Member, MemberState, MetaState, NodeDescription, NodeNumber, Refusal, Rights,
-    Setting, ShardNumber, TransferKind, resharding,
+    Setting, ShardNumber, StartTransfer, TransferKind, TransferPlan, resharding,
 };
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::VALUE_BYTES_MAX;
@@ -175,7 +176,7 @@ impl<R: Runtime> MetaService<R> {
                 check_no_live_duplicate(&state, &join.node, &self.meta.gossip_view())?;
                 check_no_quorum_loss(&state, &join.node)?;
             }
-            let Some(command) = change.command(&state, self.clock.now_ms())? else {
+            let Some(mut command) = change.command(&state, self.clock.now_ms())? else {
                 // Confirm the state first. A new or deposed leader may have a stale one, in which a revocation would
                 // find nothing to remove.
                 if !is_confirmed {
@@ -185,6 +186,18 @@ impl<R: Runtime> MetaService<R> {
                 }
                 return Ok(v1::ClusterChangeReply::default());
             };
+            if let Command::StartTransfer(StartTransfer { plan: TransferPlan::Split { node, .. }, .. }) =
+                &mut command
+            {
+                // The new shard begins with this one replica, and only gossip knows which nodes are slow or stalled.
+                let gossip = self.meta.gossip_view();
+                let is_healthy = |node: NodeNumber| {
+                    gossip.nodes().all(|(_, it)| {
+                        it.profile.node_number != node.0 || it.vitals.health == Health::Healthy
+                    })
+                };
+                *node = resharding::emptiest_node(&state, is_healthy).unwrap_or(*node);
+            }
             if matches!(change, MetaChange::Trial(..)) {
                 let apply = |()| MetaState::clone(&state).apply(state.applied_index() + 1, &command);
                 let tried = state.check_proposal(&command).and_then(apply);

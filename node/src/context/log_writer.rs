@@ -16,7 +16,8 @@ use crate::context::compaction::ManualCompaction;
 /// A log is busy if its current and its next write have this many entries. A few clients never reach that.
 const BUSY_ENTRIES_MIN: usize = 8;
 
-/// A write's latency excludes this much for each byte, so that large values do not make a disk seem slow. It is 50 MB/s.
+/// A write's latency excludes this much for each byte, so that large values do not make a disk seem slow. It is 50
+/// MB/s.
 const TRANSFER_NS_PER_BYTE: u64 = 20;
 
 /// One log of this core.
@@ -181,7 +182,8 @@ impl<R: Runtime> LogWriter<R> {
         self.written_for + self.current_write_time(now)
     }
 
-    /// The mean latency of the writes since the last call, including one that is still in flight; zero if there was none.
+    /// The mean latency of the writes since the last call, including one that is still in flight; zero if there was
+    /// none.
     pub(crate) fn take_write_latency(&mut self, now: Instant) -> Duration {
         let total = self.write_time(now);
         let next = RecentWrites { after: total, ..RecentWrites::default() };

@@ -53,7 +53,8 @@ impl<R: Runtime> HealthMonitor<R> {
 
     /// Runs until the node begins to shut down.
     pub(crate) async fn run(mut self) {
-        let mut pulse = Pulse::default();
+        // `lag` is a moving average of how late this task wakes.
+        let (mut pulse, mut lag) = (Pulse::default(), Duration::ZERO);
         while !self.lifecycle.is_ending() && !self.lifecycle.is_stopping() {
             let now = self.runtime.now();
             pulse.beat = pulse.beat.checked_add(1).unwrap_or(1);
@@ -64,7 +65,7 @@ impl<R: Runtime> HealthMonitor<R> {
             let health = self.peers.health();
             if !pulse.is_slow {
                 // A verdict keeps the cause with which it began.
-                pulse.has_slow_writes = health.has_slow_writes();
+                pulse.has_slow_writes = health.has_slow_writes(lag);
             }
             pulse.is_slow = health.is_slow(now) && self.running.config().evict_when_slow;
             let pulses =
@@ -78,7 +79,10 @@ impl<R: Runtime> HealthMonitor<R> {
                 (None, None) | (Some(_), Some(_)) => {}
             }
             health.set_impairment(impairment);
-            self.runtime.sleep(PULSE_INTERVAL).await;
+            // Uneven intervals keep this timer from falling into step with a periodic pause.
+            let interval = PULSE_INTERVAL * [89, 111, 79, 121][usize::from(pulse.beat % 4)] / 100;
+            self.runtime.sleep(interval).await;
+            lag = (3 * lag + self.runtime.now().since(now).saturating_sub(interval)) / 4;
         }
     }
 

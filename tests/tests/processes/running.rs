@@ -19,7 +19,7 @@ const NEW_TOKEN: &str = "krita_another_token_of_the_administrator";
 const CONNECTIONS_MAX: usize = 8;
 
 /// Each key, with a value that differs from both the file and the default.
-const CHANGED: [(&str, &str); 28] = [
+const CHANGED: [(&str, &str); 29] = [
     ("console", "false"),
     ("cors_origins", "https://shop.example"),
     ("tls_cert_path", "other-certs"),
@@ -30,6 +30,7 @@ const CHANGED: [(&str, &str); 28] = [
     ("scrub_bytes_per_second", "1MiB"),
     ("election_timeout_ms", "1000"),
     ("heartbeat_interval_ms", "150"),
+    ("evict_when_slow", "false"),
     ("leader_lease", "false"),
     ("leader_lease_ms", "300"),
     ("max_clock_drift_percent", "20"),

@@ -102,8 +102,8 @@ pub struct Topology {
     suspects: BTreeMap<u32, Timestamp>,
     /// How long each node was last deprioritized after a failure. A node's entry is cleared when it responds.
     suspicions_ms: BTreeMap<u32, u64>,
-    /// The nodes that the cluster reports as impaired. The client sends them only requests for the shards that they lead,
-    /// unless it has no other choice.
+    /// The nodes that the cluster reports as impaired. The client sends them only requests for the shards that they
+    /// lead, unless it has no other choice.
     impaired: Vec<u32>,
     /// The members that the last status reported as down.
     down: Vec<u32>,

@@ -77,7 +77,8 @@ impl<R: Runtime> Rebalancer<R> {
         }
     }
 
-    /// Plans as if the `balance` setting were on and no leader were pinned, and starts the steps unless this is a dry run.
+    /// Plans as if the `balance` setting were on and no leader were pinned, and starts the steps unless this is a dry
+    /// run.
     pub(crate) async fn rebalance(
         &self,
         group: &impl MetaGroup,

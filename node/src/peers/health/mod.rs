@@ -1,7 +1,7 @@
 //! Which nodes are *impaired*: alive, but so slow that they must not lead. Each core has its own [`Health`].
 //!
-//! A node cannot judge its own speed, and one observer may be at fault itself (Huang et al., *Gray Failure*, HotOS 2017).
-//! So the decision has two steps, whose messages are the links' probes:
+//! A node cannot judge its own speed, and one observer may be at fault itself (Huang et al., *Gray Failure*, HotOS
+//! 2017). So the decision has two steps, whose messages are the links' probes:
 //!
 //! 1. `observations`: each core compares its peers with each other, and *accuses* one that stays much slower.
 //! 2. `verdict`: a core is slow if most of the nodes that probe it accuse it, and at least two.
@@ -26,6 +26,9 @@ use crate::peers::PeerCore;
 
 /// A report is outdated after this long.
 const REPORT_TTL: Duration = Duration::from_secs(4);
+
+/// A slow core explains a write latency of up to this many times the lag of its timers.
+const WRITE_LAGS_MAX: u32 = 10;
 
 /// Why a node is impaired.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -82,9 +85,10 @@ impl Health {
         self.verdict.borrow_mut().is_slow(now)
     }
 
-    /// Whether this core's log writes alone are slow enough for an accusation.
-    pub(crate) fn has_slow_writes(&self) -> bool {
-        self.vitals.get().write_latency > observations::DELAY_MIN
+    /// Whether this core's log writes alone are slow enough for an accusation. A core whose timers `lag` also notices
+    /// the end of a write late, which is not the disk's fault.
+    pub(crate) fn has_slow_writes(&self, lag: Duration) -> bool {
+        self.vitals.get().write_latency > observations::DELAY_MIN.max(lag * WRITE_LAGS_MAX)
     }
 
     /// Whether another node reports that it is impaired.

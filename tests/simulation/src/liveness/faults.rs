@@ -6,7 +6,7 @@ use std::time::Duration;
 use krita_runtime::CoreId;
 use krita_runtime::sim::{Latency, NameServer, Random};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, State};
 use crate::scenario::client::Client;
 
 /// A kind of lasting fault.
@@ -30,7 +30,8 @@ pub enum Kind {
     SlowNode,
     /// One of a node's cores runs for only a small part of the time.
     SlowCore,
-    /// One of a node's cores stops. The simulator has no watchdog, so the node does not exit.
+    /// One of a node's cores stops. After [`EXITS_AFTER`], the node exits as its watchdog would make it, and stays
+    /// down.
     HungCore,
     /// Every disk operation of a node is delayed.
     SlowDisk,
@@ -44,6 +45,13 @@ pub enum Kind {
     DistantNode,
     /// All disks are slow, which must evict no node.
     UniformOverload,
+}
+
+impl Kind {
+    /// Whether the node cannot take a new replica, like a dead one.
+    pub(super) fn stops_replication(self) -> bool {
+        matches!(self, Self::HungCore | Self::HungDisk)
+    }
 }
 
 /// All kinds.
@@ -70,6 +78,9 @@ pub const KINDS: [Kind; 16] = {
 };
 
 const DAY_MS: i64 = 86_400_000;
+
+/// Long enough that the service is checked while the core hangs.
+const EXITS_AFTER: Duration = Duration::from_secs(30);
 
 /// How long a slow node or core runs between two pauses.
 const TIME_SLICE: Duration = Duration::from_millis(20);
@@ -106,7 +117,8 @@ impl Fault {
         use Kind::*;
         match self.kind {
             CutLink | OneWayLink | RejectingLink | SlowLink => Some("is broken or slow"),
-            SlowNetwork | SlowNode | SlowCore | SlowDisk => Some("is slow"),
+            SlowNetwork | SlowNode | SlowCore => Some("is slow to respond"),
+            SlowDisk => Some("the disk is slow"),
             HungCore => Some("is hung"),
             HungDisk => Some("stalled"),
             WrongClock => Some("the clock is"),
@@ -155,8 +167,11 @@ impl Fault {
                 hosts.iter().for_each(|other| _ = network.reset_connections(*host, *other));
             }
         }
+        let (exits_at, is_down) =
+            (client.now() + EXITS_AFTER, || cluster.nodes[self.node].state.get() == State::Down);
         while !is_repaired.get() {
             match self.kind {
+                Kind::HungCore if client.now() >= exits_at && !is_down() => cluster.kill(self.node),
                 Kind::CutLink | Kind::FlappingLink => network.partition(host, peer),
                 Kind::OneWayLink => network.partition_one_way(host, peer),
                 Kind::RejectingLink => network.reject(host, peer),
@@ -181,6 +196,9 @@ impl Fault {
                 network.heal(host, peer);
                 client.pause(100, 1_500).await;
             }
+        }
+        if is_down() {
+            cluster.boot(self.node);
         }
         network.heal_all();
         simulation.resume(host);

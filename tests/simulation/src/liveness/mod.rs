@@ -1,8 +1,8 @@
 //! Runs the other scenarios under a partial fault that does not end, while a majority of every shard stays healthy.
 //!
 //! A test that heals its faults cannot see an outage (TigerBeetle, *Simulation Testing For Liveness*, 2023). Here the
-//! scenario's own demands for progress, including a split and a merge, must be met while the fault lasts. It is repaired
-//! only for the comparison of the replicas.
+//! scenario's own demands for progress, including a split and a merge, must be met while the fault lasts. It is
+//! repaired only for the comparison of the replicas.
 //!
 //! `faults` has the kinds of faults, and `service` the latency and the status that are required under them.
 
@@ -29,14 +29,21 @@ use faults::{Fault, Kind};
 const WARM_UP: Duration = Duration::from_secs(2);
 const ADAPTS_WITHIN: Duration = Duration::from_secs(10);
 
+/// A slow disk looks healthy while it is idle. The relapse that follows keeps its node impaired for up to this long.
+const RELAPSE_HOLD: Duration = Duration::from_secs(60);
+
 /// Runs one seed. Consecutive seeds go through all [`KINDS`]. `shown`: the nodes' logs go to standard error.
 ///
 /// # Errors
 /// The violations, as text.
 pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
     let (event_log, random) = (EventLog::default(), Random::new(seed ^ 0x6c69_7665));
-    let plan = plan(&random);
-    let fault = Fault::draw(KINDS[seed as usize % KINDS.len()], plan.nodes, &random);
+    let kind = KINDS[seed as usize % KINDS.len()];
+    let mut plan = plan(&random);
+    if kind.stops_replication() && random.chance(0.4) {
+        plan.nodes = 5;
+    }
+    let fault = Fault::draw(kind, plan.nodes, &random);
     let (scenario, resharder) = (random.below(5), Rc::new(Resharder::draw(seed)));
     let outcome = trace::listen(&event_log, shown, || {
         let harness = Harness::with_lasting_fault(seed, event_log.clone(), &plan, LastingFault::new(fault));
@@ -96,13 +103,23 @@ impl LastingFault {
         harness.require("requests do not complete under the fault", service::check, (cluster, fault))
     }
 
+    /// A split never lowers the number of replicas, so it waits for a hung third node, as it does for a dead one.
+    pub(crate) fn blocks_splits(&self, nodes: usize) -> bool {
+        self.fault.kind.stops_replication() && nodes == 3
+    }
+
     /// Repairs the fault, and requires that the cluster notices.
     pub(crate) fn end(&self, harness: &mut Harness) -> ControlFlow<()> {
         self.is_repaired.set(true);
-        harness.require(
-            "the repaired node still reports a problem",
-            service::await_recovery,
-            harness.run.cluster.clone(),
-        )
+        let (waiting, cluster) = (Running::default(), harness.run.cluster.clone());
+        harness.spawn(&waiting, |client| service::await_recovery(cluster, client));
+        let held_until = harness.run.simulation.now() + RELAPSE_HOLD;
+        while self.fault.kind == Kind::SlowDisk
+            && waiting.get() > 0
+            && harness.run.simulation.now() < held_until
+        {
+            harness.run.nemesis.settle(Duration::from_secs(1));
+        }
+        harness.await_end(&waiting, "the repaired node still reports a problem")
     }
 }

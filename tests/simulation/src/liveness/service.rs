@@ -13,6 +13,7 @@ use super::{Fault, Kind};
 use crate::client::node_status;
 use crate::cluster::{CLUSTER_NAME, Cluster};
 use crate::scenario::client::{Client, put};
+use crate::sharding::owning_shards;
 use crate::single_node::NodeClient;
 
 const PREFIX: &str = "lasting";
@@ -30,7 +31,8 @@ const EVICTED: &str = "take over its leaderships";
 pub(super) async fn check((cluster, fault): (Rc<Cluster>, Fault), mut client: Client) {
     let shards = client.world.shard_count;
     let keys: Vec<Bytes> = (1..=shards).map(|shard| key_on(PREFIX, shard, shards, 0)).collect();
-    check_status(&cluster, fault, &client).await;
+    let owners = owning_shards(&mut client.worker.lane).await;
+    check_status(&cluster, fault, &owners, &client).await;
     let mut latencies = Vec::new();
     for _ in 0..TRANSACTIONS {
         let began = client.now();
@@ -85,7 +87,7 @@ async fn forwards(client: &Client, address: &str, key: &Bytes) -> bool {
     false
 }
 
-async fn check_status(cluster: &Cluster, fault: Fault, client: &Client) {
+async fn check_status(cluster: &Cluster, fault: Fault, owners: &[u32], client: &Client) {
     let statuses = statuses(cluster, client).await;
     let reports = |position: usize, text: &str| {
         statuses[position].iter().flat_map(|status| &status.problems).any(|problem| problem.contains(text))
@@ -97,7 +99,9 @@ async fn check_status(cluster: &Cluster, fault: Fault, client: &Client) {
     }
     // A node whose only core is hung is simply down.
     let Some(faulty) = &statuses[fault.node] else { return };
-    let leads = faulty.shards.iter().any(|shard| shard.role == "leader");
+    // The new shard of a split begins with a single replica, but serves nothing yet.
+    let leads =
+        faulty.shards.iter().any(|it| it.role == "leader" && (it.shard == 0 || owners.contains(&it.shard)));
     if !fault.spares_nodes() && leads {
         client.violation(format!("the faulty node still leads: {:?}", faulty.problems));
     }

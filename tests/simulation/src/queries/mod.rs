@@ -68,7 +68,7 @@ fn run_phases(harness: &mut Harness, history: &Rc<History>, patchers: &Rc<Patche
     harness.await_end(&running, "a call of a client does not end")?;
     harness.run.nemesis.settle(RECOVERS_WITHIN);
     // The indexes are verified by shard number, which must not change meanwhile.
-    harness.run.finish_resharding();
+    harness.finish_resharding();
     harness.require("an index does not become ready", |(), client| indexes::build_and_verify(client), ())?;
     harness.require("stale index entries remain", indexes::await_clean, harness.run.event_log.clone())?;
     harness.require("the documents cannot be queried", readers::read_final_state, history.clone())?;

@@ -80,7 +80,7 @@ fn run_phases(harness: &mut Harness, board: &Board) -> ControlFlow<()> {
     harness.await_end(&running, "a call of a client does not end")?;
     harness.run.nemesis.settle(RECOVERS_WITHIN);
     // This merges and splits once more, with the remaining jobs and dead letters.
-    harness.run.finish_resharding();
+    harness.finish_resharding();
     harness.require("the queue does not become empty", admin::empty, board.clone())?;
     harness.require("the keys cannot be inspected", admin::check_keys, board.clone())
 }

@@ -238,9 +238,17 @@ impl Harness {
         ControlFlow::Continue(())
     }
 
+    /// Requires one more merge and split, unless that has been done.
+    pub(crate) fn finish_resharding(&mut self) {
+        let obstacle = self.lasting.clone().filter(|fault| fault.blocks_splits(self.run.cluster.nodes.len()));
+        if obstacle.is_none_or(|fault| fault.end(self).is_continue()) {
+            self.run.finish_resharding();
+        }
+    }
+
     /// Checks the conditions that must hold at the end of every run, such as equal replicas.
     pub(crate) fn check_cluster(&mut self) {
-        self.run.finish_resharding();
+        self.finish_resharding();
         if self.lasting.clone().is_some_and(|fault| fault.end(self).is_break()) {
             return;
         }

@@ -91,7 +91,7 @@ fn run_phases(harness: &mut Harness, board: &Rc<Board>) -> ControlFlow<()> {
     harness.run.nemesis.settle(RECOVERS_WITHIN);
     harness.require("the index does not become ready", index::finish_build, board.clone())?;
     // This merges and splits once more, with the index ready.
-    harness.run.finish_resharding();
+    harness.finish_resharding();
     harness.require("a value stays blocked", index::check_values, board.clone())
 }
 
