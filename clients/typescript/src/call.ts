@@ -42,15 +42,12 @@ export function isTransient(error: unknown): error is KritaError {
   return error.code !== 'RESOURCE_EXHAUSTED' || Boolean(error.retryAfter);
 }
 
-/** A node suggests so long a delay only if a shard has lost its quorum. */
-function isLostShard(error: KritaError): boolean {
-  return error.code === 'UNAVAILABLE' && (error.retryAfter ?? 0) >= 1;
-}
-
 /** @internal */
 export class Call {
   readonly #deadline: number;
   #failures = 0;
+  /** Set for a call that waits for an event, which also waits for a lost shard. */
+  isPatient = false;
 
   /** `timeoutMs` may be infinite. Any of `signals` cancels the call. `trace` is set if it is traced. */
   constructor(
@@ -116,10 +113,17 @@ export class Call {
     }
   }
 
+  /** Whether this call should try again after an error. */
+  mayRetry(error: unknown): boolean {
+    if (!isTransient(error)) return false;
+    // A node suggests so long a delay only if a shard has lost its quorum.
+    const isLostShard = error.code === 'UNAVAILABLE' && (error.retryAfter ?? 0) >= 1;
+    return !isLostShard || this.isPatient || this.timeoutMs === Infinity;
+  }
+
   /** Waits before the next attempt. Throws `error` if it is permanent, or likely to outlast the call. */
   async backOff(error: unknown): Promise<void> {
-    if (!isTransient(error)) throw error;
-    if (isLostShard(error) && Number.isFinite(this.timeoutMs)) throw error;
+    if (!(error instanceof KritaError) || !this.mayRetry(error)) throw error;
     const ceilingMs = Math.min(BACKOFF_MS_MAX, BACKOFF_MS_MIN * 2 ** this.#failures++);
     const delayMs = Math.max((error.retryAfter ?? 0) * 1000, ceilingMs * (0.5 + Math.random() / 2));
     if (delayMs + BACKOFF_MS_MIN > this.remainingMs) throw error;

@@ -156,7 +156,11 @@ export class Cluster {
    */
   async runWait<T>({ timeout = Infinity, signal }: CallOptions, body: (call: Call, until: number) => Promise<T>) {
     const until = performance.now() + milliseconds(timeout, 'timeout');
-    return this.run({ timeout: Math.max(1.5, timeout + 0.3), signal }, (call) => body(call, until), this.closing);
+    const wait = (call: Call) => {
+      call.isPatient = true;
+      return body(call, until);
+    };
+    return this.run({ timeout: Math.max(1.5, timeout + 0.3), signal }, wait, this.closing);
   }
 
   /** Waits until a node has responded once. An attempt that is `unqueued` then starts without any delay. */

@@ -62,6 +62,8 @@ export class Nodes {
     if (node !== this.#current) return;
     this.#current = this.#next();
     this.#probeAvoided();
+    // No other node is ready. If this one is not either, a slow one may still serve.
+    if (this.#current === node && this.#mayProbe(node)) void this.#probe(node);
   }
 
   /** Moves on from a node that did not respond. */

@@ -54,6 +54,7 @@ export class Claims<T> {
   claim(signal: AbortSignal | undefined, ...endings: AbortSignal[]): Promise<Job<T>[]> {
     const until = performance.now() + this.#waitMs;
     const poll = async (call: Call) => {
+      call.isPatient = this.#waitMs > 0;
       for (let failures = 0; ;) {
         try {
           const jobs = await this.#poll(call, until, Math.min(ATTEMPT_MS_MAX, ATTEMPT_MS_FIRST * 2 ** failures));

@@ -166,8 +166,9 @@ export class Writer {
           write.sent?.id.retireSession();
         }
         if (write.isUncertain && (isRejected || !isTransient(error))) await this.#tryToSettle(call, write);
-        if (write.isUncertain && (isRejected || !isTransient(error))) write.finish(this.unknown(write, error));
-        else if (!write.isUncertain && (route.returnsErrors || !isTransient(error))) write.finish(error);
+        const isFinal = !call.mayRetry(error);
+        if (write.isUncertain && (isRejected || isFinal)) write.finish(this.unknown(write, error));
+        else if (!write.isUncertain && (route.returnsErrors || isFinal)) write.finish(error);
         else (isRejected ? renewed : again).push(write);
       }
       pending = again;

@@ -27,8 +27,8 @@ pub trait Backend {
     /// Which shard owns which hash range, as far as this core knows. `None`: the core does not serve yet.
     fn ring(&self) -> Option<Arc<ShardRing>>;
 
-    /// A shard that has been without a quorum for longer than a failover takes: `only`, or else any data shard.
-    fn lost_shard(&self, only: Option<ShardNumber>) -> Option<ShardNumber>;
+    /// Whether a shard has been without a quorum for longer than a failover takes.
+    fn is_lost(&self, shard: ShardNumber) -> bool;
 
     /// Decodes a request with [`ShardRequest::decode`] and the core's current ring. Fails if the core does not serve
     /// yet.

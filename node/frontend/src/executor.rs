@@ -231,8 +231,7 @@ impl<R: Runtime> Executor<R> {
             if failure.is_redirect() {
                 leaderless_until = deadline.min(now + RETRY_DURATION_MAX);
             }
-            let is_last = now + RETRY_INTERVAL >= leaderless_until;
-            if let Some(shard) = request.lost_shard(backend, is_last) {
+            if let Some(shard) = request.lost_shard(backend) {
                 let message = format!(
                     "shard {shard} has no quorum, because too many of its nodes are down: start them"
                 );
@@ -241,7 +240,7 @@ impl<R: Runtime> Executor<R> {
                     ..Failure::unavailable(message)
                 });
             }
-            if is_last {
+            if now + RETRY_INTERVAL >= leaderless_until {
                 return Err(failure);
             }
             self.runtime.sleep(RETRY_INTERVAL).await;
@@ -356,17 +355,37 @@ enum Authorized {
 }
 
 impl Authorized {
-    /// The lost shard that explains a transient failure. A request for several shards may not need a lost one, so it is
-    /// blamed only after the last attempt.
-    fn lost_shard(&self, backend: &dyn Backend, is_last: bool) -> Option<ShardNumber> {
-        match self {
-            Self::Shard(request) if is_last && request.kind == FrameKind::Transact => {
-                backend.lost_shard(None)
-            }
-            Self::Shard(request) if request.shard != META_SHARD => backend.lost_shard(Some(request.shard)),
-            Self::Range { .. } if is_last => backend.lost_shard(None),
-            Self::Shard(_) | Self::Range { .. } | Self::Node { .. } => None,
+    /// A lost data shard that the request cannot do without.
+    fn lost_shard(&self, backend: &dyn Backend) -> Option<ShardNumber> {
+        if let Self::Shard(request) = self
+            && request.kind != FrameKind::Transact
+        {
+            return Some(request.shard).filter(|shard| *shard != META_SHARD && backend.is_lost(*shard));
         }
+        let ring = backend.ring()?;
+        let mut lost =
+            ring.shards().map(|(shard, _)| shard).filter(|shard| backend.is_lost(*shard)).peekable();
+        // Nothing is decoded again unless a shard is lost.
+        lost.peek()?;
+        let (prefix, start, end) = match self {
+            Self::Shard(request) => {
+                let operations = v1::Transact::decode(request.body.clone()).ok()?.operations;
+                let keys = || operations.iter().filter_map(v1::Operation::key);
+                return lost
+                    .find(|shard| *shard == request.shard || keys().any(|key| ring.shard_of(key) == *shard));
+            }
+            Self::Range { kind: FrameKind::Query, body, .. } => {
+                v1::Query::decode(body.clone()).map(|it| (it.prefix, it.start, it.end)).ok()?
+            }
+            Self::Range { kind: FrameKind::DeleteRange, body, .. } => {
+                v1::DeleteRange::decode(body.clone()).map(|it| (it.prefix, it.start, it.end)).ok()?
+            }
+            Self::Range { .. } | Self::Node { .. } => return None,
+        };
+        // Only a hash tag confines a range to one shard.
+        let of_bounds = || ring.placement().position_of_tag([], [(&start[..], &end[..])]);
+        let position = ring.placement().position_of_tag([&prefix[..]], []).or_else(of_bounds);
+        lost.find(|shard| position.is_none_or(|position| ring.shard_at(position) == *shard))
     }
 }
 

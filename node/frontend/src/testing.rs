@@ -303,8 +303,8 @@ impl FakeBackend {
 }
 
 impl Backend for Rc<FakeBackend> {
-    fn lost_shard(&self, _: Option<ShardNumber>) -> Option<ShardNumber> {
-        None
+    fn is_lost(&self, _: ShardNumber) -> bool {
+        false
     }
 
     fn ring(&self) -> Option<Arc<ShardRing>> {

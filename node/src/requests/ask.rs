@@ -61,13 +61,9 @@ impl<R: Runtime> Core<R> {
 }
 
 impl<R: Runtime> Backend for CoreBackend<R> {
-    fn lost_shard(&self, only: Option<ShardNumber>) -> Option<ShardNumber> {
-        super::failover::lost_shard(
-            &*self.replicas.cluster()?,
-            &self.meta.gossip_view(),
-            only,
-            self.runtime.now(),
-        )
+    fn is_lost(&self, shard: ShardNumber) -> bool {
+        let (view, now) = (self.meta.gossip_view(), self.runtime.now());
+        self.replicas.cluster().is_some_and(|cluster| super::failover::is_lost(&cluster, &view, shard, now))
     }
 
     fn ring(&self) -> Option<Arc<ShardRing>> {

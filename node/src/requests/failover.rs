@@ -22,28 +22,14 @@ const EXECUTION_TIME: Duration = Duration::from_millis(250);
 /// A node that has been down for less than this may be restarting.
 const LOST_AFTER: Duration = Duration::from_secs(5);
 
-/// A shard most of whose voters are down: `only`, or else any data shard.
-pub(super) fn lost_shard(
-    cluster: &Cluster,
-    view: &View,
-    only: Option<ShardNumber>,
-    now: Instant,
-) -> Option<ShardNumber> {
+/// Whether most of a shard's voters are down.
+pub(super) fn is_lost(cluster: &Cluster, view: &View, shard: ShardNumber, now: Instant) -> bool {
     let down_since = |node| view.standing(cluster.member(node)?.node_uuid)?.down_since();
-    let is_lost = |shard: &ShardNumber| {
-        let voters = cluster.voting_nodes(*shard);
-        let down =
-            voters.iter().filter_map(|node| down_since(*node)).filter(|since| *since + LOST_AFTER <= now);
-        2 * down.count() > voters.len()
-    };
-    let lost = match only {
-        Some(shard) => Some(shard).filter(is_lost),
-        None => cluster.ring().shards().map(|(shard, _)| shard).find(is_lost),
-    };
+    let voters = cluster.voting_nodes(shard);
+    let down = voters.iter().filter_map(|node| down_since(*node)).filter(|since| *since + LOST_AFTER <= now);
     // A node that misses half of the cluster may be the one that is cut off.
-    lost.filter(|_| {
-        2 * cluster.members().filter_map(|it| down_since(it.number)).count() < cluster.members().count()
-    })
+    2 * down.count() > voters.len()
+        && 2 * cluster.members().filter_map(|it| down_since(it.number)).count() < cluster.members().count()
 }
 
 /// Whether a request with this deadline should wait for the next leader.
