@@ -135,7 +135,7 @@ impl<R: Runtime> PeerHandler for CoreBackend<R> {
                 self.execute_on_node(NodeRequest::Join { from: from(), join: Box::new(join) }, responder);
             }),
             (FrameKind::Probe, Some(node)) => decode_then(frame, responder, |probe, responder| {
-                responder.message(&self.peers.health().on_probe(node, probe, self.runtime.now()));
+                responder.message(&self.peers.on_probe(node, probe));
             }),
             (FrameKind::SnapshotBegin, Some(_)) => {
                 decode_then(frame, responder, |begin, responder| {

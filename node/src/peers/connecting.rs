@@ -152,6 +152,10 @@ impl<R: Runtime> State<R> {
                     self.memory.mark_notified(peer.node_number, directory.boot_id());
                 }
                 link.on_connected(&directory);
+                if link.is_kept() {
+                    // Measure the distance now, so that a later fault is not taken for it.
+                    link.connection.request_probe();
+                }
                 self.directories.learn(peer.node_number, directory);
             }
             LinkEvent::Unreachable => return self.unreachable.push(peer),

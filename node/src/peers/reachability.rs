@@ -12,6 +12,7 @@ use krita_node_api::topology::peer_summary::{Liveness, PeerNode, PeerSummary};
 use krita_node_base::clock::milliseconds;
 use krita_node_meta::identity::Member;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
 use crate::peers::contacts::Contact;
@@ -69,6 +70,18 @@ impl<R: Runtime> Peers<R> {
     /// Whether requests should prefer other nodes to this one. This works for any node, on any core.
     pub(crate) fn is_best_avoided(&self, node_number: u32) -> bool {
         self.health.is_impaired(node_number) || self.state.borrow().members.is_unhealthy(node_number)
+    }
+
+    /// Responds to a member's probe, and probes it in return. A node that only follows has traffic from one leader, so
+    /// this is how it gets a second opinion.
+    pub(crate) fn on_probe(&self, node_number: u32, probe: v1::Probe) -> v1::ProbeReply {
+        let now = self.runtime.now();
+        for (peer, link) in self.state.borrow().links.of_node(node_number) {
+            if link.is_kept() && !self.health.has_observed(peer, now) {
+                link.connection.request_probe();
+            }
+        }
+        self.health.on_probe(node_number, probe, now)
     }
 
     /// Ends a period of [`Health`](super::health::Health), and requests the probes that the next one needs.

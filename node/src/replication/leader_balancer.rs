@@ -76,8 +76,9 @@ impl<R: Runtime> LeaderBalancer<R> {
         let Some(Serving { cluster, replicas, .. }) = guard.as_mut() else { return false };
         let mut has_successor = false;
         for (turn, replica) in replicas.values_mut().filter(|replica| replica.is_leader()).enumerate() {
+            let followers = replica.raft().status().followers;
             let is_healthy = |to: &ReplicaId| {
-                *to != replica.id()
+                followers.iter().any(|follower| follower.id == *to && !follower.suspect)
                     && is_active(cluster, *to)
                     && self.can_lead(replica, *to)
                     && !self.peers.health().is_impaired(node_of(*to).0)

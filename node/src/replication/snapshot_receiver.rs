@@ -36,6 +36,9 @@ const WRITTEN_POLL: Duration = Duration::from_millis(20);
 /// On a full disk, a log write that has taken this long is assumed to wait for space.
 const BLOCKED_AFTER: Duration = Duration::from_secs(1);
 
+/// The pause between snapshots that do not fit. It outlasts a round of `rebuilder`, which needs an idle replica.
+const MISFIT_PAUSE: Duration = Duration::from_secs(8);
+
 /// Handles the snapshot requests of other nodes.
 pub(crate) struct SnapshotReceiver<R: Runtime> {
     runtime: R,
@@ -43,8 +46,22 @@ pub(crate) struct SnapshotReceiver<R: Runtime> {
     /// The snapshots in progress, keyed by the sender's snapshot ID. The replica of each entry is in the receiving
     /// state.
     incoming: RefCell<BTreeMap<u64, Incoming<R>>>,
-    /// The shards whose last snapshots did not fit on the disk, each with its applied index and the number of them.
-    misfits: RefCell<BTreeMap<ShardNumber, (Index, u32)>>,
+    misfits: RefCell<BTreeMap<ShardNumber, Misfits>>,
+}
+
+/// The snapshots of one replica that did not fit on the disk.
+struct Misfits {
+    /// The replica's applied index, which has not advanced since the first.
+    applied: Index,
+    count: u32,
+    last_at: Instant,
+}
+
+impl Misfits {
+    /// Compaction may free enough after a single failure.
+    fn are_repeated(&self) -> bool {
+        self.count > 1
+    }
 }
 
 /// A partially received snapshot.
@@ -68,10 +85,10 @@ impl<R: Runtime> SnapshotReceiver<R> {
     /// The replicas that cannot catch up, because their snapshots do not fit next to their current state.
     pub(crate) fn lacking_space(&self) -> Vec<ShardNumber> {
         let mut misfits = self.misfits.borrow_mut();
-        misfits
-            .retain(|shard, (applied, _)| self.replicas.inspect(*shard, |it| it.applied()) == Some(*applied));
-        // Compaction may have freed enough since a single failure.
-        misfits.iter().filter(|(_, (_, count))| *count > 1).map(|(shard, _)| *shard).collect()
+        misfits.retain(|shard, Misfits { applied, .. }| {
+            self.replicas.inspect(*shard, |it| it.applied()) == Some(*applied)
+        });
+        misfits.iter().filter(|(_, it)| it.are_repeated()).map(|(shard, _)| *shard).collect()
     }
 
     /// Handles a leader's offer of a snapshot.
@@ -122,6 +139,10 @@ impl<R: Runtime> SnapshotReceiver<R> {
         let meta = SnapshotMeta { position, membership };
         self.abort_shards(&[ShardNumber(begin.shard)]);
         self.check_log(ShardNumber(begin.shard))?;
+        let is_paused = |it: &Misfits| it.are_repeated() && self.runtime.now() < it.last_at + MISFIT_PAUSE;
+        if self.misfits.borrow().get(&ShardNumber(begin.shard)).is_some_and(is_paused) {
+            return Err(Failure::unavailable("the snapshot does not fit on the replica's disk"));
+        }
         if self.incoming.borrow().len() >= INCOMING_MAX {
             return Err(Failure::overloaded(
                 "this core is already receiving the maximum number of snapshots",
@@ -312,7 +333,8 @@ impl<R: Runtime> SnapshotReceiver<R> {
         if let (Some(LogError::DiskFull(_)), Some(applied)) =
             (error, self.replicas.inspect(shard, |it| it.applied()))
         {
-            self.misfits.borrow_mut().entry(shard).or_insert((applied, 0)).1 += 1;
+            let count = self.misfits.borrow().get(&shard).map_or(1, |it| it.count + 1);
+            self.misfits.borrow_mut().insert(shard, Misfits { applied, count, last_at: self.runtime.now() });
         }
         self.replicas.task_failures().record(
             self.runtime.now(),

@@ -97,7 +97,7 @@ impl Health {
     }
 
     /// Responds to a member's probe.
-    pub(crate) fn on_probe(&self, node_number: u32, probe: v1::Probe, now: Instant) -> v1::ProbeReply {
+    pub(super) fn on_probe(&self, node_number: u32, probe: v1::Probe, now: Instant) -> v1::ProbeReply {
         self.verdict.borrow_mut().record(node_number, probe.slow, now);
         let Vitals { write_latency, cpu_per_mille } = self.vitals.get();
         v1::ProbeReply {
@@ -125,6 +125,12 @@ impl Health {
     /// Ends a period. Returns whether the next one needs probes even of idle links.
     pub(super) fn assess(&self, now: Instant, zone_of: impl Fn(u32) -> Zone) -> bool {
         self.observations.borrow_mut().assess(now, self.vitals.get(), zone_of)
+            || self.verdict.borrow().has_accuser()
+    }
+
+    /// Whether this core has recently measured a peer.
+    pub(super) fn has_observed(&self, peer: PeerCore, now: Instant) -> bool {
+        self.observations.borrow().is_current(peer, now)
     }
 
     /// Forgets a node that has restarted, except for its distance.

@@ -90,6 +90,10 @@ impl Observations {
         self.0.get(&peer).is_some_and(|observed| observed.is_accused)
     }
 
+    pub(super) fn is_current(&self, peer: PeerCore, now: Instant) -> bool {
+        self.0.get(&peer).is_some_and(|observed| now < observed.responded_at + REPORT_TTL)
+    }
+
     pub(super) fn is_impaired(&self, node_number: u32) -> bool {
         self.0.range(PeerCore::all_of(node_number)).any(|(_, it)| it.reports_impairment)
     }

@@ -35,6 +35,10 @@ impl Verdict {
         }
     }
 
+    pub(super) fn has_accuser(&self) -> bool {
+        !self.accused_at.is_empty()
+    }
+
     pub(super) fn is_slow(&mut self, now: Instant) -> bool {
         self.probed_at.retain(|_, at| now < *at + REPORT_TTL);
         self.accused_at.retain(|_, at| now < *at + REPORT_TTL);

@@ -91,6 +91,8 @@ pub(super) struct Fault {
     /// The positions of the faulty node, and of the other end of its faulty link.
     pub(super) node: usize,
     pub(super) peer: usize,
+    /// The faulty core, modulo the node's number of cores.
+    pub(super) core: u32,
     /// The delay or the pause that the fault causes.
     delay_ms: u64,
 }
@@ -98,12 +100,8 @@ pub(super) struct Fault {
 impl Fault {
     pub(super) fn draw(kind: Kind, nodes: usize, random: &Random) -> Self {
         let node = random.index(nodes);
-        Self {
-            kind,
-            node,
-            peer: (node + 1 + random.index(nodes - 1)) % nodes,
-            delay_ms: random.between(100, 300),
-        }
+        let (peer, delay_ms) = ((node + 1 + random.index(nodes - 1)) % nodes, random.between(100, 300));
+        Self { kind, node, peer, delay_ms, core: delay_ms as u32 % 2 }
     }
 
     /// Whether the fault leaves every node able to serve.
@@ -152,7 +150,7 @@ impl Fault {
         let (simulation, network) = (&cluster.simulation, cluster.simulation.network());
         let hosts: Vec<_> = cluster.nodes.iter().map(|node| node.host).collect();
         let (host, peer, delay) = (hosts[self.node], hosts[self.peer], Duration::from_millis(self.delay_ms));
-        let core = CoreId(client.random().below(cluster.nodes[self.node].cores.get().into()) as u16);
+        let core = CoreId(self.core as u16 % cluster.nodes[self.node].cores.get());
         let delay_link = |other, latency| {
             network.set_link_latency(host, other, latency);
             network.set_link_latency(other, host, latency);

@@ -25,6 +25,9 @@ const TRANSACTIONS: usize = 24;
 /// A transfer of a range or a leadership may be in progress, so a request without retries is sent this many times.
 const ATTEMPTS: usize = 4;
 
+/// How much longer the status may take to name the fault. A node that leads nothing must first find a second observer.
+const NAMED_WITHIN: Duration = Duration::from_secs(12);
+
 /// How the status of an evicted node ends.
 const EVICTED: &str = "take over its leaderships";
 
@@ -66,6 +69,7 @@ pub(super) async fn check((cluster, fault): (Rc<Cluster>, Fault), mut client: Cl
             }
         }
     }
+    check_symptom(&cluster, fault, &keys, &mut client).await;
     // Some scenarios account for every key in the cluster.
     for key in &keys {
         while client.delete(key, None).await.is_err() {}
@@ -105,11 +109,43 @@ async fn check_status(cluster: &Cluster, fault: Fault, owners: &[u32], client: &
     if !fault.spares_nodes() && leads {
         client.violation(format!("the faulty node still leads: {:?}", faulty.problems));
     }
-    if let Some(symptom) =
-        fault.symptom().filter(|text| !reports(fault.node, text) && !reports(fault.peer, text))
-    {
-        client.violation(format!("no status says \"{symptom}\": {:?}", faulty.problems));
+}
+
+/// Requires that the status names the faulty part.
+async fn check_symptom(cluster: &Cluster, fault: Fault, keys: &[Bytes], client: &mut Client) {
+    let Some(symptom) = fault.symptom() else { return };
+    let until = client.now() + NAMED_WITHIN;
+    loop {
+        let statuses = statuses(cluster, client).await;
+        let (Some(faulty), Some(peer)) = (&statuses[fault.node], &statuses[fault.peer]) else { return };
+        if faulty.problems.iter().chain(&peer.problems).any(|problem| problem.contains(symptom)) {
+            return;
+        }
+        if client.now() >= until {
+            if carries_traffic(fault, faulty, peer) {
+                client.violation(format!("no status says \"{symptom}\": {:?}", faulty.problems));
+            }
+            return;
+        }
+        // Only the traffic matters here.
+        let _ = client.transact(keys.iter().map(|key| put(key, "1".into(), None, None)).collect()).await;
+        client.pause(100, 100).await;
     }
+}
+
+/// Whether writes pass through the faulty part. Only traffic reveals a delay.
+fn carries_traffic(fault: Fault, faulty: &v1::NodeStatusReply, peer: &v1::NodeStatusReply) -> bool {
+    let mut replicas = faulty.shards.iter().filter(|replica| replica.shard != 0 && replica.keys > 0);
+    if fault.kind == Kind::SlowLink {
+        return replicas.any(|own| {
+            peer.shards
+                .iter()
+                .any(|other| other.shard == own.shard && (own.role == "leader" || other.role == "leader"))
+        });
+    }
+    fault.spares_nodes()
+        || fault.kind.stops_replication()
+        || replicas.any(|replica| fault.kind != Kind::SlowCore || replica.core == fault.core % faulty.cores)
 }
 
 /// Waits until no node reports a problem.
