@@ -36,6 +36,12 @@ impl<R: Runtime> Peers<R> {
     /// and core 0 misses its keep-alives or gossip doubts it. This works for any node, on any core.
     pub(crate) fn has_stopped_responding(&self, node_number: u32) -> bool {
         let state = self.state.borrow();
+        // The other cores of a node with a hung core still send, but any request may pass through that one.
+        if state.contacts.of_node(node_number).any(|contact| contact.is_silent)
+            && (state.members.is_down(node_number) || self.is_best_avoided(node_number))
+        {
+            return true;
+        }
         let is_overdue = |at: Instant| at + self.election_timeout.get() <= self.runtime.now();
         (state.liveness(node_number) == Liveness::Silent || state.members.is_doubted(node_number))
             && state.contacts.of_node(node_number).all(|contact| is_overdue(contact.at))

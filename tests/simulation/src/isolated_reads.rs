@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use krita_proto::v1;
 use krita_runtime::sim::{Random, SimRuntime, Simulation};
-use kritaclient::core::message::Request;
+use kritaclient::core::message::{Request, Response};
 
 use super::cluster::Cluster;
 use super::plan::Plan;
 use super::single_node::{LIMIT, NodeClient};
 use crate::placement::shard_of;
+use crate::sharding::scripts::call;
+use crate::watch_positions::WatchCluster;
 
 const SHARDS: u32 = 2;
 
@@ -45,5 +47,41 @@ pub fn a_batch_of_gets_needs_a_quorum() {
         }
         assert!(!is_served(node), "node {node} served a read without a quorum");
         simulation.network().heal_all();
+    }
+}
+
+/// Lets a firewall refuse each node's links in turn, so that its peers take it for dead and fail over fast.
+///
+/// # Panics
+/// If the node serves an old value under its lease after the others have committed a new one.
+pub fn a_lease_ends_before_a_fast_failover(seed: u64) {
+    let mut scene = WatchCluster::new(seed, 3, SHARDS);
+    scene.cluster.plan.leader_lease = true;
+    scene.boot();
+    let put = |value: &'static str| {
+        Request::Put(v1::Put { key: "key".into(), value: value.into(), ..Default::default() })
+    };
+    let get = || Request::Get(v1::Get { key: "key".into(), timeout_ms: 300, ..Default::default() });
+    let (network, host) = (scene.simulation.network(), |node: usize| scene.cluster.nodes[node % 3].host);
+    for node in 0..3 {
+        scene.on_node(node, async move |client| {
+            call(client, put("old")).await.expect("the cluster is connected");
+            call(client, get()).await.expect("a read renews the lease");
+        });
+        (1..3).for_each(|offset| network.reject(host(node), host(node + offset)));
+        scene.on_node((node + 1) % 3, async move |client| {
+            // A pause between the attempts would let the lease end.
+            for _ in 0..5_000 {
+                if client.link.call(&client.runtime, &put("new"), LIMIT).await.is_ok() {
+                    return;
+                }
+            }
+            panic!("the other nodes accept no write");
+        });
+        let read =
+            scene.on_node(node, async move |client| client.link.call(&client.runtime, &get(), LIMIT).await);
+        assert!(!matches!(read, Ok(Response::Get(reply)) if !reply.stale), "node {node} served an old value");
+        network.heal_all();
+        scene.simulation.run_for(Duration::from_secs(20));
     }
 }

@@ -159,17 +159,24 @@ impl Fault {
         let error_ms = if self.kind == Kind::WrongClock { client.pick(&[DAY_MS, -DAY_MS]) } else { 0 };
         simulation.step_wall_clock(host, error_ms);
         if self.kind == Kind::SlowNames {
-            let server = NameServer { delay: Duration::from_secs(5), fails: client.random().chance(0.5) };
+            let server = NameServer {
+                delay: Duration::from_secs(client.pick(&[5, 40])),
+                fails: client.random().chance(0.5),
+            };
             for host in &hosts {
                 network.set_name_server(*host, server);
                 hosts.iter().for_each(|other| _ = network.reset_connections(*host, *other));
             }
         }
         let (exits_at, is_down) =
-            (client.now() + EXITS_AFTER, || cluster.nodes[self.node].state.get() == State::Down);
+            (client.now() + EXITS_AFTER, || cluster.nodes[self.node].state.get() == State::Absent);
         while !is_repaired.get() {
             match self.kind {
-                Kind::HungCore if client.now() >= exits_at && !is_down() => cluster.kill(self.node),
+                Kind::HungCore if client.now() >= exits_at && !is_down() => {
+                    cluster.kill(self.node);
+                    // The nemesis would restart a node that is merely down.
+                    cluster.nodes[self.node].state.set(State::Absent);
+                }
                 Kind::CutLink | Kind::FlappingLink => network.partition(host, peer),
                 Kind::OneWayLink => network.partition_one_way(host, peer),
                 Kind::RejectingLink => network.reject(host, peer),

@@ -106,7 +106,8 @@ async fn check_status(cluster: &Cluster, fault: Fault, owners: &[u32], client: &
     // The new shard of a split begins with a single replica, but serves nothing yet.
     let leads =
         faulty.shards.iter().any(|it| it.role == "leader" && (it.shard == 0 || owners.contains(&it.shard)));
-    if !fault.spares_nodes() && leads {
+    let is_idle_core = fault.kind == Kind::SlowCore && !carries_traffic(fault, faulty, faulty);
+    if !fault.spares_nodes() && leads && !is_idle_core {
         client.violation(format!("the faulty node still leads: {:?}", faulty.problems));
     }
 }

@@ -24,3 +24,10 @@ fn failover_takes_at_most_half_a_second() {
         assert!(waits.iter().all(|wait| !wait.is_zero()), "seed {seed}: no call was measured");
     }
 }
+
+#[test]
+fn refused_connections_do_not_cut_a_lease_short() {
+    seeds::chosen(0..4)
+        .into_iter()
+        .for_each(krita_simulation::isolated_reads::a_lease_ends_before_a_fast_failover);
+}
