@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use krita_node_api::context::MetaView;
 use krita_node_api::topology::view::Standing;
-use krita_node_meta::planner::NodeView;
+use krita_node_meta::planner::{NodeView, factor};
 use krita_node_meta::{Command, META_SHARD, Member, MemberState, MetaState, NodeNumber, node_of};
 use krita_raft::{FollowerStatus, Index, ReplicationMode};
 use krita_runtime::{Instant, Runtime};
@@ -74,6 +74,18 @@ impl<R: Runtime> HealthMonitor<R> {
             health.insert(number, NodeView { alive, full, follows_meta });
         }
         health
+    }
+
+    /// Keeps new replicas off slow and stalled nodes, as off full ones, if the other nodes can hold a whole shard.
+    pub(super) fn exclude_impaired(&self, state: &MetaState, health: &mut Health) {
+        let is_fit = |member: &&Member| {
+            member.state == MemberState::Active
+                && health.get(&member.number).is_some_and(|view| view.alive && !view.full)
+                && !self.peers.is_best_avoided(member.number.0)
+        };
+        if state.members().filter(is_fit).count() >= factor::target(state) {
+            health.iter_mut().for_each(|(node, view)| view.full |= self.peers.is_best_avoided(node.0));
+        }
     }
 
     /// Whether another node reports that it cannot write although its disk is not full.

@@ -22,6 +22,9 @@ const PREFIX: &str = "lasting";
 const TRANSACTION_MAX: Duration = Duration::from_millis(70);
 const TRANSACTIONS: usize = 24;
 
+/// A new client may lose two attempts on a hung node: one for the shard map, and one for its read.
+const FIRST_READ_MAX: Duration = Duration::from_secs(6);
+
 /// A transfer of a range or a leadership may be in progress, so a request without retries is sent this many times.
 const ATTEMPTS: usize = 4;
 
@@ -34,7 +37,11 @@ const EVICTED: &str = "take over its leaderships";
 pub(super) async fn check((cluster, fault): (Rc<Cluster>, Fault), mut client: Client) {
     let shards = client.world.shard_count;
     let keys: Vec<Bytes> = (1..=shards).map(|shard| key_on(PREFIX, shard, shards, 0)).collect();
+    let began = client.now();
     let owners = owning_shards(&mut client.worker.lane).await;
+    if client.now() - began > FIRST_READ_MAX {
+        client.violation(format!("shard 0 was unavailable for {:?}", client.now() - began));
+    }
     check_status(&cluster, fault, &owners, &client).await;
     let mut latencies = Vec::new();
     for _ in 0..TRANSACTIONS {
@@ -104,10 +111,11 @@ async fn check_status(cluster: &Cluster, fault: Fault, owners: &[u32], client: &
     // A node whose only core is hung is simply down.
     let Some(faulty) = &statuses[fault.node] else { return };
     // The new shard of a split begins with a single replica, but serves nothing yet.
-    let leads =
-        faulty.shards.iter().any(|it| it.role == "leader" && (it.shard == 0 || owners.contains(&it.shard)));
-    let is_idle_core = fault.kind == Kind::SlowCore && !carries_traffic(fault, faulty, faulty);
-    if !fault.spares_nodes() && leads && !is_idle_core {
+    let led = |it: &&v1::ShardStatus| it.role == "leader" && (it.shard == 0 || owners.contains(&it.shard));
+    // A slow core that leads nothing may have had no traffic until just now. `check_symptom` covers it.
+    let is_affected =
+        |it: &v1::ShardStatus| fault.kind != Kind::SlowCore || it.core == fault.core % faulty.cores;
+    if !fault.spares_nodes() && faulty.shards.iter().filter(led).any(is_affected) {
         client.violation(format!("the faulty node still leads: {:?}", faulty.problems));
     }
 }

@@ -5,8 +5,8 @@ use krita_tests::seeds;
 
 #[test]
 fn every_request_completes_under_a_lasting_fault() {
-    // 153: a coordinator's cached leader is a hung core. 230: the slow node leads nothing.
-    let seeds = seeds::chosen((0..liveness::KINDS.len() as u64).chain([153, 230]));
+    // 153: a coordinator's cached leader is a hung core. 230: the slow node leads nothing. 537: a split needs a node.
+    let seeds = seeds::chosen((0..liveness::KINDS.len() as u64).chain([153, 230, 537]));
     let runs = seeds::all(&seeds, ("liveness::every", "KRITA_SEED"), |seed| {
         liveness::run(*seed, seeds::one().is_some())
     });
