@@ -11,9 +11,11 @@ use krita_net::RequestError;
 use krita_node_api::context::messages::{CoreMessage, RequestFromCore};
 use krita_node_api::request::{KeyOperation, KeyOperationExt as _, ShardOperation, ShardRequest};
 use krita_node_api::responder::{ReplySink, Responder};
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_api::topology::view::View;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
-use krita_node_meta::{ShardMap, ShardNumber};
+use krita_node_meta::ShardNumber;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::frame::{Frame, FrameKind};
@@ -380,7 +382,7 @@ impl<R: Runtime> Core<R> {
         let serving = guard.as_ref().ok_or_else(|| self.replicas.not_serving())?;
         let map = serving.cluster.state.map();
         if map.shard(shard).is_none() {
-            return Err(no_such_shard(map, request));
+            return Err(no_such_shard(&serving.cluster, &self.meta.gossip_view(), request));
         }
         let voting = serving.cluster.voting_nodes(shard);
         let departed = serving.departed.get(&shard).into_iter().flatten().copied();
@@ -530,13 +532,17 @@ pub(super) fn limit(request: &ShardRequest) -> Duration {
 }
 
 /// The failure for a shard number that is not in this node's map.
-fn no_such_shard(map: &ShardMap, request: &ShardRequest) -> Failure {
-    let shard = request.shard;
+fn no_such_shard(cluster: &Cluster, view: &View, request: &ShardRequest) -> Failure {
+    let (map, shard) = (cluster.state.map(), request.shard);
+    // A node with a stalled disk applies no change of the map.
+    let is_behind = view.nodes().any(|(_, node)| node.vitals.shard_map_epoch > cluster.epoch());
     match (map.is_removed(shard), request.is_between_nodes()) {
         (true, true) => Failure::new(ErrorCode::RangeMoved, format!("shard {shard} has been removed")),
         (true, false) => Failure::invalid(format!("there is no shard {shard}: it has been removed")),
-        (false, true) => Failure::unavailable(format!("this node does not know shard {shard} yet")),
-        (false, false) => Failure::invalid(format!(
+        (false, is_internal) if is_internal || is_behind => {
+            Failure::unavailable(format!("this node does not know shard {shard} yet"))
+        }
+        (false, _) => Failure::invalid(format!(
             "there is no shard {shard}: shards are numbered 1 to {}",
             map.next_number().0 - 1
         )),

@@ -145,7 +145,9 @@ impl Observations {
         let usual_cpu = median(others().map(|it| it.vitals.cpu_per_mille))?.max(own.cpu_per_mille);
         let is_busy = vitals.cpu_per_mille >= BUSY_PER_MILLE_MIN.max(usual_cpu + usual_cpu / 2);
         let usual_write = median(others().map(|it| it.usual_write_latency))?.max(own.write_latency);
-        let writes_slowly = !own.write_latency.is_zero() && exceeds(vitals.write_latency, usual_write);
+        // An idle observer has nothing to compare with, so it neither starts an accusation nor ends one.
+        let may_accuse = !own.write_latency.is_zero() || self.accuses(peer);
+        let writes_slowly = may_accuse && exceeds(vitals.write_latency, usual_write);
         Some(!is_busy && (writes_slowly || exceeds(delay, median(others().map(|it| it.usual_delay))?)))
     }
 }
