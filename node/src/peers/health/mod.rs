@@ -1,6 +1,6 @@
 //! Which nodes are *impaired*: alive, but so slow that they must not lead. Each core has its own [`Health`].
 //!
-//! A node cannot judge its own speed, and one observer may be at fault itself (Huang et al., *Gray Failure*, HotOS
+//! A node cannot measure its own speed, and one observer may be at fault itself (Huang et al., *Gray Failure*, HotOS
 //! 2017). So the decision has two steps, whose messages are the links' probes:
 //!
 //! 1. `observations`: each core compares its peers with each other, and *accuses* one that stays much slower.
