@@ -8,7 +8,7 @@
 //! through a narrow trait, so its unit tests need no cluster. `Core` holds the components of one core and implements
 //! those traits; only the last three modules know it.
 //!
-//! This crate combines six others, each of which uses only those listed before it:
+//! This crate combines seven others, each of which uses only those listed before it:
 //!
 //! | Crate | Contents |
 //! |---|---|
@@ -18,17 +18,12 @@
 //! | [`krita_node_config`] | The configuration, and the other input of a node |
 //! | [`krita_node_api`] | Validated requests, responders, access control, metrics and shared handles |
 //! | [`krita_node_frontend`] | The front ends: the native protocol, gRPC and REST |
+//! | [`krita_node_replica`] | The replicas: their logs, replication, repair and links to peers |
 //!
 //! The same rule holds for its own modules. `tests/tests/source/node_layers.rs` enforces it.
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `peers` | Connections to other nodes |
-//! | `replica` | One replica: its Raft instance, store and state machine |
-//! | `context` | The handles that components share: replica set, log clock and log writer |
-//! | `storage` | Assigns shards to logs, opens the logs and restores their replicas |
-//! | `replication` | Group commit, checkpoints, snapshot transfer and replica membership |
-//! | `repair` | Scrubbing, divergence checks and the repair of corruption |
 //! | `transaction` | Two-phase commit |
 //! | `snapshots` | Takes snapshots by cutting all shards at one version |
 //! | `changes` | The change history, watches, and long polls on one key |
@@ -53,23 +48,17 @@
 
 mod changes;
 mod cluster;
-mod context;
 mod core;
 mod expiry;
 mod hash_tags;
 mod indexing;
 mod node;
 pub mod parsers;
-mod peers;
 mod query;
 mod queues;
 mod quotas;
-mod repair;
-mod replica;
-mod replication;
 mod requests;
 mod snapshots;
-mod storage;
 mod transaction;
 mod transfer;
 mod unique;

@@ -11,9 +11,8 @@ pub use krita_node_base::wire::Payload;
 use krita_node_base::wire::{Queued, put_burst, read_burst};
 use krita_node_meta::identity::{decode_cluster, decode_identity};
 use krita_node_meta::replicated::MetaMachine;
-
-use crate::peers::log_memory::LogMemory;
-use crate::storage::ownership::Ownership;
+use krita_node_replica::peers::log_memory::LogMemory;
+use krita_node_replica::storage::ownership::Ownership;
 
 /// Decodes the Raft messages in the body of a burst. Returns an empty list if the body is malformed.
 ///

@@ -12,6 +12,8 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::failure::Failure;
 use krita_node_meta::identity::NodeUuid;
 use krita_node_meta::wire::join_from_wire;
+use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_replica::peers::Peers;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::VALUE_BYTES_MAX;
 use krita_proto::v1;
@@ -19,8 +21,6 @@ use krita_proto::v1::cluster_change::Change;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::cluster::host::ShardRequests;
-use crate::context::{Handles, ReplicaSet};
-use crate::peers::Peers;
 
 /// The largest accepted difference between the clocks of the joining node and this member.
 const CLOCK_DIFFERENCE_MAX_MS: u64 = 30_000;

@@ -14,12 +14,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_meta::{MemberState, MetaState, NodeNumber};
+use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_replica::peers::Peers;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Runtime};
 
 use crate::cluster::host::CoreRequests;
-use crate::context::{Handles, ReplicaSet};
-use crate::peers::Peers;
 
 /// How long a member has to report its replicas. Kubernetes allows a probe 1 s by default.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(800);

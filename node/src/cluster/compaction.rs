@@ -11,12 +11,12 @@ use krita_engine::{LogError, ShardId, Store};
 use krita_node_api::context::Lifecycle;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_base::failure::Failure;
+use krita_node_replica::context::compaction::ManualCompaction;
+use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_proto::v1;
 use krita_runtime::{CoreId, Runtime, TaskClass};
 
 use crate::cluster::host::{Checkpoints, CoreRequests};
-use crate::context::compaction::ManualCompaction;
-use crate::context::{Handles, ReplicaSet};
 
 pub(crate) struct Compactor<R: Runtime> {
     runtime: R,

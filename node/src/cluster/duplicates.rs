@@ -15,14 +15,14 @@ use futures_util::future::join_all;
 use krita_node_api::context::{Lifecycle, LocalNode};
 use krita_node_base::failure::NodeFailure;
 use krita_node_meta::identity::{ClusterRecord, Identity, NodeUuid};
+use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_replica::peers::Peers;
+use krita_node_replica::replication::node_removal::REMOVED_FILE;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::cluster::links::NodeLinks;
 use crate::cluster::member_cache;
-use crate::context::{Handles, ReplicaSet};
-use crate::peers::Peers;
-use crate::replication::node_removal::REMOVED_FILE;
 
 /// How long a peer has to identify its cluster. A peer that is down does not prevent a start.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);

@@ -24,13 +24,13 @@ use krita_node_base::clock::milliseconds;
 use krita_node_base::failure::NodeFailure;
 use krita_node_config::Config;
 use krita_node_meta::identity::NodeUuid;
+use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_replica::peers::Peers;
 use krita_proto::frame::Frame;
 use krita_proto::{condition, v1};
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::cluster::status::DISK_STALL_MS;
-use crate::context::{Handles, ReplicaSet};
-use crate::peers::Peers;
 
 const LINKS_MAX: usize = 128;
 

@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use krita_node_api::context::Lifecycle;
 use krita_node_meta::{MetaState, NodeNumber, replica_id, shard_of};
+use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_replica::replication::membership::ReplicaMembership;
 use krita_proto::v1;
 use krita_raft::ReplicaId;
 use krita_runtime::Runtime;
 
 use crate::cluster::host::ShardRequests;
-use crate::context::{Handles, ReplicaSet};
-use crate::replication::membership::ReplicaMembership;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const READ_TIMEOUT_MS: u32 = 2_000;

@@ -8,12 +8,12 @@ use std::time::Duration;
 use krita_node_meta::identity::{ClusterId, ClusterRecord, Joined};
 use krita_node_meta::wire::node_to_wire;
 use krita_node_meta::{MetaState, NodeDescription};
+use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use crate::cluster::links::NodeLinks;
 use crate::cluster::reports::describe;
-use crate::context::{Handles, ReplicaSet};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 

@@ -8,12 +8,12 @@ use krita_node_base::failure::Failure;
 use krita_node_meta::driver::ShardAction;
 use krita_node_meta::order::{self, Order};
 use krita_node_meta::{NodeNumber, ShardNumber};
+use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_replica::peers::Peers;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use crate::cluster::host::{MetaGroup, ShardRequests};
-use crate::context::{Handles, ReplicaSet};
-use crate::peers::Peers;
 
 /// The time limit of each request to the shard.
 const TIMEOUT: Duration = Duration::from_millis(1_500);

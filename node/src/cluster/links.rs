@@ -6,9 +6,8 @@ use std::rc::Rc;
 
 use krita_net::PeerLink;
 use krita_node_api::context::LocalNode;
+use krita_node_replica::peers::Peers;
 use krita_runtime::Runtime;
-
-use crate::peers::Peers;
 
 /// The connections of one operation, which must call [`Self::stop`] when it ends.
 pub(super) struct NodeLinks<R: Runtime> {

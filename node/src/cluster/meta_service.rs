@@ -22,6 +22,7 @@ use krita_node_meta::{
     Command, Effect, Grant, Member, MemberState, MetaState, NodeDescription, NodeNumber, Refusal, Rights,
     Setting, ShardNumber, StartTransfer, TransferKind, TransferPlan, resharding,
 };
+use krita_node_replica::context::{Handles, LogClock};
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::VALUE_BYTES_MAX;
 use krita_proto::v1;
@@ -33,7 +34,6 @@ use crate::cluster::leader_transfers::LeaderTransfers;
 use crate::cluster::meta_leader::planning::Rebalancer;
 use crate::cluster::tag_driver::TagDriver;
 use crate::cluster::version_floor;
-use crate::context::{Handles, LogClock};
 
 /// A change fails after this many version conflicts.
 const ATTEMPTS_MAX: u32 = 5;

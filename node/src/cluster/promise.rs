@@ -12,10 +12,9 @@ use std::time::Duration;
 use futures_util::lock::Mutex;
 use krita_node_api::context::RunningConfig;
 use krita_node_base::failure::NodeFailure;
+use krita_node_replica::context::Handles;
+use krita_node_replica::peers::ELECTION_TIMEOUT_ASSUMED;
 use krita_runtime::Runtime;
-
-use crate::context::Handles;
-use crate::peers::ELECTION_TIMEOUT_ASSUMED;
 
 const FILE: &str = "promised-ms";
 const FILE_BYTES_MAX: usize = 64;

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use krita_node_api::context::{Lifecycle, LocalNode};
 use krita_node_base::rates::REPORT_INTERVAL;
+use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 
 use crate::cluster::host::ShardRequests;
-use crate::context::{Handles, ReplicaSet};
 
 /// How often a node that has no limiter checks for one.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);

@@ -13,14 +13,14 @@ use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::context::{Lifecycle, LocalNode, MetaView};
 use krita_node_api::readiness::Readiness;
 use krita_node_meta::FEATURE_MIN;
+use krita_node_replica::context::{Handles, ReplicaSet, Serving};
+use krita_node_replica::peers::Peers;
 use krita_proto::condition;
 use krita_proto::feature::Feature;
 use krita_runtime::{CoreId, Runtime};
 
 use crate::cluster::catch_up::CatchUp;
 use crate::cluster::host::CoreRequests;
-use crate::context::{Handles, ReplicaSet, Serving};
-use crate::peers::Peers;
 
 /// What one core reports about the shards that it owns, including those that have no replica on this node.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]

@@ -14,12 +14,12 @@ use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::metrics::history::History;
 use krita_node_api::metrics::interval::{INTERVAL_MS, UNKNOWN_BYTES};
 use krita_node_api::metrics::{CoreMetrics, interval};
+use krita_node_replica::context::{Handles, LogClock, ReplicaSet};
 use krita_proto::v1::MetricsInterval;
 use krita_runtime::{CoreId, Instant, Runtime};
 
 use crate::cluster::host::CoreRequests;
 use crate::cluster::status::StatusReporter;
-use crate::context::{Handles, LogClock, ReplicaSet};
 
 /// The tolerance for an interval's end. The log clock may be adjusted during a sleep, so the task can wake early. An
 /// interval that ends within this time counts as already recorded.

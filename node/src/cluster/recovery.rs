@@ -13,6 +13,9 @@ use krita_node_base::log_fields::listed;
 use krita_node_meta::change::MetaChange;
 use krita_node_meta::recovery::Recovery;
 use krita_node_meta::{Command, MemberState, MetaState, NodeNumber, ShardNumber, node_of};
+use krita_node_replica::context::{Handles, LogClock, ReplicaSet};
+use krita_node_replica::peers::Peers;
+use krita_node_replica::replica::{Replica, raft_time};
 use krita_proto::v1;
 use krita_proto::v1::OrderOutcome;
 use krita_raft::{Configuration, Index, ReplicaId};
@@ -21,9 +24,6 @@ use krita_runtime::{Instant, Runtime};
 use crate::cluster::host::MetaGroup;
 use crate::cluster::meta_leader::health::is_in_contact;
 use crate::cluster::meta_service::MetaService;
-use crate::context::{Handles, LogClock, ReplicaSet};
-use crate::peers::Peers;
-use crate::replica::{Replica, raft_time};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 

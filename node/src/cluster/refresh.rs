@@ -12,6 +12,8 @@ use std::time::Duration;
 use krita_node_api::context::messages::CoreMessage;
 use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode, MetaView};
 use krita_node_meta::{META_SHARD, MetaState};
+use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_replica::peers::Peers;
 use krita_runtime::Runtime;
 
 use crate::cluster::downgrade_guard::DowngradeGuard;
@@ -19,8 +21,6 @@ use crate::cluster::host::MembershipFollower;
 use crate::cluster::joining::JoinClient;
 use crate::cluster::links::NodeLinks;
 use crate::cluster::member_cache::{self, MemberCache};
-use crate::context::{Handles, ReplicaSet};
-use crate::peers::Peers;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -15,13 +15,13 @@ use std::time::Duration;
 use krita_node_api::context::{Lifecycle, LocalNode};
 use krita_node_meta::META_SHARD;
 use krita_node_meta::identity::{self, ClusterId, Origin};
+use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_replica::peers::Peers;
+use krita_node_replica::replica::Replica;
 use krita_runtime::Runtime;
 
 use crate::cluster::joining::JoinClient;
 use crate::cluster::links::NodeLinks;
-use crate::context::{Handles, ReplicaSet};
-use crate::peers::Peers;
-use crate::replica::Replica;
 
 /// The pause between two checks of the node's state, and between two rounds of requests.
 const INTERVAL: Duration = Duration::from_millis(500);

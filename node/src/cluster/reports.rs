@@ -7,12 +7,12 @@ use std::time::Duration;
 use krita_node_api::context::Lifecycle;
 use krita_node_meta::wire::node_to_wire;
 use krita_node_meta::{FEATURE_MIN, NodeDescription, NodeNumber, Version};
+use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 
 use crate::cluster::host::ShardRequests;
-use crate::context::{Handles, ReplicaSet};
 
 /// How often the node compares its description with the metadata.
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(2);

@@ -17,18 +17,18 @@ use krita_node_api::metrics::sample::CoreSample;
 use krita_node_api::metrics::table::Id;
 use krita_node_api::metrics::{CoreMetrics, count, text};
 use krita_node_base::clock::median_ahead_ms;
+use krita_node_replica::context::{Handles, LogClock, ReplicaSet, Serving};
+use krita_node_replica::peers::Peers;
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::receipts::record_bytes;
+use krita_node_replica::replica::source::Counters;
+use krita_node_replica::replica::views::Views;
+use krita_node_replica::replication::copies::under_replicated;
 use krita_raft::RoleKind;
 use krita_runtime::{CoreId, Runtime};
 
 use crate::cluster::host::CoreRequests;
 use crate::cluster::status::StatusReporter;
-use crate::context::{Handles, LogClock, ReplicaSet, Serving};
-use crate::peers::Peers;
-use crate::replica::Replica;
-use crate::replica::receipts::record_bytes;
-use crate::replica::source::Counters;
-use crate::replica::views::Views;
-use crate::replication::copies::under_replicated;
 
 /// An upper bound on the size of the files that are read from `/proc`.
 const PROCESS_FILE_BYTES_MAX: usize = 64 << 10;

@@ -15,6 +15,12 @@ use krita_node_base::failure::Failure;
 use krita_node_meta::identity::Member;
 use krita_node_meta::planner::{admission, explain, factor};
 use krita_node_meta::{META_SHARD, MetaState, NodeNumber, ShardNumber};
+use krita_node_replica::context::{Handles, LogClock, ReplicaSet, Serving};
+use krita_node_replica::peers::Peers;
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::receipts::record_bytes;
+use krita_node_replica::replica::source::Counters;
+use krita_node_replica::replication::copies::{Copies, copies, under_replicated};
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::{condition, v1};
@@ -25,12 +31,6 @@ use crate::cluster::diagnostics::diagnostics;
 use crate::cluster::host::CoreRequests;
 use crate::cluster::meta_leader::health::is_in_contact;
 use crate::cluster::readiness::ReadinessCheck;
-use crate::context::{Handles, LogClock, ReplicaSet, Serving};
-use crate::peers::Peers;
-use crate::replica::Replica;
-use crate::replica::receipts::record_bytes;
-use crate::replica::source::Counters;
-use crate::replication::copies::{Copies, copies, under_replicated};
 
 /// A disk is stalled if a write has been in flight for this long.
 pub(super) const DISK_STALL_MS: u64 = 2_000;

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use krita_node_api::context::{Lifecycle, LocalNode};
 use krita_node_meta::META_SHARD;
+use krita_node_replica::context::Handles;
 use krita_proto::condition;
 use krita_runtime::Runtime;
 
 use crate::cluster::gossip::GossipService;
 use crate::cluster::host::CoreRequests;
 use crate::cluster::status::StatusReporter;
-use crate::context::Handles;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -14,12 +14,12 @@ use krita_node_api::context::Lifecycle;
 use krita_node_api::rejection::shown;
 use krita_node_base::failure::Failure;
 use krita_node_meta::{MetaState, ShardNumber, TagPhase};
+use krita_node_replica::context::{Handles, LogClock};
 use krita_proto::v1;
 use krita_proto::v1::hash_tag_report::State;
 use krita_runtime::{Backoff, Instant, Runtime, TaskClass};
 
 use crate::cluster::host::{MetaGroup, ShardRequests};
-use crate::context::{Handles, LogClock};
 
 const SHARDS_AT_ONCE: usize = 256;
 const INSPECT_TIMEOUT_MS: u32 = 1_000;

@@ -12,6 +12,8 @@ use krita_node_base::audit::AuditEvent;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::TransactionId;
 use krita_node_meta::{Command, META_SHARD, MetaState, Outcome};
+use krita_node_replica::context::Handles;
+use krita_node_replica::replica::Replica;
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -34,9 +36,7 @@ use crate::cluster::recent_metrics::RecentMetrics;
 use crate::cluster::recovery::ShardRecovery;
 use crate::cluster::scrape::Scraper;
 use crate::cluster::status::StatusReporter;
-use crate::context::Handles;
 use crate::core::Core;
-use crate::replica::Replica;
 use crate::transaction::{fan_out_step, step_message_for_part};
 
 /// How long a metadata command may take from its proposal until it is applied.

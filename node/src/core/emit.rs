@@ -4,15 +4,15 @@
 use std::rc::Rc;
 
 use krita_node_meta::META_SHARD;
+use krita_node_replica::context::Serving;
+use krita_node_replica::context::log_writer::LogWriter;
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::applying::Applied;
+use krita_node_replica::replication::group_commit::Durability;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime};
 
-use crate::context::Serving;
-use crate::context::log_writer::LogWriter;
 use crate::core::Core;
-use crate::replica::Replica;
-use crate::replica::applying::Applied;
-use crate::replication::group_commit::Durability;
 
 /// The most slices of entries that one replica applies in a round.
 const APPLY_SLICES_MAX: usize = 8;

@@ -8,6 +8,8 @@ use bytes::Bytes;
 use krita_node_api::access::Caller;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_base::failure::Failure;
+use krita_node_replica::context::Handles;
+use krita_node_replica::context::fan_out::{Destination, Topology};
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
@@ -17,8 +19,6 @@ use krita_runtime::Runtime;
 use crate::changes::history::relay::{LocalCores, RelayClient, RelayLink, RelayService};
 use crate::changes::history::{HistoryClient, HistoryService, HistoryUpkeep, Host};
 use crate::changes::watch::Hub;
-use crate::context::Handles;
-use crate::context::fan_out::{Destination, Topology};
 use crate::core::Core;
 use crate::core::shard_cores::ShardCores;
 

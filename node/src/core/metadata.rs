@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_meta::MetaState;
+use krita_node_replica::replication::metadata::MetadataObserver;
 use krita_runtime::Runtime;
 
 use crate::core::Core;
-use crate::replication::metadata::MetadataObserver;
 
 impl<R: Runtime> MetadataObserver for Core<R> {
     fn on_state(&self, state: &Arc<MetaState>) {

@@ -28,13 +28,19 @@ use krita_node_config::input::NodeInput;
 use krita_node_frontend::executor::Executor;
 use krita_node_frontend::http::HttpFrontEnd;
 use krita_node_meta::identity::Identity;
+use krita_node_replica::context::bundler::Bundler;
+use krita_node_replica::context::fan_out::LeaderCache;
+use krita_node_replica::context::leader_table::LeaderTable;
+use krita_node_replica::context::{Handles, LeaderHandle, LogClock, ReplicaSet};
+use krita_node_replica::peers::Peers;
+use krita_node_replica::repair::Repair;
+use krita_node_replica::replica::source::Counters;
+use krita_node_replica::replica::views::Views;
+use krita_node_replica::replication::Replication;
+use krita_node_replica::storage::open::ReplicaOpener;
 use krita_runtime::{Mesh, Runtime};
 
 use crate::changes::waiters::Waiters;
-use crate::context::bundler::Bundler;
-use crate::context::fan_out::LeaderCache;
-use crate::context::leader_table::LeaderTable;
-use crate::context::{Handles, LeaderHandle, LogClock, ReplicaSet};
 use crate::core::cluster::ClusterServices;
 use crate::core::history::HistoryComponents;
 use crate::core::queue_host::QueueHost;
@@ -44,16 +50,10 @@ use crate::core::waiter_host::WaiterHost;
 use crate::expiry::Sweeper;
 use crate::hash_tags::HashTags;
 use crate::indexing::Indexer;
-use crate::peers::Peers;
 use crate::query::{Coordinator, NodeReader, QueryService};
 use crate::queues::Queues;
 use crate::quotas::Enforcer;
-use crate::repair::Repair;
-use crate::replica::source::Counters;
-use crate::replica::views::Views;
-use crate::replication::Replication;
 use crate::snapshots::{CutService, SnapshotCoordinator};
-use crate::storage::open::ReplicaOpener;
 use crate::transaction::TransactionService;
 use crate::transaction::snapshot_views::ViewFinder;
 use crate::transfer::{TransferDriver, Transfers};
@@ -155,7 +155,7 @@ impl<R: Runtime> Core<R> {
         let peers = Rc::new(Peers::new(&runtime, &input, tls.clone(), memory.clone()));
         let node = Rc::new(LocalNode::new(&runtime, input.clone(), identity));
         let lifecycle = Rc::new(Lifecycle::new(input.stop.clone()));
-        let (counters, views) = (Rc::new(Counters::default()), Rc::new(Views::new()));
+        let (counters, views) = (Rc::new(Counters::default()), Rc::new(Views::default()));
         let clock = Rc::new(LogClock::new(runtime.clone(), &node));
         let opener = Rc::new(ReplicaOpener::new(
             runtime.clone(),
@@ -166,7 +166,7 @@ impl<R: Runtime> Core<R> {
             views.clone(),
             clock.clone(),
         ));
-        let (replicas, meta) = (Rc::new(ReplicaSet::new()), Rc::<MetaView>::default());
+        let (replicas, meta) = (Rc::new(ReplicaSet::default()), Rc::<MetaView>::default());
         let (log_clock, wall_clock, monotonic_clock) = (clock.clone(), runtime.clone(), runtime.clone());
         let metrics = CoreMetrics::new(move || monotonic_clock.now());
         let tracer = Tracer::new(&runtime, &input.spans);

@@ -11,17 +11,17 @@ use krita_net::RequestError;
 use krita_node_api::context::MetaView;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_base::failure::Failure;
+use krita_node_replica::context::bundler::{Links, Response};
+use krita_node_replica::context::fan_out::{Destination, Topology};
+use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_replica::peers::{Peers, relay};
 use krita_proto::feature::Feature;
 use krita_proto::frame::{FrameKind, RequestMessage};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Runtime};
 
-use crate::context::bundler::{Links, Response};
-use crate::context::fan_out::{Destination, Topology};
-use crate::context::{Handles, ReplicaSet};
 use crate::core::Core;
-use crate::peers::{Peers, relay};
 
 /// How often a request checks whether its destination node has gone silent. A long poll would otherwise keep waiting on
 /// that node after an election.

@@ -9,12 +9,12 @@ use krita_node_machine::command::{CommandError, WriteCommand, is_sound_put, is_s
 use krita_node_meta as meta;
 use krita_node_meta::replicated::command_bytes;
 use krita_node_meta::{node_of, shard_of};
+use krita_node_replica::context::Serving;
+use krita_node_replica::replica::raft_time;
 use krita_raft::{Body, EntryKind, Message};
 use krita_runtime::Runtime;
 
-use crate::context::Serving;
 use crate::core::Core;
-use crate::replica::raft_time;
 
 impl<R: Runtime> Core<R> {
     /// Steps the messages of one burst. `node_number` is authenticated, so a message that claims to come from a replica

@@ -5,14 +5,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_api::context::messages::CoreMessage;
+use krita_node_replica::context::Serving;
+use krita_node_replica::peers::PeerCore;
+use krita_node_replica::replica::{Replica, raft_time};
 use krita_proto::feature::Feature;
 use krita_raft::{ReplicaId, Time};
 use krita_runtime::{Instant, Runtime};
 
-use crate::context::Serving;
 use crate::core::Core;
-use crate::peers::PeerCore;
-use crate::replica::{Replica, raft_time};
 
 /// How often the deadlines of waiting requests are checked.
 const EXPIRE_INTERVAL: Duration = Duration::from_millis(50);

@@ -19,6 +19,12 @@ use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::expiry::Queue;
 use krita_node_machine::{Machine, Outcome, command};
 use krita_node_meta::ShardNumber;
+use krita_node_replica::context::{LeaderHandle, LogClock, ReplicaSet};
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::expiry::Basis;
+use krita_node_replica::replica::pages::range_digest;
+use krita_node_replica::replica::reads::{AsOf, PendingRead, Read};
+use krita_node_replica::replica::transfer::NewLocks;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::RangeDigest;
@@ -26,13 +32,7 @@ use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
-use crate::context::{LeaderHandle, LogClock, ReplicaSet};
 use crate::core::Core;
-use crate::replica::Replica;
-use crate::replica::expiry::Basis;
-use crate::replica::pages::range_digest;
-use crate::replica::reads::{AsOf, PendingRead, Read};
-use crate::replica::transfer::NewLocks;
 use crate::requests::ask::decode_failure;
 use crate::transaction::{Host, Proposal, Shard, part_moved};
 

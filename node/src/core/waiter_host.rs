@@ -9,6 +9,8 @@ use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::request::{ClientRequest, ShardRequest, request_id};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
+use krita_node_replica::context::{LogClock, ReplicaSet};
+use krita_node_replica::replica::subscriptions::Subscription;
 use krita_proto::frame::FrameKind;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardNumber;
@@ -16,9 +18,7 @@ use krita_proto::v1;
 use krita_runtime::{Notify, Runtime};
 
 use crate::changes::waiters::Host;
-use crate::context::{LogClock, ReplicaSet};
 use crate::core::Core;
-use crate::replica::subscriptions::Subscription;
 
 /// The [`Host`] of a real core.
 #[derive(Clone)]

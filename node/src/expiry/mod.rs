@@ -6,10 +6,9 @@
 use std::rc::Rc;
 
 use krita_node_base::failure::Failure;
+use krita_node_replica::context::{Handles, LeaderHandle};
+use krita_node_replica::replica::expiry::PostponedReads;
 use krita_runtime::Runtime;
-
-use crate::context::{Handles, LeaderHandle};
-use crate::replica::expiry::PostponedReads;
 
 mod pace;
 mod sweeper;

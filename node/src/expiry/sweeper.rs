@@ -17,16 +17,16 @@ use krita_node_api::metrics::CoreMetrics;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::{DueKey, SWEEP_KEYS_MAX, Sweep};
 use krita_node_machine::expiry::{Queue, parse_queue_item, queue_item};
+use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::proposals::Stamp;
+use krita_node_replica::replica::reads::AsOf;
+use krita_node_replica::replica::source::ReadSource;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Notify, Runtime, TaskClass};
 
-use crate::context::{Handles, LeaderHandle, ReplicaSet};
 use crate::expiry::pace::Pace;
-use crate::replica::Replica;
-use crate::replica::proposals::Stamp;
-use crate::replica::reads::AsOf;
-use crate::replica::source::ReadSource;
 
 /// The size of one sweep: queue items, and their approximate bytes.
 const ITEMS_MAX: usize = 64;

@@ -15,13 +15,13 @@ use krita_node_machine::command::step::Step;
 use krita_node_machine::command::tags::{TagAction, TagStep};
 use krita_node_machine::tags::TagCheck;
 use krita_node_meta::{MetaState, Setting, TagPhase};
+use krita_node_replica::context::leader_handle::LeaderTerm;
+use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
+use krita_node_replica::replica::Replica;
 use krita_proto::v1::hash_tag_report::State;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
-use crate::context::leader_handle::LeaderTerm;
-use crate::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
 use crate::hash_tags::scan::Scanner;
-use crate::replica::Replica;
 
 mod scan;
 

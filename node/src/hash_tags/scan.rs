@@ -12,18 +12,18 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::expiry::has_expired;
 use krita_node_machine::sessions::IDLE_MS;
+use krita_node_replica::context::leader_handle::{LeaderTerm, deposed};
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::key_sample::ByteSampler;
+use krita_node_replica::replica::reads::read_failure;
+use krita_node_replica::replica::tags::{ByteCensus, TagFindings, TagSearch};
 use krita_proto::keys::successor;
 use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::ring::HashRange;
 use krita_runtime::{Instant, Runtime};
 
 use crate::changes::history::export;
-use crate::context::leader_handle::{LeaderTerm, deposed};
 use crate::hash_tags::RETRY_INTERVAL;
-use crate::replica::Replica;
-use crate::replica::key_sample::ByteSampler;
-use crate::replica::reads::read_failure;
-use crate::replica::tags::{ByteCensus, TagFindings, TagSearch};
 
 const PAGE_KEYS_MAX: usize = 1_024;
 const HISTORY_PAGE_BYTES_MAX: usize = 128 << 10;

@@ -14,6 +14,7 @@ use krita_node_machine::Outcome;
 use krita_node_machine::command::index::IndexStep;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{IndexId, LiveIndexes};
+use krita_node_replica::replica::indexing::{Event, Window};
 use krita_proto::error::ErrorCode;
 use krita_runtime::{Rate, Runtime};
 
@@ -21,7 +22,6 @@ use crate::indexing::Indexer;
 use crate::indexing::builder::KEY_RATE;
 use crate::indexing::view::{Entries, IndexedView, PAGE_ITEMS_MAX};
 use crate::indexing::worker::Worker;
-use crate::replica::indexing::{Event, Window};
 
 /// The most entries in one page of a sweep.
 const SWEEP_ENTRIES: usize = 256;

@@ -13,6 +13,7 @@ use krita_node_machine::command::unique::Duplicate;
 use krita_node_machine::indexes::{Phase, ShardIndex};
 use krita_node_machine::ownership::Ownership;
 use krita_node_machine::unique::Verification;
+use krita_node_replica::replica::Replica;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -20,7 +21,6 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::indexing::Indexer;
 use crate::indexing::view::IndexedView;
-use crate::replica::Replica;
 
 /// One `VerifyIndex` ends after this many keys or this much time, and at the latest after half of its timeout.
 const VERIFY_KEYS_MAX: u64 = 50_000;

@@ -18,14 +18,14 @@ use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_base::budget::Budget;
 use krita_node_machine::indexes::IndexId;
+use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 use krita_proto::feature::Feature;
 use krita_runtime::{RateLimiter, Runtime, TaskClass};
 
-use crate::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
 use crate::indexing::plan::{Conditions, Job};
 use crate::indexing::worker::Worker;
-use crate::replica::Replica;
-use crate::replication::disk_space::DiskSpaceMonitor;
 
 mod builder;
 mod cleaner;

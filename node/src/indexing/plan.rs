@@ -5,9 +5,8 @@ use std::time::Duration;
 use krita_node_machine::command::index::IndexStep;
 use krita_node_machine::indexes::{IndexId, Indexes};
 use krita_node_meta::IndexCatalog;
+use krita_node_replica::replica::indexing::Cleaning;
 use krita_runtime::{Instant, Runtime};
-
-use crate::replica::indexing::Cleaning;
 
 /// After this long without a write, the leader records that the shard is clean, so that its successor need not sweep.
 const IDLE: Duration = Duration::from_secs(10);

@@ -15,14 +15,13 @@ use krita_node_machine::command::index::STEP_ENTRIES_MAX;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{Definition, IndexId, LiveIndexes, ShardIndex, VALUE_ENTRIES_MAX};
 use krita_node_machine::spaces::INDEXES;
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::reads::read_failure;
+use krita_node_replica::replica::source::ReadSource;
 use krita_proto::keys::successor;
 use krita_proto::placement::KeyPlacement;
 use krita_runtime::Runtime;
 use smallvec::SmallVec;
-
-use crate::replica::Replica;
-use crate::replica::reads::read_failure;
-use crate::replica::source::ReadSource;
 
 /// The limits of one page: the number of keys or entries, and the approximate bytes of keys and values.
 pub(super) const PAGE_ITEMS_MAX: usize = 512;

@@ -11,14 +11,14 @@ use krita_node_machine::Outcome;
 use krita_node_machine::command::index::IndexStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::indexes::Indexes;
+use krita_node_replica::context::leader_handle::{LeaderTerm, deposed};
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::indexing::Cleaning;
 use krita_runtime::Runtime;
 
-use crate::context::leader_handle::{LeaderTerm, deposed};
 use crate::indexing::plan::Job;
 use crate::indexing::view::IndexedView;
 use crate::indexing::{Indexer, builder, cleaner};
-use crate::replica::Replica;
-use crate::replica::indexing::Cleaning;
 
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -9,6 +9,7 @@ use krita_node_base::failure::Failure;
 use krita_node_base::wire;
 use krita_node_frontend::backend::{Backend as _, PeerHandler, unexpected_frame};
 use krita_node_meta::identity::NodeUuid;
+use krita_node_replica::peers::{PeerCore, relay};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{BODY_BYTES_MAX, Frame, FrameKind, FrameMessage, PROTOCOL_VERSION};
 use krita_proto::v1;
@@ -16,7 +17,6 @@ use krita_proto::v1::node_order::Order;
 use krita_runtime::{CoreId, Runtime};
 
 use crate::core::Core;
-use crate::peers::{PeerCore, relay};
 use crate::requests::ask::CoreBackend;
 use crate::requests::queries;
 use crate::requests::router::MeshSink;

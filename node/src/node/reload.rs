@@ -8,10 +8,10 @@ use futures_util::{Stream, StreamExt as _};
 use krita_net::TlsConfig;
 use krita_node_api::context::messages::CoreMessage;
 use krita_node_config::input::{Certificates, Reload};
+use krita_node_replica::storage::open::{log_budgets, share};
 use krita_runtime::Runtime;
 
 use crate::core::Core;
-use crate::storage::open::{log_budgets, share};
 
 impl<R: Runtime> Core<R> {
     /// Applies each reload on all cores. Runs on core 0.

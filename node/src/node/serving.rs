@@ -6,6 +6,8 @@ use std::sync::Arc;
 use krita_node_api::context::messages::Serve;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::failure::NodeFailure;
+use krita_node_replica::replication::health_monitor::HealthMonitor;
+use krita_node_replica::storage::size_sampler::sample_sizes;
 use krita_proto::condition;
 use krita_runtime::{Runtime, TaskClass};
 
@@ -18,8 +20,6 @@ use crate::cluster::reports::Reporter;
 use crate::core::Core;
 use crate::expiry::return_postponed_reads;
 use crate::quotas::{Meter, collect_usage};
-use crate::replication::health_monitor::HealthMonitor;
-use crate::storage::size_sampler::sample_sizes;
 
 impl<R: Runtime> Startup for Rc<Core<R>> {
     fn start_serving(&self, serve: Arc<Serve>) {

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures_util::future::select;
 use krita_node_meta::node_of;
+use krita_node_replica::replica::raft_time;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{ReplicationMode, Term};
 use krita_runtime::{Instant, Runtime};
 
 use crate::core::Core;
-use crate::replica::raft_time;
 
 /// How long a stopping node waits for its last checkpoints. This time plus that of the later shutdown steps must stay
 /// below 9 s, after which `kritad` exits regardless.

@@ -23,6 +23,9 @@ use krita_node_base::failure::Failure;
 use krita_node_base::shares::{ScanMemory, ScanShares, ScanSlot};
 use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::MetaState;
+use krita_node_replica::context::fan_out::{Destination, LeaderCache, RETRY_BACKOFF};
+use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_replica::replica::reads::snapshot_ended;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::routing::PAGE_BYTES_MAX;
@@ -30,8 +33,6 @@ use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, Consistency};
 use krita_runtime::{Instant, Runtime};
 
-use crate::context::fan_out::{Destination, LeaderCache, RETRY_BACKOFF};
-use crate::context::{Handles, ReplicaSet};
 use crate::query::aggregates::PageGroups;
 use crate::query::check;
 use crate::query::explain::Reports;
@@ -39,7 +40,6 @@ use crate::query::merge::{Level, Merge, Round};
 use crate::query::node_reader::PARTS_MAX;
 use crate::query::plan::{self, Part};
 use crate::query::rounds::{Host, Reads, ShardPart, failure_of_request, timeout_ms};
-use crate::replica::reads::snapshot_ended;
 
 /// Once a page has made progress, it starts no further round after this time or after a third of its timeout.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(1);

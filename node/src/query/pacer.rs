@@ -105,11 +105,11 @@ mod tests {
     use futures_util::FutureExt as _;
     use futures_util::future::join_all;
     use krita_node_api::metrics::FrontEnd;
+    use krita_node_replica::context::testing::run;
     use krita_proto::frame::FrameKind;
     use krita_runtime::Clock as _;
 
     use super::*;
-    use crate::context::testing::run;
 
     #[test]
     fn only_the_first_work_slice_of_a_query_starts_without_waiting() {

@@ -7,10 +7,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use krita_node_base::failure::Failure;
 use krita_node_meta::indexes::NamedIndex;
+use krita_node_replica::context::fan_out::{self, Batch, Destination, Topology};
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, Consistency};
 
-use crate::context::fan_out::{self, Batch, Destination, Topology};
 use crate::query::merge::Round;
 
 /// What the components of queries need from their core.

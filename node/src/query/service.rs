@@ -15,6 +15,11 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{INDEXES_MAX, IndexId, entry_prefix_for};
+use krita_node_replica::context::fan_out::{BATCH_SHARDS_MAX, requested_part};
+use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_replica::replica::range_reads::PendingView;
+use krita_node_replica::replica::reads::{Stopped, snapshot_ended};
+use krita_node_replica::replica::source::{ReadSource, ShardView};
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{PAGE_BYTES_MAX, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX};
@@ -22,17 +27,12 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 
-use crate::context::fan_out::{BATCH_SHARDS_MAX, requested_part};
-use crate::context::{Handles, ReplicaSet};
 use crate::query::merge::{EXAMINED_MAX, Limits};
 use crate::query::pacer::{Pacer, Slice};
 use crate::query::progress::Progress;
 use crate::query::race::{ReadyIndex, Rules};
 use crate::query::shard_read::{Bounds, ShardRead};
 use crate::query::view_reader::ViewReader;
-use crate::replica::range_reads::PendingView;
-use crate::replica::reads::{Stopped, snapshot_ended};
-use crate::replica::source::{ReadSource, ShardView};
 
 /// The most requests in progress on one core.
 const REQUESTS_MAX: usize = 256;

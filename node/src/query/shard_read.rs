@@ -14,6 +14,7 @@ use krita_node_api::range::planning::IndexRead;
 use krita_node_api::range::query::Query;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
+use krita_node_replica::replica::reads::Stopped;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
@@ -23,7 +24,6 @@ use crate::query::progress::{Nominee, Progress};
 use crate::query::race::{Race, ReadyIndex, Rules, SortAttempt, Tally};
 use crate::query::sort::{Sorted, Sorter};
 use crate::query::view_reader::{CHUNK_MAX, LOOKUPS_MAX, ViewReader};
-use crate::replica::reads::Stopped;
 
 /// The fewest keys that a scan reads at once if a filter may reject some.
 const FILTERED_CHUNK_MIN: usize = 32;

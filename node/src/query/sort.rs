@@ -10,12 +10,12 @@ use krita_node_api::range::planning::IndexRead;
 use krita_node_api::range::query::Query;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::spaces::INDEXES;
+use krita_node_replica::replica::reads::Stopped;
 use krita_runtime::{Instant, Runtime};
 
 use crate::query::progress::{NOMINEE_BYTES, Nominee, Progress, continue_after};
 use crate::query::stream::{FREE_SEEKS_MAX, with_prefix};
 use crate::query::view_reader::{LOOKUPS_MAX, ViewReader};
-use crate::replica::reads::Stopped;
 
 /// The fewest items in one read of a range whose size is unknown.
 const CHUNK_MIN: usize = 4;

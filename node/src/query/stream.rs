@@ -14,12 +14,12 @@ use krita_node_api::range::planning::IndexRead;
 use krita_node_api::range::position::Position;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::spaces::INDEXES;
+use krita_node_replica::replica::reads::Stopped;
 use krita_proto::keys::prefix_end;
 use krita_runtime::Runtime;
 
 use crate::query::progress::{NOMINEE_BYTES, Nominee, Progress, continue_after};
 use crate::query::view_reader::ViewReader;
-use crate::replica::reads::Stopped;
 
 /// With more ranges than this, each seek counts as one examined entry.
 pub(super) const FREE_SEEKS_MAX: usize = 8;

@@ -5,12 +5,12 @@ use std::rc::Rc;
 use bytes::Bytes;
 use krita_engine::{Direction, Slot, Space};
 use krita_node_machine::command::step::KeyRange;
+use krita_node_replica::replica::reads::{Stopped, index_failure};
+use krita_node_replica::replica::source::{ReadSource, ShardView};
 use krita_proto::placement::PlacedRange;
 use krita_runtime::{Instant, Runtime};
 
 use crate::query::pacer::Slice;
-use crate::replica::reads::{Stopped, index_failure};
-use crate::replica::source::{ReadSource, ShardView};
 
 /// The most keys or entries in one read of the view.
 pub(super) const CHUNK_MAX: usize = 256;

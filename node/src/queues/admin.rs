@@ -15,6 +15,7 @@ use krita_node_api::queue::request::{QueueCommand, Visibility};
 use krita_node_api::request::long_poll::to_milliseconds;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
+use krita_node_replica::context::LogClock;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::RequestMessage;
 use krita_proto::keys::successor;
@@ -28,7 +29,6 @@ use krita_proto::v1::queue_partition::Action;
 use krita_runtime::{Instant, Runtime};
 use prost::Message as _;
 
-use crate::context::LogClock;
 use crate::queues::Requests;
 use crate::queues::store::decode_job;
 

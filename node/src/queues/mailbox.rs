@@ -9,12 +9,12 @@ use futures_channel::oneshot;
 use krita_node_api::metrics::queues::Backlog;
 use krita_node_api::queue::layout::{Area, Layout, ParsedKey};
 use krita_node_base::failure::Failure;
+use krita_node_replica::replica::queues::KeyChange;
 use krita_proto::v1;
 use krita_proto::v1::queue_partition::Action;
 use krita_runtime::Notify;
 
 use crate::queues::store::{CACHED_BYTES_MAX, Item};
-use crate::replica::queues::KeyChange;
 
 /// The most new jobs of one partition whose keys are in memory, and the most whose values are.
 const NEW_KEYS_MAX: usize = if cfg!(test) { 300 } else { 16 * 1024 };

@@ -21,12 +21,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use krita_node_base::failure::Failure;
+use krita_node_replica::context::Handles;
+use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 use krita_proto::frame::RequestMessage;
 use krita_proto::sharding::ShardRing;
 use krita_runtime::Runtime;
-
-use crate::context::Handles;
-use crate::replication::disk_space::DiskSpaceMonitor;
 
 mod admin;
 mod mailbox;

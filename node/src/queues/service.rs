@@ -13,6 +13,11 @@ use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::metrics::queues::Backlog;
 use krita_node_api::queue::layout::{self, Area, Layout, REGISTRY, with_prefix};
 use krita_node_base::failure::Failure;
+use krita_node_replica::context::leader_handle::deposed;
+use krita_node_replica::context::{Handles, LeaderHandle, LogClock, ReplicaSet};
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::queues::KeyChange;
+use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -20,17 +25,12 @@ use krita_proto::v1;
 use krita_proto::v1::queue_partition::Action;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 
-use crate::context::leader_handle::deposed;
-use crate::context::{Handles, LeaderHandle, LogClock, ReplicaSet};
 use crate::queues::Requests;
 use crate::queues::admin::Administrator;
 use crate::queues::mailbox::{Mailbox, Request};
 use crate::queues::partition::PAGE_ITEMS;
 use crate::queues::store::{Leadership, Store};
 use crate::queues::worker::Worker;
-use crate::replica::Replica;
-use crate::replica::queues::KeyChange;
-use crate::replication::disk_space::DiskSpaceMonitor;
 
 /// The most partitions that one core serves at a time.
 const PARTITIONS_MAX: usize = if cfg!(test) { 64 } else { 32 * 1024 };

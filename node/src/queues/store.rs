@@ -16,17 +16,16 @@ use krita_node_api::request::KeyOperation;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{KeyRange, Step};
+use krita_node_replica::context::leader_handle::{LeaderTerm, deposed};
+use krita_node_replica::replica::proposer::command_operation;
+use krita_node_replica::replica::reads::{self, AsOf, PendingRead, Read};
+use krita_node_replica::replica::source::ReadSource;
+use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 use krita_proto::keys::successor;
 use krita_proto::queue::{ERROR_BYTES_MAX, JOB_BYTES_MAX, LABEL_BYTES_MAX, check_id};
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 use prost::Message as _;
-
-use crate::context::leader_handle::{LeaderTerm, deposed};
-use crate::replica::proposer::command_operation;
-use crate::replica::reads::{self, AsOf, PendingRead, Read};
-use crate::replica::source::ReadSource;
-use crate::replication::disk_space::DiskSpaceMonitor;
 
 /// How long a step may take to commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -19,6 +19,9 @@ use krita_node_machine::command::patch::PatchStep;
 use krita_node_machine::command::step::Step;
 use krita_node_meta::MetaState;
 use krita_node_meta::testing::raise_feature;
+use krita_node_replica::context::LeaderHandle;
+use krita_node_replica::replica::proposer::command_operation;
+use krita_node_replica::replica::reads::Read;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, RequestMessage};
 use krita_proto::placement::KeyPlacement;
@@ -32,12 +35,9 @@ use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Instant, Rng as _};
 use prost::Message as _;
 
-use crate::context::LeaderHandle;
 use crate::expiry::tests::{Fixture, SHARD, TIMEOUT, operation};
 use crate::queues::service::QueueService;
 use crate::queues::{Queues, Requests};
-use crate::replica::proposer::command_operation;
-use crate::replica::reads::Read;
 
 const QUEUE: &str = "mail";
 

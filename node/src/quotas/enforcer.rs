@@ -14,12 +14,11 @@ use krita_node_api::context::MetaView;
 use krita_node_api::request::{KeyOperation, Write};
 use krita_node_api::storage_quotas;
 use krita_node_base::failure::Failure;
+use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
-
-use crate::context::{Handles, ReplicaSet};
 
 /// How often a rejected write checks whether its earlier copy still waits for a lock.
 const COPY_CHECK_INTERVAL: Duration = Duration::from_millis(5);

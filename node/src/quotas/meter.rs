@@ -1,5 +1,5 @@
 //! Keeps the tallies of the shards that one core leads up to date: resolves their recent writes, and continues their
-//! scans. `crate::replica::usage` has the state.
+//! scans. `krita_node_replica::replica::usage` has the state.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -9,13 +9,12 @@ use krita_engine::{Direction, PinnedView, ScanRange, Slot};
 use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_base::failure::Failure;
 use krita_node_meta::Quotas;
+use krita_node_replica::context::leader_handle::{LeaderTerm, deposed};
+use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
+use krita_node_replica::replica::reads::read_failure;
+use krita_node_replica::replica::usage::{Usage, Window};
 use krita_proto::keys::{prefix_end, successor};
 use krita_runtime::Runtime;
-
-use crate::context::leader_handle::{LeaderTerm, deposed};
-use crate::context::{Handles, LeaderHandle, ReplicaSet};
-use crate::replica::reads::read_failure;
-use crate::replica::usage::{Usage, Window};
 
 /// The pause between two passes, and that while the cluster has no quota.
 const PASS_INTERVAL: Duration = Duration::from_millis(100);

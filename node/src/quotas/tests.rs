@@ -11,18 +11,18 @@ use krita_node_api::request::{ClientRequest, KeyOperation, Write};
 use krita_node_machine::command::step::{Decision, Step, TransactionId};
 use krita_node_machine::command::{Action, Condition, Operation};
 use krita_node_meta::{QuotaCommand, Quotas};
+use krita_node_replica::context::LeaderHandle;
+use krita_node_replica::context::testing::{self, TestContext};
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replication::Replication;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, timeout};
 
-use crate::context::LeaderHandle;
-use crate::context::testing::{self, TestContext};
 use crate::quotas::meter::KEYS_PER_PASS;
 use crate::quotas::{Enforcer, Meter};
-use crate::replica::Replica;
-use crate::replication::Replication;
 
 const SHARD: ShardNumber = ShardNumber(1);
 const SECOND: Duration = Duration::from_secs(1);

@@ -8,11 +8,11 @@ use krita_node_api::request::ShardRequest;
 use krita_node_api::responder::Responder;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_api::topology::view::View;
+use krita_node_replica::replica::{Replica, raft_time};
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::core::Core;
-use crate::replica::{Replica, raft_time};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 

@@ -9,13 +9,13 @@ use krita_net::RequestError;
 use krita_node_api::request::ShardRequest;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
+use krita_node_replica::context::fan_out::{Destination, Topology as _};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::context::fan_out::{Destination, Topology as _};
 use crate::core::Core;
 use crate::requests::ask::decode_failure;
 use crate::requests::router::{forward_failure, limit};

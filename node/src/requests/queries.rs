@@ -10,12 +10,12 @@ use krita_node_api::range::query::ClientQuery;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_meta::indexes::NamedIndex;
+use krita_node_replica::context::fan_out::Destination;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, Consistency};
 use krita_runtime::{Runtime, TaskClass};
 use prost::Message as _;
 
-use crate::context::fan_out::Destination;
 use crate::core::Core;
 use crate::core::shard_cores::ShardCores;
 use crate::query::Host;

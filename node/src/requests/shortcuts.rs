@@ -6,10 +6,10 @@ use std::rc::Rc;
 use krita_node_api::request::{ShardOperation, ShardRequest};
 use krita_node_api::responder::Responder;
 use krita_node_meta::node_of;
+use krita_node_replica::context::leader_table::Reported;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Instant, Runtime};
 
-use crate::context::leader_table::Reported;
 use crate::core::Core;
 
 /// Where a request continues if its shortcut has had no effect, and when its caller stops waiting.

@@ -9,12 +9,12 @@ use krita_node_api::request::{ShardOperation, ShardRequest};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
+use krita_node_replica::context::fan_out::Destination;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::context::fan_out::Destination;
 use crate::core::Core;
 use crate::core::shard_cores::ShardCores;
 use crate::snapshots::{Host, Job};

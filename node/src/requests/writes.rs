@@ -7,14 +7,14 @@ use krita_node_api::request::condition::VERSION_NEVER;
 use krita_node_api::request::{Action, Condition, KeyOperation, KeyOperationExt as _, Write};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::reads::{self, AsOf};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::core::Core;
-use crate::replica::Replica;
-use crate::replica::reads::{self, AsOf};
 use crate::transaction::Adds;
 use crate::unique::needs_check;
 use crate::writes::OverQuota;

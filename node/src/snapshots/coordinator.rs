@@ -15,15 +15,15 @@ use krita_node_api::request::SnapshotRequest;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
+use krita_node_replica::context::Handles;
+use krita_node_replica::context::fan_out::{self, Batch, Destination, LeaderCache, RETRY_BACKOFF, Topology};
+use krita_node_replica::replica::views::SHARE_RETRY_MS;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1::{self, CutRound, SnapshotCoverage};
 use krita_runtime::{Instant, Runtime, TaskClass, jitter};
 
-use crate::context::Handles;
-use crate::context::fan_out::{self, Batch, Destination, LeaderCache, RETRY_BACKOFF, Topology};
-use crate::replica::views::SHARE_RETRY_MS;
 use crate::snapshots::margins::{Clocks, Margins};
 use crate::transaction::timeout_ms;
 
@@ -97,16 +97,6 @@ struct Survey {
     /// In ring order.
     members: Vec<Member>,
     clocks: Clocks,
-}
-
-impl fan_out::ShardResponse for v1::ShardCut {
-    fn shard(&self) -> Option<ShardNumber> {
-        Some(ShardNumber(self.shard))
-    }
-
-    fn take_error(&mut self) -> Option<v1::Error> {
-        self.error.take()
-    }
 }
 
 impl<R: Runtime, H: Host> SnapshotCoordinator<R, H> {

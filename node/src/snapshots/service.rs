@@ -15,6 +15,14 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
+use krita_node_replica::context::fan_out::BATCH_SHARDS_MAX;
+use krita_node_replica::context::leader_handle::deposed;
+use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::cuts::{CutPlan, PendingCut};
+use krita_node_replica::replica::proposals::Stamp;
+use krita_node_replica::replica::reads::AsOf;
+use krita_node_replica::replica::views::Views;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
@@ -22,15 +30,6 @@ use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, CutRound};
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
-
-use crate::context::fan_out::BATCH_SHARDS_MAX;
-use crate::context::leader_handle::deposed;
-use crate::context::{Handles, LeaderHandle, ReplicaSet};
-use crate::replica::Replica;
-use crate::replica::cuts::{CutPlan, PendingCut};
-use crate::replica::proposals::Stamp;
-use crate::replica::reads::AsOf;
-use crate::replica::views::Views;
 
 pub(crate) struct CutService<R: Runtime> {
     runtime: R,

@@ -22,6 +22,13 @@ use krita_node_machine::command::{Action, Condition, Expiry, Operation, PutValue
 use krita_node_machine::indexes::{Definition, IndexId};
 use krita_node_machine::versions::version_at;
 use krita_node_meta::{FEATURE_MAX, MetaState};
+use krita_node_replica::context::LeaderHandle;
+use krita_node_replica::context::fan_out::{Destination, Topology};
+use krita_node_replica::context::testing::{self, TestContext};
+use krita_node_replica::replica::proposer::PendingOutcome;
+use krita_node_replica::replica::source::ShardView;
+use krita_node_replica::replica::views::ViewKind;
+use krita_node_replica::replication::Replication;
 use krita_proto::counter::Addition;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
@@ -33,13 +40,6 @@ use krita_runtime::{Clock as _, timeout};
 use prost::Message as _;
 
 use super::*;
-use crate::context::LeaderHandle;
-use crate::context::fan_out::{Destination, Topology};
-use crate::context::testing::{self, TestContext};
-use crate::replica::proposer::PendingOutcome;
-use crate::replica::source::ShardView;
-use crate::replica::views::ViewKind;
-use crate::replication::Replication;
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOLD_MS: u32 = 3_000;
@@ -85,7 +85,7 @@ impl Network {
     }
 }
 
-impl Topology for Rc<Network> {
+impl Topology for Network {
     fn voters(&self, _: ShardNumber) -> Vec<u32> {
         vec![1]
     }

@@ -10,13 +10,13 @@ use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::{FailedOperation, Outcome, ranks};
+use krita_node_replica::replica::proposer::command_operation;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_runtime::{Spawn as _, TaskClass};
 
-use crate::replica::proposer::command_operation;
 use crate::transaction::finisher::Finisher;
 use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, outcome_of, timeout_ms};

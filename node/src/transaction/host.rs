@@ -15,6 +15,7 @@ use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::transactions::Transactions;
 use krita_node_machine::{Machine, Outcome, command};
+use krita_node_replica::replica::transfer::NewLocks;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
@@ -22,8 +23,6 @@ use krita_proto::routing::RangeDigest;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
-
-use crate::replica::transfer::NewLocks;
 
 /// A data shard's replica on this core.
 pub(crate) trait Shard {

@@ -9,6 +9,8 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
+use krita_node_replica::replica::proposer::command_operation;
+use krita_node_replica::replica::transfer::NewLocks;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -16,8 +18,6 @@ use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::Instant;
 
-use crate::replica::proposer::command_operation;
-use crate::replica::transfer::NewLocks;
 use crate::transaction::finisher::Finisher;
 use crate::transaction::freezes::{Freezes, is_frozen_first};
 use crate::transaction::host::{Host, HostExt as _, part_moved};

@@ -21,6 +21,7 @@ use krita_node_base::shares::LockShares;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{Decision, Step, TransactionId};
+use krita_node_replica::replica::views;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
@@ -29,7 +30,6 @@ use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::{Clock as _, Instant, Rng as _, Spawn as _, TaskClass, jitter};
 
-use crate::replica::views;
 use crate::transaction::finisher::Finisher;
 use crate::transaction::freezes::{Freezes, is_frozen_first};
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};

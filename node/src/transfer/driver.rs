@@ -19,10 +19,10 @@ use krita_node_meta::{
     Command, Job, JobKind, JobNumber, JobState, META_SHARD, MetaState, Shard, ShardNumber, Transfer,
     TransferPhase,
 };
+use krita_node_replica::context::{Handles, LogClock};
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::cluster::host::{MetaGroup, ShardRequests};
-use crate::context::{Handles, LogClock};
 use crate::transfer::RETRY_INTERVAL;
 use crate::transfer::plan::{Next, Situation, is_unused};
 use crate::transfer::recovery::{Conflict, RESET_RETRY_INTERVAL, check_reset};

@@ -13,13 +13,13 @@ use krita_node_machine::receipts::{
     RECORD_PAGE_BYTES_MAX, RECORD_PAGE_ITEMS_MAX, Record, RecordKey, RecordPage,
 };
 use krita_node_machine::spaces::{JOURNAL, RECEIPTS};
+use krita_node_replica::replica::reads::read_failure;
+use krita_node_replica::replica::source::ReadSource;
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
 use krita_runtime::Runtime;
 
 use crate::changes::history::export as history;
-use crate::replica::reads::read_failure;
-use crate::replica::source::ReadSource;
 use crate::transfer::cursor::Part;
 use crate::unique::read_claims;
 

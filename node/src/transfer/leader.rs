@@ -9,13 +9,13 @@ use krita_node_machine::command::Operation;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
 use krita_node_machine::{Machine, Outcome};
+use krita_node_replica::context::leader_handle::{LeaderTerm, deposed};
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::reads::read_failure;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
 
-use crate::context::leader_handle::{LeaderTerm, deposed};
-use crate::replica::Replica;
-use crate::replica::reads::read_failure;
 use crate::transfer::Transfers;
 
 /// The timeout of a step that the leader proposes to its own shard.

@@ -23,13 +23,13 @@ use krita_node_api::context::{Lifecycle, LocalNode, MetaView};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_machine::command::transfer::{Outgoing, TransferId};
 use krita_node_machine::ownership::Stage;
+use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
+use krita_node_replica::peers::Peers;
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::cluster::host::ShardRequests;
-use crate::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
-use crate::peers::Peers;
-use crate::replica::Replica;
-use crate::replication::disk_space::DiskSpaceMonitor;
 use crate::transfer::leader::Leader;
 use crate::transfer::sender::Sender;
 

@@ -12,12 +12,12 @@ use krita_node_machine::Outcome;
 use krita_node_machine::command::transfer::{TransferAction, TransferId};
 use krita_node_machine::ownership::{Ownership, Stage};
 use krita_node_meta::{MemberState, MetaState, ShardNumber};
+use krita_node_replica::replica::Replica;
 use krita_proto::ring::HashRange;
 use krita_raft::Term;
 use krita_runtime::Runtime;
 
 use crate::cluster::host::ShardRequests;
-use crate::replica::Replica;
 use crate::transfer::Transfers;
 use crate::transfer::leader::Leader;
 use crate::transfer::remote::Remote;

@@ -12,6 +12,8 @@ use krita_node_machine::command::transfer::{ImportBatch, LeaseTtls, Outgoing, Tr
 use krita_node_machine::ownership::{Incoming, Stage};
 use krita_node_machine::sessions::SessionCursor;
 use krita_node_machine::spaces::JOURNAL;
+use krita_node_replica::context::leader_handle::deposed;
+use krita_node_replica::replica::transfer::Drain;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::SliceNumber;
@@ -19,8 +21,6 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
 use crate::cluster::host::ShardRequests;
-use crate::context::leader_handle::deposed;
-use crate::replica::transfer::Drain;
 use crate::transfer::RETRY_INTERVAL;
 use crate::transfer::cursor::{Cursor, Part};
 use crate::transfer::export::{Exporter, JOURNAL_IMPORT_BYTES_MAX, JOURNAL_PAGES_MAX};

@@ -14,10 +14,10 @@
 use std::rc::Rc;
 
 use krita_node_base::budget::Budget;
+use krita_node_replica::context::Handles;
+use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 use krita_runtime::Runtime;
 
-use crate::context::Handles;
-use crate::replication::disk_space::DiskSpaceMonitor;
 use crate::transaction::Host;
 use crate::writes::patch::Patcher;
 

@@ -18,15 +18,15 @@ use krita_node_machine::command::step::Step;
 use krita_node_machine::command::unique::UniqueStep;
 use krita_node_machine::indexes::Definition;
 use krita_node_machine::unique::Claim;
+use krita_node_replica::context::leader_handle::LeaderTerm;
+use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
+use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, ClaimStanding};
 use krita_runtime::{Instant, Runtime, jitter};
 
-use crate::context::leader_handle::LeaderTerm;
-use crate::context::{Handles, LeaderHandle, ReplicaSet};
-use crate::replication::disk_space::DiskSpaceMonitor;
 use crate::transaction::{part_moved, shard_left};
 use crate::unique::earlier::EarlierClaims;
 use crate::unique::view::{KeyState, KeyView, led_machine, pin, read_claims};

@@ -17,13 +17,13 @@ use krita_node_machine::command::step::Step;
 use krita_node_machine::command::unique::{STEP_CLAIMS_MAX, UniqueStep};
 use krita_node_machine::indexes::IndexId;
 use krita_node_machine::unique::Claim;
+use krita_node_replica::context::leader_handle::LeaderTerm;
+use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
 use krita_proto::feature::Feature;
 use krita_proto::keys::successor;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Rate, Runtime, TaskClass};
 
-use crate::context::leader_handle::LeaderTerm;
-use crate::context::{Handles, LeaderHandle, ReplicaSet};
 use crate::transaction::Host;
 use crate::transaction::claimant::{challenge, fenced};
 use crate::unique::view::{led_machine, pin, read_claims};

@@ -17,12 +17,12 @@ use krita_node_machine::command::unique::{DUPLICATES_MAX, Duplicate, UniqueStep}
 use krita_node_machine::indexes::Definition;
 use krita_node_machine::ownership::Stage;
 use krita_node_machine::unique::{Conflict, Demands, Verification};
+use krita_node_replica::context::leader_handle::LeaderTerm;
+use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
+use krita_node_replica::replica::Replica;
 use krita_proto::keys::successor;
 use krita_runtime::{Rate, RateLimiter, Runtime, TaskClass};
 
-use crate::context::leader_handle::LeaderTerm;
-use crate::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
-use crate::replica::Replica;
 use crate::transaction::Host;
 use crate::transaction::claimant::{Verdict, claim};
 use crate::unique::view::{KeyView, READS_AT_ONCE, led_machine};

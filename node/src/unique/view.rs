@@ -14,11 +14,10 @@ use krita_node_machine::expiry::has_expired;
 use krita_node_machine::indexes::Definition;
 use krita_node_machine::spaces::CLAIMS;
 use krita_node_machine::unique::{Claim, UniqueValue};
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::reads::read_failure;
+use krita_node_replica::replica::source::ReadSource;
 use krita_runtime::Runtime;
-
-use crate::replica::Replica;
-use crate::replica::reads::read_failure;
-use crate::replica::source::ReadSource;
 
 /// The most values that are read concurrently.
 pub(super) const READS_AT_ONCE: usize = 16;

@@ -21,13 +21,13 @@ use krita_node_machine::command::unique::{Clearance, UniqueStep};
 use krita_node_machine::command::{Action, Operation};
 use krita_node_machine::indexes::Definition;
 use krita_node_machine::unique::{Demand, Demands, Verification};
+use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::patch::{Attempt, Resolved, Retry};
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Backoff, Instant, Runtime, jitter};
 
-use crate::context::{Handles, LeaderHandle, ReplicaSet};
-use crate::replica::Replica;
-use crate::replica::patch::{Attempt, Resolved, Retry};
 use crate::transaction::claimant::{Verdict, claim};
 use crate::transaction::{Host, shard_left};
 use crate::unique::view::{KeyView, led_machine};

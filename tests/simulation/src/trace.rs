@@ -154,12 +154,13 @@ impl<S: Subscriber> Layer<S> for Counter {
 /// with the host, core, task and time of each line.
 pub(crate) fn listen<T>(event_log: &EventLog, shown: bool, body: impl FnOnce() -> T) -> T {
     // Elections and missed removals are logged at debug level.
-    let debug = ["krita_node::replica", "krita_node::replication"].map(|target| (target, LevelFilter::DEBUG));
+    let debug = ["krita_node_replica::replica", "krita_node_replica::replication"]
+        .map(|target| (target, LevelFilter::DEBUG));
     let trace = [
-        "krita_node::context::bundler",
+        "krita_node_replica::context::bundler",
         "krita_node::query",
         "krita_node::writes::idempotency",
-        "krita_node::replica::applying",
+        "krita_node_replica::replica::applying",
     ]
     .map(|target| (target, LevelFilter::TRACE));
     let wanted = Targets::new().with_default(LevelFilter::INFO).with_targets(debug).with_targets(trace);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use krita_tests::source::{SourceFile, assert_none, files, names};
 
 /// Each crate, the workspace crates that it may depend on, and the reason for excluding the others.
-const MAY_DEPEND_ON: [(&str, &[&str], &str); 29] = [
+const MAY_DEPEND_ON: [(&str, &[&str], &str); 30] = [
     ("proto", &[], "every client and server depends on it"),
     ("json", &["proto"], "nodes and clients must agree on what a filter and a patch mean"),
     ("runtime", &[], "it abstracts the operating system, and knows nothing about Krita"),
@@ -60,6 +60,22 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 29] = [
         "front ends reach replicas and storage only through their backend traits",
     ),
     (
+        "node/replica",
+        &[
+            "engine",
+            "net",
+            "node-api",
+            "node-base",
+            "node-config",
+            "node-machine",
+            "node-meta",
+            "proto",
+            "raft",
+            "runtime",
+        ],
+        "replicas know neither front ends nor routing",
+    ),
+    (
         "node",
         &[
             "engine",
@@ -71,6 +87,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 29] = [
             "node-frontend",
             "node-machine",
             "node-meta",
+            "node-replica",
             "proto",
             "raft",
             "runtime",

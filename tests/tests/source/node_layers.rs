@@ -1,4 +1,5 @@
-//! The layers of `krita-node`: each folder may use only lower layers, and only the top three may refer to `Core`.
+//! The layers of `krita-node-replica` and `krita-node`: each folder may use only lower layers, and only the top three
+//! may refer to `Core`.
 //!
 //! The checks read the source text: the imports of a file, and its calls to methods of `Core` and `Replica`, whose
 //! `impl` blocks can be in several folders.
@@ -7,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use krita_tests::source::{SourceFile, assert_none, files};
 
-/// The layers, from the lowest to the highest. `node/src/lib.rs` describes them.
+/// The layers, from the lowest to the highest. The `lib.rs` of each crate describes them.
 const LAYERS: [&str; 22] = [
     "peers",
     "replica",
@@ -49,16 +50,16 @@ const EXCEPTIONS: [(&str, &[&str], &str); 5] = [
     ),
 ];
 
-const NODE: &str = "node/src/";
+const ROOTS: [&str; 2] = ["node/replica/src/", "node/src/"];
 
-/// Source text by path below `node/src`.
+/// Source text by path below one of the [`ROOTS`].
 type Sources = BTreeMap<String, String>;
 
 #[test]
 fn every_folder_is_a_layer() {
     let sources = sources();
     let folders: BTreeSet<&str> = sources.keys().map(|path| folder(path)).collect();
-    assert_eq!(folders, BTreeSet::from(LAYERS), "update LAYERS and the table in {NODE}lib.rs");
+    assert_eq!(folders, BTreeSet::from(LAYERS), "update LAYERS and the table in lib.rs");
 }
 
 #[test]
@@ -69,7 +70,7 @@ fn layers_use_only_lower_layers() {
     let findings: Vec<String> = upward_uses(&sources())
         .iter()
         .filter(|(path, name)| !is_excepted(path, name))
-        .map(|(path, name)| format!("{NODE}{path} uses {name}, which belongs to a higher layer"))
+        .map(|(path, name)| format!("{path} uses {name}, which belongs to a higher layer"))
         .collect();
     assert_none(&findings);
 }
@@ -81,7 +82,7 @@ fn every_listed_exception_to_the_layering_is_still_needed() {
         .iter()
         .flat_map(|(path, names, _)| names.iter().map(|name| (path.to_string(), name.to_string())))
         .filter(|exception| !uses.contains(exception))
-        .map(|(path, name)| format!("{NODE}{path} no longer uses {name}: remove the exception"))
+        .map(|(path, name)| format!("{path} no longer uses {name}: remove the exception"))
         .collect();
     assert_none(&unused);
 }
@@ -91,9 +92,7 @@ fn lower_layers_do_not_refer_to_the_core_type() {
     let findings: Vec<String> = sources()
         .iter()
         .filter(|(path, code)| !WIRING.contains(&folder(path)) && names_core(code))
-        .map(|(path, _)| {
-            format!("{NODE}{path} names Core: pass it the handles that it needs, or define a trait")
-        })
+        .map(|(path, _)| format!("{path} names Core: pass it the handles that it needs, or define a trait"))
         .collect();
     assert_none(&findings);
 }
@@ -104,7 +103,7 @@ fn the_parser_finds_every_impl_block() {
     for (path, code) in sources() {
         for header in code.lines().filter(|line| line.starts_with("impl") && !line.contains(" for ")) {
             let is_relevant = header.contains(" Core<") || header.contains(" Replica<");
-            assert!(!is_relevant || IMPL_HEADERS.contains(&header), "{NODE}{path}: cannot parse `{header}`");
+            assert!(!is_relevant || IMPL_HEADERS.contains(&header), "{path}: cannot parse `{header}`");
         }
     }
 }
@@ -128,7 +127,7 @@ const IMPL_HEADERS: [&str; 2] = ["impl<R: Runtime> Core<R> {", "impl<R: Runtime>
 /// The files of all layers, without comments, tests and test helpers.
 fn sources() -> Sources {
     let code = |file: &SourceFile| {
-        let path = file.path.strip_prefix(NODE)?.to_owned();
+        let path = ROOTS.iter().find_map(|root| file.path.strip_prefix(root))?.to_owned();
         let lines = file.product_code().into_iter().map(|(_, line)| line);
         (path.contains('/') && !file.is_test()).then(|| (path, lines.collect::<Vec<_>>().join("\n")))
     };

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::history::Position;
+use krita_node_replica::context::fan_out::RETRY_BACKOFF;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, HistoryMode};
@@ -18,7 +19,6 @@ use crate::changes::history::large_values;
 use crate::changes::history::page::{part_from_wire, position_to_wire};
 use crate::changes::history::reader::Reader;
 use crate::changes::history::router::{Host, Router};
-use crate::context::fan_out::RETRY_BACKOFF;
 
 /// How long a leader waits for its entry to commit before the request is sent again.
 const COMMIT_WAIT_MS: u32 = 1_000;

@@ -5,12 +5,12 @@ use krita_engine::PinnedView;
 use krita_node_base::failure::Failure;
 use krita_node_machine::history::{Assembler, HistoryRecord, STORED_RECORD_BYTES_MAX};
 use krita_node_machine::spaces::HISTORY;
+use krita_node_replica::replica::reads::index_failure;
 use krita_proto::keys::{prefix_end, successor};
 use krita_proto::placement::{KeyPlacement, PlacedRange};
 use krita_runtime::Runtime;
 
 use crate::changes::history::page::corruption;
-use crate::replica::reads::index_failure;
 
 /// The most items in one read of the store. It exceeds the number of chunks in one record.
 const ITEMS_MAX: usize = 2_048;

@@ -11,6 +11,8 @@ use krita_node_machine::command::transfer::{
     ImportBatch, KeyState, Outgoing, Purge, TransferAction, TransferId, TransferStep,
 };
 use krita_node_machine::{Machine, Outcome};
+use krita_node_replica::context::testing::TestContext;
+use krita_node_replica::replica::proposals::Stamp;
 use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
@@ -20,8 +22,6 @@ use krita_runtime::Clock as _;
 use krita_runtime::sim::SimRuntime;
 
 use crate::changes::history::export;
-use crate::context::testing::TestContext;
-use crate::replica::proposals::Stamp;
 
 /// The upper half of slice 1.
 pub(crate) fn second_quarter() -> HashRange {

@@ -4,6 +4,7 @@ use krita_engine::PinnedView;
 use krita_node_base::failure::Failure;
 use krita_node_machine::history::{Assembler, History, Position, is_piece};
 use krita_node_machine::spaces::HISTORY;
+use krita_node_replica::replica::reads::index_failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::placement::PlacedRange;
 use krita_proto::ring::HashRange;
@@ -12,7 +13,6 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use crate::changes::history::api::{RangeAfter, previous_bytes};
-use crate::replica::reads::index_failure;
 
 /// The most items that are read from the store before the task yields.
 const SLICE_ITEMS_MAX: usize = 512;

@@ -16,6 +16,7 @@ use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use krita_node_base::failure::Failure;
 use krita_node_machine::versions::VERSION_MAX;
+use krita_node_replica::context::fan_out::RETRY_BACKOFF;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::PAGE_BYTES_MAX;
@@ -30,7 +31,6 @@ use crate::changes::history::merge::Merge;
 use crate::changes::history::page::{part_from_wire, position_from_wire, position_to_wire};
 use crate::changes::history::router::{Host, Router, ShardResult};
 use crate::changes::history::service::{REPLY_BYTES_MAX, WAIT_MAX};
-use crate::context::fan_out::RETRY_BACKOFF;
 
 /// How long a leader may wait for the target before it returns what it has.
 const FETCH_WAIT: Duration = Duration::from_millis(500);

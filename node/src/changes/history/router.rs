@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_node_base::failure::Failure;
+use krita_node_replica::context::fan_out::{self, Batch, Destination, LeaderCache, Topology};
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use crate::changes::history::service::{CONFIRM_TIMEOUT, WAIT_MAX};
-use crate::context::fan_out::{self, Batch, Destination, LeaderCache, Topology};
 
 /// The time allowed for a response, in addition to the request's wait time and the confirmation of leadership.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

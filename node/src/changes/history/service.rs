@@ -17,6 +17,13 @@ use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::history::{History, Recordings};
 use krita_node_machine::versions::{CLOCK_MAX, VERSION_MAX};
+use krita_node_replica::context::fan_out::{BATCH_SHARDS_MAX, requested_part};
+use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
+use krita_node_replica::peers::Peers;
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::history::{LedHistory, Resolved, WakeOn};
+use krita_node_replica::replica::proposals::Stamp;
+use krita_node_replica::replica::reads::index_failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -25,13 +32,6 @@ use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
 
 use crate::changes::history::api::{RANGES_MAX, RangeAfter};
 use crate::changes::history::page::{ShardPage, position_from_wire, position_to_wire};
-use crate::context::fan_out::{BATCH_SHARDS_MAX, requested_part};
-use crate::context::{Handles, LeaderHandle, ReplicaSet};
-use crate::peers::Peers;
-use crate::replica::Replica;
-use crate::replica::history::{LedHistory, Resolved, WakeOn};
-use crate::replica::proposals::Stamp;
-use crate::replica::reads::index_failure;
 
 /// The limit on the total size of the pages in one response. Each shard may exceed it by one change.
 pub(super) const REPLY_BYTES_MAX: usize = 4 << 20;

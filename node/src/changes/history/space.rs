@@ -9,13 +9,12 @@ use std::time::Duration;
 use krita_node_api::context::LocalNode;
 use krita_node_machine::spaces::HISTORY;
 use krita_node_meta::{MetaState, Setting, node_of};
+use krita_node_replica::context::Handles;
+use krita_node_replica::peers::Peers;
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replication::disk_space::quorum_free_bytes;
 use krita_raft::{Configuration, ReplicaId};
 use krita_runtime::{Instant, Runtime};
-
-use crate::context::Handles;
-use crate::peers::Peers;
-use crate::replica::Replica;
-use crate::replication::disk_space::quorum_free_bytes;
 
 /// A silent voter's last report of its free space stays valid for this long, so that a restart drops no history.
 const SILENCE_MAX: Duration = Duration::from_secs(5 * 60);

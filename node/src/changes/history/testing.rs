@@ -16,6 +16,11 @@ use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::command::{Condition, Operation};
 use krita_node_machine::history::History;
 use krita_node_meta::{FEATURE_MAX, MetaState};
+use krita_node_replica::context::fan_out::Topology;
+use krita_node_replica::context::testing::{self, TestContext};
+use krita_node_replica::replica::proposals::Stamp;
+use krita_node_replica::replica::{Replica, raft_time};
+use krita_node_replica::replication::Replication;
 use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
@@ -28,11 +33,6 @@ use prost::Message as _;
 use crate::changes::history::api::{ChangeReader, History as _, HistoryError, Page, PageLimits, RangeAfter};
 use crate::changes::history::reader::Reader;
 use crate::changes::history::{HistoryClient, HistoryService, HistoryUpkeep, Host};
-use crate::context::fan_out::Topology;
-use crate::context::testing::{self, TestContext};
-use crate::replica::proposals::Stamp;
-use crate::replica::{Replica, raft_time};
-use crate::replication::Replication;
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 pub(super) const LIMITS: PageLimits = PageLimits { changes_max: 1_000, bytes_max: 1 << 20 };
@@ -227,7 +227,7 @@ impl ReplySink for Sink {
     }
 }
 
-impl Topology for Rc<Node> {
+impl Topology for Node {
     /// The preferred leader is down.
     fn voters(&self, _: ShardNumber) -> Vec<u32> {
         vec![2, 1]

@@ -10,6 +10,8 @@ use krita_node_machine::command::{Action, DueKey, Operation, Sweep};
 use krita_node_machine::history::COPIED_VALUE_BYTES_MAX;
 use krita_node_machine::versions::version_at;
 use krita_node_meta::{Feed, Setting, Version};
+use krita_node_replica::peers::free_space::FreeSpace;
+use krita_node_replica::replica::raft_time;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -18,8 +20,6 @@ use krita_raft::Index;
 
 use super::api::{ChangeReader as _, History as _, HistoryError, PageLimits, RangeAfter};
 use super::testing::{Fixture, LIMITS, SECOND, delete, prefix, put, run, shown};
-use crate::peers::free_space::FreeSpace;
-use crate::replica::raft_time;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR_MS: u64 = 3_600_000;

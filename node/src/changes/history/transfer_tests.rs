@@ -11,6 +11,7 @@ use krita_node_machine::history::{COPIED_VALUE_BYTES_MAX, HistoryRecord, Positio
 use krita_node_machine::spaces::HISTORY;
 use krita_node_machine::versions::version_at;
 use krita_node_meta::{Feed, Setting, Version};
+use krita_node_replica::peers::free_space::FreeSpace;
 use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
@@ -21,7 +22,6 @@ use super::api::{History as _, RangeAfter};
 use super::export;
 use super::manual_transfer::{ManualTransfer, second_quarter};
 use super::testing::{Fixture, SECOND, prefix, put, run, shown};
-use crate::peers::free_space::FreeSpace;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR_MS: u64 = 3_600_000;

@@ -12,14 +12,14 @@ use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::history::{RECORDING_TTL_MS, Recordings, Retention};
 use krita_node_meta::{MetaState, Setting};
+use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
+use krita_node_replica::replica::source::Counters;
 use krita_proto::feature::Feature;
 use krita_proto::keys::prefix_end;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Notify, Runtime, timeout};
 
 use crate::changes::history::space::{Share, SpaceLimit};
-use crate::context::{Handles, LeaderHandle, ReplicaSet};
-use crate::replica::source::Counters;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 

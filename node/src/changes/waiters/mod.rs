@@ -34,13 +34,12 @@ use krita_node_api::request::ShardRequest;
 use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::QuotaSlot;
+use krita_node_replica::replica::subscriptions::Subscription;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Notify, Runtime};
-
-use crate::replica::subscriptions::Subscription;
 
 mod parking;
 mod queue;

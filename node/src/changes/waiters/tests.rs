@@ -8,6 +8,7 @@ use krita_engine::Change;
 use krita_node_api::access::testing::shard_request;
 use krita_node_api::request::{ShardOperation, Write};
 use krita_node_base::tenant::Tenant;
+use krita_node_replica::replica::subscriptions::Subscriptions;
 use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardRing;
@@ -18,7 +19,6 @@ use super::parking::TURN_MAX;
 use super::relay::{RETRY_DURATION_MAX, ROUND_MAX};
 use super::releases::HOLD_MAX;
 use super::*;
-use crate::replica::subscriptions::Subscriptions;
 
 const KEY: Bytes = Bytes::from_static(b"key");
 const COMMIT: Duration = Duration::from_millis(2);

@@ -12,6 +12,7 @@ use krita_node_api::metrics::CoreMetrics;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::identity::ClusterId;
+use krita_node_replica::context::testing::run_with_config;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::{prefix_end, successor};
 use krita_proto::placement::KeyPlacement;
@@ -29,7 +30,6 @@ use super::range::tests::prefix;
 use super::tails::BUFFERED_BYTES_MAX;
 use super::{ClusterInfo, Hub, ShardScanner};
 use crate::changes::history::api::{ChangeReader, History, HistoryError, Page, PageLimits, RangeAfter};
-use crate::context::testing::run_with_config;
 
 mod filters;
 mod tags;

@@ -8,11 +8,10 @@ use krita_node_api::context::MetaView;
 use krita_node_api::topology::view::Standing;
 use krita_node_meta::planner::{NodeView, factor};
 use krita_node_meta::{Command, META_SHARD, Member, MemberState, MetaState, NodeNumber, node_of};
+use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_replica::peers::Peers;
 use krita_raft::{FollowerStatus, Index, ReplicationMode};
 use krita_runtime::{Instant, Runtime};
-
-use crate::context::{Handles, ReplicaSet};
-use crate::peers::Peers;
 
 /// A node that is unknown to gossip counts as down after it has been silent for this long. A new leader also waits this
 /// long before it reports any node as down.

@@ -15,12 +15,12 @@ use krita_node_meta::order::{Order, to_wire, view_of};
 use krita_node_meta::{
     Command, Job, JobKind, JobNumber, META_SHARD, MetaState, NodeNumber, ShardNumber, driver, node_of,
 };
+use krita_node_replica::context::Handles;
 use krita_proto::v1::OrderOutcome;
 use krita_runtime::Runtime;
 
 use super::health::Health;
 use crate::cluster::host::{MetaGroup, ShardRequests};
-use crate::context::Handles;
 
 /// How long a shard's leader has to return its configuration, and to execute a command.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);

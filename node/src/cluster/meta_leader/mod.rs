@@ -17,6 +17,7 @@ use krita_node_meta::planner::explain::Source;
 use krita_node_meta::planner::factor::Outages;
 use krita_node_meta::planner::waits::Waits;
 use krita_node_meta::{Command, FEATURE_MAX, Member, MemberState, MetaState, NodeDescription, NodeNumber};
+use krita_node_replica::context::{Handles, LogClock};
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
 
@@ -27,7 +28,6 @@ use self::observer::{Observer, PollSchedule};
 use self::planning::{PlanSchedule, Rebalancer};
 use crate::cluster::events::process_commands;
 use crate::cluster::host::{AuditTrail, MetaGroup, ShardRequests};
-use crate::context::{Handles, LogClock};
 
 mod decisions;
 pub(super) mod health;

@@ -16,11 +16,11 @@ use krita_node_meta::planner::factor::Outages;
 use krita_node_meta::planner::statistics::Statistics;
 use krita_node_meta::planner::waits::Waits;
 use krita_node_meta::{META_SHARD, MetaState, NodeNumber, ShardNumber};
+use krita_node_replica::context::{Handles, LogClock, ReplicaSet};
+use krita_node_replica::peers::Peers;
 use krita_runtime::{Instant, Runtime};
 
 use crate::cluster::host::ShardRequests;
-use crate::context::{Handles, LogClock, ReplicaSet};
-use crate::peers::Peers;
 
 /// A shard is polled again after this long, or as soon as it has changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

@@ -11,14 +11,14 @@ use krita_node_meta::planner::explain::Source;
 use krita_node_meta::planner::statistics::Statistics;
 use krita_node_meta::planner::{Finding, Input, Plan, Step};
 use krita_node_meta::{META_SHARD, MetaState, NodeNumber, Reason, Setting, ShardNumber, Version, planner};
+use krita_node_replica::context::{Handles, LogClock, ReplicaSet};
+use krita_node_replica::peers::Peers;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
 use super::decisions::{audit_event, step_text};
 use super::health::{Health, HealthMonitor};
 use crate::cluster::host::{AuditTrail, MetaGroup};
-use crate::context::{Handles, LogClock, ReplicaSet};
-use crate::peers::Peers;
 
 /// How long a node receives no replicas after its disk filled up during a move.
 const FULL_NODE_BACKOFF: Duration = Duration::from_secs(600);

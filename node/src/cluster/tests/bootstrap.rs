@@ -5,6 +5,7 @@ use std::rc::Rc;
 use krita_node_api::context::messages::CoreMessage;
 use krita_node_meta::identity;
 use krita_node_meta::identity::{ClusterRecord, Joined, NodeUuid, Origin};
+use krita_node_replica::context::testing::Responses;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
@@ -16,7 +17,6 @@ use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::duplicates::DuplicateDetector;
 use crate::cluster::gossip::GossipService;
 use crate::cluster::promise::Promises;
-use crate::context::testing::Responses;
 
 const WAIT: &str = "wait_for_order: true";
 const JOIN: &str = "advertised_address: node1:8080\njoin: [\"node2:8080\"]";

@@ -4,12 +4,12 @@ use krita_node_meta::testing::{end, remove, resharding_state, split_at};
 use krita_node_meta::{
     JobNumber, JobState, NodeNumber, Replica as MapReplica, Role, ShardNumber, replica_id,
 };
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replication::Replication;
 use krita_raft::ReplicaId;
 
 use super::*;
 use crate::cluster::groups::ShardGroups;
-use crate::replica::Replica;
-use crate::replication::Replication;
 
 /// The shard that the split creates. Its log is on core 0.
 const NEW: u32 = 3;

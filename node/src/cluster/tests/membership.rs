@@ -10,6 +10,7 @@ use krita_node_meta::identity::NodeUuid;
 use krita_node_meta::testing::description;
 use krita_node_meta::wire::node_to_wire;
 use krita_node_meta::{MetaState, NodeDescription};
+use krita_node_replica::context::testing::Responses;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::{Clock as _, Disk as _, Mesh as _};
@@ -20,7 +21,6 @@ use crate::cluster::gossip::GossipService;
 use crate::cluster::member_cache::{self, MemberCache};
 use crate::cluster::refresh::MembershipRefresher;
 use crate::cluster::reports::{Reporter, describe};
-use crate::context::testing::Responses;
 
 /// Sends the join request of the node with this number.
 async fn request_join(fixture: &Fixture, number: u8, clock_offset_ms: u64) -> Rc<Responses> {

@@ -17,6 +17,7 @@ use krita_node_base::failure::Failure;
 use krita_node_meta::identity::NodeUuid;
 use krita_node_meta::testing::{apply, description};
 use krita_node_meta::{Command, Join, MetaState, NodeDescription, Outcome};
+use krita_node_replica::context::testing::{self, TestContext};
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -29,7 +30,6 @@ use prost::Message;
 use super::host::{
     AuditTrail, Checkpoints, CoreRequests, MembershipFollower, MetaGroup, ShardRequests, Startup,
 };
-use crate::context::testing::{self, TestContext};
 
 mod bootstrap;
 mod groups;

@@ -1,11 +1,11 @@
 //! Keys that expire while transactions and snapshots hold locks.
 
 use krita_node_machine::versions::version_at;
+use krita_node_replica::replica::expiry::Basis;
+use krita_node_replica::replica::pages::range_digest;
+use krita_node_replica::replica::reads::AsOf;
 
 use super::*;
-use crate::replica::expiry::Basis;
-use crate::replica::pages::range_digest;
-use crate::replica::reads::AsOf;
 
 fn check(key: &'static str, version: u64) -> KeyOperation {
     at_version(version, operation(key, Action::Check))

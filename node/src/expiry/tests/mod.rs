@@ -18,6 +18,13 @@ use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId}
 use krita_node_machine::command::{Expiry, Operation};
 use krita_node_machine::expiry::Queue;
 use krita_node_meta::FEATURE_MAX;
+use krita_node_replica::context::testing::{self, TestContext};
+use krita_node_replica::replica::applying::Applied;
+use krita_node_replica::replica::proposals::Stamp;
+use krita_node_replica::replica::proposer::command_operation;
+use krita_node_replica::replica::reads::{PendingRead, Read};
+use krita_node_replica::replica::{Replica, raft_time};
+use krita_node_replica::replication::Replication;
 use krita_proto::counter::Addition;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage};
@@ -28,13 +35,6 @@ use krita_runtime::{Clock as _, Spawn as _, TaskClass, timeout};
 use prost::Message as _;
 
 use super::*;
-use crate::context::testing::{self, TestContext};
-use crate::replica::applying::Applied;
-use crate::replica::proposals::Stamp;
-use crate::replica::proposer::command_operation;
-use crate::replica::reads::{PendingRead, Read};
-use crate::replica::{Replica, raft_time};
-use crate::replication::Replication;
 
 mod keys;
 mod leases;
@@ -182,7 +182,9 @@ impl Fixture {
         });
     }
 
-    pub(crate) fn disk_space(&self) -> Rc<crate::replication::disk_space::DiskSpaceMonitor<SimRuntime>> {
+    pub(crate) fn disk_space(
+        &self,
+    ) -> Rc<krita_node_replica::replication::disk_space::DiskSpaceMonitor<SimRuntime>> {
         self.replication.disk_space.clone()
     }
 

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use futures_util::future::join;
 use krita_engine::Headroom;
 use krita_node_machine::command::{Condition, Operation};
+use krita_node_replica::replica::Replica;
 
 use super::{Fixture, SECOND, key, put, run};
-use crate::replica::Replica;
 
 fn is_sweeping(fixture: &Fixture) -> bool {
     fixture.replica(|replica| {

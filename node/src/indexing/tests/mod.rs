@@ -17,17 +17,17 @@ use krita_node_machine::command::{Condition, Operation};
 use krita_node_machine::indexes::{Definition, IndexId, Indexes};
 use krita_node_machine::spaces::INDEXES;
 use krita_node_meta::{IndexCatalog, MetaState, NamedIndex};
+use krita_node_replica::context::testing::{self, TestContext};
+use krita_node_replica::replica::proposals::Stamp;
+use krita_node_replica::replica::{Replica, raft_time};
+use krita_node_replica::replication::Replication;
 use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement::WholeKey;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
 
-use crate::context::testing::{self, TestContext};
 use crate::indexing::Indexer;
-use crate::replica::proposals::Stamp;
-use crate::replica::{Replica, raft_time};
-use crate::replication::Replication;
 
 mod building;
 mod cleaning;
@@ -197,8 +197,9 @@ impl Fixture {
     }
 
     fn set_disk(&self, headroom: krita_engine::Headroom) {
-        self.context
-            .peers
-            .set_own_space(crate::peers::free_space::FreeSpace { headroom, free_bytes: 1 << 30 });
+        self.context.peers.set_own_space(krita_node_replica::peers::free_space::FreeSpace {
+            headroom,
+            free_bytes: 1 << 30,
+        });
     }
 }

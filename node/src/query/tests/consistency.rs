@@ -6,10 +6,10 @@ use futures_util::future::join;
 use krita_node_api::request::Scan;
 use krita_node_machine::command::step::Decision;
 use krita_node_machine::command::{Action, Expiry, PutValue};
+use krita_node_replica::replica::expiry::ReadTime;
 use krita_runtime::timeout;
 
 use super::*;
-use crate::replica::expiry::ReadTime;
 
 const MATCH: &str = r#"{"a": 1}"#;
 
@@ -146,7 +146,7 @@ fn shard_without_a_quorum_is_read_only_if_stale_results_are_accepted() {
 #[test]
 fn deposed_leader_serves_no_linearizable_query() {
     run(async |fixture| {
-        let now = crate::replica::raft_time(fixture.context.runtime.now());
+        let now = krita_node_replica::replica::raft_time(fixture.context.runtime.now());
         fixture.replica(2, |replica| replica.raft_mut().step_down(now));
         let deadline = fixture.context.runtime.now() + SECOND;
         let view = fixture.replica(2, |replica| {

@@ -25,6 +25,11 @@ use krita_node_machine::command::{Condition, Operation};
 use krita_node_machine::indexes::{Definition, IndexId};
 use krita_node_meta::indexes::NamedIndex;
 use krita_node_meta::{MetaState, Rights};
+use krita_node_replica::context::fan_out::{Destination, Topology};
+use krita_node_replica::context::testing::{self, TestContext};
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::proposals::Stamp;
+use krita_node_replica::replication::Replication;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
@@ -35,12 +40,7 @@ use krita_runtime::{Clock as _, Spawn as _, TaskClass};
 use prost::Message as _;
 
 use super::*;
-use crate::context::fan_out::{Destination, Topology};
-use crate::context::testing::{self, TestContext};
 use crate::expiry::return_postponed_reads;
-use crate::replica::Replica;
-use crate::replica::proposals::Stamp;
-use crate::replication::Replication;
 
 mod aggregates;
 mod consistency;
@@ -279,7 +279,7 @@ impl ReplySink for Sink {
     }
 }
 
-impl Topology for Rc<Network> {
+impl Topology for Network {
     fn voters(&self, _: ShardNumber) -> Vec<u32> {
         vec![2, 1]
     }

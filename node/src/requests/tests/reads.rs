@@ -4,14 +4,14 @@ use krita_node_api::access::testing::shard_request;
 use krita_node_api::request::{Action, RESUMED, Scan};
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
+use krita_node_replica::replica::reads::{AsOf, Read, value_of};
+use krita_node_replica::replica::unconfirmed::Unconfirmed;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::ring_position;
 use krita_proto::v1;
 
 use super::*;
 use crate::expiry::tests::{Fixture, SHARD, operation, run};
-use crate::replica::reads::{AsOf, Read, value_of};
-use crate::replica::unconfirmed::Unconfirmed;
 
 const KEYS_PER_EIGHTH: usize = 6;
 

@@ -22,6 +22,8 @@ use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::{KeyVersions, Machine, Outcome, command};
 use krita_node_meta::FEATURE_MAX;
+use krita_node_replica::replica::proposer::command_operation;
+use krita_node_replica::replica::transfer::NewLocks;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::RangeDigest;
@@ -32,8 +34,6 @@ use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
 use prost::Message as _;
 
-use crate::replica::proposer::command_operation;
-use crate::replica::transfer::NewLocks;
 use crate::transaction::host::{HostExt as _, outcome_of};
 use crate::transaction::wire::send;
 use crate::transaction::{Host, Proposal, Shard, TransactionService, settle_write};

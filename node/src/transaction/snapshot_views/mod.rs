@@ -7,11 +7,10 @@ use std::rc::Rc;
 
 use krita_node_api::request::{ShardOperation, ShardRequest};
 use krita_node_base::failure::Failure;
+use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_replica::replica::reads::snapshot_ended;
+use krita_node_replica::replica::views::Views;
 use krita_runtime::{CoreId, Runtime};
-
-use crate::context::{Handles, ReplicaSet};
-use crate::replica::reads::snapshot_ended;
-use crate::replica::views::Views;
 
 #[cfg(test)]
 mod tests;

@@ -1,14 +1,14 @@
 //! The search for a view on core 0 of node 1, which has two cores.
 
 use krita_node_api::access::testing::shard_request;
+use krita_node_replica::context::testing;
+use krita_node_replica::replica::reads::Read;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 
 use super::*;
-use crate::context::testing;
 use crate::expiry::tests::{SHARD, run};
-use crate::replica::reads::Read;
 
 fn page(held_by: u32) -> v1::Scan {
     v1::Scan { shard: SHARD.0, scan_id: 9, of_moment: true, keep: true, held_by, ..Default::default() }

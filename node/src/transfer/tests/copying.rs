@@ -5,12 +5,12 @@ use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::command::{Action, Expiry, PutValue, RequestId};
 use krita_node_machine::spaces::JOURNAL;
+use krita_node_replica::replica::receipts::record_bytes;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::routing::VALUE_BYTES_MAX;
 
 use super::*;
 use crate::changes::history::export;
-use crate::replica::receipts::record_bytes;
 use crate::transfer::service::copied_bytes;
 
 #[test]

@@ -3,11 +3,11 @@
 use krita_engine::Headroom;
 use krita_node_machine::command::transfer::{ImportBatch, TransferAction, TransferId, TransferStep};
 use krita_node_meta::planner::admission::NO_SPACE;
+use krita_node_replica::peers::free_space::FreeSpace;
 use krita_proto::error::ErrorCode;
 use krita_raft::Index;
 
 use super::*;
-use crate::peers::free_space::FreeSpace;
 use crate::transfer::cursor::Cursor;
 use crate::transfer::remote::Remote;
 

@@ -5,11 +5,11 @@ use krita_json::Path;
 use krita_node_machine::command::step::Decision;
 use krita_node_machine::indexes::{Definition, IndexId};
 use krita_node_meta::NamedIndex;
+use krita_node_replica::peers::free_space::FreeSpace;
+use krita_node_replica::replica::transfer::NewLocks;
 use krita_runtime::Notify;
 
 use super::*;
-use crate::peers::free_space::FreeSpace;
-use crate::replica::transfer::NewLocks;
 
 impl Fixture {
     /// Prepares a put, which keeps the source from sealing its key.

@@ -22,6 +22,10 @@ use krita_node_meta::{
     Command, Effect, Job, JobNumber, JobState, MetaState, ShardNumber, StartTransfer, TransferPlan,
     TransferReason,
 };
+use krita_node_replica::context::testing::{self, TestContext};
+use krita_node_replica::replica::proposals::Stamp;
+use krita_node_replica::replica::{Replica, raft_time};
+use krita_node_replica::replication::Replication;
 use krita_proto::feature::Feature;
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
@@ -33,11 +37,7 @@ use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
 use prost::Message as _;
 
 use crate::cluster::host::{MetaGroup, ShardRequests};
-use crate::context::testing::{self, TestContext};
 use crate::indexing::Indexer;
-use crate::replica::proposals::Stamp;
-use crate::replica::{Replica, raft_time};
-use crate::replication::Replication;
 use crate::transfer::{TransferDriver, Transfers};
 
 mod copying;

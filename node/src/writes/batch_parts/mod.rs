@@ -19,14 +19,14 @@ use krita_node_api::request::parts::Parts;
 use krita_node_api::request::{KeyOperation, KeyOperationExt as _, ShardOperation, ShardRequest, Write};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
+use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::parts::ResolvedPart;
 use krita_proto::batch::Size;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime};
 
-use crate::context::{Handles, LeaderHandle, ReplicaSet};
-use crate::replica::Replica;
-use crate::replica::parts::ResolvedPart;
 use crate::writes::idempotency::IdempotencyRecords;
 use crate::writes::patch::Patcher;
 

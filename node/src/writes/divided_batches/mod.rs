@@ -18,6 +18,7 @@ use krita_node_api::request::{Action, KeyOperation, ShardOperation, ShardRequest
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
+use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_proto::ring::HashRange;
 use krita_proto::routing::TRANSACTION_BYTES_MAX;
 use krita_proto::sharding::ShardNumber;
@@ -25,7 +26,6 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 use prost::Message as _;
 
-use crate::context::{Handles, ReplicaSet};
 use crate::writes::idempotency::IdempotencyRecords;
 
 #[cfg(test)]

@@ -153,11 +153,11 @@ fn without_hint(failure: Failure) -> Failure {
 #[cfg(test)]
 mod tests {
     use futures_util::future::join_all;
+    use krita_node_replica::context::testing::run;
     use krita_runtime::Clock as _;
     use krita_runtime::sim::SimRuntime;
 
     use super::*;
-    use crate::context::testing::run;
     use crate::writes::idempotency::tests::receipt;
 
     /// Accepts every claim after a delay.

@@ -17,17 +17,16 @@ use krita_node_machine::command::step::Step;
 use krita_node_machine::receipts::{Ledger, RecordKey};
 use krita_node_machine::{FailedOperation, Machine, Outcome};
 use krita_node_meta::Setting;
+use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::reads::read_failure;
+use krita_node_replica::replica::receipts::{read_record, record_in_memory};
+use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime};
-
-use crate::context::{Handles, LeaderHandle, ReplicaSet};
-use crate::replica::Replica;
-use crate::replica::reads::read_failure;
-use crate::replica::receipts::{read_record, record_in_memory};
-use crate::replication::disk_space::DiskSpaceMonitor;
 
 mod capacity;
 mod claim_sender;

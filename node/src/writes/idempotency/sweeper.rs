@@ -14,13 +14,13 @@ use krita_node_machine::command::receipt::{ReceiptStep, SWEEP_RECORDS_MAX};
 use krita_node_machine::command::step::Step;
 use krita_node_machine::receipts::{RECORD_PAGE_ITEMS_MAX, Record, RecordKey};
 use krita_node_meta::Setting;
+use krita_node_replica::replica::reads::read_failure;
+use krita_node_replica::replica::receipts::read_page;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use super::schedule::Candidate;
 use super::{IdempotencyRecords, closed};
-use crate::replica::reads::read_failure;
-use crate::replica::receipts::read_page;
 
 /// A shard gets this many passes per retention period, so each record is read about this many times.
 const PASSES_PER_RETENTION: u64 = 8;

@@ -7,13 +7,13 @@ use krita_node_machine::command::receipt::ReceiptId;
 use krita_node_machine::receipts::RECORD_PAGE_ITEMS_MAX;
 use krita_node_meta::testing::apply;
 use krita_node_meta::{Command, MetaState, Version};
+use krita_node_replica::peers::free_space::FreeSpace;
+use krita_node_replica::replication::Replication;
 use krita_proto::v1;
 use krita_runtime::sim::SimRuntime;
 
 use super::*;
 use crate::expiry::tests::{Fixture, SHARD, TIMEOUT, operation, run};
-use crate::peers::free_space::FreeSpace;
-use crate::replication::Replication;
 
 pub(crate) fn records(fixture: &Fixture) -> Rc<IdempotencyRecords<SimRuntime>> {
     let context = &fixture.context;

@@ -17,14 +17,14 @@ use krita_node_api::responder::Responder;
 use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
+use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
+use krita_node_replica::replica::patch::{Resolved, Retry};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX};
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, timeout};
 
-use crate::context::{Handles, LeaderHandle, ReplicaSet};
-use crate::replica::patch::{Resolved, Retry};
 use crate::writes::OverQuota;
 
 mod resolve;

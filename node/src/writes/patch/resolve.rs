@@ -8,13 +8,12 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::Operation;
 use krita_node_machine::command::patch::{PatchStep, Rejection};
 use krita_node_machine::expiry::has_expired;
+use krita_node_replica::replica::patch::Resolved;
+use krita_node_replica::replica::proposer::command_operation;
+use krita_node_replica::replica::reads::{AsOf, value_of};
+use krita_node_replica::replica::source::ReadSource;
 use krita_proto::routing::ENTRY_BYTES_MAX;
 use krita_runtime::{Instant, Runtime};
-
-use crate::replica::patch::Resolved;
-use crate::replica::proposer::command_operation;
-use crate::replica::reads::{AsOf, value_of};
-use crate::replica::source::ReadSource;
 
 /// The bytes of keys, values and patches that are processed before other tasks get their turn.
 const SLICE_BYTES: usize = 32 << 10;

@@ -5,12 +5,12 @@ use std::cell::{Cell, RefCell};
 use futures_util::future::join_all;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
+use krita_node_replica::context::testing::run_with_config;
 use krita_proto::ring::slice_of;
 use krita_runtime::Clock as _;
 use krita_runtime::sim::SimRuntime;
 
 use super::*;
-use crate::context::testing::run_with_config;
 
 const SHARDS: u32 = 4;
 const TIMEOUT: Duration = Duration::from_secs(8);

@@ -10,6 +10,7 @@ use futures_channel::oneshot;
 use futures_util::future::join_all;
 use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_base::failure::Failure;
+use krita_node_replica::context::testing::{self, Responses};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1::{self, HistoryMode};
@@ -20,7 +21,6 @@ use prost::Message as _;
 use super::service::{GATHER_MAX, READS_MAX, RESULT_BYTES_MAX, SESSION_CHECK_INTERVAL};
 use super::{LocalCores, POLL_READS_MAX, RelayClient, RelayLink, RelayService};
 use crate::changes::history::service::REPLY_BYTES_MAX;
-use crate::context::testing::{self, Responses};
 
 /// The one-way delay of the network.
 const LATENCY: Duration = Duration::from_micros(100);

@@ -14,6 +14,7 @@ use krita_node_machine::Outcome;
 use krita_node_machine::command::receipt::{CLAIMS_MAX, Receipt, ReceiptStep};
 use krita_node_machine::command::step::Step;
 use krita_node_meta::Setting;
+use krita_node_replica::replica::Replica;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -21,7 +22,6 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
 use super::{ClaimRouter, IdempotencyRecords, closed, not_recorded};
-use crate::replica::Replica;
 use crate::writes::batch_parts::Writes;
 
 #[cfg(test)]

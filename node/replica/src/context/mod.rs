@@ -1,0 +1,49 @@
+//! The handles that the components of one core share. Those that the front ends need too are in
+//! [`krita_node_api::context`].
+//!
+//! Each handle is a small struct with private fields, held in an `Rc`. A component receives only the handles that it
+//! needs, so a unit test can build it without a node; see `testing`.
+//!
+//! All tasks of a core run on one thread, so the handles use `Cell` and `RefCell`. No borrow is held across an await.
+
+use std::rc::Rc;
+
+use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
+use krita_node_api::metrics::CoreMetrics;
+use krita_runtime::Runtime;
+
+use crate::peers::Peers;
+use crate::replica::source::Counters;
+use crate::replica::views::Views;
+
+pub mod bundler;
+pub mod compaction;
+pub mod fan_out;
+pub mod leader_handle;
+pub mod leader_table;
+mod log_clock;
+pub mod log_writer;
+mod replica_set;
+mod shard_tasks;
+pub mod testing;
+
+pub use leader_handle::LeaderHandle;
+pub use log_clock::LogClock;
+pub use replica_set::{ReplicaSet, Serving};
+pub use shard_tasks::ShardTasks;
+
+/// The argument of the components' constructors. Each component stores only the handles that it uses.
+pub struct Handles<'a, R: Runtime> {
+    pub runtime: &'a R,
+    pub node: &'a Rc<LocalNode>,
+    pub lifecycle: &'a Rc<Lifecycle>,
+    pub replicas: &'a Rc<ReplicaSet<R>>,
+    pub clock: &'a Rc<LogClock<R>>,
+    pub mesh: &'a Rc<CoreMesh<R>>,
+    pub meta: &'a Rc<MetaView>,
+    pub running: &'a Rc<RunningConfig>,
+    pub peers: &'a Rc<Peers<R>>,
+    pub counters: &'a Rc<Counters>,
+    pub views: &'a Rc<Views<R>>,
+    pub metrics: &'a Rc<CoreMetrics>,
+}

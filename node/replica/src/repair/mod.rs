@@ -1,0 +1,60 @@
+//! Detects corrupt, diverged and truncated replicas on one core, and starts their repair from other replicas.
+//!
+//! | Component | Detects | Response |
+//! |---|---|---|
+//! | [`Scrubber`] | checksum errors in data that no request reads | the engine queues them for the [`Repairer`] |
+//! | [`Repairer`] | | fetches the value from a peer, checkpoints, or quarantines the replica |
+//! | [`DivergenceChecker`] | a replica whose state hash differs from the majority's | quarantines it |
+//! | [`LostWriteDetector`] | a log that has lost writes that peers remember | marks its replicas suspect |
+
+use std::rc::Rc;
+
+use krita_runtime::Runtime;
+
+use crate::context::Handles;
+use crate::replication::suspects::SuspectTracker;
+
+mod divergence;
+mod lost_writes;
+mod repairer;
+mod scrubber;
+
+pub use divergence::DivergenceChecker;
+pub use lost_writes::LostWriteDetector;
+pub use repairer::Repairer;
+pub use scrubber::Scrubber;
+
+/// The repair components of one core.
+pub struct Repair<R: Runtime> {
+    pub scrubber: Rc<Scrubber<R>>,
+    pub repairer: Rc<Repairer<R>>,
+    pub divergence: Rc<DivergenceChecker<R>>,
+    pub lost_writes: Rc<LostWriteDetector<R>>,
+}
+
+impl<R: Runtime> Repair<R> {
+    /// Builds the components. It starts no task.
+    pub fn new(handles: &Handles<'_, R>, suspects: &Rc<SuspectTracker<R>>) -> Self {
+        let runtime = || handles.runtime.clone();
+        let lifecycle = || handles.lifecycle.clone();
+        let replicas = || handles.replicas.clone();
+        let peers = || handles.peers.clone();
+        let (node, mesh, counters) = (handles.node.clone(), handles.mesh.clone(), handles.counters.clone());
+        let divergence = DivergenceChecker::new(
+            runtime(),
+            lifecycle(),
+            replicas(),
+            peers(),
+            counters.clone(),
+            suspects.clone(),
+        );
+        let lost_writes =
+            LostWriteDetector::new(runtime(), node, lifecycle(), replicas(), mesh, peers(), suspects.clone());
+        Self {
+            scrubber: Rc::new(Scrubber::new(runtime(), lifecycle(), handles.running.clone(), counters)),
+            repairer: Rc::new(Repairer::new(runtime(), lifecycle(), replicas(), suspects.clone())),
+            divergence: Rc::new(divergence),
+            lost_writes: Rc::new(lost_writes),
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Repairs the corruption that reads and scrubbing find in the logs of one core.
+//!
+//! | Corrupt | Repair |
+//! |---|---|
+//! | a value | It is fetched from another replica and rewritten. |
+//! | a shard's state | The replica is quarantined until a snapshot replaces the state. |
+//! | applied log entries | A checkpoint makes them unnecessary. |
+//! | unapplied log entries | The replica is quarantined. |
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_engine::{CorruptionReport, Index, ReadError, ShardId, Store, value_checksum};
+use krita_node_api::context::Lifecycle;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_proto::sharding::ShardNumber;
+use krita_proto::v1;
+use krita_raft::Suspicion;
+use krita_runtime::{Runtime, TaskClass};
+
+use crate::context::ReplicaSet;
+use crate::replication::suspects::SuspectTracker;
+
+/// The pause between rounds of repairs: corruption that cannot be repaired yet is reported repeatedly.
+const REPAIR_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Repairs this core's replicas, and serves intact values to the replicas on other nodes.
+pub struct Repairer<R: Runtime> {
+    runtime: R,
+    lifecycle: Rc<Lifecycle>,
+    replicas: Rc<ReplicaSet<R>>,
+    suspects: Rc<SuspectTracker<R>>,
+}
+
+impl<R: Runtime> Repairer<R> {
+    pub fn new(
+        runtime: R,
+        lifecycle: Rc<Lifecycle>,
+        replicas: Rc<ReplicaSet<R>>,
+        suspects: Rc<SuspectTracker<R>>,
+    ) -> Self {
+        Self { runtime, lifecycle, replicas, suspects }
+    }
+
+    /// Repairs the corruption in one log until the core ends.
+    pub async fn run(self: Rc<Self>, store: Store<R>) {
+        while !self.lifecycle.is_ending() {
+            store.corruption_found().await;
+            for damage in store.take_corruption_reports() {
+                self.repair(&store, damage).await;
+            }
+            self.runtime.sleep(REPAIR_INTERVAL).await;
+        }
+    }
+
+    /// Responds to another replica that cannot read its copy of a value.
+    pub fn on_fetch_value(&self, request: v1::FetchValue, responder: Responder) {
+        let shard = ShardId(request.shard);
+        let store = self.replicas.inspect(ShardNumber(request.shard), |replica| {
+            // Applied entries are committed, so a version identifies one value. A corrupt state must not spread.
+            (!replica.lifecycle().is_quarantined()).then(|| replica.store().clone())
+        });
+        let Some(store) = store.flatten() else {
+            return responder.fail(&Failure::not_ready("this node has no usable replica of the shard"));
+        };
+        self.runtime.spawn(TaskClass::Foreground, "fetch-value", async move {
+            let mut reply = v1::FetchValueReply::default();
+            if let Ok(Some(slot)) = store.get(shard, &request.key).await
+                && slot.version.0 == request.version
+            {
+                match store.value(shard, &request.key, &slot).await {
+                    Ok(value) => {
+                        let checksum = value_checksum(&request.key, &value);
+                        reply = v1::FetchValueReply { found: true, value, checksum, damaged: false };
+                    }
+                    Err(error) => reply.damaged = matches!(error, ReadError::Corruption(_)),
+                }
+            }
+            responder.message(&reply);
+        });
+    }
+
+    async fn repair(&self, store: &Store<R>, damage: CorruptionReport) {
+        match damage {
+            CorruptionReport::Value { shard, key, slot, corruption } => {
+                let source = self.replicas.inspect(ShardNumber(shard.0), |replica| replica.source().clone());
+                if let Some(source) = source {
+                    source.repair_from_peers(&key, &slot, &corruption).await;
+                }
+            }
+            CorruptionReport::State { shard, corruption } => {
+                self.suspects.suspect(
+                    ShardNumber(shard.0),
+                    Suspicion::NeedsSnapshot,
+                    &corruption.to_string(),
+                );
+            }
+            CorruptionReport::Log { shard, entries, corruption } => {
+                let range = entries.map(|(first, last)| format!("{} to {}", first.0, last.0));
+                tracing::error!(%shard, entries = range, %corruption, "a part of the log is corrupt");
+                let last = entries.map_or(Index(0), |(_, last)| last);
+                let meta = self.replicas.with_replica(ShardNumber(shard.0), |replica| {
+                    if last.0 > replica.applied().0 {
+                        self.suspects.suspect_replica(
+                            replica,
+                            Suspicion::NeedsSnapshot,
+                            &corruption.to_string(),
+                        );
+                    }
+                    replica.lifecycle().has_valid_state().then(|| replica.checkpoint_meta())
+                });
+                let Some(meta) = meta.flatten() else { return };
+                // After the checkpoint, recovery does not read the corrupt entries.
+                if let Err(error) = store.checkpoint(shard, meta).await {
+                    tracing::warn!(%shard, %error, "cannot checkpoint past the corrupt part of the log");
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_engine::Corruption;
+    use krita_proto::error::ErrorCode;
+    use krita_runtime::Clock as _;
+    use krita_runtime::sim::SimRuntime;
+
+    use super::*;
+    use crate::context::testing::{self, Responses, TestContext};
+
+    async fn repairer(context: &TestContext) -> Repairer<SimRuntime> {
+        context.serve(3).await;
+        Repairer::new(
+            context.runtime.clone(),
+            context.lifecycle.clone(),
+            context.replicas.clone(),
+            context.suspects(),
+        )
+    }
+
+    fn corruption() -> Corruption {
+        Corruption {
+            file: "segment".into(),
+            offset: 0,
+            what: "a checksum mismatch".to_owned(),
+            sequences: None,
+        }
+    }
+
+    fn is_quarantined(context: &TestContext, shard: u32) -> bool {
+        context
+            .replicas
+            .inspect(ShardNumber(shard), |replica| replica.lifecycle().is_quarantined())
+            .expect("the replica exists")
+    }
+
+    fn fetch(shard: u32) -> v1::FetchValue {
+        v1::FetchValue { shard, key: "key".into(), version: 1 }
+    }
+
+    #[test]
+    fn a_corrupt_state_quarantines_only_its_replica() {
+        testing::run(async |context| {
+            let repairer = repairer(&context).await;
+            repairer
+                .repair(
+                    &context.store(),
+                    CorruptionReport::State { shard: ShardId(1), corruption: corruption() },
+                )
+                .await;
+            assert!(is_quarantined(&context, 1));
+            assert!(!is_quarantined(&context, 2));
+        });
+    }
+
+    #[test]
+    fn corrupt_entries_quarantine_a_replica_only_if_they_are_unapplied() {
+        testing::run(async |context| {
+            let repairer = repairer(&context).await;
+            for (shard, entries) in [(1, None), (2, Some((Index(1), Index(1))))] {
+                let damage =
+                    CorruptionReport::Log { shard: ShardId(shard), entries, corruption: corruption() };
+                repairer.repair(&context.store(), damage).await;
+            }
+            assert!(!is_quarantined(&context, 1));
+            assert!(is_quarantined(&context, 2));
+        });
+    }
+
+    #[test]
+    fn a_missing_value_is_not_reported_as_corrupt() {
+        testing::run(async |context| {
+            let responses = Rc::new(Responses::default());
+            repairer(&context).await.on_fetch_value(fetch(1), responses.responder());
+            context.runtime.sleep(Duration::from_secs(1)).await;
+            let reply = responses.take::<v1::FetchValueReply>().expect("a response");
+            assert!(!reply.found && !reply.damaged);
+        });
+    }
+
+    #[test]
+    fn a_quarantined_replica_serves_no_values() {
+        testing::run(async |context| {
+            let (repairer, responses) = (repairer(&context).await, Rc::new(Responses::default()));
+            repairer.suspects.suspect(ShardNumber(1), Suspicion::NeedsSnapshot, "a run is corrupt");
+            repairer.on_fetch_value(fetch(1), responses.responder());
+            assert_eq!(responses.take::<v1::Error>().expect("a response").code, ErrorCode::NotReady as u32);
+        });
+    }
+}

@@ -1,0 +1,76 @@
+//! The replica's side of installing a snapshot from its leader, on the replica's core. There is no I/O here:
+//! `replication::snapshot_receiver` writes the chunks, and calls these steps in order.
+
+use krita_raft::{Index, ReplicaId, SnapshotMeta, Time};
+use krita_runtime::Runtime;
+
+use crate::replica::Replica;
+use crate::replica::shard_machine::ShardMachine;
+
+/// A replica's response to the offer of a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SnapshotOffer {
+    Accepted,
+    /// The replica has already applied everything in the snapshot.
+    NotNeeded,
+    Rejected,
+}
+
+impl<R: Runtime> Replica<R> {
+    /// Starts to receive a snapshot, if the replica can use it. Raft's log is then frozen until
+    /// [`Self::finish_install`] or [`Self::abort_install`].
+    pub(crate) fn begin_install(&mut self, now: Time, from: ReplicaId, meta: &SnapshotMeta) -> SnapshotOffer {
+        if !self.lifecycle.may_install() {
+            return SnapshotOffer::Rejected;
+        }
+        if self.state.applied >= meta.position.index && !self.lifecycle.is_quarantined() {
+            return SnapshotOffer::NotNeeded;
+        }
+        if !self.raft_mut().snapshot_begin(now, meta) {
+            return SnapshotOffer::Rejected;
+        }
+        self.lifecycle.begin_install(from);
+        SnapshotOffer::Accepted
+    }
+
+    /// Stops new writes to the shard. The store may switch to the snapshot once the pending ones have completed.
+    pub(crate) fn begin_replacing_state(&mut self) {
+        self.lifecycle.begin_replacing_state();
+        self.state.source.set_ownership(None);
+    }
+
+    /// The hard state to store with a snapshot at `index`.
+    pub(crate) fn hard_state_for_snapshot(&self, index: Index) -> krita_raft::HardState {
+        let status = self.raft().status();
+        let commit = if self.lifecycle.is_quarantined() { index } else { status.commit.max(index) };
+        krita_raft::HardState { term: status.term, vote: status.vote, commit }
+    }
+
+    /// Switches to the snapshot, after the store has done so durably.
+    pub(crate) fn finish_install(&mut self, now: Time, machine: ShardMachine, meta: SnapshotMeta) {
+        self.lifecycle.end_install();
+        if self.lifecycle.is_quarantined() {
+            self.lifecycle.suspect.end_quarantine();
+            // Rewind the applier, because the corrupt state that was replaced may have been newer than the snapshot.
+            self.applier.rewind_to(meta.position.index);
+        } else {
+            assert!(meta.position.index > self.state.applied, "a snapshot never takes a replica back");
+        }
+        self.proposals.abandon(
+            "the replica installed a snapshot in place of the log entries, so the write's outcome is unknown",
+        );
+        self.state.replace(machine, meta.position);
+        self.applier.skip_to(meta.position.index);
+        self.blocked.request_retry();
+        self.raft_mut().snapshot_installed(now, meta);
+    }
+
+    /// Continues with the current state. Does nothing unless a snapshot is being installed.
+    pub(crate) fn abort_install(&mut self, now: Time) {
+        self.state.source.set_ownership(self.state.machine.data().map(|data| data.ownership()));
+        if self.lifecycle.is_installing() {
+            self.lifecycle.end_install();
+            self.raft_mut().snapshot_abandoned(now);
+        }
+    }
+}

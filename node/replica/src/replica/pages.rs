@@ -1,0 +1,194 @@
+//! Reads ranges of a shard from pinned views, on the replica's core: the pages of scans, and the digests that range
+//! checks compare. [`super::reads`] calls this once a read may be served.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_engine::ReadError;
+use krita_node_api::request::Scan;
+use krita_node_api::responder::Responder;
+use krita_node_base::budget::Share;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::KeyRange;
+use krita_proto::placement::PlacedRange;
+use krita_proto::routing::{PAGE_BYTES_MAX, RangeDigest};
+use krita_proto::sharding::ShardNumber;
+use krita_proto::v1;
+use krita_runtime::Runtime;
+
+use crate::replica::expiry::ReadTime;
+use crate::replica::expiry::live_keys::{Effort, LiveKeys, PageError, live_keys};
+use crate::replica::reads::{
+    AsOf, Confirmed, Stopped, index_failure, reread_value, reserve_read_memory, snapshot_ended,
+};
+use crate::replica::source::{ReadSource, ShardView};
+use crate::replica::views::ViewKind;
+
+/// The longest time spent on one page. On a slow disk, pages are therefore short, and the client sees progress.
+const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// How many keys are added to a digest between two pauses.
+const DIGEST_CHUNK_KEYS: usize = 500;
+
+/// Reserves the memory for reading and sending one page. A page without values needs none.
+pub(super) async fn reserve_page_memory<R: Runtime>(
+    source: &Rc<ReadSource<R>>,
+    scan: &Scan,
+    responder: &Responder,
+) -> Result<Option<Share>, Failure> {
+    match scan.keys_only {
+        true => Ok(None),
+        false => {
+            responder.reserve_space(&source.runtime, PAGE_BYTES_MAX as u64).await?;
+            reserve_read_memory(source, PAGE_BYTES_MAX as u64).await.map(Some)
+        }
+    }
+}
+
+/// Reads a page from the scan's pinned view. Returns `None`, and releases the view, if the read fails.
+///
+/// # Errors
+/// The view belongs to a snapshot that cannot read some of the page's key range.
+pub(super) async fn pinned_page<R: Runtime>(
+    source: &Rc<ReadSource<R>>,
+    view: &ShardView<R>,
+    scan: &Scan,
+) -> Result<Option<v1::ScanReply>, Failure> {
+    view.check_readable(&scan.range())?;
+    let page = match view.is_misdirected(scan) {
+        true => None,
+        false => page_of(source, view, scan, Effort::Bounded).await.ok(),
+    };
+    let is_continuation = source.views.is_continuation(ShardNumber(source.shard.0), scan);
+    if page.as_ref().is_none_or(|page| !page.more && !scan.keep) {
+        source.views.release(ShardNumber(source.shard.0), scan);
+    }
+    Ok(page.map(|page| v1::ScanReply { held: is_continuation, ..page }))
+}
+
+/// Reads a page from the scan's pinned view if it has one. Otherwise reads the current state, and pins that for the
+/// next page.
+pub(super) async fn read_page<R: Runtime>(
+    source: &Rc<ReadSource<R>>,
+    scan: &Scan,
+    confirmed: Confirmed,
+    time: ReadTime,
+    responder: &Responder,
+) -> Result<v1::ScanReply, Stopped> {
+    let as_of = AsOf::now(source);
+    // Pin the view before any await, while the range has no write locks. A later state might show a write but miss an
+    // earlier transaction.
+    let (view, is_owned) = (source.pinned(time), source.owned.owns(scan.part));
+    let _share = reserve_page_memory(source, scan, responder).await?;
+    let wanted = if confirmed.is_stale() { ViewKind::Any } else { ViewKind::Confirmed };
+    if let Some(pinned) = source.views.find(ShardNumber(source.shard.0), scan, wanted, source.runtime.now())
+        && let Some(page) = pinned_page(source, &pinned, scan).await?
+    {
+        return Ok(page);
+    }
+    if scan.of_moment && scan.applied_index != 0 {
+        return Err(snapshot_ended().into());
+    }
+    if !is_owned {
+        return Err(scan.not_owned().into());
+    }
+    as_of.check(source)?;
+    let mut view = view.map_err(|error| index_failure(&error))?;
+    if scan.of_moment {
+        // Only this range was free of write locks.
+        view.range = scan.range();
+    }
+    let view = Rc::new(view);
+    if view.is_misdirected(scan) {
+        return Err(Failure::other_placement().into());
+    }
+    let effort = match (scan.of_moment, scan.scan_id != 0 && scan.applied_index == 0) {
+        (true, _) => Effort::None,
+        (false, true) => Effort::Bounded,
+        // The scan pins no view, or has lost one.
+        (false, false) => Effort::Until(responder.deadline().unwrap_or_default()),
+    };
+    let page = page_of(source, &view, scan, effort).await?;
+    if scan.scan_id != 0 && (page.more || scan.keep) {
+        source.views.hold(source, scan, view, !confirmed.is_stale())?;
+    }
+    Ok(page)
+}
+
+/// Reads one page of a view. The page ends before it exceeds [`PAGE_BYTES_MAX`] bytes, or after [`PAGE_TIME_MAX`].
+/// Only the request's own `bytes_max` can end it before its first live key.
+async fn page_of<R: Runtime>(
+    source: &Rc<ReadSource<R>>,
+    view: &ShardView<R>,
+    scan: &Scan,
+    effort: Effort,
+) -> Result<v1::ScanReply, PageError> {
+    let LiveKeys { slots, mut more } =
+        live_keys(&source.runtime, view, scan.part, &scan.range(), scan.items_max, effort).await?;
+    let mut items = Vec::with_capacity(slots.len());
+    let mut bytes = 0;
+    let began = source.runtime.now();
+    for (key, slot) in slots {
+        if !items.is_empty() && source.runtime.now().since(began) > PAGE_TIME_MAX {
+            more = true;
+            break;
+        }
+        let omitted = slot.version.0 <= scan.values_since;
+        let skips_value = scan.keys_only || omitted;
+        let value_bytes =
+            if skips_value { 0 } else { usize::try_from(slot.value_length()).unwrap_or(usize::MAX) };
+        let grown = (bytes + key.len()).saturating_add(value_bytes);
+        if (!items.is_empty() && grown > PAGE_BYTES_MAX) || scan.bytes_max.is_some_and(|max| grown > max) {
+            more = true;
+            break;
+        }
+        let value = match skips_value {
+            true => Bytes::new(),
+            false => match source.value(&key, &slot).await {
+                Err(ReadError::Stale) => Box::pin(reread_value(source, &key, slot.version)).await,
+                read => read,
+            }
+            .map_err(PageError::Value)?,
+        };
+        bytes += key.len() + value.len();
+        let checksum = omitted.then_some(slot.checksum);
+        let deadline = source.deadline_to_wire(slot.deadline, &view.time);
+        items.push(v1::ScanItem { key, value, version: slot.version.0, omitted, checksum, deadline });
+    }
+    let applied_index = view.version;
+    Ok(v1::ScanReply { items, more, served_by: None, applied_index, held: false, stale: false })
+}
+
+/// The digest of a locked range, without the keys outside `filter`. Stops once there are more than `keys_max` keys.
+pub async fn range_digest<R: Runtime>(
+    source: &Rc<ReadSource<R>>,
+    as_of: AsOf,
+    time: &ReadTime,
+    range: &KeyRange,
+    filter: Option<PlacedRange>,
+    keys_max: u64,
+) -> Result<RangeDigest, Failure> {
+    as_of.check(source)?;
+    let view = source.store.pinned(source.shard).map_err(|error| index_failure(&error))?;
+    let end = (!range.end.is_empty()).then_some(&range.end[..]);
+    let (mut content, mut start) = (RangeDigest::default(), range.start.to_vec());
+    loop {
+        let slots = view.scan(&start, end, DIGEST_CHUNK_KEYS).await.map_err(|error| index_failure(&error))?;
+        for (key, slot) in slots.iter().filter(|(key, _)| filter.is_none_or(|part| part.contains_key(key))) {
+            if time
+                .is_live(key, slot.deadline)
+                .map_err(|postponed| Stopped::Postponed(postponed).into_failure())?
+            {
+                content.add(key, slot.version.0);
+            }
+        }
+        match slots.last() {
+            Some((last, _)) if slots.len() == DIGEST_CHUNK_KEYS && content.keys <= keys_max => {
+                start = [&last[..], b"\0"].concat();
+            }
+            _ => return Ok(content),
+        }
+        source.runtime.pause().await;
+    }
+}

@@ -1,0 +1,290 @@
+//! Whether a replica is *suspect*, that is, may have lost data that it acknowledged. Owned by the replica.
+//!
+//! A suspect replica does not count towards a quorum until its leader has repaired it; see `krita_raft`. If its state
+//! is corrupt, it is also *quarantined*: it applies and serves nothing until a snapshot has replaced that state. The
+//! only replica of a group cannot be repaired, so it continues and reports the data as lost.
+//!
+//! The mark is stored with the shard, so that it survives a restart. `replication::suspects` writes it.
+
+use krita_node_base::failure::Failure;
+use krita_node_meta::META_SHARD;
+use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
+use krita_proto::v1::RepairSource;
+use krita_raft::{Suspicion, Time};
+use krita_runtime::Runtime;
+
+use crate::replica::Replica;
+
+/// Prefixes of a stored mark, part of the disk format. Marks that the engine writes itself have neither.
+const QUARANTINED: &str = "damaged: ";
+const FORGETFUL: &str = "forgetful: ";
+
+/// A longer reason is truncated.
+const REASON_BYTES_MAX: usize = 400;
+
+/// Why a replica is suspect.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SuspectMark {
+    suspicion: Suspicion,
+    reason: String,
+    /// True if the store holds this mark, or if the mark need not be stored.
+    is_durable: bool,
+}
+
+impl SuspectMark {
+    pub fn new(suspicion: Suspicion, reason: &str) -> Self {
+        let end = reason.floor_char_boundary(REASON_BYTES_MAX);
+        Self { suspicion, reason: reason[..end].to_owned(), is_durable: false }
+    }
+
+    /// Parses a stored mark. `is_state_corrupt` is whether the engine found corruption when it opened the shard.
+    pub(crate) fn restored(text: &str, is_state_corrupt: bool) -> Self {
+        let (is_corrupt, reason) = match text.strip_prefix(QUARANTINED) {
+            Some(reason) => (true, reason),
+            None => (is_state_corrupt, text.strip_prefix(FORGETFUL).unwrap_or(text)),
+        };
+        let suspicion = if is_corrupt { Suspicion::NeedsSnapshot } else { Suspicion::LostWrites };
+        Self { is_durable: true, ..Self::new(suspicion, reason) }
+    }
+
+    /// Encodes the mark as the text that is stored.
+    pub fn text(&self) -> String {
+        format!("{}{}", if self.is_quarantined() { QUARANTINED } else { FORGETFUL }, self.reason)
+    }
+
+    pub(crate) fn suspicion(&self) -> Suspicion {
+        self.suspicion
+    }
+
+    pub fn reason(&self) -> &str {
+        &self.reason
+    }
+
+    pub(crate) fn is_quarantined(&self) -> bool {
+        self.suspicion == Suspicion::NeedsSnapshot
+    }
+}
+
+/// The stored mark for a replica that lost log entries but whose state is intact.
+pub(crate) fn forgetful_text(reason: &str) -> String {
+    SuspectMark::new(Suspicion::LostWrites, reason).text()
+}
+
+/// A replica's current mark, and the progress of saving it.
+#[derive(Debug)]
+pub struct SuspectState {
+    mark: Option<SuspectMark>,
+    has_been_suspect: bool,
+    /// A repair has changed the mark, and no save has been requested for that yet.
+    needs_save: bool,
+    /// A task is saving the mark. There is only one, so that the latest mark is also the last one written.
+    is_saving: bool,
+}
+
+impl SuspectState {
+    pub(super) fn new(mark: Option<SuspectMark>) -> Self {
+        Self { has_been_suspect: mark.is_some(), mark, needs_save: false, is_saving: false }
+    }
+
+    pub(super) fn mark(&self) -> Option<&SuspectMark> {
+        self.mark.as_ref()
+    }
+
+    pub(super) fn has_been_suspect(&self) -> bool {
+        self.has_been_suspect
+    }
+
+    /// Whether the mark is durable. Also true if there is no mark.
+    pub(super) fn is_mark_durable(&self) -> bool {
+        self.mark.as_ref().is_none_or(|mark| mark.is_durable)
+    }
+
+    pub(super) fn is_saving(&self) -> bool {
+        self.is_saving
+    }
+
+    pub(super) fn set(&mut self, mark: SuspectMark) {
+        self.mark = Some(mark);
+        self.has_been_suspect = true;
+    }
+
+    /// Clears the mark after the leader has repaired the replica.
+    pub(super) fn clear(&mut self) {
+        self.mark = None;
+        self.needs_save = true;
+    }
+
+    /// Ends the quarantine after a snapshot has replaced the corrupt state. The replica stays suspect until its leader
+    /// has repaired it.
+    pub(super) fn end_quarantine(&mut self) {
+        self.mark.as_mut().expect("a quarantined replica is suspect").suspicion = Suspicion::LostWrites;
+        self.needs_save = true;
+    }
+
+    /// Whether a repair has changed the mark since the last call.
+    pub fn take_mark_changed(&mut self) -> bool {
+        std::mem::take(&mut self.needs_save)
+    }
+
+    /// Returns false if a task is already saving the mark; that task will save the latest one.
+    pub(crate) fn begin_save(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_saving, true)
+    }
+
+    /// Records that the store holds `saved`. Returns false if the mark has changed meanwhile, and must be saved again.
+    pub(crate) fn finish_save(&mut self, saved: Option<&str>) -> bool {
+        let is_current = self.mark.as_ref().map(SuspectMark::text).as_deref() == saved;
+        if is_current {
+            self.is_saving = false;
+            if let Some(mark) = &mut self.mark {
+                mark.is_durable = true;
+            }
+        }
+        is_current
+    }
+}
+
+/// The result of [`Replica::become_suspect`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Marked {
+    /// The replica has a new mark, which the caller must save.
+    New,
+    AlreadyQuarantined,
+    /// It is the only replica of its group, so it continues with what it can read.
+    Unrepairable,
+}
+
+impl<R: Runtime> Replica<R> {
+    /// Marks the replica as suspect, in memory.
+    pub(crate) fn become_suspect(&mut self, now: Time, suspicion: Suspicion, reason: &str) -> Marked {
+        if self.group.is_alone() {
+            if !self.lifecycle.is_suspect() {
+                // This mark is only for reports, and is never saved.
+                let mark =
+                    SuspectMark { is_durable: true, ..SuspectMark::new(Suspicion::LostWrites, reason) };
+                self.lifecycle.suspect.mark = Some(mark);
+                self.log_data_loss();
+            }
+            return Marked::Unrepairable;
+        }
+        if self.lifecycle.is_quarantined() {
+            return Marked::AlreadyQuarantined;
+        }
+        tracing::error!(shard = self.shard().0, reason, "this replica is suspect: {suspicion}");
+        self.raft_mut().become_suspect(now, suspicion);
+        self.lifecycle.suspect.set(SuspectMark::new(suspicion, reason));
+        // Fail the waiting requests, so that another replica serves them. A snapshot may replace this state with one
+        // that is too old for them.
+        let failure =
+            Failure::unavailable("this replica may have lost data and is stepping down as leader: retry");
+        self.reads.fail_confirmed(&failure);
+        self.blocked.fail_all(&failure);
+        Marked::New
+    }
+
+    /// Logs which data is lost, if the replica is suspect and cannot be repaired.
+    pub fn log_data_loss(&self) {
+        let Some(problem) = self.data_loss() else { return };
+        tracing::error!(shard = self.shard().0, "{problem}");
+    }
+
+    /// Where the replica's repair must come from, for the node's status.
+    pub fn repair_source(&self) -> RepairSource {
+        match self.lifecycle.suspect_mark() {
+            None => RepairSource::Unspecified,
+            Some(_) if self.group.is_alone() => RepairSource::Backup,
+            Some(mark) if mark.is_quarantined() => RepairSource::Snapshot,
+            Some(_) => RepairSource::Log,
+        }
+    }
+
+    /// A line for the node's status, if the replica is suspect.
+    pub fn suspect_problem(&self) -> Option<String> {
+        let mark = self.lifecycle.suspect_mark()?;
+        self.data_loss().or_else(|| {
+            let remedy = if mark.is_quarantined() { "a snapshot" } else { "its leader" };
+            Some(format!(
+                "shard {} is suspect and is waiting for repair from {remedy}: {}",
+                self.shard(),
+                mark.reason
+            ))
+        })
+    }
+
+    fn data_loss(&self) -> Option<String> {
+        let mark = self.lifecycle.suspect_mark().filter(|_| self.group.is_alone())?;
+        let status = self.raft().status();
+        let range = self.machine().data().and_then(|machine| match machine.ownership().is_plain() {
+            true => Some(self.shard().plain_slice().range(self.state.slice_count)),
+            false => machine.ownership().range(),
+        });
+        Some(format!(
+            "shard {} has no other replica to repair from, so data is lost: {}, log entries {} to {} ({}); restore the \
+             data directory from a backup, or delete it to start empty",
+            self.shard(),
+            key_range(self.shard(), range),
+            status.first,
+            status.last,
+            mark.reason
+        ))
+    }
+}
+
+/// Describes the keys of a shard, for reports of lost data. The range may be outdated: the current one may be lost too.
+pub(crate) fn key_range(shard: ShardNumber, range: Option<HashRange>) -> String {
+    match range {
+        _ if shard == META_SHARD => "the cluster's members, shard map, settings and jobs".to_owned(),
+        Some(range) => format!(
+            "keys with an XXH3-64 hash from {:016x} to {:016x}, unless the shard has split or merged",
+            range.first(),
+            range.last()
+        ),
+        None => "the keys of its hash range".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_mark_round_trips() {
+        for suspicion in [Suspicion::LostWrites, Suspicion::NeedsSnapshot] {
+            let mark = SuspectMark { is_durable: true, ..SuspectMark::new(suspicion, "its end is missing") };
+            assert_eq!(SuspectMark::restored(&mark.text(), false), mark);
+            assert_eq!(mark.suspicion(), suspicion);
+        }
+        assert!(!SuspectMark::restored(&forgetful_text("lost"), false).is_quarantined());
+    }
+
+    #[test]
+    fn mark_written_by_the_engine_quarantines_a_replica_only_if_its_state_is_corrupt() {
+        assert!(SuspectMark::restored("run-1-2: corruption at byte 4096", true).is_quarantined());
+        assert!(!SuspectMark::restored("segment-1: corruption at byte 4096", false).is_quarantined());
+    }
+
+    #[test]
+    fn long_reason_is_truncated() {
+        assert!(SuspectMark::new(Suspicion::LostWrites, &"é".repeat(400)).text().len() < 512);
+    }
+
+    #[test]
+    fn mark_that_changes_during_a_save_is_not_durable() {
+        let mut state = SuspectState::new(None);
+        state.set(SuspectMark::new(Suspicion::LostWrites, "lost entries"));
+        state.is_saving = true;
+        let newer = SuspectMark::new(Suspicion::NeedsSnapshot, "bad block");
+        state.set(newer.clone());
+        assert!(!state.finish_save(Some(&forgetful_text("lost entries"))));
+        assert!(state.is_saving() && !state.is_mark_durable());
+        assert!(state.finish_save(Some(&newer.text())));
+        assert!(!state.is_saving() && state.is_mark_durable());
+    }
+
+    #[test]
+    fn key_range_covers_the_hashes_of_the_shard() {
+        let described = key_range(ShardNumber(2), Some(HashRange::of_slice(2, 4)));
+        assert!(described.starts_with("keys with an XXH3-64 hash from 4000000000000000 to 7fffffffffffffff"));
+    }
+}

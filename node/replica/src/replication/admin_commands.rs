@@ -1,0 +1,112 @@
+//! Executes admin commands on the shards that one core leads. `replica::group::admin` has the rules.
+//!
+//! A command waits, until its deadline, for transient obstacles such as another membership change, a leadership
+//! transfer or a new leader. Any other rejection is returned to the sender, which checks the shard and decides again.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_meta::order::Order;
+use krita_node_meta::{META_SHARD, NodeNumber};
+use krita_proto::sharding::ShardNumber;
+use krita_proto::v1;
+use krita_proto::v1::OrderOutcome;
+use krita_runtime::{Instant, Runtime};
+
+use crate::context::ReplicaSet;
+use crate::replica::group::admin::{Attempt, Progress};
+use crate::replica::raft_time;
+
+/// The pause between attempts.
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The most commands in progress on one core.
+const RUNNING_MAX: u32 = 256;
+
+/// Retries each command until it has a result.
+pub struct AdminCommands<R: Runtime> {
+    runtime: R,
+    replicas: Rc<ReplicaSet<R>>,
+    /// The number of commands in progress; at most [`RUNNING_MAX`].
+    running: Cell<u32>,
+}
+
+impl<R: Runtime> AdminCommands<R> {
+    pub fn new(runtime: R, replicas: Rc<ReplicaSet<R>>) -> Self {
+        Self { runtime, replicas, running: Cell::new(0) }
+    }
+
+    /// Executes a command, and replies with its outcome and the shard's resulting membership.
+    pub async fn execute(
+        self: Rc<Self>,
+        shard: ShardNumber,
+        command: Order,
+        deadline: Instant,
+        responder: Responder,
+    ) {
+        if self.running.get() >= RUNNING_MAX {
+            return responder.fail(&Failure::overloaded("too many shard commands are waiting on this core"));
+        }
+        self.running.set(self.running.get() + 1);
+        let result = self.run(shard, command, deadline).await;
+        self.running.set(self.running.get() - 1);
+        match result {
+            Ok(view) => responder.message(&view),
+            Err(failure) => responder.fail(&failure),
+        }
+    }
+
+    async fn run(
+        &self,
+        shard: ShardNumber,
+        command: Order,
+        deadline: Instant,
+    ) -> Result<v1::ShardView, Failure> {
+        let gone = || Failure::unavailable("the shard is no longer open on this node");
+        let Order::Act { configuration_index, action } = command else {
+            return self.describe(shard).ok_or_else(gone);
+        };
+        let mut progress = Progress::Waiting;
+        loop {
+            let now = self.runtime.now();
+            let is_last_attempt = now + RETRY_INTERVAL >= deadline;
+            let cluster = self.replicas.serving().as_ref().ok_or_else(gone)?.cluster.clone();
+            let result = self.replicas.with_replica(shard, |replica| {
+                let is_node = |node: NodeNumber| cluster.has_member(node.0);
+                match replica.group_mut().attempt_command(
+                    now,
+                    (configuration_index, action),
+                    &mut progress,
+                    is_node,
+                ) {
+                    Attempt::Finished(outcome, reason) => Some(Ok(replica.view(outcome, reason))),
+                    Attempt::Wait(outcome, reason) => {
+                        is_last_attempt.then(|| Ok(replica.view(outcome, reason)))
+                    }
+                    // The transfer may have succeeded, although the replica does not know the new leader yet.
+                    Attempt::NotLeader(_) if progress == Progress::Transferring && !is_last_attempt => None,
+                    Attempt::NotLeader(failure) => Some(Err(failure)),
+                }
+            });
+            match result.ok_or_else(gone)? {
+                Some(result) => return result,
+                None => self.runtime.sleep(RETRY_INTERVAL).await,
+            }
+        }
+    }
+
+    fn describe(&self, shard: ShardNumber) -> Option<v1::ShardView> {
+        let now = raft_time(self.runtime.now());
+        self.replicas.with_replica(shard, |replica| {
+            let has_learners = !replica.raft().configuration().learners.is_empty();
+            if has_learners && shard != META_SHARD {
+                // The sender is waiting for the learners, whose progress a quiescent leader would not see.
+                replica.raft_mut().wake(now);
+            }
+            replica.view(OrderOutcome::Done, String::new())
+        })
+    }
+}

@@ -1,0 +1,227 @@
+//! Reads from disk what the replicas of one core no longer have in memory: log entries to apply or to send, and the
+//! key versions that conditions need. Each read runs in its own task, so that other shards continue.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_engine::{ReadError, ShardId, Store};
+use krita_node_base::wire;
+use krita_node_base::wire::Payload;
+use krita_proto::sharding::ShardNumber;
+use krita_raft::{Entry, Index, LogLoad, Suspicion, Term};
+use krita_runtime::{Runtime, TaskClass};
+
+use crate::context::ReplicaSet;
+use crate::replica::read_ahead::Wanted;
+use crate::replica::{Replica, raft_time};
+use crate::replication::suspects::SuspectTracker;
+
+/// The most bytes of entries that are read at a time to be applied.
+const LOAD_BYTES_MAX: usize = 1 << 20;
+
+/// The pause after a transient read error.
+const READ_RETRY: Duration = Duration::from_millis(200);
+
+/// Performs the reads, and reports corruption to the [`SuspectTracker`].
+pub struct LogReader<R: Runtime> {
+    runtime: R,
+    replicas: Rc<ReplicaSet<R>>,
+    suspects: Rc<SuspectTracker<R>>,
+}
+
+/// Why entries could not be read.
+enum LoadError {
+    /// The disk does not return what was written.
+    Corrupt(String),
+    /// A newer release wrote the entries.
+    Unsupported(String),
+    /// The entries were compacted, or the error is transient.
+    Unavailable,
+}
+
+impl<R: Runtime> LogReader<R> {
+    pub fn new(runtime: R, replicas: Rc<ReplicaSet<R>>, suspects: Rc<SuspectTracker<R>>) -> Self {
+        Self { runtime, replicas, suspects }
+    }
+
+    /// Reads committed entries, and applies them.
+    pub fn load_to_apply(self: &Rc<Self>, replica: &mut Replica<R>, from: Index, through: Index) {
+        replica.applier_mut().pause();
+        let (reader, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
+        self.runtime.spawn(TaskClass::Foreground, "load-to-apply", async move {
+            let entries = reader.read_entries(&store, shard, from, through, LOAD_BYTES_MAX).await;
+            reader.replicas.with_replica(shard, |replica| {
+                replica.applier_mut().resume();
+                // A snapshot is replacing the log, or has done so. The replica asks again if it needs to.
+                if !replica.lifecycle().has_valid_state() || replica.applied().next() != from {
+                    return;
+                }
+                match entries {
+                    Ok(entries) => {
+                        if let Some(wanted) = replica.apply_entries(&entries) {
+                            reader.fetch_to_apply(replica, wanted);
+                        }
+                    }
+                    Err(LoadError::Corrupt(reason)) => {
+                        if !reader.suspects.suspect_replica(replica, Suspicion::NeedsSnapshot, &reason) {
+                            replica.stop(reason);
+                        }
+                    }
+                    Err(LoadError::Unsupported(reason)) => replica.stop(reason),
+                    Err(LoadError::Unavailable) => {}
+                }
+            });
+        });
+    }
+
+    /// Reads the state of the keys that the next entries need, and then resumes applying. If the store has evicted that
+    /// state by then, because the shard's runs changed, the replica requests it again.
+    pub fn fetch_to_apply(self: &Rc<Self>, replica: &mut Replica<R>, wanted: Wanted) {
+        replica.applier_mut().pause();
+        let (reader, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
+        let from = replica.applied().next();
+        self.runtime.spawn(TaskClass::Foreground, "fetch-to-apply", async move {
+            let fetched = wanted.read(&store, ShardId(shard.0)).await;
+            reader.replicas.task_failures().record(
+                reader.runtime.now(),
+                "read keys to apply the log",
+                Some(shard.0),
+                fetched.as_ref().err(),
+            );
+            if let Err(error) = &fetched {
+                reader.back_off_if_transient(error).await;
+            }
+            reader.replicas.with_replica(shard, |replica| {
+                replica.applier_mut().resume();
+                match fetched {
+                    Ok(fetched) if replica.applied().next() == from => {
+                        replica.applier_mut().set_fetched(fetched)
+                    }
+                    Ok(_) => {}
+                    // A snapshot is replacing the state, or has done so, and the versions are no longer needed.
+                    Err(_)
+                        if replica.lifecycle().is_replacing_state() || replica.applied().next() != from => {}
+                    Err(error) => {
+                        if !reader.suspects.on_index_error(replica, &error) {
+                            replica.stop(format!("cannot read the index of shard {shard}: {error}"));
+                        }
+                    }
+                }
+            });
+        });
+    }
+
+    /// Reads entries for a lagging follower, and passes them to Raft.
+    pub fn load_to_send(self: &Rc<Self>, replica: &Replica<R>, load: LogLoad) {
+        let (reader, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
+        self.runtime.spawn(TaskClass::Foreground, "load-to-send", async move {
+            let entries = reader.read_entries(&store, shard, load.from, load.through, load.bytes_max).await;
+            if matches!(entries, Err(LoadError::Corrupt(_))) {
+                reader.checkpoint_through(&store, shard, load.through).await;
+            }
+            reader.replicas.with_replica(shard, |replica| {
+                let now = raft_time(reader.runtime.now());
+                match entries {
+                    Ok(entries) if !entries.is_empty() => {
+                        replica.raft_mut().log_loaded(now, load.to, entries)
+                    }
+                    // The entries are applied, so a snapshot can replace them once a checkpoint covers them.
+                    Err(LoadError::Corrupt(reason)) if load.through <= replica.applied() => {
+                        tracing::error!(
+                            shard = shard.0,
+                            reason,
+                            "a follower needs a corrupt part of the log; sending a snapshot instead"
+                        );
+                        if has_checkpoint_through(replica.store(), shard, load.through) {
+                            replica.raft_mut().log_truncated_before(load.through.next());
+                        }
+                        replica.raft_mut().log_load_failed(now, load.to);
+                    }
+                    // These entries would not survive a restart of this replica either.
+                    Err(LoadError::Corrupt(reason)) => {
+                        reader.suspects.suspect_replica(replica, Suspicion::NeedsSnapshot, &reason);
+                    }
+                    Ok(_) | Err(LoadError::Unsupported(_) | LoadError::Unavailable) => {
+                        // The log may have been compacted further. Unless Raft knows that, it requests the same
+                        // entries again instead of sending a snapshot.
+                        replica.update_log_start();
+                        replica.raft_mut().log_load_failed(now, load.to);
+                    }
+                }
+            });
+        });
+    }
+
+    /// Writes a checkpoint that covers `through`, if there is none and the replica has applied that entry.
+    async fn checkpoint_through(&self, store: &Store<R>, shard: ShardNumber, through: Index) {
+        let exists = has_checkpoint_through(store, shard, through);
+        let meta = self.replicas.inspect(shard, |replica| {
+            let is_possible = replica.lifecycle().has_valid_state() && through <= replica.applied();
+            (is_possible && !exists).then(|| replica.checkpoint_meta())
+        });
+        if let Some(meta) = meta.flatten()
+            && let Err(error) = store.checkpoint(ShardId(shard.0), meta).await
+        {
+            tracing::warn!(
+                shard = shard.0,
+                %error,
+                "cannot write a checkpoint, so the corrupt part of the log is still needed"
+            );
+            self.runtime.sleep(READ_RETRY).await;
+        }
+    }
+
+    async fn read_entries(
+        &self,
+        store: &Store<R>,
+        shard: ShardNumber,
+        from: Index,
+        through: Index,
+        bytes_max: usize,
+    ) -> Result<Vec<Entry<Payload>>, LoadError> {
+        let (from, through) = (krita_engine::Index(from.0), krita_engine::Index(through.0));
+        let read = store.read_entries(ShardId(shard.0), from, through, bytes_max).await;
+        self.replicas.task_failures().record(
+            self.runtime.now(),
+            "read the log",
+            Some(shard.0),
+            read.as_ref().err(),
+        );
+        let records = match read {
+            Ok(records) => records,
+            Err(error) => {
+                self.back_off_if_transient(&error).await;
+                let text = error.to_string();
+                return Err(error
+                    .into_corruption()
+                    .map_or(LoadError::Unavailable, |_| LoadError::Corrupt(text)));
+            }
+        };
+        records.into_iter().map(raft_entry).collect::<Result<_, _>>().map_err(LoadError::Unsupported)
+    }
+
+    /// Pauses after a transient read error, such as a lack of memory, because the read is retried as soon as this
+    /// returns.
+    async fn back_off_if_transient(&self, error: &ReadError) {
+        if matches!(error, ReadError::Io { .. }) && error.clone().into_corruption().is_err() {
+            tracing::warn!(%error, "a disk read failed temporarily; retrying");
+            self.runtime.sleep(READ_RETRY).await;
+        }
+    }
+}
+
+fn has_checkpoint_through<R: Runtime>(store: &Store<R>, shard: ShardNumber, through: Index) -> bool {
+    store.checkpoint_meta(ShardId(shard.0)).is_some_and(|meta| meta.applied.0 >= through.0)
+}
+
+fn raft_entry(record: krita_engine::EntryRecord) -> Result<Entry<Payload>, String> {
+    let kind = wire::kind_of(u32::from(record.kind)).ok_or_else(|| {
+        format!("log entry {} has kind {}, which is unknown to this version", record.index, record.kind)
+    })?;
+    Ok(Entry {
+        term: Term(record.term.0),
+        index: Index(record.index.0),
+        kind,
+        payload: Payload(record.payload),
+    })
+}

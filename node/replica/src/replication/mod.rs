@@ -1,0 +1,118 @@
+//! The components that do the I/O and the background work for the Raft replicas of one core.
+//!
+//! `core::emit`, `core::tick` and `core::step` drive the replicas, and call these components. None of them knows the
+//! core; each holds only the handles and the other components that it uses.
+
+use std::rc::Rc;
+
+use krita_runtime::Runtime;
+
+use crate::context::Handles;
+use crate::replication::admin_commands::AdminCommands;
+use crate::replication::checkpointer::Checkpointer;
+use crate::replication::disk_space::DiskSpaceMonitor;
+use crate::replication::group_commit::GroupCommit;
+use crate::replication::leader_balancer::LeaderBalancer;
+use crate::replication::log_reader::LogReader;
+use crate::replication::membership::ReplicaMembership;
+use crate::replication::metadata::MetadataPublisher;
+use crate::replication::node_removal::NodeRemoval;
+use crate::replication::rebuilder::Rebuilder;
+use crate::replication::snapshot_receiver::SnapshotReceiver;
+use crate::replication::snapshot_sender::SnapshotSender;
+use crate::replication::suspects::SuspectTracker;
+use crate::replication::timing::RaftTiming;
+use crate::storage::open::ReplicaOpener;
+
+pub mod admin_commands;
+pub mod checkpointer;
+pub mod copies;
+pub mod disk_space;
+pub mod group_commit;
+pub mod health_monitor;
+pub mod leader_balancer;
+pub mod log_reader;
+pub mod membership;
+pub mod metadata;
+pub mod node_removal;
+pub mod rebuilder;
+pub mod snapshot_receiver;
+pub mod snapshot_sender;
+pub mod suspects;
+#[cfg(test)]
+mod tests;
+pub mod timing;
+
+/// The replication components of one core.
+pub struct Replication<R: Runtime> {
+    pub admin_commands: Rc<AdminCommands<R>>,
+    pub checkpointer: Rc<Checkpointer<R>>,
+    pub disk_space: Rc<DiskSpaceMonitor<R>>,
+    pub group_commit: Rc<GroupCommit<R>>,
+    pub leader_balancer: Rc<LeaderBalancer<R>>,
+    pub log_reader: Rc<LogReader<R>>,
+    pub membership: Rc<ReplicaMembership<R>>,
+    pub metadata: MetadataPublisher<R>,
+    pub node_removal: Rc<NodeRemoval<R>>,
+    pub rebuilder: Rc<Rebuilder<R>>,
+    pub snapshot_receiver: Rc<SnapshotReceiver<R>>,
+    pub snapshot_sender: Rc<SnapshotSender<R>>,
+    pub suspects: Rc<SuspectTracker<R>>,
+    pub timing: Rc<RaftTiming<R>>,
+}
+
+impl<R: Runtime> Replication<R> {
+    /// Builds the components. It starts no task.
+    pub fn new(handles: &Handles<'_, R>, opener: Rc<ReplicaOpener<R>>) -> Self {
+        let runtime = || handles.runtime.clone();
+        let node = || handles.node.clone();
+        let lifecycle = || handles.lifecycle.clone();
+        let running = || handles.running.clone();
+        let replicas = || handles.replicas.clone();
+        let peers = || handles.peers.clone();
+        let suspects = Rc::new(SuspectTracker::new(runtime(), lifecycle(), replicas(), peers()));
+        let timing =
+            Rc::new(RaftTiming::new(runtime(), running(), replicas(), handles.mesh.clone(), peers()));
+        let disk_space = Rc::new(DiskSpaceMonitor::new(runtime(), node(), lifecycle(), replicas(), peers()));
+        let node_removal = Rc::new(NodeRemoval::new(runtime(), node(), replicas()));
+        let snapshot_receiver = Rc::new(SnapshotReceiver::new(runtime(), replicas()));
+        let snapshot_sender = Rc::new(SnapshotSender::new(runtime(), lifecycle(), replicas(), peers()));
+        let (meta, metrics) = (handles.meta.clone(), handles.metrics.clone());
+        let checkpointer =
+            Checkpointer::new(runtime(), lifecycle(), replicas(), meta, peers(), suspects.clone());
+        let group_commit =
+            GroupCommit::new(runtime(), lifecycle(), replicas(), peers(), metrics, disk_space.clone());
+        let leader_balancer = LeaderBalancer::new(runtime(), lifecycle(), running(), replicas(), peers());
+        Self {
+            admin_commands: Rc::new(AdminCommands::new(runtime(), replicas())),
+            checkpointer: Rc::new(checkpointer),
+            group_commit: Rc::new(group_commit),
+            leader_balancer: Rc::new(leader_balancer),
+            log_reader: Rc::new(LogReader::new(runtime(), replicas(), suspects.clone())),
+            membership: Rc::new(ReplicaMembership::new(
+                handles,
+                opener,
+                timing.clone(),
+                snapshot_receiver.clone(),
+            )),
+            metadata: MetadataPublisher::new(
+                handles,
+                timing.clone(),
+                snapshot_sender.clone(),
+                node_removal.clone(),
+            ),
+            rebuilder: Rc::new(Rebuilder::new(
+                handles,
+                disk_space.clone(),
+                suspects.clone(),
+                snapshot_receiver.clone(),
+            )),
+            disk_space,
+            node_removal,
+            snapshot_receiver,
+            snapshot_sender,
+            suspects,
+            timing,
+        }
+    }
+}

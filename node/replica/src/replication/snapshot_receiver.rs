@@ -1,0 +1,441 @@
+//! Receives Raft snapshots for the replicas of one core; `snapshot_sender` is the other side.
+//!
+//! The chunks are written next to the replica's current state, which the snapshot replaces atomically after the last
+//! one. A partial snapshot is kept for a while, so that the sender can resume after a lost connection.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use krita_engine::{CheckpointMeta, Deadline, Headroom, Installer, LogError, ShardId, SnapshotItem, Space};
+use krita_node_api::responder::Responder;
+use krita_node_base::events;
+use krita_node_base::failure::Failure;
+use krita_proto::sharding::ShardNumber;
+use krita_proto::v1;
+use krita_raft::{Index, Membership, Position, ReplicaId, SnapshotMeta, Term};
+use krita_runtime::{Instant, Runtime, TaskClass, timeout};
+
+use crate::context::ReplicaSet;
+use crate::context::log_writer::engine_hard_state;
+use crate::replica::install::SnapshotOffer;
+use crate::replica::raft_time;
+use crate::replica::shard_machine::{ShardMachine, ShardMachineError, machine_bytes_max};
+
+/// The most snapshots that a core receives at a time.
+const INCOMING_MAX: usize = 16;
+
+/// A snapshot is aborted after this long without a chunk. Its sender stops retrying sooner.
+const IDLE_MAX: Duration = Duration::from_secs(25);
+
+/// How often a duplicate chunk checks whether the original has been written.
+const WRITTEN_POLL: Duration = Duration::from_millis(20);
+
+/// On a full disk, a log write that has taken this long is assumed to wait for space.
+const BLOCKED_AFTER: Duration = Duration::from_secs(1);
+
+/// The pause between snapshots that do not fit. It outlasts a round of `rebuilder`, which needs an idle replica.
+const MISFIT_PAUSE: Duration = Duration::from_secs(8);
+
+/// Handles the snapshot requests of other nodes.
+pub struct SnapshotReceiver<R: Runtime> {
+    runtime: R,
+    replicas: Rc<ReplicaSet<R>>,
+    /// The snapshots in progress, keyed by the sender's snapshot ID. The replica of each entry is in the receiving
+    /// state.
+    incoming: RefCell<BTreeMap<u64, Incoming<R>>>,
+    misfits: RefCell<BTreeMap<ShardNumber, Misfits>>,
+}
+
+/// The snapshots of one replica that did not fit on the disk.
+struct Misfits {
+    /// The replica's applied index, which has not advanced since the first.
+    applied: Index,
+    count: u32,
+    last_at: Instant,
+}
+
+impl Misfits {
+    /// Compaction may free enough after a single failure.
+    fn are_repeated(&self) -> bool {
+        self.count > 1
+    }
+}
+
+/// A partially received snapshot.
+struct Incoming<R: Runtime> {
+    shard: ShardNumber,
+    /// `None` while a chunk is being written.
+    installer: Option<Installer<R>>,
+    meta: SnapshotMeta,
+    checkpoint: CheckpointMeta,
+    machine: MachineParts,
+    next_sequence: u64,
+    items: u64,
+    active_at: Instant,
+}
+
+impl<R: Runtime> SnapshotReceiver<R> {
+    pub fn new(runtime: R, replicas: Rc<ReplicaSet<R>>) -> Self {
+        Self { runtime, replicas, incoming: RefCell::default(), misfits: RefCell::default() }
+    }
+
+    /// The replicas that cannot catch up, because their snapshots do not fit next to their current state.
+    pub(crate) fn lacking_space(&self) -> Vec<ShardNumber> {
+        let mut misfits = self.misfits.borrow_mut();
+        misfits.retain(|shard, Misfits { applied, .. }| {
+            self.replicas.inspect(*shard, |it| it.applied()) == Some(*applied)
+        });
+        misfits.iter().filter(|(_, it)| it.are_repeated()).map(|(shard, _)| *shard).collect()
+    }
+
+    /// Handles a leader's offer of a snapshot.
+    pub fn on_begin(self: &Rc<Self>, begin: v1::SnapshotBegin, responder: Responder) {
+        let receiver = self.clone();
+        self.runtime.spawn(TaskClass::Foreground, "snapshot-begin", async move {
+            match receiver.begin(begin).await {
+                Ok(reply) => responder.message(&reply),
+                Err(failure) => responder.fail(&failure),
+            }
+        });
+    }
+
+    /// Handles a chunk. The reply to the last one means that the snapshot is installed and durable.
+    pub fn on_chunk(self: &Rc<Self>, chunk: v1::SnapshotChunk, responder: Responder) {
+        let receiver = self.clone();
+        self.runtime.spawn(TaskClass::Foreground, "snapshot-chunk", async move {
+            match receiver.receive_chunk(chunk).await {
+                Ok(reply) => responder.message(&reply),
+                Err(failure) => responder.fail(&failure),
+            }
+        });
+    }
+
+    /// Aborts the snapshots of these shards, unless a chunk is being written.
+    pub fn abort_shards(&self, shards: &[ShardNumber]) {
+        self.abort_where(|incoming| shards.contains(&incoming.shard));
+    }
+
+    /// Aborts the snapshots of the `superseded` shards and those whose senders have gone silent, unless a chunk is
+    /// being written.
+    pub fn abort_stale(&self, now: Instant, superseded: &[ShardNumber]) {
+        self.abort_where(|incoming| {
+            incoming.active_at <= now - IDLE_MAX || superseded.contains(&incoming.shard)
+        });
+    }
+
+    async fn begin(&self, begin: v1::SnapshotBegin) -> Result<v1::SnapshotReply, Failure> {
+        let membership = Membership::decode(&begin.configuration)
+            .ok_or_else(|| Failure::invalid("cannot decode the snapshot's membership"))?;
+        let machine = MachineParts::begin(ShardNumber(begin.shard), &begin.machine, begin.machine_bytes)
+            .ok_or_else(|| Failure::invalid("the snapshot's state machine is too large"))?;
+        if machine.is_complete() {
+            // Reject a bad snapshot before it disturbs the replica.
+            ShardMachine::decode(ShardNumber(begin.shard), &machine.bytes).map_err(undecodable_machine)?;
+        }
+        let position = Position { index: Index(begin.index), term: Term(begin.index_term) };
+        let meta = SnapshotMeta { position, membership };
+        self.abort_shards(&[ShardNumber(begin.shard)]);
+        self.check_log(ShardNumber(begin.shard))?;
+        let is_paused = |it: &Misfits| it.are_repeated() && self.runtime.now() < it.last_at + MISFIT_PAUSE;
+        if self.misfits.borrow().get(&ShardNumber(begin.shard)).is_some_and(is_paused) {
+            return Err(Failure::unavailable("the snapshot does not fit on the replica's disk"));
+        }
+        if self.incoming.borrow().len() >= INCOMING_MAX {
+            return Err(Failure::overloaded(
+                "this core is already receiving the maximum number of snapshots",
+            ));
+        }
+        let now = raft_time(self.runtime.now());
+        let offered = self.replicas.with_replica(ShardNumber(begin.shard), |replica| {
+            let offer = match replica.id() == ReplicaId(begin.to) {
+                true => replica.begin_install(now, ReplicaId(begin.from), &meta),
+                false => SnapshotOffer::Rejected,
+            };
+            (offer, replica.store().clone(), replica.log().generation())
+        });
+        let (store, generation) = match offered {
+            Some((SnapshotOffer::Accepted, store, generation)) => (store, generation),
+            Some((SnapshotOffer::NotNeeded, ..)) => {
+                return Ok(v1::SnapshotReply { accepted: 0, installed: true });
+            }
+            Some((SnapshotOffer::Rejected, ..)) | None => {
+                return Err(Failure::unavailable("the replica rejected the snapshot"));
+            }
+        };
+        let installer =
+            store.snapshot_installer(ShardId(begin.shard), krita_engine::ReplicaId(begin.to)).await;
+        let installer = match installer {
+            Ok(installer) => installer,
+            Err(error) => {
+                self.abort_install(ShardNumber(begin.shard));
+                return Err(Failure::unavailable(error.to_string()));
+            }
+        };
+        let checkpoint = CheckpointMeta {
+            applied: krita_engine::Index(begin.index),
+            term: krita_engine::Term(begin.index_term),
+            configuration: begin.configuration,
+            machine: Bytes::new(),
+            generation,
+        };
+        let incoming = Incoming {
+            shard: ShardNumber(begin.shard),
+            installer: Some(installer),
+            meta,
+            checkpoint,
+            machine,
+            next_sequence: 0,
+            items: 0,
+            active_at: self.runtime.now(),
+        };
+        self.incoming.borrow_mut().insert(begin.snapshot, incoming);
+        Ok(v1::SnapshotReply::default())
+    }
+
+    /// Writes one chunk of a snapshot. An error aborts the snapshot.
+    async fn receive_chunk(&self, chunk: v1::SnapshotChunk) -> Result<v1::SnapshotReply, Failure> {
+        let snapshot = chunk.snapshot;
+        if let Some(reply) = self.reply_to_duplicate(&chunk).await {
+            return Ok(reply);
+        }
+        self.write_chunk(chunk).await.inspect_err(|_| self.abort(snapshot))
+    }
+
+    /// If the sender has resent the previous chunk, waits until that is written and repeats the reply.
+    async fn reply_to_duplicate(&self, chunk: &v1::SnapshotChunk) -> Option<v1::SnapshotReply> {
+        loop {
+            let is_written = {
+                let incoming = self.incoming.borrow();
+                let incoming = incoming.get(&chunk.snapshot)?;
+                if incoming.next_sequence != chunk.sequence + 1 {
+                    return None;
+                }
+                incoming.installer.is_some()
+            };
+            if is_written {
+                return Some(v1::SnapshotReply { accepted: chunk.sequence + 1, installed: false });
+            }
+            self.runtime.sleep(WRITTEN_POLL).await;
+        }
+    }
+
+    async fn write_chunk(&self, chunk: v1::SnapshotChunk) -> Result<v1::SnapshotReply, Failure> {
+        let unknown = || Failure::invalid("no such snapshot is being received");
+        let (shard, mut installer) = {
+            let mut incoming = self.incoming.borrow_mut();
+            let incoming = incoming.get_mut(&chunk.snapshot).ok_or_else(unknown)?;
+            if incoming.next_sequence != chunk.sequence {
+                return Err(Failure::invalid(format!("chunk {} is out of order", chunk.sequence)));
+            }
+            incoming.next_sequence += 1;
+            incoming.items += chunk.items.len() as u64;
+            if incoming.machine.add(&chunk.machine).is_none() {
+                return Err(Failure::invalid("the snapshot's state machine is larger than announced"));
+            }
+            incoming.active_at = self.runtime.now();
+            let installer = incoming
+                .installer
+                .take()
+                .ok_or_else(|| Failure::invalid("the previous snapshot chunk is still being processed"))?;
+            (incoming.shard, installer)
+        };
+        let items: Vec<SnapshotItem> = chunk.items.into_iter().map(item_from_wire).collect();
+        if !items.is_empty() {
+            let added =
+                installer.add(items).await.inspect_err(|error| self.record_attempt(shard, Some(error)));
+            added.map_err(|error| Failure::unavailable(error.to_string()))?;
+        }
+        if chunk.last {
+            let incoming = self.incoming.borrow_mut().remove(&chunk.snapshot).ok_or_else(unknown)?;
+            return self.install(incoming, installer, chunk.items_total).await;
+        }
+        let mut incoming = self.incoming.borrow_mut();
+        let incoming = incoming.get_mut(&chunk.snapshot).ok_or_else(unknown)?;
+        incoming.installer = Some(installer);
+        incoming.active_at = self.runtime.now();
+        Ok(v1::SnapshotReply { accepted: incoming.next_sequence, installed: false })
+    }
+
+    /// Makes a complete snapshot the shard's state, durably, and tells the replica.
+    async fn install(
+        &self,
+        incoming: Incoming<R>,
+        installer: Installer<R>,
+        items_total: u64,
+    ) -> Result<v1::SnapshotReply, Failure> {
+        let Incoming { shard, meta, mut checkpoint, machine, next_sequence, items, .. } = incoming;
+        if items != items_total {
+            self.abort_install(shard);
+            return Err(Failure::invalid(format!("received {items} of {items_total} snapshot items")));
+        }
+        // An incomplete state machine fails to decode.
+        checkpoint.machine = machine.bytes.freeze();
+        let machine = match ShardMachine::decode(shard, &checkpoint.machine) {
+            Ok(machine) => machine,
+            Err(error) => {
+                self.abort_install(shard);
+                return Err(undecodable_machine(error));
+            }
+        };
+        // Nothing may be written to the shard while its state is replaced: stop new writes, and wait for those in
+        // flight.
+        let closed = || Failure::not_ready("the shard was closed");
+        let flushed = self.replicas.with_replica(shard, |replica| {
+            replica.begin_replacing_state();
+            replica.log().flushed().clone()
+        });
+        let flushed = flushed.ok_or_else(closed)?;
+        while self.replicas.inspect(shard, |replica| replica.log().has_pending_writes()).unwrap_or(false) {
+            if timeout(&self.runtime, BLOCKED_AFTER, flushed.notified()).await.is_err() {
+                self.check_log(shard).inspect_err(|_| self.abort_install(shard))?;
+            }
+        }
+        let index = meta.position.index;
+        let hard_state = self.replicas.inspect(shard, |replica| replica.hard_state_for_snapshot(index));
+        let hard_state = engine_hard_state(hard_state.ok_or_else(closed)?);
+        let finished = installer.finish(checkpoint, hard_state).await;
+        self.record_attempt(shard, finished.as_ref().err());
+        if let Err(error) = finished {
+            self.abort_install(shard);
+            return Err(Failure::unavailable(error.to_string()));
+        }
+        let now = raft_time(self.runtime.now());
+        self.replicas.with_replica(shard, |replica| replica.finish_install(now, machine, meta));
+        tracing::info!(
+            name: events::SNAPSHOT_INSTALLED,
+            shard = shard.0,
+            index = index.0,
+            items,
+            "installed a snapshot"
+        );
+        Ok(v1::SnapshotReply { accepted: next_sequence, installed: true })
+    }
+
+    /// Fails if the replica's writes wait for disk space. An installation would wait for them, and meanwhile keep
+    /// `rebuilder` from freeing that space.
+    fn check_log(&self, shard: ShardNumber) -> Result<(), Failure> {
+        let guard = self.replicas.serving();
+        let log = guard.as_ref().and_then(|serving| {
+            let writes = serving.replicas.get(shard)?.log();
+            writes.has_pending_writes().then(|| &serving.logs[writes.position()])
+        });
+        let is_blocked = log.is_some_and(|log| {
+            log.store.headroom() == Headroom::Full
+                && log.current_write_time(self.runtime.now()) >= BLOCKED_AFTER
+        });
+        if is_blocked { Err(Failure::unavailable("the replica's disk is full")) } else { Ok(()) }
+    }
+
+    fn record_attempt(&self, shard: ShardNumber, error: Option<&LogError>) {
+        if let (Some(LogError::DiskFull(_)), Some(applied)) =
+            (error, self.replicas.inspect(shard, |it| it.applied()))
+        {
+            let count = self.misfits.borrow().get(&shard).map_or(1, |it| it.count + 1);
+            self.misfits.borrow_mut().insert(shard, Misfits { applied, count, last_at: self.runtime.now() });
+        }
+        self.replicas.task_failures().record(
+            self.runtime.now(),
+            "install a Raft snapshot",
+            Some(shard.0),
+            error,
+        );
+    }
+
+    fn abort_where(&self, is_selected: impl Fn(&Incoming<R>) -> bool) {
+        let selected: Vec<u64> = self
+            .incoming
+            .borrow()
+            .iter()
+            .filter(|(_, incoming)| incoming.installer.is_some() && is_selected(incoming))
+            .map(|(snapshot, _)| *snapshot)
+            .collect();
+        for snapshot in selected {
+            self.abort(snapshot);
+        }
+    }
+
+    fn abort(&self, snapshot: u64) {
+        if let Some(incoming) = self.incoming.borrow_mut().remove(&snapshot) {
+            self.abort_install(incoming.shard);
+        }
+    }
+
+    fn abort_install(&self, shard: ShardNumber) {
+        let now = raft_time(self.runtime.now());
+        self.replicas.with_replica(shard, |replica| replica.abort_install(now));
+    }
+}
+
+/// Reassembles an encoded state machine that arrives in parts.
+struct MachineParts {
+    bytes: BytesMut,
+    bytes_total: usize,
+}
+
+impl MachineParts {
+    /// Starts with the first part. A `bytes_total` of 0 means that `first` is the only part. Returns `None` if the
+    /// total is too large.
+    fn begin(shard: ShardNumber, first: &[u8], bytes_total: u64) -> Option<Self> {
+        let bytes_total = match bytes_total {
+            0 => first.len(),
+            total => usize::try_from(total).ok()?,
+        };
+        let fits = first.len() <= bytes_total && bytes_total <= machine_bytes_max(shard);
+        fits.then(|| Self { bytes: BytesMut::from(first), bytes_total })
+    }
+
+    /// Appends a part. Returns `None` if the parts exceed the announced total.
+    fn add(&mut self, part: &[u8]) -> Option<()> {
+        if part.len() > self.bytes_total - self.bytes.len() {
+            return None;
+        }
+        self.bytes.extend_from_slice(part);
+        Some(())
+    }
+
+    fn is_complete(&self) -> bool {
+        self.bytes.len() == self.bytes_total
+    }
+}
+
+fn undecodable_machine(error: ShardMachineError) -> Failure {
+    Failure::invalid(format!("cannot decode the snapshot's state machine: {error}"))
+}
+
+fn item_from_wire(item: v1::SnapshotItem) -> SnapshotItem {
+    SnapshotItem {
+        // The installer rejects an unknown key space.
+        space: Space(u8::try_from(item.space).unwrap_or(u8::MAX)),
+        deadline: Deadline { at_ms: item.deadline_ms, lease_ms: item.lease_ms },
+        key: item.key,
+        version: krita_engine::Index(item.version),
+        checksum: item.checksum,
+        value: item.value,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_node_machine::MACHINE_BYTES_MAX;
+
+    use super::*;
+
+    #[test]
+    fn state_machine_is_reassembled() {
+        let mut parts = MachineParts::begin(ShardNumber(1), b"ab", 5).expect("it fits");
+        assert!(!parts.is_complete());
+        parts.add(b"cde").expect("it fits");
+        assert!(parts.is_complete() && parts.bytes == b"abcde"[..]);
+        assert!(MachineParts::begin(ShardNumber(1), b"ab", 0).expect("a single part").is_complete());
+    }
+
+    #[test]
+    fn oversized_state_machine_is_rejected() {
+        assert!(MachineParts::begin(ShardNumber(1), &[], MACHINE_BYTES_MAX as u64 + 1).is_none());
+        assert!(MachineParts::begin(ShardNumber(1), &[7; 9], 8).is_none());
+        assert_eq!(MachineParts::begin(ShardNumber(1), &[7; 7], 8).expect("it fits").add(&[7; 2]), None);
+    }
+}

@@ -1,0 +1,316 @@
+//! Recovers from a log that cannot be opened: moves its files aside, and restarts its replicas empty and suspect.
+//!
+//! A replica that has lost its log has forgotten entries and votes. It must never be mistaken for a new replica, even
+//! if the node crashes during this recovery. Each of these steps is therefore durable before the next begins:
+//!
+//! 1. Write the *suspect file*, `log-NNN.suspect`, which contains the reason.
+//! 2. Move the corrupt files to `log-NNN.damaged-N`, and create empty replicas in a new log.
+//! 3. Mark each replica as suspect in the new log.
+//! 4. Delete the suspect file.
+//!
+//! A start that finds a suspect file completes the remaining steps. If the node may hold the only replica of an
+//! affected shard, it moves nothing and fails to start, so that the operator can decide.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use krita_engine::{CorruptState, Corruption, LogError, OpenError, RecoveredShard, Store, is_unreadable};
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_base::failure::NodeFailure;
+use krita_node_base::wire;
+use krita_node_config::Config;
+use krita_proto::sharding::{ShardNumber, ShardRing};
+use krita_raft::{Configuration, EntryKind, Membership, ReplicaId};
+use krita_runtime::Runtime;
+
+use crate::replica::suspect::{forgetful_text, key_range};
+use crate::storage::open::{log_directory, log_options};
+
+/// The largest suspect file that is read.
+const SUSPECT_FILE_BYTES_MAX: usize = 64 << 10;
+
+/// How many times opening a log is attempted after read errors, and the pause between attempts.
+const READ_ATTEMPTS: u32 = 5;
+const READ_RETRY: Duration = Duration::from_millis(200);
+
+/// The limit on the number of `log-NNN.damaged-N` directories of one log.
+const ASIDE_MAX: u32 = 10_000;
+
+/// The path of a log's suspect file.
+fn suspect_file_path(config: &Config, log: u16) -> PathBuf {
+    config.data_directory.join(format!("log-{log:03}.suspect"))
+}
+
+/// Returns the reason in a log's suspect file, or `None` if there is no such file.
+pub(crate) async fn read_suspect_file<R: Runtime>(
+    runtime: &R,
+    config: &Config,
+    log: u16,
+) -> Result<Option<String>, NodeFailure> {
+    let path = suspect_file_path(config, log);
+    match runtime.read_small_file(&path, SUSPECT_FILE_BYTES_MAX).await {
+        Ok(text) => Ok(Some(String::from_utf8_lossy(&text).into_owned())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        // A read error is tolerated, because only the file's existence matters. Failing here would let one bad sector
+        // prevent every start.
+        Err(error) if is_unreadable(&error) => Ok(Some(format!("cannot read the recorded reason: {error}"))),
+        Err(error) => Err(NodeFailure(format!("cannot read {}: {error}", path.display()))),
+    }
+}
+
+/// Durably records that all replicas of a log must become suspect. An existing file keeps its reason.
+pub(crate) async fn write_suspect_file<R: Runtime>(
+    runtime: &R,
+    config: &Config,
+    log: u16,
+    reason: &str,
+) -> Result<(), NodeFailure> {
+    if read_suspect_file(runtime, config, log).await?.is_some() {
+        return Ok(());
+    }
+    let path = suspect_file_path(config, log);
+    let written = runtime.replace_small_file(&path, reason.as_bytes()).await;
+    written.map_err(|error| NodeFailure(format!("cannot write {}: {error}", path.display())))
+}
+
+/// If the log has a suspect file, durably marks all its replicas as suspect, and then deletes the file. The marks are
+/// also set in `shards`.
+pub(crate) async fn apply_suspect_file<'a, R: Runtime>(
+    runtime: &R,
+    config: &Config,
+    log: u16,
+    store: &Store<R>,
+    shards: impl Iterator<Item = &'a mut RecoveredShard>,
+) -> Result<(), NodeFailure> {
+    let Some(reason) = read_suspect_file(runtime, config, log).await? else { return Ok(()) };
+    let text = forgetful_text(&reason);
+    let failed = |error: LogError| NodeFailure(format!("log {log}: {error}"));
+    for shard in shards {
+        // An existing mark is kept, because it may record corruption, which is more severe.
+        if shard.suspect.is_none() {
+            store.mark_suspect(shard.shard, &text).await.map_err(failed)?;
+            shard.suspect = Some(text.clone());
+        }
+    }
+    let deleted = async {
+        runtime.remove_file(&suspect_file_path(config, log)).await?;
+        runtime.sync_directory(&config.data_directory).await
+    };
+    deleted.await.map_err(|error: io::Error| {
+        NodeFailure(format!("cannot delete the .suspect file of log {log}: {error}"))
+    })
+}
+
+/// Opens a log. If the corruption is not confined to single shards, this writes the suspect file, moves the log's files
+/// aside, and opens an empty log instead. The returned flag is true in that case.
+pub async fn open<R: Runtime>(
+    runtime: &R,
+    config: &Config,
+    cluster: &Cluster,
+    log: u16,
+) -> Result<(Store<R>, Vec<RecoveredShard>, bool), NodeFailure> {
+    let mut options = log_options(config, log, cluster.logs_total);
+    options.refuses_corrupt_state = true;
+    let failed = |error: &OpenError| NodeFailure(format!("cannot open log {log}: {error}"));
+    let mut attempts = 0;
+    let reason = loop {
+        match krita_engine::open(runtime.clone(), options.clone()).await {
+            Ok((store, shards)) => return Ok((store, shards, false)),
+            Err(OpenError::Corruption(corruption) | OpenError::ManifestLost(corruption)) => {
+                break describe(&corruption);
+            }
+            Err(OpenError::StateCorrupt(found)) => {
+                let is_only_copy = |state: &CorruptState| {
+                    is_only_copy(state).unwrap_or_else(|| cluster.began_alone(ShardNumber(state.shard.0)))
+                };
+                if let Some(state) = found.iter().find(|state| is_only_copy(state)) {
+                    let reason = describe(&state.corruption);
+                    return Err(only_copy_failure(log, &reason, ShardNumber(state.shard.0), cluster.ring()));
+                }
+                // Other nodes have these shards, so their leaders will rebuild the replicas.
+                options.refuses_corrupt_state = false;
+            }
+            Err(OpenError::Io { path, source }) if is_unreadable(&source) => {
+                attempts += 1;
+                let reason = format!("cannot read {}: {source}", path.display());
+                if options.unreadable_is_corrupt {
+                    break reason;
+                }
+                if attempts == READ_ATTEMPTS {
+                    // If the corrupt file affects only individual shards, the arm above checks each of them.
+                    if !affects_single_shards(&path) {
+                        fail_if_only_copy(cluster, log, &reason)?;
+                    }
+                    options.unreadable_is_corrupt = true;
+                    // The next attempt may find more corrupt shards, which must be checked for other replicas too.
+                    options.refuses_corrupt_state = true;
+                }
+                runtime.sleep(READ_RETRY).await;
+            }
+            Err(error) => return Err(failed(&error)),
+        }
+    };
+    fail_if_only_copy(cluster, log, &reason)?;
+    tracing::error!(log, reason, "a log is corrupt; its replicas will be rebuilt from their leaders");
+    write_suspect_file(runtime, config, log, &reason).await?;
+    let aside = set_aside(runtime, config, log).await;
+    let aside = aside
+        .map_err(|error| NodeFailure(format!("cannot move the corrupt files of log {log} aside: {error}")))?;
+    tracing::warn!(log, aside = %aside.display(), "moved the corrupt files aside; delete them when not needed");
+    let (store, shards) =
+        krita_engine::open(runtime.clone(), options).await.map_err(|error| failed(&error))?;
+    Ok((store, shards, true))
+}
+
+fn describe(corruption: &Corruption) -> String {
+    let range = corruption.sequences.map(|(first, last)| format!(", batches {first} to {last}"));
+    format!("{corruption}{}", range.unwrap_or_default())
+}
+
+/// Whether this replica may be its shard's only copy, according to the newest membership in its log, or else in its
+/// checkpoint. Returns `None` if the checkpoint's membership is needed but unreadable. Learners do not count, because
+/// they may still be empty.
+fn is_only_copy(state: &CorruptState) -> Option<bool> {
+    let is_sole = |members: &Configuration| members.is_sole_voter(ReplicaId(state.replica.0));
+    if let Some(newest) = state.newest_after_checkpoint.get(&wire::kind_number(EntryKind::Configuration)) {
+        let newest = newest.as_deref().and_then(Configuration::decode);
+        return Some(newest.as_ref().is_none_or(is_sole));
+    }
+    Membership::decode(&state.configuration).map(|membership| is_sole(&membership.configuration))
+}
+
+/// Fails if the log may hold the only replica of a shard. No leader could rebuild it, so the files must stay in place
+/// until the operator decides.
+pub(crate) fn fail_if_only_copy(cluster: &Cluster, log: u16, reason: &str) -> Result<(), NodeFailure> {
+    let alone: Vec<String> = cluster
+        .shards_of(log)
+        .filter(|shard| cluster.began_alone(*shard))
+        .map(|shard| format!("shard {shard} ({})", key_range(shard, cluster.ring().range_of(shard))))
+        .collect();
+    match alone.is_empty() {
+        true => Ok(()),
+        false => Err(NodeFailure(format!(
+            "log {log} is corrupt: {reason}. As far as this node knows, no other node has a replica of {}, so that \
+             data is lost unless you restore the files from a backup. To continue without it, delete the data \
+             directory and start again",
+            alone.join(", ")
+        ))),
+    }
+}
+
+/// The error for a corrupt file that belongs to a shard's only replica. The file may still be recoverable, and no other
+/// shard needs it, so the operator decides whether to discard the shard's data.
+fn only_copy_failure(log: u16, reason: &str, shard: ShardNumber, ring: &ShardRing) -> NodeFailure {
+    NodeFailure(format!(
+        "cannot open log {log}: {reason}. Nothing was changed. Only shard {shard} needs that file ({}), but as far as \
+         this node knows, no other node has a replica of it. Replace the file with a fresh copy of itself, so that it \
+         avoids bad sectors, or restore it from a backup. To continue without that shard's data, move the file away: \
+         the node then starts with all other shards, and rebuilds this one if another node has a replica",
+        key_range(shard, ring.range_of(shard))
+    ))
+}
+
+/// Whether corruption in this file affects only some shards. That holds for runs and checkpoints. It also holds for
+/// segments, because recovery continues after a corrupt part of the log.
+fn affects_single_shards(path: &Path) -> bool {
+    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    ["run-", "checkpoint-", "segment-"].iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// Moves a log's files into a new sibling directory, and returns its path.
+async fn set_aside<R: Runtime>(runtime: &R, config: &Config, log: u16) -> io::Result<PathBuf> {
+    let from = log_directory(config, log);
+    let to = unused_aside_path(runtime, config, log).await?;
+    runtime.create_directory(&to).await?;
+    runtime.sync_directory(&config.data_directory).await?;
+    for file in runtime.list_directory(&from).await? {
+        let Some(name) = file.file_name() else { continue };
+        runtime.rename(&from.join(name), &to.join(name)).await?;
+    }
+    runtime.sync_directory(&to).await?;
+    runtime.sync_directory(&from).await?;
+    Ok(to)
+}
+
+async fn unused_aside_path<R: Runtime>(runtime: &R, config: &Config, log: u16) -> io::Result<PathBuf> {
+    let taken = runtime.list_directory(&config.data_directory).await?;
+    let is_free =
+        |name: &String| !taken.iter().any(|path| path.file_name() == Some(Path::new(name).as_os_str()));
+    let name = (1..ASIDE_MAX).map(|number| format!("log-{log:03}.damaged-{number}")).find(is_free);
+    let name =
+        name.ok_or_else(|| io::Error::other("too many log-*.damaged-* directories; delete the old ones"))?;
+    Ok(config.data_directory.join(name))
+}
+
+/// Builds the suspect reason for a log that has lost shards which were once created in it.
+pub(crate) fn missing_reason(log: u16, missing: &[ShardNumber]) -> String {
+    format!("{} shards are missing from log {log}: its files were deleted or replaced", missing.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn newest_membership_decides_whether_a_replica_is_the_only_copy() {
+        let members = |voters: &[u64], learners: &[u64]| -> Bytes {
+            let of = |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect::<Vec<_>>();
+            Configuration::new(of(voters), of(learners)).encode().into()
+        };
+        let is_only_copy = |checkpoint: Bytes, newest: Option<Option<Bytes>>| {
+            is_only_copy(&CorruptState {
+                shard: krita_engine::ShardId(3),
+                replica: krita_engine::ReplicaId(1),
+                configuration: checkpoint,
+                newest_after_checkpoint: newest
+                    .map(|newest| (wire::kind_number(EntryKind::Configuration), newest))
+                    .into_iter()
+                    .collect(),
+                corruption: Corruption {
+                    file: PathBuf::new(),
+                    offset: 0,
+                    what: String::new(),
+                    sequences: None,
+                },
+            })
+        };
+        let (one, three) = (members(&[1], &[]), members(&[1, 2, 3], &[]));
+        assert_eq!(is_only_copy(one.clone(), None), Some(true));
+        assert_eq!(is_only_copy(three.clone(), None), Some(false));
+        assert_eq!(is_only_copy(one.clone(), Some(Some(three.clone()))), Some(false));
+        assert_eq!(is_only_copy(three.clone(), Some(Some(one.clone()))), Some(true));
+        let learner = members(&[1], &[2]);
+        assert_eq!(is_only_copy(one, Some(Some(learner))), Some(true), "a learner may still be empty");
+        assert_eq!(
+            is_only_copy(three, Some(None)),
+            Some(true),
+            "an unreadable membership counts as the only copy"
+        );
+        assert_eq!(is_only_copy(Bytes::new(), None), None);
+    }
+
+    #[test]
+    fn unreadable_shard_file_affects_only_that_shard() {
+        let is_confined = |name: &str| affects_single_shards(&Path::new("/data/log-000").join(name));
+        assert_eq!(["run-3-17", "checkpoint-12-5", "segment-2"].map(is_confined), [true; 3]);
+        assert!(!is_confined("manifest-1"));
+        let NodeFailure(text) = only_copy_failure(
+            0,
+            "/data/log-000/run-3-17 cannot be read: bad",
+            ShardNumber(3),
+            &ShardRing::plain(4),
+        );
+        for part in [
+            "/data/log-000/run-3-17",
+            "Only shard 3",
+            "keys with an",
+            "move the file away",
+            "all other shards",
+        ] {
+            assert!(text.contains(part), "{text}");
+        }
+    }
+}
