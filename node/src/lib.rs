@@ -29,21 +29,21 @@
 //! | `changes` | The change history, watches, and long polls on one key |
 //! | `query` | Serves queries: merges the shards' parts, and reads them by a scan or from an index |
 //! | `expiry` | The sweeper, which deletes expired keys and ends leases |
-//! | `writes` | Writes of several steps: patches, idempotency keys, divided batches and range deletes |
 //! | `unique` | Enforces unique indexes: checks writes, stores and sweeps claims, and verifies existing keys |
+//! | `writes` | The write pipeline, with patches, idempotency keys, the parts of batches, and range deletes |
 //! | `indexing` | Builds, cleans, drops and verifies secondary indexes |
 //! | `queues` | Claims, delays and orders the jobs of queues, and serves their receivers |
 //! | `cluster` | Bootstrap, gossip, the metadata service and status reports |
 //! | `transfer` | Executes splits and merges: copies a hash range, hands it over, and purges it |
 //! | `hash_tags` | A shard's part in turning on hash tags, and the sampling of large shards |
-//! | `quotas` | Measures the usage of storage quotas, records it in shard 0, and rejects writes |
+//! | `quotas` | Measures the usage of storage quotas, and records it in shard 0 |
 //! | `core` | Builds the components, and drives the replicas: step, tick and emit |
 //! | `requests` | Routes a request to its shard's leader |
 //! | `node` | Startup, messages from other cores, configuration reload and shutdown |
 //!
 //! [`parsers`] is outside this order: it exposes the decoders of disk and peer data to the fuzz tests.
 //!
-//! To follow a put, read the front ends' `native`, then `requests::router`, `requests::writes`, `replica`, `core::emit`
+//! To follow a put, read the front ends' `native`, then `requests::router`, `writes::pipeline`, `replica`, `core::emit`
 //! and `replica::applying`.
 
 mod changes;

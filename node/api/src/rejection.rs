@@ -109,7 +109,7 @@ pub fn lock_timeout(position: usize, key: &[u8], coordinator: Option<ShardNumber
         ),
         None => "older requests hold or await its lock".to_owned(),
     };
-    let message = format!("timed out waiting for key {}: {cause}; nothing was applied", shown(key));
+    let message = format!("timed out waiting for key {}: {cause}; this attempt was not applied", shown(key));
     let operation = u32::try_from(position).unwrap_or(u32::MAX);
     Failure { contended: true, operation, ..Failure::new(ErrorCode::DeadlineExceeded, message) }
 }
@@ -138,11 +138,11 @@ pub fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
         )),
         Outcome::SessionsFull => Failure::new(
             ErrorCode::ResourceExhausted,
-            "the shard has reached its limit of client sessions; nothing was applied",
+            "the shard has reached its limit of client sessions; this attempt was not applied",
         ),
         Outcome::SequenceOutOfWindow => Failure::invalid(format!(
             "this session has too many unacknowledged requests: sequence must be less than {SEQUENCE_WINDOW} \
-                 above lowest_unacknowledged; nothing was applied"
+                 above lowest_unacknowledged; this attempt was not applied"
         )),
         Outcome::OtherRequest => Failure::invalid(
             "the request id was already used for a different write: use a new id for each write; this write \
@@ -155,9 +155,9 @@ pub fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
                  request was not applied",
             )
         },
-        Outcome::Locked(_) | Outcome::LostRace | Outcome::Over | Outcome::NoRoom => {
-            Failure::overloaded("conflict with other transactions on the same keys; nothing was applied")
-        }
+        Outcome::Locked(_) | Outcome::LostRace | Outcome::Over | Outcome::NoRoom => Failure::overloaded(
+            "conflict with other transactions on the same keys; this attempt was not applied",
+        ),
         Outcome::NotOwner => Failure::not_owner(),
         Outcome::Prepared { .. } | Outcome::Finished | Outcome::Settled(_) | Outcome::Parts(_) => {
             Failure::new(ErrorCode::Internal, "unexpected outcome for this kind of request")

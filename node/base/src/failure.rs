@@ -87,7 +87,7 @@ impl Failure {
 
     /// The shard does not own, or does not own yet, a key or a slice of the request; nothing was applied.
     pub fn not_owner() -> Self {
-        let message = "the hash range is moving to another shard; nothing was applied: retry";
+        let message = "the hash range is moving to another shard; this attempt was not applied: retry";
         Self { retry_after_ms: 10, ..Self::new(ErrorCode::NotLeader, message) }
     }
 
@@ -120,7 +120,7 @@ impl Failure {
 
     /// The deadline passed before anything was proposed or read.
     pub fn deadline() -> Self {
-        Self::new(ErrorCode::DeadlineExceeded, "deadline exceeded; nothing was applied")
+        Self::new(ErrorCode::DeadlineExceeded, "deadline exceeded; this attempt was not applied")
     }
 
     /// Whether nothing was applied, and a retry may succeed once a leader is elected or the node is ready.
@@ -152,6 +152,12 @@ impl Failure {
             | ErrorCode::RangeMoved
             | ErrorCode::Internal => false,
         }
+    }
+
+    /// Whether the failure says nothing about other attempts of the same write. A node can report it without reaching
+    /// the shard's leader, so its message must not say that nothing was applied.
+    pub fn describes_only_attempt(&self) -> bool {
+        self.code.row().retryable && self.code != ErrorCode::ResourceExhausted
     }
 
     /// Whether the shard does not own the key. A retry succeeds once the shard map is up to date.

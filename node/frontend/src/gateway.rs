@@ -285,7 +285,7 @@ impl<R: Runtime> Gateway<R> {
         }
         if !deadline.left(self.runtime()).is_ok_and(|left| left > 2 * RETRY_INTERVAL) {
             return Err(Failure::unavailable(
-                "a hash range is moving to another shard; nothing was applied: retry",
+                "a hash range is moving to another shard; this attempt was not applied: retry",
             ));
         }
         self.runtime().sleep(RETRY_INTERVAL).await;

@@ -11,10 +11,12 @@
 //! | [`storage`] | Assigns shards to logs, opens the logs and restores their replicas |
 //! | [`replication`] | Group commit, checkpoints, snapshot transfer and replica membership |
 //! | [`repair`] | Scrubbing, divergence checks and the repair of corruption |
+//! | [`admission`] | The rules that a client's operations must pass to enter a log |
 
 #![allow(missing_docs, reason = "only the node uses it, so items whose names suffice have no comment")]
 #![allow(async_fn_in_trait, reason = "no future leaves its core, so none needs to be `Send`")]
 
+pub mod admission;
 pub mod context;
 pub mod peers;
 pub mod repair;

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use krita_engine::{LogError, ShardId, Store};
 use krita_net::MemoryBudget;
-use krita_node_api::access::Caller;
 use krita_node_base::audit::AuditEvent;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::TransactionId;
@@ -98,7 +97,7 @@ impl<R: Runtime> MetaGroup for Rc<Core<R>> {
     }
 
     async fn read_barrier(&self, deadline: Instant) -> Result<(), Failure> {
-        self.barrier(META_SHARD, deadline).await.map(drop)
+        self.replicas.barrier(META_SHARD, self.runtime.now(), deadline).await.map(drop)
     }
 
     fn record_attempt(&self, action: &'static str, shard: ShardNumber, error: Option<&str>) {
@@ -129,7 +128,7 @@ impl<R: Runtime> MetaGroup for Rc<Core<R>> {
 
 impl<R: Runtime> ShardRequests for Rc<Core<R>> {
     async fn send_request<M: RequestMessage>(&self, request: &M) -> Result<M::Reply, Failure> {
-        self.ask(&Caller::Node, request).await
+        self.router.ask(request).await
     }
 
     async fn advance_versions(

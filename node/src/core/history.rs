@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::access::Caller;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_base::failure::Failure;
 use krita_node_replica::context::Handles;
@@ -123,7 +122,7 @@ impl<R: Runtime> Host for HistoryHost<R> {
 
     async fn get(&self, key: Bytes) -> Result<v1::GetReply, Failure> {
         let core = self.cores.core()?;
-        let reply = core.ask(&Caller::Node, &v1::Get { key, ..Default::default() }).await?;
+        let reply = core.router.ask(&v1::Get { key, ..Default::default() }).await?;
         match reply.stale {
             true => Err(Failure::unavailable("no leader confirmed the read")),
             false => Ok(reply),

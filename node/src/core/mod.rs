@@ -30,8 +30,7 @@ use krita_node_frontend::http::HttpFrontEnd;
 use krita_node_meta::identity::Identity;
 use krita_node_replica::context::bundler::Bundler;
 use krita_node_replica::context::fan_out::LeaderCache;
-use krita_node_replica::context::leader_table::LeaderTable;
-use krita_node_replica::context::{Handles, LeaderHandle, LogClock, ReplicaSet};
+use krita_node_replica::context::{Handles, LogClock, ReplicaSet};
 use krita_node_replica::peers::Peers;
 use krita_node_replica::repair::Repair;
 use krita_node_replica::replica::source::Counters;
@@ -43,7 +42,9 @@ use krita_runtime::{Mesh, Runtime};
 use crate::changes::waiters::Waiters;
 use crate::core::cluster::ClusterServices;
 use crate::core::history::HistoryComponents;
+use crate::core::leader_links::LeaderLinks;
 use crate::core::queue_host::QueueHost;
+use crate::core::router::RouterHandle;
 use crate::core::shard_cores::ShardCores;
 use crate::core::transaction_host::TransactionHost;
 use crate::core::waiter_host::WaiterHost;
@@ -52,27 +53,28 @@ use crate::hash_tags::HashTags;
 use crate::indexing::Indexer;
 use crate::query::{Coordinator, NodeReader, QueryService};
 use crate::queues::Queues;
-use crate::quotas::Enforcer;
 use crate::snapshots::{CutService, SnapshotCoordinator};
 use crate::transaction::TransactionService;
 use crate::transaction::snapshot_views::ViewFinder;
 use crate::transfer::{TransferDriver, Transfers};
 use crate::unique::Unique;
+use crate::writes::Stages;
 use crate::writes::batch_parts::PartExecutor;
 use crate::writes::divided_batches::DividedBatches;
-use crate::writes::idempotency::IdempotencyRecords;
-use crate::writes::patch::Patcher;
+use crate::writes::pipeline::Pipeline;
 use crate::writes::range_delete::RangeDeleter;
 
 mod cluster;
 mod emit;
 pub(crate) mod history;
+pub(crate) mod leader_links;
 mod metadata;
 mod queue_host;
+pub(crate) mod router;
 pub(crate) mod shard_cores;
 mod step;
 mod tick;
-mod transaction_host;
+pub(crate) mod transaction_host;
 mod waiter_host;
 
 /// The handles and components of one core.
@@ -82,7 +84,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) lifecycle: Rc<Lifecycle>,
     pub(crate) replicas: Rc<ReplicaSet<R>>,
     pub(crate) clock: Rc<LogClock<R>>,
-    pub(crate) leader: LeaderHandle<R>,
+    pub(crate) router: Rc<RouterHandle<R>>,
     pub(crate) mesh: Rc<CoreMesh<R>>,
     pub(crate) meta: Rc<MetaView>,
     pub(crate) running: Rc<RunningConfig>,
@@ -93,7 +95,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) bundler: Rc<Bundler<R, ShardCores<R>>>,
     /// Where the requests of a fan-out go first.
     pub(crate) shard_leaders: LeaderCache,
-    pub(crate) leader_table: LeaderTable,
+    pub(crate) leader_links: Rc<LeaderLinks<R>>,
     pub(crate) node_reader: NodeReader<R, ShardCores<R>>,
     pub(crate) query_coordinator: Coordinator<R, ShardCores<R>>,
     pub(crate) query_service: Rc<QueryService<R>>,
@@ -102,11 +104,10 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) range_deleter: RangeDeleter<R>,
     pub(crate) sweeper: Rc<Sweeper<R>>,
     pub(crate) queues: Queues<R, QueueHost<R>>,
-    pub(crate) quotas: Enforcer<R>,
-    pub(crate) patcher: Rc<Patcher<R>>,
-    pub(crate) idempotency: Rc<IdempotencyRecords<R>>,
+    pub(crate) stages: Rc<Stages<R>>,
+    pub(crate) pipeline: Rc<Pipeline<R, TransactionHost<R>>>,
     pub(crate) divided_batches: DividedBatches<R>,
-    pub(crate) part_executor: PartExecutor<R>,
+    pub(crate) part_executor: Rc<PartExecutor<R, TransactionHost<R>>>,
     pub(crate) view_finder: ViewFinder<R>,
     pub(crate) indexer: Rc<Indexer<R>>,
     pub(crate) unique: Unique<R>,
@@ -201,18 +202,20 @@ impl<R: Runtime> Core<R> {
             clock: &clock,
             counters: &counters,
         };
-        let leader = LeaderHandle::new(&handles);
+        let router = RouterHandle::new(runtime.clone(), executor.clone());
         let replication = Replication::new(&handles, opener.clone());
         let repair = Repair::new(&handles, &replication.suspects);
         let sweeper = Rc::new(Sweeper::new(&handles));
-        let patcher = Rc::new(Patcher::new(&handles));
-        let idempotency = Rc::new(IdempotencyRecords::new(&handles, replication.disk_space.clone()));
-        let divided_batches = DividedBatches::new(&handles, idempotency.clone());
-        let part_executor = PartExecutor::new(&handles, memory.clone(), patcher.clone(), idempotency.clone());
-        let quotas = Enforcer::new(&handles);
+        let leader_links = LeaderLinks::new(&handles, replication.node_removal.clone());
+        let stages = Stages::new(&handles, replication.disk_space.clone());
+        let host = TransactionHost::new(&handles, stages.clone(), router.clone(), leader_links.clone());
+        let transactions = TransactionService::new(host);
+        let unique = Unique::new(&handles, replication.disk_space.clone());
+        let pipeline = Pipeline::new(&handles, stages.clone(), &transactions, unique.checker.clone());
+        let part_executor = PartExecutor::new(&handles, memory.clone(), stages.clone(), pipeline.clone());
+        let divided_batches = DividedBatches::new(&handles, stages.clone());
         let view_finder = ViewFinder::new(&handles);
         let indexer = Rc::new(Indexer::new(&handles, replication.disk_space.clone()));
-        let unique = Unique::new(&handles, patcher.clone(), replication.disk_space.clone());
         let transfers = Rc::new(Transfers::new(&handles, replication.disk_space.clone()));
         let transfer_driver = Rc::new(TransferDriver::new(&handles));
         let hash_tags = Rc::new(HashTags::new(&handles));
@@ -221,7 +224,8 @@ impl<R: Runtime> Core<R> {
         let query_service = Rc::new(QueryService::new(&handles));
         let (coordinator, shard_cores) =
             (Coordinator::prepare(&handles, memory.clone()), ShardCores::prepare(&handles));
-        let queues = Queues::<R, QueueHost<R>>::prepare(&handles, replication.disk_space.clone());
+        let queue_host = QueueHost { replicas: replicas.clone(), router: router.clone() };
+        let queues = Queues::new(&handles, stages.admission.clone(), queue_host);
         let cut_service = Rc::new(CutService::new(&handles));
         let (snapshot_coordinator, snapshot_host) =
             (SnapshotCoordinator::prepare(&handles), ShardCores::prepare(&handles));
@@ -229,45 +233,34 @@ impl<R: Runtime> Core<R> {
             shard_cores: shard_cores(core.clone()),
             bundler: Rc::new(Bundler::new(runtime.clone(), shard_cores(core.clone()))),
             shard_leaders: LeaderCache::default(),
-            leader_table: LeaderTable::default(),
+            leader_links,
             node_reader: NodeReader::new(runtime.clone(), shard_cores(core.clone()), memory.clone()),
             query_coordinator: coordinator(shard_cores(core.clone())),
             query_service,
             snapshot_coordinator: snapshot_coordinator(snapshot_host(core.clone())),
             cut_service,
             range_deleter: RangeDeleter::new(runtime.clone(), metrics.clone()),
-            queues: queues(QueueHost(core.clone())),
+            queues,
             history: history(core.clone()),
-            transactions: TransactionService::new(TransactionHost {
-                runtime: runtime.clone(),
-                lifecycle: lifecycle.clone(),
-                replicas: replicas.clone(),
-                clock: clock.clone(),
-                meta: meta.clone(),
-                metrics: metrics.clone(),
-                running: running.clone(),
-                leader: leader.clone(),
-                core: core.clone(),
-            }),
+            transactions,
             waiters: Waiters::new(WaiterHost {
                 runtime: runtime.clone(),
                 replicas: replicas.clone(),
                 clock: clock.clone(),
                 meta: meta.clone(),
                 metrics: metrics.clone(),
-                core: core.clone(),
+                router: router.clone(),
             }),
             replicas,
             clock,
-            leader,
+            router,
             mesh,
             meta,
             replication,
             repair,
             sweeper,
-            quotas,
-            patcher,
-            idempotency,
+            stages,
+            pipeline,
             divided_batches,
             part_executor,
             view_finder,

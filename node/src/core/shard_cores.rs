@@ -86,7 +86,7 @@ impl<R: Runtime> ShardCores<R> {
     ) -> Result<Q::Reply, Failure> {
         if self.is_local(node) {
             let (core, to) = (self.core()?, CoreId(self.core_of(node, shard)));
-            return core.ask_core(to, local(Box::new(request)), limit).await;
+            return core.router.ask_core(to, local(Box::new(request)), limit).await;
         }
         let reply = self.unless_silent(node, self.peers.request(node, shard, &request, limit)).await;
         reply.map_err(|error| failure_of(node, error))

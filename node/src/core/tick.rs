@@ -38,7 +38,7 @@ impl<R: Runtime> Core<R> {
             }
             if is_expire_due {
                 self.share_leaders();
-                self.idempotency.tick(now);
+                self.stages.records.tick(now);
                 self.transfers.tick(&self);
                 self.transfer_driver.tick(&self);
                 self.hash_tags.tick();
@@ -133,7 +133,7 @@ impl<R: Runtime> Core<R> {
             let live = serving.replicas.values().filter(|replica| !replica.lifecycle().is_removing());
             live.map(|replica| (replica.shard(), replica.group().leader_node()))
         };
-        if let Some(row) = self.leader_table.update_own(self.runtime.core(), leaders) {
+        if let Some(row) = self.leader_links.table.update_own(self.runtime.core(), leaders) {
             self.mesh.broadcast(|| CoreMessage::Leaders(row.clone()));
         }
     }

@@ -1,29 +1,30 @@
 //! Connects the transaction components to this core's replicas and its request router.
 
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_channel::oneshot;
 use krita_engine::StateNow;
-use krita_node_api::access::Caller;
 use krita_node_api::context::{Lifecycle, MetaView, RunningConfig};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::request::transaction::{ScannedRange, Transaction};
-use krita_node_api::request::{ClientRequest, KeyOperation, KeyOperationExt as _, ShardRequest, Write};
+use krita_node_api::request::{ClientRequest, KeyOperation, KeyOperationExt as _, ShardRequest};
 use krita_node_base::budget::Share;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
+use krita_node_frontend::executor::decode_failure;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::expiry::Queue;
 use krita_node_machine::{Machine, Outcome, command};
 use krita_node_meta::ShardNumber;
-use krita_node_replica::context::{LeaderHandle, LogClock, ReplicaSet};
+use krita_node_replica::admission::{Operations, Origin};
+use krita_node_replica::context::{Handles, LeaderHandle, LogClock, ReplicaSet};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::expiry::Basis;
 use krita_node_replica::replica::pages::range_digest;
-use krita_node_replica::replica::reads::{AsOf, PendingRead, Read};
+use krita_node_replica::replica::proposer::Admitted;
+use krita_node_replica::replica::reads::AsOf;
 use krita_node_replica::replica::transfer::NewLocks;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
@@ -32,9 +33,12 @@ use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
-use crate::core::Core;
-use crate::requests::ask::decode_failure;
-use crate::transaction::{Host, Proposal, Shard, part_moved};
+use crate::core::leader_links::LeaderLinks;
+use crate::core::router::RouterHandle;
+use crate::transaction::{Host, Proposal, Shard, part_moved, shard_left};
+use crate::writes::Stages;
+use crate::writes::conditions::{self, Mismatch};
+use crate::writes::deduplicator::Registration;
 
 /// The timeout of a request that sets none. The transaction components always set one.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
@@ -42,21 +46,39 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
 /// The [`Host`] of a real core. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct TransactionHost<R: Runtime> {
-    pub(super) runtime: R,
-    pub(super) lifecycle: Rc<Lifecycle>,
-    pub(super) replicas: Rc<ReplicaSet<R>>,
-    pub(super) clock: Rc<LogClock<R>>,
-    pub(super) leader: LeaderHandle<R>,
-    pub(super) meta: Rc<MetaView>,
-    pub(super) metrics: Rc<CoreMetrics>,
-    pub(super) running: Rc<RunningConfig>,
-    /// Weak, because the core owns the components that hold this.
-    pub(super) core: Weak<Core<R>>,
+    runtime: R,
+    lifecycle: Rc<Lifecycle>,
+    replicas: Rc<ReplicaSet<R>>,
+    clock: Rc<LogClock<R>>,
+    leader: LeaderHandle<R>,
+    meta: Rc<MetaView>,
+    metrics: Rc<CoreMetrics>,
+    running: Rc<RunningConfig>,
+    stages: Rc<Stages<R>>,
+    router: Rc<RouterHandle<R>>,
+    links: Rc<LeaderLinks<R>>,
 }
 
 impl<R: Runtime> TransactionHost<R> {
-    fn core(&self) -> Result<Rc<Core<R>>, Failure> {
-        self.core.upgrade().ok_or_else(|| Failure::not_ready("the node is shutting down"))
+    pub(crate) fn new(
+        handles: &Handles<'_, R>,
+        stages: Rc<Stages<R>>,
+        router: Rc<RouterHandle<R>>,
+        links: Rc<LeaderLinks<R>>,
+    ) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            lifecycle: handles.lifecycle.clone(),
+            replicas: handles.replicas.clone(),
+            clock: handles.clock.clone(),
+            leader: LeaderHandle::new(handles),
+            meta: handles.meta.clone(),
+            metrics: handles.metrics.clone(),
+            running: handles.running.clone(),
+            stages,
+            router,
+            links,
+        }
     }
 
     /// Decodes a request, lets `adjust` change it, and routes it.
@@ -70,7 +92,7 @@ impl<R: Runtime> TransactionHost<R> {
         let request = self.replicas.decode(kind, &body, false, TIMEOUT_DEFAULT);
         let mut request = adjust(request.expect("transactions send only requests for shards")?);
         request.set_tenant(tenant);
-        match self.core()?.answer_to(request).await? {
+        match self.router.answer_to(request).await? {
             (FrameKind::Error, body) => Err(decode_failure(&body)),
             (_, body) => Ok(body),
         }
@@ -86,13 +108,14 @@ impl<R: Runtime> TransactionHost<R> {
 
 impl<R: Runtime> Host for TransactionHost<R> {
     type Runtime = R;
+    type Registration = Option<Registration>;
 
     fn runtime(&self) -> &R {
         &self.runtime
     }
 
     fn try_reserve_patched(&self, bytes: usize) -> Option<Share> {
-        self.core.upgrade()?.patcher.try_reserve(bytes)
+        self.stages.patcher.try_reserve(bytes)
     }
 
     fn snapshot_ttl(&self) -> Duration {
@@ -152,75 +175,76 @@ impl<R: Runtime> Host for TransactionHost<R> {
     }
 
     async fn await_proposals(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure> {
-        let (sender, applied) = oneshot::channel();
-        let read = PendingRead { read: Read::Barrier(sender), deadline };
-        self.replicas.with_replica(shard, |replica| replica.read_after_proposals(read));
-        applied.await.unwrap_or_else(|_| Err(Failure::unavailable("the shard was closed"))).map(drop)
+        self.replicas.await_proposals(shard, deadline).await
     }
 
-    fn check_disk_space<'a>(
+    fn register(&self, shard: ShardNumber, transaction: &Transaction) -> Option<Registration> {
+        self.stages.deduplicator.register(shard, transaction.request.identity())
+    }
+
+    async fn outcome(
         &self,
         shard: ShardNumber,
-        operations: impl Iterator<Item = &'a KeyOperation>,
-    ) -> Result<(), Failure> {
-        let core = self.core()?;
-        let refusal = self
-            .replicas
-            .inspect(shard, |replica| core.replication.disk_space.rejection(replica, operations));
-        refusal.flatten().map_or(Ok(()), Err)
-    }
-
-    fn check_quotas(&self, transaction: &Transaction, arrived: Instant) -> Result<(), Failure> {
-        self.core()?.quotas.check_since(arrived, transaction.quota_operations())
-    }
-
-    async fn earlier_outcome(
-        &self,
-        shard: ShardNumber,
-        request: ClientRequest,
-        anchor: u64,
-        deadline: Instant,
+        transaction: &Transaction,
     ) -> Result<Option<Outcome>, Failure> {
-        self.barrier(shard, deadline).await?;
-        self.await_proposals(shard, deadline).await?;
-        let outcome = match request.receipt {
-            Some(receipt) => self.core()?.idempotency.outcome(shard, &receipt, anchor).await?,
-            None => {
-                self.replicas.inspect(shard, |replica| replica.state().remembered(anchor, request)).flatten()
-            }
-        };
-        // Outcomes move with their hash range.
-        let owns = self.replicas.inspect(shard, |replica| replica.source().owned.owns(HashRange::at(anchor)));
-        if outcome.is_some() || owns == Some(true) { Ok(outcome) } else { Err(Failure::not_owner()) }
+        self.stages.deduplicator.outcome(shard, transaction.request, transaction.position).await
+    }
+
+    async fn refuse(
+        &self,
+        shard: ShardNumber,
+        transaction: &Transaction,
+        failure: Failure,
+        deadline: Instant,
+    ) -> Result<Outcome, Failure> {
+        self.stages
+            .deduplicator
+            .refuse(shard, transaction.request, transaction.position, failure, deadline)
+            .await
+    }
+
+    fn check<'a>(
+        &self,
+        shard: ShardNumber,
+        origin: Origin<'_>,
+        operations: impl Operations<'a>,
+    ) -> Result<(), Failure> {
+        let check = |replica: &Replica<R>| self.stages.admission.check(replica, origin, operations);
+        self.replicas.inspect(shard, check).ok_or_else(shard_left)?
+    }
+
+    fn admit(
+        &self,
+        shard: ShardNumber,
+        origin: Origin<'_>,
+        operations: &[KeyOperation],
+    ) -> Result<Admitted, Failure> {
+        let admit = |replica: &Replica<R>| self.stages.admission.admit(replica, origin, operations.iter());
+        self.replicas.inspect(shard, admit).ok_or_else(shard_left)?
     }
 
     async fn barrier(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure> {
-        self.core()?.barrier(shard, deadline).await.map(drop)
+        self.replicas.barrier(shard, self.runtime.now(), deadline).await.map(drop)
     }
 
     async fn resolve_conditions(
         &self,
         shard: ShardNumber,
-        operations: Vec<KeyOperation>,
+        mut operations: Vec<KeyOperation>,
         deadline: Instant,
     ) -> Result<Vec<KeyOperation>, Failure> {
         if !operations.iter().any(KeyOperation::has_value_condition) {
             return Ok(operations);
         }
-        let core = self.core()?;
-        let as_of = core.barrier(shard, deadline).await?;
-        // A failed condition is reported without a log entry, so the shard must own the keys throughout the read.
-        self.check_owns_keys(shard, &operations)?;
-        let mut write = Write {
-            operations,
-            request_id: v1::RequestId::default(),
-            is_batch: true,
-            transaction: 0,
-            receipt: None,
-        };
-        let resolved = core.resolve(shard, as_of, &mut write, deadline).await;
-        self.check_owns_keys(shard, &write.operations)?;
-        resolved.map(|_| write.operations)
+        // The coordinator records a failed condition. Each read checks that the shard owns its key.
+        match conditions::resolve(&self.replicas, shard, &mut operations, Mismatch::Fail, deadline).await {
+            Err(failure)
+                if failure.is_redirect() && self.inspect(shard, |it| it.is_leader()) == Some(true) =>
+            {
+                Err(part_moved())
+            }
+            resolved => self.check_owns_keys(shard, &operations).and(resolved).map(|()| operations),
+        }
     }
 
     async fn digest_ranges(
@@ -260,9 +284,10 @@ impl<R: Runtime> Host for TransactionHost<R> {
     }
 
     async fn send_step(&self, shard: ShardNumber, body: Bytes, timeout: Duration) -> Result<Bytes, Failure> {
-        let core = self.core()?;
-        match core.remote_leader(shard) {
-            Some(node) => core.send_to_leader(node, shard, FrameKind::TransactionStep, &body, timeout).await,
+        match self.links.remote_leader(shard) {
+            Some(node) => {
+                self.links.send_to_leader(node, shard, FrameKind::TransactionStep, &body, timeout).await
+            }
             // Boxed, so that it does not enlarge the future of the common case.
             None => Box::pin(self.send(FrameKind::TransactionStep, body, Tenant::default())).await,
         }
@@ -278,11 +303,11 @@ impl<R: Runtime> Host for TransactionHost<R> {
     }
 
     async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure> {
-        self.core()?.ask(&Caller::Node, batch).await
+        self.router.ask(batch).await
     }
 
     async fn query(&self, query: &v1::Query) -> Result<v1::QueryReply, Failure> {
-        self.core()?.ask(&Caller::Node, query).await
+        self.router.ask(query).await
     }
 }
 

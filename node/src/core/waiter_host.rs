@@ -1,6 +1,6 @@
 //! Connects the waiters to this core's replicas and its request router.
 
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use krita_proto::v1;
 use krita_runtime::{Notify, Runtime};
 
 use crate::changes::waiters::Host;
-use crate::core::Core;
+use crate::core::router::RouterHandle;
 
 /// The [`Host`] of a real core.
 #[derive(Clone)]
@@ -28,8 +28,7 @@ pub(crate) struct WaiterHost<R: Runtime> {
     pub(super) clock: Rc<LogClock<R>>,
     pub(super) meta: Rc<MetaView>,
     pub(super) metrics: Rc<CoreMetrics>,
-    /// Weak, because the core owns the components that hold this.
-    pub(super) core: Weak<Core<R>>,
+    pub(super) router: Rc<RouterHandle<R>>,
 }
 
 impl<R: Runtime> Host for WaiterHost<R> {
@@ -62,10 +61,7 @@ impl<R: Runtime> Host for WaiterHost<R> {
     }
 
     fn dispatch(&self, request: ShardRequest, responder: Responder) {
-        match self.core.upgrade() {
-            Some(core) => core.dispatch(request, responder),
-            None => responder.fail(&Failure::not_ready("the node is shutting down")),
-        }
+        self.router.send(request, responder);
     }
 
     fn subscribe(&self, shard: ShardNumber, key: &Bytes, wake: &Notify) -> Option<Subscription> {

@@ -26,6 +26,7 @@ fn advice(kind: ErrorKind) -> &'static str {
 impl<R: Runtime> Core<R> {
     /// Starts the tasks that run until the core ends.
     pub(super) async fn start(self: &Rc<Self>) -> Result<(), NodeFailure> {
+        self.router.connect(self);
         let config = self.node.config();
         let address = config.bind_address;
         let listener = self.runtime.listen(address).await.map_err(|error| {
@@ -83,7 +84,7 @@ impl<R: Runtime> Core<R> {
             CoreMessage::Batch(batch) => {
                 batch.into_iter().for_each(|message| self.on_core_message(front_ends, message));
             }
-            CoreMessage::Leaders(row) => self.leader_table.learn(row),
+            CoreMessage::Leaders(row) => self.leader_links.table.learn(row),
             CoreMessage::Raft { node_number, messages } => self.step_messages(node_number, messages),
             CoreMessage::Promise { node_number, promise } => {
                 self.peers.set_promise(node_number, promise);

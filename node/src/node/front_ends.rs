@@ -17,7 +17,7 @@ use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::core::Core;
-use crate::requests::ask::CoreBackend;
+use crate::requests::backend::CoreBackend;
 
 /// The file descriptors that one core needs regardless of its data: for its io_uring rings, its manifests, and the
 /// files being written.

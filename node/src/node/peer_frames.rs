@@ -17,7 +17,7 @@ use krita_proto::v1::node_order::Order;
 use krita_runtime::{CoreId, Runtime};
 
 use crate::core::Core;
-use crate::requests::ask::CoreBackend;
+use crate::requests::backend::CoreBackend;
 use crate::requests::queries;
 use crate::requests::router::MeshSink;
 

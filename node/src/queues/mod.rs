@@ -21,8 +21,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use krita_node_base::failure::Failure;
+use krita_node_replica::admission::Admission;
 use krita_node_replica::context::Handles;
-use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 use krita_proto::frame::RequestMessage;
 use krita_proto::sharding::ShardRing;
 use krita_runtime::Runtime;
@@ -60,17 +60,9 @@ pub(crate) struct Queues<R: Runtime, Q> {
 }
 
 impl<R: Runtime, Q: Requests> Queues<R, Q> {
-    /// Returns a function that builds the components once their requests can be routed.
-    pub(crate) fn prepare(
-        handles: &Handles<'_, R>,
-        disk_space: Rc<DiskSpaceMonitor<R>>,
-    ) -> impl FnOnce(Q) -> Self + use<R, Q> {
-        let (runtime, clock) = (handles.runtime.clone(), handles.clock.clone());
-        let service = QueueService::prepare(handles, disk_space);
-        move |requests| {
-            let admin = Rc::new(Administrator::new(runtime.clone(), clock, requests));
-            let receivers = Rc::new(Receivers::new(runtime, admin.clone()));
-            Self { receivers, service: Rc::new(service(admin.clone())), admin }
-        }
+    pub(crate) fn new(handles: &Handles<'_, R>, admission: Rc<Admission<R>>, requests: Q) -> Self {
+        let admin = Rc::new(Administrator::new(handles.runtime.clone(), handles.clock.clone(), requests));
+        let receivers = Rc::new(Receivers::new(handles.runtime.clone(), admin.clone()));
+        Self { receivers, service: Rc::new(QueueService::new(handles, admission, admin.clone())), admin }
     }
 }

@@ -13,11 +13,11 @@ use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::metrics::queues::Backlog;
 use krita_node_api::queue::layout::{self, Area, Layout, REGISTRY, with_prefix};
 use krita_node_base::failure::Failure;
+use krita_node_replica::admission::Admission;
 use krita_node_replica::context::leader_handle::deposed;
 use krita_node_replica::context::{Handles, LeaderHandle, LogClock, ReplicaSet};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::queues::KeyChange;
-use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -51,7 +51,7 @@ pub(crate) struct QueueService<R: Runtime, Q> {
     clock: Rc<LogClock<R>>,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
-    disk_space: Rc<DiskSpaceMonitor<R>>,
+    admission: Rc<Admission<R>>,
     admin: Rc<Administrator<R, Q>>,
     shards: RefCell<BTreeMap<ShardNumber, Rc<LedShard<R>>>>,
     workers: Rc<Cell<usize>>,
@@ -85,23 +85,20 @@ impl<R: Runtime> Drop for Subscriber<R> {
 }
 
 impl<R: Runtime, Q: Requests> QueueService<R, Q> {
-    /// Returns a function that builds the service once the administrator exists.
-    pub(super) fn prepare(
+    pub(super) fn new(
         handles: &Handles<'_, R>,
-        disk_space: Rc<DiskSpaceMonitor<R>>,
-    ) -> impl FnOnce(Rc<Administrator<R, Q>>) -> Self + use<R, Q> {
-        let (runtime, replicas, leader) =
-            (handles.runtime.clone(), handles.replicas.clone(), LeaderHandle::new(handles));
-        let (clock, meta, metrics) = (handles.clock.clone(), handles.meta.clone(), handles.metrics.clone());
-        move |admin| Self {
-            next_tick: Cell::new(runtime.now()),
-            runtime,
-            replicas,
-            leader,
-            clock,
-            meta,
-            metrics,
-            disk_space,
+        admission: Rc<Admission<R>>,
+        admin: Rc<Administrator<R, Q>>,
+    ) -> Self {
+        Self {
+            next_tick: Cell::new(handles.runtime.now()),
+            runtime: handles.runtime.clone(),
+            replicas: handles.replicas.clone(),
+            leader: LeaderHandle::new(handles),
+            clock: handles.clock.clone(),
+            meta: handles.meta.clone(),
+            metrics: handles.metrics.clone(),
+            admission,
             admin,
             shards: RefCell::default(),
             workers: Rc::default(),
@@ -206,7 +203,7 @@ impl<R: Runtime, Q: Requests> QueueService<R, Q> {
             let leadership = Rc::new(Leadership {
                 term: self.leader.term_of(replica),
                 source: replica.source().clone(),
-                disk_space: self.disk_space.clone(),
+                admission: self.admission.clone(),
                 has_ended: Cell::new(false),
             });
             let shard = Rc::new(LedShard { leadership, range, mailboxes: RefCell::default() });

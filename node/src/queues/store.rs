@@ -16,11 +16,10 @@ use krita_node_api::request::KeyOperation;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{KeyRange, Step};
+use krita_node_replica::admission::{Admission, Origin};
 use krita_node_replica::context::leader_handle::{LeaderTerm, deposed};
-use krita_node_replica::replica::proposer::command_operation;
 use krita_node_replica::replica::reads::{self, AsOf, PendingRead, Read};
 use krita_node_replica::replica::source::ReadSource;
-use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 use krita_proto::keys::successor;
 use krita_proto::queue::{ERROR_BYTES_MAX, JOB_BYTES_MAX, LABEL_BYTES_MAX, check_id};
 use krita_proto::v1;
@@ -37,7 +36,7 @@ pub(super) const CACHED_BYTES_MAX: usize = 1024;
 pub(super) struct Leadership<R: Runtime> {
     pub(super) term: LeaderTerm<R>,
     pub(super) source: Rc<ReadSource<R>>,
-    pub(super) disk_space: Rc<DiskSpaceMonitor<R>>,
+    pub(super) admission: Rc<Admission<R>>,
     pub(super) has_ended: Cell<bool>,
 }
 
@@ -92,8 +91,8 @@ impl<R: Runtime> Store<R> {
 
     /// The error with which the shard rejects values, if its disks are full.
     pub(super) fn lack_of_space(&self) -> Option<Failure> {
-        let Leadership { term, disk_space, .. } = &*self.leadership;
-        term.inspect(|replica| disk_space.rejection_of_values(replica)).ok().flatten()
+        let Leadership { term, admission, .. } = &*self.leadership;
+        term.inspect(|replica| admission.disk_space().rejection_of_values(replica)).ok().flatten()
     }
 
     /// Waits until everything that was proposed is applied, including a step whose outcome was unknown.
@@ -140,8 +139,11 @@ impl<R: Runtime> Store<R> {
     /// Applies the operations atomically, and returns their version.
     pub(super) async fn commit(&self, operations: Vec<KeyOperation>) -> Result<u64, Failure> {
         self.clocks()?;
-        let operations = operations.into_iter().filter_map(command_operation).collect();
-        match self.leadership.term.commit(Step::Queue, operations, self.commit_deadline()).await {
+        let Leadership { term, admission, .. } = &*self.leadership;
+        let operations = term
+            .inspect(|replica| admission.admit(replica, Origin::QueueWorker, operations.iter()))??
+            .convert(operations);
+        match term.commit(Step::Queue, operations, self.commit_deadline()).await {
             Ok(Outcome::Applied(results)) => {
                 Ok(results.iter().map(|result| result.version).max().unwrap_or(0))
             }

@@ -19,8 +19,9 @@ use krita_node_machine::command::patch::PatchStep;
 use krita_node_machine::command::step::Step;
 use krita_node_meta::MetaState;
 use krita_node_meta::testing::raise_feature;
+use krita_node_replica::admission::Admission;
 use krita_node_replica::context::LeaderHandle;
-use krita_node_replica::replica::proposer::command_operation;
+use krita_node_replica::context::testing::ADMITTED;
 use krita_node_replica::replica::reads::Read;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, RequestMessage};
@@ -69,16 +70,12 @@ impl Requests for Router {
                 get.result::<v1::GetReply>().await.map_err(Failure::from_wire)?.encode_to_vec()
             }
             ShardOperation::Transact(transaction) => {
-                let operations =
-                    transaction.operations.iter().filter_map(|(_, it)| command_operation(it.clone()));
+                let operations = ADMITTED.convert(transaction.operations.iter().map(|(_, it)| it.clone()));
                 // A step, because a plain write cannot have checks.
                 let (step, id) = (Step::Patch(PatchStep::Apply(Vec::new())), ClientRequest::default());
                 let leader = LeaderHandle::new(&self.shard.context.handles());
-                let outcome = leader
-                    .propose(SHARD, id, operations.collect(), step, deadline)
-                    .unwrap()
-                    .await
-                    .unwrap()?;
+                let outcome =
+                    leader.propose(SHARD, id, operations, step, deadline).unwrap().await.unwrap()?;
                 if !matches!(outcome, Outcome::Applied(_)) {
                     let failure = refusal_of(&outcome, 0);
                     let operation = transaction.operations[failure.operation as usize].0 as u32;
@@ -146,7 +143,8 @@ impl Test {
     fn new(shard: Rc<Fixture>) -> Self {
         let service = Rc::new(RefCell::new(Weak::new()));
         let router = Router { shard: shard.clone(), service: service.clone() };
-        let queues = Queues::<_, Router>::prepare(&shard.context.handles(), shard.disk_space())(router);
+        let admission = Admission::new(&shard.context.handles(), shard.replication.disk_space.clone());
+        let queues = Queues::new(&shard.context.handles(), admission.into(), router);
         service.replace(Rc::downgrade(&queues.service));
         queues.service.tick(shard.context.runtime.now());
         Self { shard, queues }

@@ -1,28 +1,22 @@
-//! Tests the meter and the enforcer on one real replica.
+//! Tests the meter on one real replica.
 
-use std::pin::pin;
-use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::context::testing::Responses;
-use krita_node_api::request::{ClientRequest, KeyOperation, Write};
-use krita_node_machine::command::step::{Decision, Step, TransactionId};
+use krita_node_api::request::ClientRequest;
+use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{Action, Condition, Operation};
 use krita_node_meta::{QuotaCommand, Quotas};
 use krita_node_replica::context::LeaderHandle;
 use krita_node_replica::context::testing::{self, TestContext};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replication::Replication;
-use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
-use krita_proto::v1;
+use krita_runtime::Clock as _;
 use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, timeout};
 
+use crate::quotas::Meter;
 use crate::quotas::meter::KEYS_PER_PASS;
-use crate::quotas::{Enforcer, Meter};
 
 const SHARD: ShardNumber = ShardNumber(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -71,13 +65,6 @@ impl Fixture {
         let (leader, now) = (LeaderHandle::new(&self.context.handles()), self.context.runtime.now());
         let outcome = leader.propose(SHARD, ClientRequest::default(), operations, step, now + 10 * SECOND);
         outcome.unwrap().await.unwrap().unwrap();
-    }
-
-    /// Gives the core the metadata of a cluster with a quota on `a/`.
-    fn set_limit(&self, limit_bytes: u64) {
-        let mut state = self.context.meta.state().as_deref().unwrap().clone();
-        state.quotas.apply(1, &QuotaCommand::Set { prefix: "a/".into(), limit_bytes }).unwrap();
-        self.context.meta.set(Arc::new(state));
     }
 
     async fn pass(&self) -> usize {
@@ -133,62 +120,5 @@ fn writes_that_overflow_the_window_count_as_growth_and_cause_a_scan() {
         assert!(bytes.is_none() && unrecorded > 0);
         test.pass().await;
         assert_eq!(test.report(1), (Some(4_800_000), 4_800_000 - unrecorded));
-    });
-}
-
-fn put(key: impl Into<Bytes>, sequence: u64) -> Write {
-    Write {
-        operations: vec![KeyOperation { key: key.into(), condition: None, action: Action::Put("v".into()) }],
-        request_id: v1::RequestId { session: 7, sequence, ..Default::default() },
-        is_batch: false,
-        transaction: 0,
-        receipt: None,
-    }
-}
-
-#[test]
-fn write_that_waits_through_a_rejection_fails_although_the_quota_has_space_again() {
-    run(async |test| {
-        let enforcer = Enforcer::new(&test.context.handles());
-        let waiting = enforcer.checking(async |_: &mut Write| Ok(()));
-        assert!(waiting(&mut put("a/1", 1)).await.is_ok());
-        test.set_limit(0);
-        assert!(enforcer.check(put("a/1", 1).operations.iter()).is_err());
-        test.set_limit(100);
-        test.context.runtime.sleep(SECOND).await;
-        assert_eq!(waiting(&mut put("a/1", 1)).await.unwrap_err().code, ErrorCode::QuotaExceeded);
-        assert!(waiting(&mut put("b/1", 2)).await.is_ok());
-        let later = enforcer.checking(async |_: &mut Write| Ok(()));
-        assert!(later(&mut put("a/1", 1)).await.is_ok());
-    });
-}
-
-#[test]
-fn rejection_waits_for_a_copy_that_a_lock_has_blocked() {
-    run(async |test| {
-        let (handles, runtime) = (test.context.handles(), &test.context.runtime);
-        let (enforcer, key) = (Enforcer::new(&handles), test.keys("a/", 10, 1).remove(0));
-        let transaction = TransactionId {
-            number: 1,
-            deadline_ms: test.context.clock.now_ms() + 60_000,
-            coordinator: ShardNumber(2),
-            ..TransactionId::default()
-        };
-        test.step(vec![Operation::check(key.clone(), 0)], Step::Prepare(transaction)).await;
-        let (mut write, responses) = (put(key.clone(), 1), Rc::new(Responses::default()));
-        write.request_id.register_until_ms = test.context.clock.now_ms() + 20_000;
-        let deadline = runtime.now() + 10 * SECOND;
-        LeaderHandle::new(&handles).with_stamp(SHARD, |replica, stamp| {
-            replica.proposer().propose(stamp, write.clone(), deadline, responses.responder())
-        });
-        let mut awaiting = pin!(enforcer.await_copies(SHARD, &write, deadline));
-        assert!(timeout(runtime, SECOND, &mut awaiting).await.is_err());
-        assert!(enforcer.await_copies(SHARD, &put(key, 2), deadline).await.is_ok());
-        let impatient = enforcer.await_copies(SHARD, &write, runtime.now() + SECOND).await;
-        assert_eq!(impatient.unwrap_err().code, ErrorCode::UnknownOutcome);
-
-        test.step(Vec::new(), Step::Finish { transaction, decision: Decision::Abort }).await;
-        awaiting.await.unwrap();
-        assert!(responses.take::<v1::WriteReply>().is_some());
     });
 }

@@ -9,6 +9,7 @@ use krita_node_api::metrics;
 use krita_node_api::request::ShardRequest;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
+use krita_node_frontend::executor::decode_failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardNumber;
@@ -16,7 +17,6 @@ use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::core::Core;
-use crate::requests::ask::decode_failure;
 
 /// The pause between attempts to reach a leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(25);
@@ -58,11 +58,12 @@ impl<R: Runtime> Core<R> {
         let mut confirmed = request.with_consistency(v1::Consistency::Linearizable)?;
         let failure = loop {
             let left = until.since(self.runtime.now());
-            let failure = match self.answer_to(ShardRequest { timeout: left, ..confirmed.clone() }).await {
-                Ok((FrameKind::Error, body)) => decode_failure(&body),
-                Ok(answer) => return Ok(answer),
-                Err(failure) => failure,
-            };
+            let failure =
+                match self.router.answer_to(ShardRequest { timeout: left, ..confirmed.clone() }).await {
+                    Ok((FrameKind::Error, body)) => decode_failure(&body),
+                    Ok(answer) => return Ok(answer),
+                    Err(failure) => failure,
+                };
             if !failure.is_transient() && failure.code != ErrorCode::DeadlineExceeded {
                 return Err(failure);
             }
@@ -77,7 +78,7 @@ impl<R: Runtime> Core<R> {
         self.record_fallback(confirmed.shard, &failure);
         let left = deadline.since(self.runtime.now()).max(RETRY_INTERVAL);
         let any = confirmed.with_consistency(v1::Consistency::Any)?;
-        self.answer_to(ShardRequest { timeout: left, ..any }).await
+        self.router.answer_to(ShardRequest { timeout: left, ..any }).await
     }
 
     /// The time limit for finding a leader. It is short during an outage, or a scan of many shards would never end.

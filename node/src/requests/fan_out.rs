@@ -9,6 +9,7 @@ use krita_net::RequestError;
 use krita_node_api::request::ShardRequest;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
+use krita_node_frontend::executor::decode_failure;
 use krita_node_replica::context::fan_out::{Destination, Topology as _};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
@@ -17,8 +18,8 @@ use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::core::Core;
-use crate::requests::ask::decode_failure;
-use crate::requests::router::{forward_failure, limit};
+use crate::core::leader_links::forward_failure;
+use crate::requests::router::limit;
 
 /// How the attempt on the believed leader has ended.
 enum Attempt {
@@ -50,7 +51,7 @@ pub(super) fn dispatch<R: Runtime>(core: &Rc<Core<R>>, request: ShardRequest, re
                 Err(error) => Attempt::Failed(forward_failure(to.node, &error, request.changes_data())),
             },
             // Like a forwarded request, it fails unless this node leads the shard. That corrects the cache.
-            None => match owned.answer_to(ShardRequest { forwarded: true, ..request.clone() }).await {
+            None => match owned.router.answer_to(ShardRequest { forwarded: true, ..request.clone() }).await {
                 Ok((kind, body)) => classify(kind, body),
                 Err(failure) => return responder.fail(&failure),
             },

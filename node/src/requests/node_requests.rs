@@ -1,63 +1,27 @@
 //! Routes requests that concern the node, not a shard, to the core and the component that serve them.
 
-use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_channel::oneshot;
 use krita_node_api::context::messages::{CoreMessage, NodeRequest};
-use krita_node_api::responder::{ReplySink, Responder};
+use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
-use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
-use krita_runtime::{CoreId, Runtime, TaskClass, timeout};
+use krita_runtime::{CoreId, Runtime, TaskClass};
 use prost::Message;
 
 use crate::cluster::host::CoreRequests;
 use crate::core::Core;
-use crate::requests::ask::decode_failure;
 use crate::requests::router::MeshSink;
 
 /// How long a core has to respond to another core.
 const CORE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Passes a response to a task of this core.
-struct LocalSink(RefCell<Option<oneshot::Sender<(FrameKind, Bytes)>>>);
-
-impl ReplySink for LocalSink {
-    fn reply(&self, _: u64, kind: FrameKind, body: Bytes) {
-        if let Some(sender) = self.0.borrow_mut().take() {
-            // The task may have timed out.
-            let _ = sender.send((kind, body));
-        }
-    }
-}
-
 impl<R: Runtime> Core<R> {
     /// Sends a request to core 0, which responds to it.
     pub(crate) fn answer_node_request(self: &Rc<Self>, request: NodeRequest, responder: Responder) {
         send(self, CoreId(0), request, responder);
-    }
-
-    /// Sends a request to a core, which may be this one, and waits for its response.
-    pub(crate) async fn ask_core<M: Message + Default>(
-        self: &Rc<Self>,
-        core: CoreId,
-        request: NodeRequest,
-        limit: Duration,
-    ) -> Result<M, Failure> {
-        let (sender, receiver) = oneshot::channel();
-        let sink = Rc::new(LocalSink(RefCell::new(Some(sender))));
-        send(self, core, request, Responder::new(sink, 0, false));
-        match timeout(&self.runtime, limit, receiver).await {
-            Ok(Ok((FrameKind::Error, body))) => Err(decode_failure(&body)),
-            Ok(Ok((_, body))) => {
-                M::decode(body).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
-            }
-            Ok(Err(_)) | Err(_) => Err(Failure::unavailable(format!("{core} did not respond"))),
-        }
     }
 
     /// Serves a request from another core.
@@ -90,12 +54,12 @@ impl<R: Runtime> Core<R> {
 
 impl<R: Runtime> CoreRequests for Rc<Core<R>> {
     async fn query_core<M: Message + Default>(&self, core: CoreId, request: NodeRequest) -> Option<M> {
-        self.ask_core(core, request, CORE_TIMEOUT).await.ok()
+        self.router.ask_core(core, request, CORE_TIMEOUT).await.ok()
     }
 }
 
 /// Sends a request to a core, which may be this one.
-fn send<R: Runtime>(core: &Rc<Core<R>>, to: CoreId, request: NodeRequest, responder: Responder) {
+pub(super) fn send<R: Runtime>(core: &Rc<Core<R>>, to: CoreId, request: NodeRequest, responder: Responder) {
     let from = core.runtime.core();
     if to == from {
         serve(core, request, responder);

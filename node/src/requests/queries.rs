@@ -4,7 +4,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use krita_node_api::access::Caller;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::range::query::ClientQuery;
 use krita_node_api::responder::Responder;
@@ -89,7 +88,7 @@ impl<R: Runtime> Host for ShardCores<R> {
             timeout_ms: (limit.as_millis() as u32).max(1),
             ..Default::default()
         };
-        let reply = self.core()?.ask(&Caller::Node, &read).await.map_err(|failure| {
+        let reply = self.core()?.router.ask(&read).await.map_err(|failure| {
             Failure::unavailable(format!("cannot look up the query's index: {}", failure.message))
         })?;
         reply.state.unwrap_or_default().indexes.into_iter().map(NamedIndex::from_wire).collect()

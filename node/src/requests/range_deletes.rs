@@ -4,7 +4,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use krita_node_api::access::Caller;
 use krita_node_api::range::delete::RangeDelete;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
@@ -45,14 +44,14 @@ impl<R: Runtime> Requests for Rc<Core<R>> {
     }
 
     async fn query(&self, request: v1::Query) -> Result<v1::QueryReply, Failure> {
-        self.ask(&Caller::Node, &request).await
+        self.router.ask(&request).await
     }
 
     async fn scan(&self, request: v1::Scan) -> Result<v1::ScanReply, Failure> {
-        self.ask(&Caller::Node, &request).await
+        self.router.ask(&request).await
     }
 
     async fn batch(&self, request: v1::Batch) -> Result<v1::BatchReply, Failure> {
-        self.ask(&Caller::Node, &request).await
+        self.router.ask(&request).await
     }
 }

@@ -9,15 +9,17 @@ use bytes::Bytes;
 use futures_util::future::{Either, select};
 use krita_net::RequestError;
 use krita_node_api::context::messages::{CoreMessage, RequestFromCore};
-use krita_node_api::request::{KeyOperation, KeyOperationExt as _, ShardOperation, ShardRequest};
+use krita_node_api::request::receipt::is_unclaimed;
+use krita_node_api::request::{KeyOperation, KeyOperationExt as _, ShardOperation, ShardRequest, Write};
 use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_api::topology::view::View;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_meta::ShardNumber;
-use krita_node_replica::context::leader_table::Reported;
+use krita_node_replica::admission::Origin;
 use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::proposer::KeyClaim;
 use krita_node_replica::replica::reads::{self, PendingRead, Read};
 use krita_node_replica::replica::unconfirmed::Unconfirmed;
 use krita_proto::error::ErrorCode;
@@ -29,6 +31,7 @@ use krita_runtime::{CoreId, Instant, Runtime, TaskClass};
 use prost::Message as _;
 
 use crate::core::Core;
+use crate::core::leader_links::{RESPONSE_TIME, forward_failure, leader_lost};
 use crate::requests::shortcuts::{self, Detour};
 use crate::snapshots::Job;
 use crate::transaction::settle_write;
@@ -104,7 +107,7 @@ impl<R: Runtime> Core<R> {
         let sink = Rc::new(MeshSink { core: self.clone(), to: from });
         let mut responder = Responder::new(sink, ticket, request.changes_data());
         if request.is_traced {
-            let place = super::ask::trace_place(self);
+            let place = super::backend::trace_place(self);
             responder = responder.measured(self.metrics.follow(request.kind)).traced(place);
         }
         self.submit(request, responder);
@@ -112,6 +115,8 @@ impl<R: Runtime> Core<R> {
 
     /// Submits the request to this core's replica, or forwards it to the node that leads the shard.
     pub(super) fn submit(self: &Rc<Self>, mut request: ShardRequest, mut responder: Responder) {
+        // The exits are ordered by what they need: a view, any replica, and last the leader. A snapshot's view stays
+        // where it was pinned, even after its shard has moved.
         if request.view_holder().is_some()
             && let Some(hop) = self.view_finder.search(&mut request)
         {
@@ -125,7 +130,7 @@ impl<R: Runtime> Core<R> {
         }
         let now = self.runtime.now();
         let deadline = now + request.timeout;
-        let mut responder = responder.until(deadline);
+        let responder = responder.until(deadline);
         self.transactions.lock_shares.record(request.tenant, now);
         let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else {
@@ -137,9 +142,10 @@ impl<R: Runtime> Core<R> {
             drop(guard);
             return self.submit_without_replica(request, responder);
         };
+        // A stale read, a later page of a scan and a forced recovery must work while the shard has no leader.
         let may_skip_quorum = request.consistency == v1::Consistency::Any
             || matches!(request.operation, ShardOperation::Scan(_));
-        let mut request = match may_skip_quorum && request.is_read() {
+        let request = match may_skip_quorum && request.is_read() {
             true => match replica.unconfirmed_reads().classify(request) {
                 Unconfirmed::No(request) => request,
                 Unconfirmed::Pinned(scan) => {
@@ -168,6 +174,7 @@ impl<R: Runtime> Core<R> {
                 drop(guard);
                 return super::failover::wait(self.clone(), request, deadline, responder);
             }
+            // Forwarding only once prevents a loop between two nodes that each take the other for the leader.
             let leader = replica.group().leader_node();
             let failure = replica.group().not_leader();
             drop(guard);
@@ -176,18 +183,26 @@ impl<R: Runtime> Core<R> {
                 None => responder.fail(&failure),
             };
         }
+        self.serve_as_leader(replica, request, now, responder);
+    }
+
+    /// The replica may have been deposed without knowing it. That is safe, because a read is confirmed by a lease or a
+    /// quorum, and a write by its commit. The replicas are borrowed, so any other work must go to a task.
+    #[inline]
+    fn serve_as_leader(
+        self: &Rc<Self>,
+        replica: &mut Replica<R>,
+        mut request: ShardRequest,
+        now: Instant,
+        mut responder: Responder,
+    ) {
+        let (shard, deadline) = (request.shard, now + request.timeout);
+        assert!(replica.shard() == shard, "the request has reached its own shard");
         if request.has_span {
             self.tracer.begin_execution(&self.metrics, &mut request, &mut responder);
         }
-        if request.parts.is_some() {
-            return super::batch_parts::serve(self, request, deadline, responder);
-        }
-        if request.spans_shards {
-            return super::divided_batches::serve(self, request, deadline, responder);
-        }
-        if request.operation.has_receipt() {
-            drop(guard);
-            return super::receipts::serve(self, request, deadline, responder);
+        if request.spans_shards && request.parts.is_none() {
+            return super::writes::serve_divided(self.clone(), request, deadline, responder);
         }
         match request.operation {
             ShardOperation::Get { key } => {
@@ -196,17 +211,20 @@ impl<R: Runtime> Core<R> {
             ShardOperation::Scan(scan) => {
                 self.read(replica, now, PendingRead { read: Read::Scan { scan, responder }, deadline });
             }
-            ShardOperation::Write(write) if replica.subscriptions().is_empty() => {
-                self.submit_write(replica, write, deadline, responder);
-                self.replicas.mark_dirty(replica);
+            ShardOperation::Write(batch) if request.parts.is_some() || !batch.changes_data() => {
+                self.part_executor.spawn(shard, batch, request.parts, deadline, responder);
             }
-            ShardOperation::Write(write) => {
-                let other =
-                    self.waiters.parking.intercept_release(request.shard, write, request.timeout, responder);
-                if let Some((write, responder)) = other {
-                    self.submit_write(replica, write, deadline, responder);
-                    self.replicas.mark_dirty(replica);
+            ShardOperation::Write(mut write) => {
+                let is_unclaimed = write.receipt.is_some() && is_unclaimed(&request.body);
+                let claim = if is_unclaimed { KeyClaim::Pending } else { KeyClaim::Done };
+                // A delayed release is routed again without its body, which says whether its key is claimed.
+                if !replica.subscriptions().is_empty() && write.receipt.is_none() {
+                    match self.waiters.parking.intercept_release(shard, write, request.timeout, responder) {
+                        Some(returned) => (write, responder) = returned,
+                        None => return,
+                    }
                 }
+                self.pipeline.submit(replica, write, claim, deadline, responder);
             }
             ShardOperation::QuotaUsage => responder.result(replica.report_usage()),
             other => self.begin_task(request.tenant, replica.shard(), other, deadline, responder),
@@ -234,7 +252,8 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Spawns a task for any operation other than a get, a scan or a write.
-    pub(super) fn begin_task(
+    #[inline(never)]
+    fn begin_task(
         self: &Rc<Self>,
         tenant: Tenant,
         shard: ShardNumber,
@@ -253,7 +272,12 @@ impl<R: Runtime> Core<R> {
                 self.runtime.spawn(TaskClass::Foreground, "inspect-index", serve);
             }
             ShardOperation::UniqueClaims(request) => {
-                super::unique::serve(self, shard, *request, deadline, responder);
+                self.runtime.spawn(TaskClass::Foreground, "claim-step", async move {
+                    let locks = &core.transactions.locks;
+                    let hold =
+                        async |write: &Write, until| locks.acquire_for_write(shard, write, until).await;
+                    responder.result(core.unique.service.serve(shard, *request, deadline, hold).await);
+                });
             }
             ShardOperation::Transfer(request) => {
                 let serve = self.transfers.clone().serve(shard, *request, deadline, responder);
@@ -303,12 +327,16 @@ impl<R: Runtime> Core<R> {
                 self.runtime.spawn(TaskClass::Foreground, "queue-partition-request", respond);
             }
             ShardOperation::Round(round) => {
-                let serve = self.waiters.parking.clone().serve(shard, tenant, *round, responder);
-                self.runtime.spawn(TaskClass::Foreground, "waiter", serve);
+                self.runtime.spawn(TaskClass::Foreground, "waiter", async move {
+                    match super::writes::recorded_grant(&core, shard, &round, deadline).await.transpose() {
+                        Some(recorded) => responder.result(recorded),
+                        None => core.waiters.parking.clone().serve(shard, tenant, *round, responder).await,
+                    }
+                });
             }
             ShardOperation::Claim(receipts) => {
                 let claim = async move {
-                    responder.result(core.idempotency.serve_claims(shard, &receipts, deadline).await);
+                    responder.result(core.stages.records.serve_claims(shard, &receipts, deadline).await);
                 };
                 self.runtime.spawn(TaskClass::Foreground, "claim", claim);
             }
@@ -323,7 +351,7 @@ impl<R: Runtime> Core<R> {
             | ShardOperation::Scan(_)
             | ShardOperation::Write(_)
             | ShardOperation::QuotaUsage => {
-                unreachable!("`submit` serves these itself")
+                unreachable!("`serve_as_leader` serves these itself")
             }
         }
     }
@@ -451,9 +479,8 @@ impl<R: Runtime> Core<R> {
         // A leader of an earlier release would ignore the condition of an add.
         if let ShardOperation::Write(write) = &request.operation
             && write.operations.iter().any(KeyOperation::has_extended_condition)
-            && let Some(missing) = super::writes::missing_feature(write, || self.meta.feature())
         {
-            return Err(Failure::needs_upgrade(missing));
+            Origin::Write(write).check_features(self.meta.feature())?;
         }
         self.waiters.relay.admit_forwarded(request)
     }
@@ -479,7 +506,8 @@ impl<R: Runtime> Core<R> {
             };
             let body = request.forwarded_body();
             let sent = core.peers.forward(node, request.shard, request.kind, &body, limit(&request));
-            let moved = core.await_new_leader(request.shard, node, detour.map(|detour| detour.owner));
+            let moved =
+                core.leader_links.await_new_leader(request.shard, node, detour.map(|detour| detour.owner));
             let response = match select(pin!(sent), pin!(moved)).await {
                 Either::Left((response, _)) => response,
                 Either::Right(_) => return responder.fail(&leader_lost(node, request.changes_data())),
@@ -494,37 +522,10 @@ impl<R: Runtime> Core<R> {
             }
         });
     }
-
-    /// Completes when two consecutive checks find that `target` is silent and another node leads the shard. A node that
-    /// is frozen or partitioned would never respond. `owner` is set if the local replica is on another core.
-    pub(super) async fn await_new_leader(&self, shard: ShardNumber, target: u32, owner: Option<CoreId>) {
-        let mut has_moved = false;
-        loop {
-            self.runtime.sleep(LEADER_CHECK_INTERVAL).await;
-            let leader = match owner.map(|owner| self.leader_table.get(owner, shard)) {
-                None => self.replicas.inspect(shard, |replica| replica.group().leader_node()).flatten(),
-                Some(Reported::Leader(node)) => Some(node),
-                Some(Reported::NoReplica | Reported::Unknown) => None,
-            };
-            let is_silent =
-                self.peers.is_silent_for_shard(target, shard) || self.peers.has_stopped_responding(target);
-            let moves = is_silent && leader.is_some_and(|leader| leader != target);
-            if moves && has_moved {
-                return;
-            }
-            has_moved = moves;
-        }
-    }
 }
 
 /// The most nodes that a request is sent to in search of the shard's leader.
 const HOPS_MAX: usize = 8;
-
-/// How often a forwarded request checks whether its shard has a new leader.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-
-/// How long after a forwarded request's timeout its response may still arrive.
-pub(super) const RESPONSE_TIME: Duration = Duration::from_millis(250);
 
 /// The time limit for a forwarded request: its own timeout, plus time for the response to arrive.
 pub(super) fn limit(request: &ShardRequest) -> Duration {
@@ -566,23 +567,6 @@ fn had_no_effect(response: &Result<Frame, RequestError>) -> bool {
     match response {
         Ok(frame) => not_leader_hint(frame).is_some(),
         Err(error) => matches!(error, RequestError::NotSent(_)),
-    }
-}
-
-pub(super) fn leader_lost(node: u32, changes_data: bool) -> Failure {
-    let message = format!("node {node} lost leadership of the shard before it responded");
-    if changes_data { Failure::unknown_outcome(message) } else { Failure::unavailable(message) }
-}
-
-pub(super) fn forward_failure(node: u32, error: &RequestError, changes_data: bool) -> Failure {
-    let may_be_applied = match error {
-        RequestError::NotSent(_) => false,
-        RequestError::Lost(_) | RequestError::Timeout | RequestError::Answer(_) => true,
-        RequestError::Refused(_) => false,
-    };
-    match may_be_applied && changes_data {
-        true => Failure::unknown_outcome(format!("no response from node {node}: {error}")),
-        false => Failure::unavailable(format!("cannot reach node {node}: {error}")),
     }
 }
 

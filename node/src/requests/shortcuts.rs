@@ -28,7 +28,7 @@ pub(super) fn dispatch<R: Runtime>(
 ) {
     let shard = request.shard;
     let reported =
-        if needs_leader(&request) { core.leader_table.get(owner, shard) } else { Reported::Unknown };
+        if needs_leader(&request) { core.leader_links.table.get(owner, shard) } else { Reported::Unknown };
     match reported {
         Reported::Leader(node)
             if !core.shard_cores.is_local(node) && core.peers.reaches_directly(node, shard) =>

@@ -17,7 +17,7 @@ use krita_runtime::{Runtime, TaskClass};
 
 use crate::changes::watch::{ClusterInfo, ShardScanner};
 use crate::core::Core;
-use crate::requests::ask::CoreBackend;
+use crate::requests::backend::CoreBackend;
 
 /// Serves an authorized request in a task of its own, until the front end abandons it.
 pub(super) fn serve<R: Runtime>(core: &Rc<Core<R>>, request: v1::Watch, responder: Responder) {
@@ -66,7 +66,7 @@ impl<R: Runtime> ShardScanner for Rc<Core<R>> {
         // One key or one tag has nothing to fan out, and a local replica knows its leader better than the cache.
         let part = request.hash_range.as_ref().and_then(HashRange::from_wire);
         match part.is_some_and(|part| part.first() == part.last()) {
-            true => self.ask(&Caller::Node, &request).await,
+            true => self.router.ask(&request).await,
             false => self.executor.fan_out(&CoreBackend(self.clone()), &Caller::Node, &request).await,
         }
     }

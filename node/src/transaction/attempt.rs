@@ -10,7 +10,7 @@ use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::{FailedOperation, Outcome, ranks};
-use krita_node_replica::replica::proposer::command_operation;
+use krita_node_replica::admission::Origin;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
@@ -78,7 +78,6 @@ impl<H: Host> Attempt<'_, H> {
         if self.ring.shard_at(anchor) != shard {
             return Err(Failure::not_owner().into());
         }
-        self.host.check_quotas(transaction, self.request.arrived)?;
         if transaction.is_atomic_read() && self.is_inside_one_tag() {
             // The keys are read by one batch, which is atomic without locks.
             return Box::pin(self.read(0)).await;
@@ -90,7 +89,11 @@ impl<H: Host> Attempt<'_, H> {
             });
         let mut parts = split_by_shard(operations, self.ring);
         let own = parts.remove(&shard).unwrap_or_default();
-        self.host.check_disk_space(shard, own.iter().map(|(_, operation)| operation))?;
+        self.host.check(
+            shard,
+            Origin::Coordinator(transaction),
+            own.iter().map(|(_, operation)| operation),
+        )?;
         for (_, scanned) in &transaction.ranges {
             let positions = self.ring.placement().positions(&scanned.range.start, &scanned.range.end);
             for (shard, _) in self.ring.parts(positions) {
@@ -123,10 +126,7 @@ impl<H: Host> Attempt<'_, H> {
             self.outages.observe(self.host, parts.keys().copied().chain(unique.shards(self.ring)), error);
         }
         let participants = parts.into_keys().collect();
-        // Check again: a retry may have been rejected while this copy was prepared, and it must then not commit.
-        match commit.and_then(|commit| {
-            Ok(self.host.check_quotas(transaction, self.request.arrived).map(|()| commit)?)
-        }) {
+        match commit {
             Ok(commit) => self.decide(commit, participants, unique.clearance).await,
             Err(error) => {
                 self.finisher.broadcast(self.id, participants, Decision::Abort);
@@ -336,7 +336,15 @@ impl<H: Host> Attempt<'_, H> {
         self.request.stages.enter("decide");
         let Commit { operations, writers, above, guard, results } = commit;
         let (Request { shard, deadline, .. }, id) = (self.request, self.id);
-        let operations = operations.into_iter().filter_map(command_operation).collect();
+        let operations =
+            match self.host.admit(*shard, Origin::Coordinator(&self.request.transaction), &operations) {
+                Ok(admitted) => admitted.convert(operations),
+                Err(failure) => {
+                    // Only the deciding entry could commit this attempt, so an abort needs no entry here.
+                    self.finisher.broadcast(id, participants, Decision::Abort);
+                    return Err(failure.into());
+                }
+            };
         let step = Step::Decide { transaction: id, others: writers, above };
         let request = ClientRequest { clearance, ..self.session() };
         let proposal = self.host.propose(*shard, request, operations, step, *deadline);

@@ -142,11 +142,14 @@ async fn contest(
     }
     if is_truncated {
         handled.crowding = [same_key, replaced].concat();
-        return Err(Failure::overloaded("too many writes have claimed a unique value; nothing was applied"));
+        return Err(Failure::overloaded(
+            "too many writes have claimed a unique value; this attempt was not applied",
+        ));
     }
     if is_undecided {
         return Err(Failure::overloaded(
-            "cannot check a unique value: a key that has claimed it is locked or unavailable; nothing was applied",
+            "cannot check a unique value: a key that has claimed it is locked or unavailable; this attempt was not \
+             applied",
         ));
     }
     // The new claim replaces older ones of its key only if every claimant in between has been fenced. Such a claimant
@@ -186,7 +189,7 @@ async fn register(
         }
         // The code and the hint of the failure concern another shard, and would mislead the client.
         Some(failure) => Err(Failure::unavailable(format!(
-            "cannot check a unique value: its shard has failed with {}; nothing was applied",
+            "cannot check a unique value: its shard has failed with {}; this attempt was not applied",
             failure.code
         ))),
     }

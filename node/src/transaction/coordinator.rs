@@ -18,6 +18,7 @@ use krita_node_machine::command::step::{Step, TransactionId};
 use krita_node_machine::command::unique::UniqueStep;
 use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_node_machine::{FailedOperation, Outcome};
+use krita_node_replica::admission::Origin;
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
@@ -104,18 +105,27 @@ impl<H: Host> Coordinator<H> {
             // unknown.
             transaction.request = transaction.request.without_session();
         }
-        let (arrived, contended) = (self.host.now(), RefCell::default());
-        let (lost_races, stages) = (Cell::new(0), responder.stage_recorder());
-        let request = Request { shard, transaction, arrived, deadline, contended, lost_races, stages };
-        if let Some(outcome) = &request.transaction.recorded {
-            self.respond(&request, self.final_result(&request, outcome), responder);
-        } else if request.transaction.ranges.is_empty() {
-            self.respond(&request, self.retry(&request).await, responder);
-        } else {
-            request.stages.enter("queue");
-            let run = async |responder| self.respond(&request, self.run_in_order(&request).await, responder);
-            within_share(&self.host, &self.lock_shares, tenant, deadline, responder, run).await;
-        }
+        let registration = self.host.register(shard, &transaction);
+        let (contended, lost_races, stages) = (RefCell::default(), Cell::new(0), responder.stage_recorder());
+        let request = &Request { shard, transaction, deadline, contended, lost_races, stages };
+        // Each attempt looks up the session. An idempotency record may be on disk, so it is read only once.
+        let recorded = match request.transaction.request.receipt {
+            Some(_) => self.host.outcome(shard, &request.transaction).await,
+            None => Ok(None),
+        };
+        let result = match recorded {
+            Err(failure) => Err(failure),
+            Ok(Some(outcome)) => self.final_result(request, &outcome),
+            Ok(None) if request.transaction.ranges.is_empty() => self.retry(request).await,
+            Ok(None) => {
+                request.stages.enter("queue");
+                let run = |responder| async {
+                    self.respond(request, registration, self.run_in_order(request).await, responder).await;
+                };
+                return within_share(&self.host, &self.lock_shares, tenant, deadline, responder, run).await;
+            }
+        };
+        self.respond(request, registration, result, responder).await;
     }
 
     /// Whether the shard knows the session, or will still register it when an attempt is decided.
@@ -131,8 +141,29 @@ impl<H: Host> Coordinator<H> {
         }
     }
 
-    fn respond(&self, request: &Request, result: TransactResult, responder: Responder) {
+    async fn respond(
+        &self,
+        request: &Request,
+        registration: H::Registration,
+        result: TransactResult,
+        responder: Responder,
+    ) {
+        let Request { shard, ref transaction, deadline, .. } = *request;
+        // This copy will propose nothing more. Another one may be waiting for it, or for its locks.
+        drop(registration);
         self.release_advisory_locks(request);
+        let result = match result {
+            // The log has recorded a failed condition or add, and an unknown outcome contradicts no other copy.
+            Err(failure)
+                if transaction.changes_data()
+                    && !is_rejection(&failure)
+                    && failure.code != ErrorCode::UnknownOutcome =>
+            {
+                let earlier = Box::pin(self.host.refuse(shard, transaction, failure, deadline)).await;
+                earlier.and_then(|outcome| self.final_result(request, &outcome))
+            }
+            result => result,
+        };
         match result {
             Ok(results) => {
                 let served_by = self.host.inspect(request.shard, |shard| shard.served_by());
@@ -178,13 +209,16 @@ impl<H: Host> Coordinator<H> {
         let turn =
             timeout(self.host.runtime(), time_left, self.range_order.enter(ranges, writes, on_write)).await;
         turn.map_err(|_| {
-            Failure::overloaded("timed out waiting for conflicting transactions; nothing was applied")
+            Failure::overloaded(
+                "timed out waiting for conflicting transactions; this attempt was not applied",
+            )
         })
     }
 
     async fn retry(&self, request: &Request) -> TransactResult {
         let Self { host, locks, finisher, participant, outages, .. } = self;
-        check_feature(host.feature(), &request.transaction)?;
+        // An attempt checks this too, but only after it has replaced the patches by puts.
+        Origin::Coordinator(&request.transaction).check_features(host.feature())?;
         let owner = request.transaction.lock_owner;
         let retried = Retried::write(request.transaction.request.id);
         let began_ms =
@@ -207,9 +241,6 @@ impl<H: Host> Coordinator<H> {
             self.count(&id, &result);
             let failure = match result {
                 Ok(results) => return Ok(results),
-                Err(AttemptError::Fatal(failure)) if failure.code == ErrorCode::QuotaExceeded => {
-                    return Box::pin(self.reject_over_quota(request, failure)).await;
-                }
                 Err(AttemptError::Fatal(failure)) => return Err(failure),
                 Err(AttemptError::Rejected(failure)) => return self.reject(request, failure).await,
                 Err(AttemptError::PatchRejected { position, error }) => {
@@ -312,19 +343,6 @@ impl<H: Host> Coordinator<H> {
         self.record(request, step, failure).await
     }
 
-    /// Fails the request, unless an earlier copy has an outcome. The failure is not recorded, so the same request
-    /// succeeds once its quota allows it.
-    async fn reject_over_quota(&self, request: &Request, failure: Failure) -> TransactResult {
-        let Request { shard, ref transaction, deadline, .. } = *request;
-        if !transaction.request.is_recorded() {
-            return Err(failure);
-        }
-        match self.host.earlier_outcome(shard, transaction.request, transaction.position, deadline).await? {
-            Some(outcome) => self.final_result(request, &outcome),
-            None => Err(failure),
-        }
-    }
-
     /// Proposes the step that records `failure`, if the request has a session or an idempotency key.
     async fn record(&self, request: &Request, step: Step, failure: Failure) -> TransactResult {
         let Request { shard, ref transaction, deadline, .. } = *request;
@@ -356,24 +374,6 @@ fn uses_escrow(feature: u32, Request { transaction, lost_races, .. }: &Request) 
         && transaction.has_adds()
         && transaction.ranges.is_empty()
         && lost_races.get() < LOST_RACES_MAX
-}
-
-fn check_feature(feature: u32, transaction: &Transaction) -> Result<(), Failure> {
-    let missing = match feature {
-        _ if feature < Feature::Transactions.version() => "transactions",
-        _ if feature < Feature::RangeChecks.version() && !transaction.ranges.is_empty() => "range checks",
-        _ if feature < Feature::Contention.version() && transaction.has_adds() => "adds",
-        _ if feature < Feature::Expiry.version() && transaction.has_expiry() => "TTLs",
-        _ if feature < Feature::QueryChecks.version() && transaction.has_queries() => {
-            "queries in transactions"
-        }
-        _ if feature < Feature::ExtendedPatches.version() && transaction.has_patches() => {
-            "patches in atomic writes"
-        }
-        _ if feature < Feature::Queues.version() && transaction.has_jobs() => "queues",
-        _ => return Ok(()),
-    };
-    Err(Failure::needs_upgrade(missing))
 }
 
 /// Replaces the message of a failed range check, because a range has no version.

@@ -15,6 +15,8 @@ use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::transactions::Transactions;
 use krita_node_machine::{Machine, Outcome, command};
+use krita_node_replica::admission::{Operations, Origin};
+use krita_node_replica::replica::proposer::Admitted;
 use krita_node_replica::replica::transfer::NewLocks;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
@@ -71,6 +73,7 @@ pub(crate) type Proposal = oneshot::Receiver<Result<Outcome, Failure>>;
 /// The node, as the transaction components see it.
 pub(crate) trait Host: Clone + 'static {
     type Runtime: Runtime;
+    type Registration;
 
     fn runtime(&self) -> &Self::Runtime;
 
@@ -117,26 +120,41 @@ pub(crate) trait Host: Clone + 'static {
     /// Waits until everything that has been proposed to the shard is applied.
     async fn await_proposals(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure>;
 
-    /// Fails if these operations need disk space that the shard does not have.
-    fn check_disk_space<'a>(
+    /// Marks a copy of the transaction as able to commit, until the result is dropped.
+    fn register(&self, shard: ShardNumber, transaction: &Transaction) -> Self::Registration;
+
+    /// The outcome of an applied copy of the transaction. `None` proves nothing.
+    async fn outcome(
         &self,
         shard: ShardNumber,
-        operations: impl Iterator<Item = &'a KeyOperation>,
+        transaction: &Transaction,
+    ) -> Result<Option<Outcome>, Failure>;
+
+    /// Returns the outcome of another copy of the transaction, once no copy is in flight. If there is none, returns
+    /// `failure`. The caller must have dropped its registration and its locks.
+    async fn refuse(
+        &self,
+        shard: ShardNumber,
+        transaction: &Transaction,
+        failure: Failure,
+        deadline: Instant,
+    ) -> Result<Outcome, Failure>;
+
+    /// Fails if [`Self::admit`] would fail for any values. A request calls this before it waits or takes locks.
+    fn check<'a>(
+        &self,
+        shard: ShardNumber,
+        origin: Origin<'_>,
+        operations: impl Operations<'a>,
     ) -> Result<(), Failure>;
 
-    /// Fails if the transaction stores a value under a storage quota that is exceeded, or that has rejected a write
-    /// since `arrived`.
-    fn check_quotas(&self, transaction: &Transaction, arrived: Instant) -> Result<(), Failure>;
-
-    /// The outcome of an earlier copy of a request, once every entry that has been proposed so far is applied. Fails
-    /// unless this replica leads the shard that owns `anchor`.
-    async fn earlier_outcome(
+    /// Checks every rule for operations that are about to be proposed to the shard.
+    fn admit(
         &self,
         shard: ShardNumber,
-        request: ClientRequest,
-        anchor: u64,
-        deadline: Instant,
-    ) -> Result<Option<Outcome>, Failure>;
+        origin: Origin<'_>,
+        operations: &[KeyOperation],
+    ) -> Result<Admitted, Failure>;
 
     /// Waits until the shard has applied everything that was acknowledged before the call.
     async fn barrier(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure>;
@@ -273,7 +291,10 @@ pub(crate) fn shard_left() -> Failure {
 /// The error for a step whose shard, addressed by number, does not own the step's keys or hash range. It is not a
 /// redirect, because no other replica of the shard owns them either. The sender must plan again.
 pub(crate) fn part_moved() -> Failure {
-    Failure::new(ErrorCode::RangeMoved, "a hash range is moving to another shard; nothing was applied")
+    Failure::new(
+        ErrorCode::RangeMoved,
+        "a hash range is moving to another shard; this attempt was not applied",
+    )
 }
 
 /// A duration as the `timeout_ms` of a request. Never 0, which would mean the default.

@@ -256,7 +256,9 @@ impl<H: Host> LockManager<H> {
         holding: Option<TransactionId>,
     ) -> Result<Option<Obstacle>, WaitError> {
         if !shard.is_leader() {
-            return Err(Failure::unavailable("the shard's leader changed; nothing was applied").into());
+            return Err(
+                Failure::unavailable("the shard's leader changed; this attempt was not applied").into()
+            );
         }
         let (machine, locks) = (shard.machine(), shard.machine().transactions().locks());
         if holding.is_some_and(|id| machine.transactions().is_prepared(&id)) {
@@ -394,12 +396,12 @@ impl From<Failure> for WaitError {
 }
 
 fn queue_full() -> Failure {
-    Failure::overloaded("too many requests are waiting for locks; nothing was applied")
+    Failure::overloaded("too many requests are waiting for locks; this attempt was not applied")
 }
 
 /// The error for an attempt that lost to another transaction.
 pub(super) fn conflict() -> Failure {
-    Failure::overloaded("conflict with other transactions on the same keys; nothing was applied")
+    Failure::overloaded("conflict with other transactions on the same keys; this attempt was not applied")
 }
 
 /// The claims of a write, a prepare or a decision.

@@ -50,7 +50,7 @@ mod wire;
 
 pub(crate) use coordinator::Coordinator;
 pub(crate) use host::{Host, Proposal, Shard, part_moved, shard_left, timeout_ms};
-pub(crate) use lock_manager::{Adds, LockManager};
+pub(crate) use lock_manager::{Adds, Guard, LockManager};
 pub(crate) use pacing::within_share;
 pub(crate) use participant::Participant;
 pub(crate) use read_for_update::ReadForUpdate;

@@ -24,7 +24,7 @@ pub(crate) async fn within_share<F: Future<Output = ()>>(
         host.metrics().count_limit(Limit::LocksPerToken);
         return responder.fail(&Failure::overloaded(
             "this token has too many range transactions and snapshots in progress while other tokens are \
-             active; nothing was applied; run fewer at once",
+             active; this attempt was not applied; run fewer at once",
         ));
     };
     // Boxed, so that transactions without ranges do not carry a second copy of this future.

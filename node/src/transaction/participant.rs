@@ -9,7 +9,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
-use krita_node_replica::replica::proposer::command_operation;
+use krita_node_replica::admission::Origin;
 use krita_node_replica::replica::transfer::NewLocks;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
@@ -152,7 +152,7 @@ impl<H: Host> Participant<H> {
         if !self.host.admits(shard, &transaction) || self.would_starve_scan(shard, &operations) {
             return Ok(conflict());
         }
-        self.host.check_disk_space(shard, operations.iter())?;
+        self.host.check(shard, Origin::Participant, operations.iter())?;
         let ranges: Vec<KeyRange> = scanned.iter().map(|scanned| scanned.range.clone()).collect();
         let locks = if ranges.is_empty() { NewLocks::Keys(&operations) } else { NewLocks::Span };
         if self.would_prolong_lease(shard, &operations, &ranges) || self.would_delay_transfer(shard, locks) {
@@ -169,7 +169,7 @@ impl<H: Host> Participant<H> {
             Err(error) => return vote_to_abort(error),
         };
         let operations = self.host.resolve_conditions(shard, operations, deadline).await?;
-        let operations = operations.into_iter().filter_map(command_operation).collect();
+        let operations = self.host.admit(shard, Origin::Participant, &operations)?.convert(operations);
         let step = match ranges.is_empty() {
             true => Step::Prepare(transaction),
             false => Step::PrepareRanges { transaction, ranges },

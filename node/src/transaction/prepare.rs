@@ -40,7 +40,6 @@ pub(super) struct Request {
     /// The coordinator's shard.
     pub(super) shard: ShardNumber,
     pub(super) transaction: Transaction,
-    pub(super) arrived: Instant,
     pub(super) deadline: Instant,
     /// The positions of the operations that have waited for a lock, in any attempt.
     pub(super) contended: RefCell<BTreeSet<u32>>,

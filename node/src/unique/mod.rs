@@ -2,7 +2,7 @@
 //!
 //! | Module | Role |
 //! |---|---|
-//! | `writer` | Checks and proposes a plain write |
+//! | `checker` | Claims the values of a write to one shard |
 //! | `service` | Serves `ClaimStep`: registers and releases claims, and answers challenges |
 //! | `earlier` | Chooses the claims that the reply to a registration lists |
 //! | `verifier` | Starts to enforce a new index, and claims the values of the existing keys |
@@ -19,42 +19,36 @@ use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 use krita_runtime::Runtime;
 
 use crate::transaction::Host;
-use crate::writes::patch::Patcher;
 
+mod checker;
 mod earlier;
 mod service;
 mod sweeper;
 mod verifier;
 mod view;
-mod writer;
 
+pub(crate) use checker::{Setback, UniqueChecker, needs_check};
 use service::ClaimService;
 use sweeper::ClaimSweeper;
 use verifier::Verifier;
 pub(crate) use view::read_claims;
-use writer::CheckedWriter;
-pub(crate) use writer::needs_check;
 
 /// The most bytes of values that these components of a core read at a time.
 const READING_BYTES_MAX: u64 = 32 << 20;
 
 /// The components of one core that enforce unique indexes.
 pub(crate) struct Unique<R: Runtime> {
-    pub(crate) writer: CheckedWriter<R>,
+    pub(crate) checker: Rc<UniqueChecker<R>>,
     pub(crate) service: ClaimService<R>,
     verifier: Rc<Verifier<R>>,
     sweeper: Rc<ClaimSweeper<R>>,
 }
 
 impl<R: Runtime> Unique<R> {
-    pub(crate) fn new(
-        handles: &Handles<'_, R>,
-        patcher: Rc<Patcher<R>>,
-        disk_space: Rc<DiskSpaceMonitor<R>>,
-    ) -> Self {
+    pub(crate) fn new(handles: &Handles<'_, R>, disk_space: Rc<DiskSpaceMonitor<R>>) -> Self {
         let reading = Budget::new(READING_BYTES_MAX);
         Self {
-            writer: CheckedWriter::new(handles, patcher, reading.clone()),
+            checker: Rc::new(UniqueChecker::new(handles, reading.clone())),
             service: ClaimService::new(handles, disk_space, reading.clone()),
             verifier: Rc::new(Verifier::new(handles, reading)),
             sweeper: Rc::new(ClaimSweeper::new(handles)),

@@ -1,26 +1,54 @@
-//! The writes that take more than one step. A plain write goes straight to its replica.
+//! The leader's side of writes. Start with `pipeline`, which has the whole path.
 //!
 //! | Module | Job |
 //! |---|---|
-//! | `patch` | Resolves JSON merge patches to puts, on the leader |
-//! | `idempotency` | Commits the claims of idempotency keys, finds their outcomes, and deletes old records |
-//! | `batch_parts` | Executes the independent parts of a batch with one log entry |
+//! | `pipeline` | Takes a write through its stages: deduplicate, lock, resolve, admit, propose |
+//! | `deduplicator` | Finds the other copies of a request, so that no response contradicts them |
+//! | `idempotency` | Commits the claims of idempotency keys, reads their records, and deletes old ones |
+//! | `conditions` | Resolves conditions on values to conditions on versions |
+//! | `patch` | Resolves JSON merge patches to puts |
+//! | `batch_parts` | Takes the independent parts of a batch through the stages, and proposes them as one entry |
 //! | `divided_batches` | Executes a batch whose keys belong to several shards |
 //! | `range_delete` | Lists a page of a range's keys, and deletes them in batches |
 
-use krita_node_api::request::Write;
-use krita_node_api::responder::Responder;
+use std::rc::Rc;
+
 use krita_node_base::failure::Failure;
+use krita_node_replica::admission::Admission;
+use krita_node_replica::context::Handles;
+use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
+use krita_runtime::Runtime;
 
 pub(crate) mod batch_parts;
+pub(crate) mod conditions;
+pub(crate) mod deduplicator;
 pub(crate) mod divided_batches;
-pub(crate) mod idempotency;
-pub(crate) mod patch;
+mod idempotency;
+mod patch;
+pub(crate) mod pipeline;
 pub(crate) mod range_delete;
+#[cfg(test)]
+mod testing;
+#[cfg(test)]
+mod tests;
 
-/// A write that a quota rejects. It has no response yet, because another copy of the request may have an outcome.
-pub(crate) struct OverQuota {
-    pub(crate) write: Write,
-    pub(crate) failure: Failure,
-    pub(crate) responder: Responder,
+/// The components of one core that both the pipeline and the coordinator of transactions call.
+pub(crate) struct Stages<R: Runtime> {
+    pub(crate) deduplicator: deduplicator::Deduplicator<R>,
+    pub(crate) records: Rc<idempotency::IdempotencyRecords<R>>,
+    pub(crate) patcher: patch::Patcher<R>,
+    pub(crate) admission: Rc<Admission<R>>,
+}
+
+impl<R: Runtime> Stages<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>, disk_space: Rc<DiskSpaceMonitor<R>>) -> Rc<Self> {
+        let admission = Rc::new(Admission::new(handles, disk_space));
+        let records = Rc::new(idempotency::IdempotencyRecords::new(handles, admission.clone()));
+        let deduplicator = deduplicator::Deduplicator::new(handles, records.clone());
+        Rc::new(Self { deduplicator, records, patcher: patch::Patcher::new(handles), admission })
+    }
+}
+
+fn closed() -> Failure {
+    Failure::not_ready("the shard is not open on this node")
 }

@@ -148,7 +148,7 @@ pub fn retry_agrees_with_a_copy_that_waits_for_a_lock() {
                 assert_eq!(version_of(node, key_in(1)).await, 0, "the first copy still waits");
                 let error = call(node, request.clone()).await.err();
                 let has_queued = node.runtime.now().since(locked) > SECOND / 2;
-                assert!(has_queued || kind == "transaction", "the {kind} must queue behind its first copy");
+                assert!(has_queued, "the {kind} must wait for its first copy");
                 set_quota(node, "k".into(), u64::MAX).await;
                 error
             };
@@ -160,8 +160,8 @@ pub fn retry_agrees_with_a_copy_that_waits_for_a_lock() {
 }
 
 /// A quota rejects another write while a put waits for a lock, and has space again before the lock ends. The put is
-/// rejected, because the other write may have been its retry: a retry can overtake a write that waits.
-pub fn waiting_put_fails_after_a_rejection() {
+/// applied: only the rejection of its own retry could contradict that.
+pub fn waiting_put_outlasts_the_rejection_of_another_write() {
     run(async |node| {
         set_quota(node, "k".into(), u64::MAX).await;
         let request = put(key_in(1), new_id(node, 1).await);
@@ -174,9 +174,8 @@ pub fn waiting_put_fails_after_a_rejection() {
             set_quota(node, "k".into(), u64::MAX).await;
         };
         let (waiting, ()) = join(call(&mut other, request.clone()), reject).await;
-        assert_eq!(waiting.err(), Some(ErrorCode::QuotaExceeded));
-        assert_eq!(version_of(node, key_in(1)).await, 0);
-        call(node, request).await.expect("the quota has space");
+        assert_eq!(waiting.err(), None);
+        assert_ne!(version_of(node, key_in(1)).await, 0);
     });
 }
 

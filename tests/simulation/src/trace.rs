@@ -159,7 +159,7 @@ pub(crate) fn listen<T>(event_log: &EventLog, shown: bool, body: impl FnOnce() -
     let trace = [
         "krita_node_replica::context::bundler",
         "krita_node::query",
-        "krita_node::writes::idempotency",
+        "krita_node::writes",
         "krita_node_replica::replica::applying",
     ]
     .map(|target| (target, LevelFilter::TRACE));

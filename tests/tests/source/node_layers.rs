@@ -9,20 +9,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// The layers, from the lowest to the highest. The `lib.rs` of each crate describes them.
-const LAYERS: [&str; 22] = [
+const LAYERS: [&str; 23] = [
     "peers",
     "replica",
     "context",
     "storage",
     "replication",
     "repair",
+    "admission",
     "transaction",
     "snapshots",
     "changes",
     "query",
     "expiry",
-    "writes",
     "unique",
+    "writes",
     "indexing",
     "queues",
     "cluster",
@@ -36,19 +37,6 @@ const LAYERS: [&str; 22] = [
 
 /// The layers that implement `Core`. All others consist of components.
 const WIRING: [&str; 3] = ["core", "requests", "node"];
-
-/// Each exception names a file, what it may use from higher layers, and the reason.
-const EXCEPTIONS: [(&str, &[&str], &str); 5] = [
-    ("core/waiter_host.rs", &["dispatch"], "the waiters send their requests through the router"),
-    ("core/cluster.rs", &["ask", "barrier"], "the cluster components send requests through the router"),
-    ("core/history.rs", &["ask"], "readers of the history send requests through the router"),
-    ("core/shard_cores.rs", &["ask_core"], "requests for this node's shards go through the mesh"),
-    (
-        "core/transaction_host.rs",
-        &["requests::ask", "barrier", "resolve", "remote_leader", "send_to_leader"],
-        "the transaction components send steps and read through the router",
-    ),
-];
 
 const ROOTS: [&str; 2] = ["node/replica/src/", "node/src/"];
 
@@ -64,27 +52,11 @@ fn every_folder_is_a_layer() {
 
 #[test]
 fn layers_use_only_lower_layers() {
-    let is_excepted = |path: &str, name: &str| {
-        EXCEPTIONS.iter().any(|(file, names, _)| *file == path && names.contains(&name))
-    };
     let findings: Vec<String> = upward_uses(&sources())
         .iter()
-        .filter(|(path, name)| !is_excepted(path, name))
         .map(|(path, name)| format!("{path} uses {name}, which belongs to a higher layer"))
         .collect();
     assert_none(&findings);
-}
-
-#[test]
-fn every_listed_exception_to_the_layering_is_still_needed() {
-    let uses = upward_uses(&sources());
-    let unused: Vec<String> = EXCEPTIONS
-        .iter()
-        .flat_map(|(path, names, _)| names.iter().map(|name| (path.to_string(), name.to_string())))
-        .filter(|exception| !uses.contains(exception))
-        .map(|(path, name)| format!("{path} no longer uses {name}: remove the exception"))
-        .collect();
-    assert_none(&unused);
 }
 
 #[test]
@@ -188,7 +160,7 @@ fn upward_uses(sources: &Sources) -> BTreeSet<(String, String)> {
         // In a component, `self` and `core` are other types, whose methods may have the same names.
         let receivers: &[&str] = match folder(path) {
             layer if WIRING.contains(&layer) => {
-                &["self.", "core.", "replica.", "self.clone().", "core.clone()."]
+                &["self.", "core.", "replica.", "core()?.", "self.clone().", "core.clone()."]
             }
             "replica" => &["self.", "replica."],
             _ => &["replica."],

@@ -17,6 +17,7 @@ mod tenant;
 pub mod transaction;
 pub mod transfer;
 
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -139,6 +140,23 @@ pub struct Write {
     pub receipt: Option<Box<Receipt>>,
 }
 
+/// A hash of a request's ID or idempotency key, which all its copies share. The parts of one batch may share it too.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Identity(NonZeroU64);
+
+impl Identity {
+    /// `None` for a request whose copies cannot be recognized.
+    #[inline]
+    pub fn of(receipt: Option<&Receipt>, id: command::RequestId) -> Option<Self> {
+        let hash = match receipt {
+            Some(receipt) => u128::from_le_bytes(receipt.id.0) as u64,
+            None if id.session == 0 => return None,
+            None => id.session ^ id.sequence.rotate_left(32),
+        };
+        Some(Self(NonZeroU64::new(hash).unwrap_or(NonZeroU64::MAX)))
+    }
+}
+
 /// A value of this size can take noticeable time to send and store.
 const LARGE_BYTES: usize = 1 << 20;
 
@@ -151,13 +169,15 @@ impl Write {
         self.operations.iter().filter(|operation| operation.action.is_patch()).count()
     }
 
-    /// A hash of the request ID or the idempotency key, which all copies of the write share.
     #[inline]
-    pub fn identity(&self) -> u64 {
-        match &self.receipt {
-            Some(receipt) => u128::from_le_bytes(receipt.id.0) as u64,
-            None => self.request_id.session ^ self.request_id.sequence.rotate_left(32),
-        }
+    pub fn identity(&self) -> Option<Identity> {
+        Identity::of(self.receipt.as_deref(), request_id(&self.request_id))
+    }
+
+    /// Whether the leader must read a key before it can propose the write.
+    #[inline]
+    pub fn needs_resolving(&self) -> bool {
+        self.operations.iter().any(KeyOperation::needs_resolving)
     }
 
     pub fn is_large(&self) -> bool {
@@ -219,6 +239,10 @@ impl ClientRequest {
     /// Whether a session or an idempotency record stores the outcome.
     pub fn is_recorded(&self) -> bool {
         self.id.session != 0 || self.receipt.is_some()
+    }
+
+    pub fn identity(&self) -> Option<Identity> {
+        Identity::of(self.receipt.as_ref(), self.id)
     }
 
     pub fn within(self, scope: HashRange) -> Self {

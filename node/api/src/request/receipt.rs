@@ -11,12 +11,11 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use krita_node_machine::command::receipt::{CLAIMS_MAX, RECEIPT_BYTES, Receipt};
-use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use prost::Message as _;
 
-use crate::request::long_poll::{Round, to_milliseconds};
+use crate::request::long_poll::to_milliseconds;
 use crate::request::{Checked, Route, ShardOperation};
 
 /// The tag of field 1001, and its length.
@@ -79,30 +78,4 @@ fn encode(receipts: &[Receipt], mark: &[u8], body: &[u8]) -> Bytes {
     out.extend_from_slice(mark);
     out.extend_from_slice(body);
     out.freeze()
-}
-
-impl ShardOperation {
-    /// Whether the operation has an idempotency key.
-    #[inline]
-    pub fn has_receipt(&self) -> bool {
-        // The placement affects only the anchor.
-        self.receipt(KeyPlacement::HashTag).is_some()
-    }
-
-    /// Returns the receipt and the anchor of a write, a transaction or a lease grant that has an idempotency key.
-    #[inline]
-    pub fn receipt(&self, placement: KeyPlacement) -> Option<(Receipt, u64)> {
-        if let Self::Write(write) = self {
-            return write.receipt.as_deref().map(|receipt| (*receipt, write.anchor(placement)));
-        }
-        if let Self::Transact(transaction) = self {
-            return transaction.request.receipt.map(|receipt| (receipt, transaction.position));
-        }
-        if let Self::Round(round) = self
-            && let Round::Grant(acquire, Some(receipt)) = &**round
-        {
-            return Some((*receipt, placement.position(&acquire.key)));
-        }
-        None
-    }
 }

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use krita_node_base::failure::Failure;
-use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{Decision, KeyRange, TransactionId};
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::indexes::IndexId;
@@ -39,8 +38,6 @@ pub struct Transaction {
     pub position: u64,
     /// The owner of the advisory locks that the transaction uses and releases.
     pub lock_owner: Option<v1::LockOwner>,
-    /// The outcome stored in the transaction's idempotency record, if the leader has found such a record.
-    pub recorded: Option<Outcome>,
 }
 
 /// A range of keys over all shards.
@@ -200,7 +197,7 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
     let request = ClientRequest { receipt, ..request };
     let operations = indexes.into_iter().zip(operations).collect();
     let lock_owner = message.lock_owner.filter(|owner| owner.began_ms != 0 && owner.id != 0);
-    let transaction = Transaction { operations, ranges, request, position, lock_owner, recorded: None };
+    let transaction = Transaction { operations, ranges, request, position, lock_owner };
     let operation = ShardOperation::Transact(Box::new(transaction));
     Ok(Checked::new(route, operation, message.timeout_ms).traced(message.trace))
 }

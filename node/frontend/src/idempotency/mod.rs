@@ -293,7 +293,7 @@ fn placed_digest(summary: &Summary, phase: TagPhase) -> Result<u64, Failure> {
     match (summary.has_tagged_key, phase) {
         (false, _) | (true, TagPhase::Off | TagPhase::Checking) => Ok(summary.digest),
         (true, TagPhase::Fencing) => {
-            Err(Failure::unavailable("hash tags are being turned on; nothing was applied: retry"))
+            Err(Failure::unavailable("hash tags are being turned on; this attempt was not applied: retry"))
         }
         (true, TagPhase::On) => Ok(!summary.digest),
     }

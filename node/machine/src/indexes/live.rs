@@ -4,7 +4,6 @@ use bytes::Bytes;
 use krita_proto::placement::KeyPlacement;
 
 use super::{Definition, IndexId, PrefixTree, ShardIndex, id_of};
-use crate::command::Operation;
 
 /// The most memory for one command's entries in indexes on elements. A replica computes them all at once.
 const COMMAND_MEMORY_MAX: usize = 256 << 20;
@@ -49,14 +48,17 @@ impl LiveIndexes {
         entries
     }
 
-    /// Whether a replica can afford the entries that these operations need in indexes on elements. A few megabytes of
+    /// Whether a replica can afford the entries that these values need in indexes on elements. A few megabytes of
     /// arrays can need gigabytes, and a committed command that exhausts the memory would do so again after a restart.
-    pub fn can_afford(&self, placement: KeyPlacement, operations: &[Operation]) -> bool {
+    pub fn can_afford<'a>(
+        &self,
+        placement: KeyPlacement,
+        values: impl Iterator<Item = (&'a [u8], &'a [u8])>,
+    ) -> bool {
         let mut puts = Vec::new();
-        for operation in operations {
-            let Some(put) = operation.action.value() else { continue };
-            let indexes = self.covering(&operation.key).filter(|index| index.fields.has_elements());
-            puts.extend(indexes.map(|index| (index, &operation.key[..], &put.value[..])));
+        for (key, value) in values {
+            let indexes = self.covering(key).filter(|index| index.fields.has_elements());
+            puts.extend(indexes.map(|index| (index, key, value)));
         }
         let mut bytes = 0;
         puts.len() <= COMMAND_MEMORY_MAX / VALUE_MEMORY_MAX

@@ -336,8 +336,8 @@ fn batch_with_too_many_element_entries_is_not_affordable() {
     (1..=8).for_each(|id| indexes.add(&compound(id, "f[]")));
     let can_afford = |elements: u32| {
         let value = format!(r#"{{"f":{:?}}}"#, (0..elements).collect::<Vec<_>>());
-        let put = Operation::put(format!("a/{{t}}{}", "x".repeat(240)).into(), value.into(), Condition::None);
-        indexes.shared().can_afford(HashTag, &vec![put; 200])
+        let key = format!("a/{{t}}{}", "x".repeat(240));
+        indexes.shared().can_afford(HashTag, std::iter::repeat_n((key.as_bytes(), value.as_bytes()), 200))
     };
     assert_eq!([can_afford(3), can_afford(250)], [true, false]);
 }

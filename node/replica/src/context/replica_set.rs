@@ -173,6 +173,28 @@ impl<R: Runtime> ReplicaSet<R> {
         receiver.await.unwrap_or_else(|_| Err(Failure::unavailable("the shard was closed")))
     }
 
+    /// Waits until a new leader has applied its predecessors' entries. Until then, it does not know all locks and
+    /// outcomes, nor its hash range.
+    pub async fn await_current(
+        &self,
+        shard: ShardNumber,
+        now: Instant,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        match self.inspect(shard, Replica::is_current) {
+            Some(true) => Ok(()),
+            Some(false) | None => self.barrier(shard, now, deadline).await.map(drop),
+        }
+    }
+
+    /// Waits until every entry that is in the shard's log now has been applied. This does not confirm leadership.
+    pub async fn await_proposals(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure> {
+        let (sender, applied) = oneshot::channel();
+        let read = PendingRead { read: Read::Barrier(sender), deadline };
+        self.with_replica(shard, |replica| replica.read_after_proposals(read));
+        applied.await.unwrap_or_else(|_| Err(Failure::unavailable("the shard was closed"))).map(drop)
+    }
+
     /// Whether the node number belongs to a member. Numbers are never reused.
     pub fn is_member(&self, number: u32) -> bool {
         self.serving.borrow().as_ref().is_some_and(|serving| serving.cluster.has_member(number))

@@ -17,6 +17,7 @@ use krita_runtime::{Clock as _, Disk as _, Spawn as _, TaskClass, timeout};
 use crate::context::{Handles, LogClock, ReplicaSet};
 use crate::peers::Peers;
 use crate::replica::applying::Applied;
+use crate::replica::proposer::Admitted;
 use crate::replica::raft_time;
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
@@ -25,6 +26,9 @@ use crate::replication::suspects::SuspectTracker;
 use crate::storage::open::ReplicaOpener;
 
 pub use testing::Responses;
+
+/// Lets a test propose operations that bypass the write pipeline.
+pub const ADMITTED: Admitted = Admitted(());
 
 /// The handles of core 0 of a node with two cores, which does not serve yet.
 pub struct TestContext {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_node_api::rejection::lock_timeout;
-use krita_node_api::request::{KeyOperation, Write};
+use krita_node_api::request::{Identity, KeyOperation};
 use krita_node_base::failure::Failure;
 use krita_node_base::wire::Payload;
 use krita_node_machine::command::WriteCommand;
@@ -180,14 +180,14 @@ fn is_still_locked(machine: &ShardMachine, holder: &TransactionId, keys: &[Bytes
 }
 
 impl<R: Runtime> Replica<R> {
-    /// Whether a copy of the write is blocked, or is proposed and may still become blocked.
-    pub fn holds_copy(&self, write: &Write) -> bool {
-        let blocked = self.blocked.requests.iter().filter_map(|blocked| match blocked {
-            Blocked::Write { waiter, .. } => Some(waiter),
-            Blocked::Read { .. } | Blocked::Gets { .. } | Blocked::Postponed { .. } => None,
-        });
-        let identity = write.identity();
-        blocked.chain(self.proposals.waiters()).any(|waiter| waiter.is_copy_of(identity))
+    /// Whether this replica has proposed a copy of the request that can still be applied: now, or again after a lock.
+    pub fn holds_copy(&self, identity: Identity) -> bool {
+        let is_copy = |blocked: &Blocked| match blocked {
+            Blocked::Write { waiter, .. } => waiter.identities().contains(&identity),
+            Blocked::Read { .. } | Blocked::Gets { .. } | Blocked::Postponed { .. } => false,
+        };
+        self.blocked.requests.iter().any(is_copy)
+            || self.proposals.has_copy(identity, (self.state.applied_term, self.state.applied))
     }
 
     /// Retries the blocked requests if a lock may have been released. Returns true if Raft may have new output.

@@ -242,6 +242,7 @@ impl<R: Runtime> Replica<R> {
         self.proposals.expire(now);
         self.blocked.expire(now, machine);
         self.reads.expire(now);
+        self.proposals.forget_overdue((self.state.applied_term, self.state.applied));
     }
 
     /// Wakes every request that waits for a lock, a key or a change, so that it checks again whether the shard owns its

@@ -6,23 +6,19 @@ use std::rc::Rc;
 use futures_channel::oneshot;
 use krita_node_api::metrics::Milestones;
 use krita_node_api::part_replies::PartReplies;
-use krita_node_api::request::{ClientRequest, Write, request_id};
+use krita_node_api::request::{ClientRequest, Identity, Write, request_id};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::Operation;
 use krita_node_machine::command::parts::{Part, Parts};
-use krita_node_machine::command::patch::PatchStep;
 use krita_node_machine::command::step::Step;
 use krita_proto::placement::KeyPlacement;
 use krita_runtime::Instant;
 
-use crate::replica::patch::Resolved;
+use crate::replica::patch::Attempt;
 use crate::replica::proposals::{ReplyShape, Stamp, Waiter};
-use crate::replica::proposer::{Proposer, command_operation};
-
-/// An upper bound on the bytes that an operation takes in a log entry, besides its key and value.
-const OPERATION_BYTES_MAX: usize = 48;
+use crate::replica::proposer::{Admitted, Proposer};
 
 /// A part as the log entry carries it.
 pub struct ResolvedPart {
@@ -37,43 +33,22 @@ pub type Unapplied = Vec<(usize, Responder)>;
 /// Waits for the outcomes of the parts.
 pub struct PartsWaiter {
     parts: Vec<(Responder, ReplyShape)>,
+    pub(super) identities: Vec<Identity>,
     replies: Rc<PartReplies>,
     unapplied: oneshot::Sender<Unapplied>,
 }
 
 impl ResolvedPart {
-    /// Converts a write without patches, whose conditions are all on versions.
-    pub fn plain(write: &Write, placement: KeyPlacement) -> Self {
-        Self::new(
-            write,
-            placement,
-            write.operations.iter().cloned().filter_map(command_operation).collect(),
-            None,
-        )
-    }
-
-    /// Converts a write whose patches have been resolved.
-    pub fn patched(write: &Write, placement: KeyPlacement, Resolved { operations, step }: Resolved) -> Self {
-        // The digest covers the patches and not their results, which differ between attempts.
-        Self::new(write, placement, operations, Some((write.request(placement).digest, step)))
-    }
-
-    /// An upper bound on the part's size in the log entry, in bytes.
-    pub fn entry_bytes(&self) -> usize {
-        let bytes = |operation: &Operation| {
-            OPERATION_BYTES_MAX
-                + operation.key.len()
-                + operation.action.value().map_or(0, |put| put.value.len())
+    /// Converts a write whose conditions are all on versions. `attempt` has the results of its patches, if it has any.
+    pub fn new(admitted: Admitted, write: &Write, placement: KeyPlacement, attempt: Option<Attempt>) -> Self {
+        let (operations, patches) = match attempt {
+            None => (admitted.convert(write.operations.iter().cloned()), None),
+            // The digest covers the patches and not their results, which differ between attempts.
+            Some(Attempt { operations, step: Step::Patch(step), clearance: None }) => {
+                (admitted.convert(operations), Some((write.request(placement).digest, step)))
+            }
+            Some(_) => unreachable!("a part with unique values is executed alone"),
         };
-        self.part.encoded_bytes() + self.operations.iter().map(bytes).sum::<usize>()
-    }
-
-    fn new(
-        write: &Write,
-        placement: KeyPlacement,
-        operations: Vec<Operation>,
-        patches: Option<(u32, PatchStep)>,
-    ) -> Self {
         let part = Part {
             operations: u16::try_from(operations.len()).expect("a batch has fewer operations"),
             anchor: write.anchor(placement),
@@ -104,7 +79,9 @@ impl Proposer<'_> {
             waiting.push((responder, shape));
         }
         let (unapplied, receiver) = oneshot::channel();
-        let waiter = Waiter::Parts(Box::new(PartsWaiter { parts: waiting, replies, unapplied }));
+        let identities =
+            parts.iter().filter_map(|it| Identity::of(it.receipt.as_ref(), it.request)).collect();
+        let waiter = Waiter::Parts(Box::new(PartsWaiter { parts: waiting, identities, replies, unapplied }));
         let step = Step::Parts(Parts(parts));
         self.propose_step_for(waiter, stamp, ClientRequest::default(), all_operations, step, deadline);
         receiver

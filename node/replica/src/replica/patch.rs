@@ -1,29 +1,22 @@
-//! The replica's part in a batch with merge patches: it proposes one attempt of `krita_node::writes::patch`, and either
-//! responds to the client or returns the request for another attempt.
+//! The replica's part in a write that depends on what the leader has read, because it has patches or unique values. It
+//! proposes one attempt, and either responds to the client or returns the request for another attempt.
 
 use futures_channel::oneshot;
-use krita_node_api::request::{ClientRequest, Write};
+use krita_node_api::request::{ClientRequest, Identity, KeyOperation, Write};
 use krita_node_api::responder::Responder;
 use krita_node_machine::Outcome;
-use krita_node_machine::command::Operation;
-use krita_node_machine::command::patch::PatchStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::unique::Clearance;
 use krita_proto::ring::HashRange;
 use krita_runtime::Instant;
 
 use crate::replica::proposals::{ReplyShape, Stamp, Waiter};
-use crate::replica::proposer::Proposer;
-
-/// A batch whose patches have been resolved against the versions that the leader read.
-pub struct Resolved {
-    pub operations: Vec<Operation>,
-    pub step: PatchStep,
-}
+use crate::replica::proposer::{Admitted, Proposer};
 
 /// The command of one attempt of a write.
 pub struct Attempt {
-    pub operations: Vec<Operation>,
+    /// The write's operations without its gets. Each patch has become a put, on the version that the leader read.
+    pub operations: Vec<KeyOperation>,
     pub step: Step,
     /// Set if the operations have been checked against the unique indexes.
     pub clearance: Option<Clearance>,
@@ -40,27 +33,16 @@ pub enum Retry {
 /// Waits for the outcome of an attempt.
 pub struct PatchWaiter {
     pub(super) responder: Responder,
+    pub(super) identity: Option<Identity>,
     shape: ReplyShape,
     retry: oneshot::Sender<Retry>,
 }
 
 impl Proposer<'_> {
     /// Proposes an attempt of `write`. The receiver is canceled once the client has its response.
-    pub fn propose_patch(
-        &mut self,
-        stamp: Stamp,
-        write: &Write,
-        Resolved { operations, step }: Resolved,
-        deadline: Instant,
-        responder: Responder,
-    ) -> oneshot::Receiver<Retry> {
-        let attempt = Attempt { operations, step: Step::Patch(step), clearance: None };
-        self.propose_attempt(stamp, write, attempt, deadline, responder)
-    }
-
-    /// Like [`Self::propose_patch`], for any step that completes `write` or loses a race.
     pub fn propose_attempt(
         &mut self,
+        admitted: Admitted,
         stamp: Stamp,
         write: &Write,
         Attempt { operations, step, clearance }: Attempt,
@@ -68,19 +50,14 @@ impl Proposer<'_> {
         responder: Responder,
     ) -> oneshot::Receiver<Retry> {
         let (retry, receiver) = oneshot::channel();
-        let waiter = Waiter::Patch(Box::new(PatchWaiter { responder, shape: ReplyShape::of(write), retry }));
+        let (shape, identity) = (ReplyShape::of(write), write.identity());
+        let waiter = Waiter::Patch(Box::new(PatchWaiter { responder, identity, shape, retry }));
         // The digest covers the patches and not their results, which differ between attempts. The scope names
         // the anchor, because a rejection has only the key of the failed patch, which may be in another slice.
         let placement = self.machine.placement();
         let request = write.request(placement).within(HashRange::at(write.anchor(placement)));
-        self.propose_step_for(
-            waiter,
-            stamp,
-            ClientRequest { clearance, ..request },
-            operations,
-            step,
-            deadline,
-        );
+        let request = ClientRequest { clearance, ..request };
+        self.propose_step_for(waiter, stamp, request, admitted.convert(operations), step, deadline);
         receiver
     }
 }
@@ -88,7 +65,7 @@ impl Proposer<'_> {
 impl PatchWaiter {
     /// Returns the request if `outcome` is final. Otherwise hands it back to its task for another attempt.
     pub(super) fn finish_or_retry(self, outcome: &Outcome) -> Option<(Responder, ReplyShape)> {
-        let Self { responder, shape, retry } = self;
+        let Self { responder, shape, retry, .. } = self;
         let reason = if *outcome == Outcome::LostRace {
             Retry::LostRace
         } else if matches!(outcome, Outcome::Locked(_)) {

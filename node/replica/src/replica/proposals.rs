@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_node_api::metrics::Milestones;
-use krita_node_api::request::{Action, Condition, Write};
+use krita_node_api::request::{Action, Condition, Identity, Write};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
@@ -63,22 +63,27 @@ impl Proposal {
 /// The recipient of a proposal's outcome.
 #[allow(clippy::large_enum_variant, reason = "boxing the common variant would cost every put an allocation")]
 pub enum Waiter {
-    /// The sender of a write, with its [`Write::identity`].
-    Write { responder: Responder, shape: ReplyShape, identity: u64 },
+    /// The sender of a write.
+    Write { responder: Responder, shape: ReplyShape, identity: Option<Identity> },
     /// The sender of a batch with patches.
     Patch(Box<PatchWaiter>),
     /// The sender of a batch whose parts share the entry.
     Parts(Box<PartsWaiter>),
     /// A task of this core that has proposed a step.
-    Step(oneshot::Sender<Result<Outcome, Failure>>),
+    Step(oneshot::Sender<Result<Outcome, Failure>>, Option<Identity>),
     /// A task of this core that has proposed a command of the meta group.
     Meta(oneshot::Sender<Result<meta::Outcome, Failure>>),
 }
 
 impl Waiter {
-    /// Whether this is the sender of a plain write with this [`Write::identity`].
-    pub(super) fn is_copy_of(&self, write: u64) -> bool {
-        matches!(self, Self::Write { identity, .. } if *identity == write)
+    /// The requests to which the entry can give an outcome.
+    pub(super) fn identities(&self) -> &[Identity] {
+        match self {
+            Self::Write { identity, .. } | Self::Step(_, identity) => identity.as_slice(),
+            Self::Patch(waiter) => waiter.identity.as_slice(),
+            Self::Parts(waiter) => &waiter.identities,
+            Self::Meta(_) => &[],
+        }
     }
 
     pub fn fail(self, failure: Failure) {
@@ -87,7 +92,7 @@ impl Waiter {
             Self::Patch(waiter) => waiter.responder.fail(&failure),
             Self::Parts(waiter) => waiter.fail(&failure),
             // The waiting task may have ended.
-            Self::Step(sender) => drop(sender.send(Err(failure))),
+            Self::Step(sender, _) => drop(sender.send(Err(failure))),
             Self::Meta(sender) => drop(sender.send(Err(failure))),
         }
     }
@@ -176,6 +181,8 @@ impl ReplyShape {
 #[derive(Default)]
 pub struct Proposals {
     waiting: VecDeque<Proposal>,
+    /// The requests that have timed out while their entries can still be applied. Raft bounds those entries.
+    overdue: Vec<(Term, Index, Identity)>,
 }
 
 impl Proposals {
@@ -225,7 +232,7 @@ impl Proposals {
         if proposal.term == term {
             return Some(proposal);
         }
-        let message = "a new leader replaced the write's log entry; it was not applied";
+        let message = "a new leader replaced the write's log entry; this attempt was not applied";
         proposal.waiter.fail(Failure::unavailable(message));
         None
     }
@@ -244,9 +251,13 @@ impl Proposals {
         }
         for proposal in std::mem::take(&mut self.waiting) {
             match proposal.deadline <= now {
-                true => proposal.waiter.fail(Failure::unknown_outcome(
-                    "the deadline passed while the write was being replicated",
-                )),
+                true => {
+                    let Proposal { term, index, waiter, .. } = proposal;
+                    self.overdue.extend(waiter.identities().iter().map(|identity| (term, index, *identity)));
+                    waiter.fail(Failure::unknown_outcome(
+                        "the deadline passed while the write was being replicated",
+                    ));
+                }
                 false => self.waiting.push_back(proposal),
             }
         }
@@ -259,8 +270,16 @@ impl Proposals {
         }
     }
 
-    pub(super) fn waiters(&self) -> impl Iterator<Item = &Waiter> {
-        self.waiting.iter().map(|proposal| &proposal.waiter)
+    /// Forgets the overdue requests that are decided now that this entry is applied.
+    pub(super) fn forget_overdue(&mut self, applied: (Term, Index)) {
+        // An entry of an earlier term can never follow this one.
+        self.overdue.retain(|(term, index, _)| (*term, *index) > applied);
+    }
+
+    /// Whether an entry after `applied` has a copy of the request.
+    pub(super) fn has_copy(&self, identity: Identity, applied: (Term, Index)) -> bool {
+        self.waiting.iter().any(|proposal| proposal.waiter.identities().contains(&identity))
+            || self.overdue.iter().any(|(term, index, other)| *other == identity && (*term, *index) > applied)
     }
 
     pub fn is_empty(&self) -> bool {

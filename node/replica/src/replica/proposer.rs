@@ -31,6 +31,28 @@ use crate::replica::shard_machine::ShardMachine;
 /// Yields the outcome of a step once its entry is applied.
 pub type PendingOutcome = oneshot::Receiver<Result<Outcome, Failure>>;
 
+/// Proof that a client's operations have just passed [`crate::admission`], which alone creates it. Without it, they
+/// can be neither proposed nor converted for the log. Clippy rejects code that holds it across an await.
+#[must_use]
+pub struct Admitted(pub(crate) ());
+
+/// Whether a write's idempotency key must still be claimed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum KeyClaim {
+    /// The key is claimed, or the write has none.
+    Done,
+    /// The leader must claim the key, before or in the write's entry.
+    Pending,
+}
+
+impl Admitted {
+    /// Converts resolved operations for the log. Gets are left out: the leader reads them after applying the entry.
+    #[inline]
+    pub fn convert(self, operations: impl IntoIterator<Item = KeyOperation>) -> Vec<command::Operation> {
+        operations.into_iter().filter_map(command_operation).collect()
+    }
+}
+
 /// The parts of a replica that a proposal needs. The caller must mark the replica dirty.
 pub struct Proposer<'a> {
     pub(super) group: &'a mut Group,
@@ -47,27 +69,12 @@ pub struct Proposer<'a> {
 impl Proposer<'_> {
     /// Proposes a write whose conditions are all on versions. The client gets its response once the write is applied.
     #[inline]
-    pub fn propose(&mut self, stamp: Stamp, write: Write, deadline: Instant, responder: Responder) {
-        self.propose_as(|command| command, stamp, write, deadline, responder);
-    }
-
-    /// Like [`Self::propose`], in an entry that also claims the write's idempotency key.
-    pub fn propose_with_claim(
+    pub fn propose(
         &mut self,
+        admitted: Admitted,
         stamp: Stamp,
         write: Write,
-        deadline: Instant,
-        responder: Responder,
-    ) {
-        self.propose_as(WriteCommand::with_claim, stamp, write, deadline, responder);
-    }
-
-    #[inline]
-    fn propose_as(
-        &mut self,
-        convert: impl FnOnce(WriteCommand) -> WriteCommand,
-        stamp: Stamp,
-        write: Write,
+        claim: KeyClaim,
         deadline: Instant,
         responder: Responder,
     ) {
@@ -75,14 +82,13 @@ impl Proposer<'_> {
             return responder.fail(&failure);
         }
         let (now, identity) = (stamp.now, write.identity());
-        if let Err(failure) = self.check_ttls(write.operations.iter().map(|operation| &operation.action)) {
-            return responder.fail(&failure);
-        }
         let log_time_ms = self.next_log_time_ms(stamp);
         let gets = write.operations.iter().filter(|operation| matches!(operation.action, Action::Get));
         gets.for_each(|get| self.load.count_key(&get.key));
-        let (command, shape) = match build_command(write, log_time_ms, stamp.feature, self.machine) {
-            Ok((command, shape)) => (convert(command), shape),
+        let (command, shape) = match build_command(admitted, write, log_time_ms, stamp.feature, self.machine)
+        {
+            Ok((command, shape)) if claim == KeyClaim::Pending => (command.with_claim(), shape),
+            Ok(built) => built,
             Err(failure) => return responder.fail(&failure),
         };
         match self.append(now, Payload(command.encode())) {
@@ -105,7 +111,9 @@ impl Proposer<'_> {
         deadline: Instant,
     ) -> PendingOutcome {
         let (sender, receiver) = oneshot::channel();
-        self.propose_step_for(Waiter::Step(sender), stamp, request, operations, step, deadline);
+        // The claim of an idempotency key applies nothing, so it is not a copy of its request.
+        let identity = request.identity().filter(|_| !matches!(step, Step::Receipt(_)));
+        self.propose_step_for(Waiter::Step(sender, identity), stamp, request, operations, step, deadline);
         receiver
     }
 
@@ -126,13 +134,6 @@ impl Proposer<'_> {
         // Count no load for a commit, whose keys were counted when they were prepared, or for an import, which no
         // client has requested.
         let is_load = !matches!(step, Step::Finish { .. } | Step::Transfer(_));
-        if is_load && let Err(failure) = check_index_entries(self.machine, &operations) {
-            return waiter.fail(failure);
-        }
-        if is_load && let Err(failure) = self.check_ttls(operations.iter().map(|operation| &operation.action))
-        {
-            return waiter.fail(failure);
-        }
         let has_digest = stamp.feature >= Feature::TransactionDigests.version() && request.digest != 0;
         let command = WriteCommand::of_step(log_time_ms, request.id, operations, step);
         let command = command
@@ -208,31 +209,6 @@ impl Proposer<'_> {
         self.log_time.next(stamp.now, self.machine.log_time_ms(), self.clock.get().for_log_ms(stamp.clock_ms))
     }
 
-    /// Rejects a TTL that a later correction of log time could cut short. A lease is safe, because it also needs its
-    /// whole TTL on a monotonic clock.
-    #[inline]
-    fn check_ttls<'a, V: 'a>(
-        &self,
-        mut actions: impl Iterator<Item = &'a command::Action<V>>,
-    ) -> Result<(), Failure> {
-        use command::Action::{Add, PutExpiring, Touch};
-        let has_ttl = |action: &command::Action<V>| {
-            matches!(
-                action,
-                PutExpiring(_, command::Expiry::After { .. })
-                    | Touch { ttl_ms: Some(_) }
-                    | Add { ttl_ms: Some(_), .. }
-            )
-        };
-        match self.clock.get().may_be_behind() && actions.any(has_ttl) {
-            true => Err(Failure::unavailable(
-                "cannot set a TTL: no other node has confirmed the leader's clock; correct the clocks, or start the \
-                 other nodes",
-            )),
-            false => Ok(()),
-        }
-    }
-
     #[inline]
     fn append(&mut self, now: Instant, command: Payload) -> Result<(Term, Index), ProposeError> {
         match &mut self.history {
@@ -245,6 +221,7 @@ impl Proposer<'_> {
 }
 
 fn build_command(
+    admitted: Admitted,
     write: Write,
     log_time_ms: u64,
     feature: u32,
@@ -253,8 +230,7 @@ fn build_command(
     let shape = ReplyShape::of(&write);
     let request = request_id(&write.request_id);
     let receipt = write.receipt.as_deref().map(|receipt| (*receipt, write.anchor(machine.placement())));
-    let operations: Vec<_> = write.operations.into_iter().filter_map(command_operation).collect();
-    check_index_entries(machine, &operations)?;
+    let operations = admitted.convert(write.operations);
     let invalid = |error: command::CommandError| Failure::invalid(error.to_string());
     let mut command = WriteCommand::new(log_time_ms, request, operations).map_err(invalid)?;
     if let Some((receipt, anchor)) = receipt {
@@ -263,23 +239,8 @@ fn build_command(
     Ok((command.at_feature(feature), shape))
 }
 
-/// Rejects a batch whose index entries would take too much memory. Those of a single put never do.
 #[inline]
-fn check_index_entries(machine: &ShardMachine, operations: &[command::Operation]) -> Result<(), Failure> {
-    if operations.len() > 1
-        && let Some(machine) = machine.data()
-        && !machine.indexes().live().is_empty()
-        && !machine.indexes().shared().can_afford(machine.placement(), operations)
-    {
-        return Err(Failure::invalid(
-            "the values need too many entries in indexes on array elements: write fewer of them at once",
-        ));
-    }
-    Ok(())
-}
-
-/// Returns `None` for a get, which is not replicated: the leader reads it from the store after applying the command.
-pub fn command_operation(operation: KeyOperation) -> Option<command::Operation> {
+fn command_operation(operation: KeyOperation) -> Option<command::Operation> {
     let condition = match operation.condition {
         None => command::Condition::None,
         Some(Condition::Version(version)) => command::Condition::IfVersion(version),

@@ -77,7 +77,7 @@ impl<R: Runtime> Replier<'_, R> {
                 });
             }
             // The waiting task may have ended.
-            (Some(EntryOutcome::Write(outcome)), Waiter::Step(sender)) => drop(sender.send(Ok(outcome))),
+            (Some(EntryOutcome::Write(outcome)), Waiter::Step(sender, _)) => drop(sender.send(Ok(outcome))),
             (Some(EntryOutcome::Meta(outcome)), Waiter::Meta(sender)) => drop(sender.send(Ok(outcome))),
             (_, waiter) => waiter.fail(Failure::new(
                 ErrorCode::Internal,

@@ -7,7 +7,7 @@
 use std::rc::Rc;
 
 use krita_engine::{ShardId, Store};
-use krita_node_api::request::{ClientRequest, Write};
+use krita_node_api::request::ClientRequest;
 use krita_node_base::clock::LogTime;
 use krita_node_machine::history::History;
 use krita_node_machine::spaces::INDEXES;
@@ -97,12 +97,6 @@ impl<R: Runtime> ShardState<R> {
     /// The outcome of an earlier request with the same ID, if the session table still has it.
     pub fn remembered(&self, anchor: u64, request: ClientRequest) -> Option<Outcome> {
         self.machine.remembered(anchor, request.id, request.digest)
-    }
-
-    /// Like [`Self::remembered`], for a write.
-    pub fn remembered_write(&self, write: &Write) -> Option<Outcome> {
-        let placement = self.machine.placement();
-        self.remembered(write.anchor(placement), write.request(placement))
     }
 
     /// The log time that the next command would get if this replica were the leader.

@@ -75,7 +75,7 @@ fn clock_jump_does_not_end_a_lease_early() {
 fn lease_of_an_earlier_leader_ends_while_log_time_is_ahead_of_the_clock() {
     run(async |shard| {
         shard.start_sweeper();
-        let operations = command_operation(grant(1_000)).into_iter().collect();
+        let operations = ADMITTED.convert([grant(1_000)]);
         let command = WriteCommand::new(shard.now_ms() + HOUR_MS, Default::default(), operations).unwrap();
         let now = raft_time(shard.context.runtime.now());
         shard.replica(|replica| replica.raft_mut().propose(now, Payload(command.encode()))).unwrap();

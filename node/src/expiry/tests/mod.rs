@@ -18,10 +18,10 @@ use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId}
 use krita_node_machine::command::{Expiry, Operation};
 use krita_node_machine::expiry::Queue;
 use krita_node_meta::FEATURE_MAX;
-use krita_node_replica::context::testing::{self, TestContext};
+use krita_node_replica::context::testing::{self, ADMITTED, TestContext};
 use krita_node_replica::replica::applying::Applied;
 use krita_node_replica::replica::proposals::Stamp;
-use krita_node_replica::replica::proposer::command_operation;
+use krita_node_replica::replica::proposer::KeyClaim;
 use krita_node_replica::replica::reads::{PendingRead, Read};
 use krita_node_replica::replica::{Replica, raft_time};
 use krita_node_replica::replication::Replication;
@@ -48,7 +48,17 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Fixture {
     pub(crate) context: TestContext,
-    replication: Replication<SimRuntime>,
+    pub(crate) replication: Replication<SimRuntime>,
+    pub(crate) log: Cell<Log>,
+}
+
+/// Whether the log writes its entries.
+#[derive(Clone, Copy)]
+pub(crate) enum Log {
+    Running,
+    /// It stalls once this request has been proposed.
+    StallsAt(krita_node_api::request::Identity),
+    Stalled,
 }
 
 /// The response to a request.
@@ -70,7 +80,7 @@ impl Pending {
         }
     }
 
-    fn is_waiting(&mut self) -> bool {
+    pub(crate) fn is_waiting(&mut self) -> bool {
         self.0.try_recv() == Ok(None)
     }
 }
@@ -81,7 +91,7 @@ pub(crate) fn run(test: impl AsyncFnOnce(Rc<Fixture>) + 'static) {
         let replication = Replication::new(&context.handles(), context.opener.clone());
         let return_reads = return_postponed_reads(&context.handles(), context.opener.postponed_reads());
         context.runtime.spawn(TaskClass::Foreground, "postponed-reads", return_reads);
-        let fixture = Rc::new(Fixture { context, replication });
+        let fixture = Rc::new(Fixture { context, replication, log: Cell::new(Log::Running) });
         let driven = fixture.clone();
         fixture.context.runtime.spawn(TaskClass::Foreground, "emit", async move {
             loop {
@@ -166,7 +176,11 @@ impl Fixture {
                 }
                 Applied::Wait(wanted) => self.replication.log_reader.fetch_to_apply(replica, wanted),
             }
-            break self.replication.group_commit.start_write(log, 0);
+            break match self.log.get() {
+                Log::StallsAt(request) if replica.holds_copy(request) => self.log.set(Log::Stalled),
+                Log::Running | Log::StallsAt(_) => self.replication.group_commit.start_write(log, 0),
+                Log::Stalled => {}
+            };
         }
     }
 
@@ -180,12 +194,6 @@ impl Fixture {
                 sweeper.tick(runtime.now());
             }
         });
-    }
-
-    pub(crate) fn disk_space(
-        &self,
-    ) -> Rc<krita_node_replica::replication::disk_space::DiskSpaceMonitor<SimRuntime>> {
-        self.replication.disk_space.clone()
     }
 
     /// Lets simulated time pass.
@@ -217,9 +225,13 @@ impl Fixture {
     }
 
     pub(crate) fn send_write(&self, request_id: v1::RequestId, operations: Vec<KeyOperation>) -> Pending {
+        self.propose(Write { operations, request_id, is_batch: true, transaction: 0, receipt: None })
+    }
+
+    pub(crate) fn propose(&self, write: Write) -> Pending {
         let ((responder, pending), stamp) = (self.responder(), self.stamp());
-        let write = Write { operations, request_id, is_batch: true, transaction: 0, receipt: None };
-        self.replica(|replica| replica.proposer().propose(stamp, write, stamp.now + TIMEOUT, responder));
+        let deadline = stamp.now + TIMEOUT;
+        self.replica(|it| it.proposer().propose(ADMITTED, stamp, write, KeyClaim::Done, deadline, responder));
         pending
     }
 
@@ -294,8 +306,7 @@ impl Fixture {
     /// Prepares a new transaction as its participant.
     pub(crate) async fn prepare(&self, number: u64, operation: KeyOperation) -> TransactionId {
         let transaction = self.transaction(number);
-        let outcome =
-            self.step(command_operation(operation).into_iter().collect(), Step::Prepare(transaction)).await;
+        let outcome = self.step(ADMITTED.convert([operation]), Step::Prepare(transaction)).await;
         assert!(matches!(outcome, Outcome::Prepared { .. }), "{outcome:?}");
         transaction
     }

@@ -94,7 +94,7 @@ fn expiry_commands_round_trip_and_need_disk_space_only_if_they_store_values() {
     ];
     for action in actions {
         let write = |operations: Vec<KeyOperation>| {
-            let operations = operations.into_iter().filter_map(command_operation).collect();
+            let operations = ADMITTED.convert(operations);
             encode(WriteCommand::new(9, Default::default(), operations).unwrap())
         };
         assert_eq!(stores_values(&write(vec![operation("a", action.clone())])), action.stores_value());

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::Change;
 use krita_node_api::metrics::CoreMetrics;
+use krita_node_api::request::transaction::Transaction;
 use krita_node_api::request::transaction::{ScannedRange, StepAction};
 use krita_node_api::request::{
     ClientRequest, KeyOperation, KeyOperationExt as _, ShardOperation, ShardRequest,
@@ -22,7 +23,9 @@ use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::{KeyVersions, Machine, Outcome, command};
 use krita_node_meta::FEATURE_MAX;
-use krita_node_replica::replica::proposer::command_operation;
+use krita_node_replica::admission::{Operations, Origin};
+use krita_node_replica::context::testing::ADMITTED;
+use krita_node_replica::replica::proposer::Admitted;
 use krita_node_replica::replica::transfer::NewLocks;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
@@ -238,7 +241,7 @@ impl FakeCluster {
                         Ok(guard) => guard,
                         Err(failure) => return responder.fail(&failure),
                     };
-                    let operations = write.operations.iter().cloned().filter_map(command_operation).collect();
+                    let operations = ADMITTED.convert(write.operations.clone());
                     let proposal = host
                         .append(WriteCommand::new(host.clock_ms(), Default::default(), operations).unwrap());
                     drop(guard);
@@ -314,6 +317,7 @@ impl ReplySink for Reply {
 
 impl Host for FakeHost {
     type Runtime = SimRuntime;
+    type Registration = ();
 
     fn runtime(&self) -> &SimRuntime {
         &self.runtime
@@ -378,30 +382,28 @@ impl Host for FakeHost {
         Ok(())
     }
 
-    fn check_disk_space<'a>(
+    fn register(&self, _: ShardNumber, _: &Transaction) {}
+
+    async fn outcome(&self, _: ShardNumber, _: &Transaction) -> Result<Option<Outcome>, Failure> {
+        Ok(None)
+    }
+
+    async fn refuse(
         &self,
         _: ShardNumber,
-        _: impl Iterator<Item = &'a KeyOperation>,
-    ) -> Result<(), Failure> {
+        _: &Transaction,
+        failure: Failure,
+        _: Instant,
+    ) -> Result<Outcome, Failure> {
+        Err(failure)
+    }
+
+    fn check<'a>(&self, _: ShardNumber, _: Origin<'_>, _: impl Operations<'a>) -> Result<(), Failure> {
         Ok(())
     }
 
-    fn check_quotas(
-        &self,
-        _: &krita_node_api::request::transaction::Transaction,
-        _: Instant,
-    ) -> Result<(), Failure> {
-        Ok(())
-    }
-
-    async fn earlier_outcome(
-        &self,
-        _: ShardNumber,
-        _: ClientRequest,
-        _: u64,
-        _: Instant,
-    ) -> Result<Option<Outcome>, Failure> {
-        unreachable!("no quota is exceeded")
+    fn admit(&self, _: ShardNumber, _: Origin<'_>, _: &[KeyOperation]) -> Result<Admitted, Failure> {
+        Ok(ADMITTED)
     }
 
     async fn barrier(&self, shard: ShardNumber, _: Instant) -> Result<(), Failure> {

@@ -8,7 +8,6 @@
 //! Once a part may have been proposed, the batch never fails as a whole, because that would promise that nothing was
 //! applied.
 
-use std::any::Any;
 use std::rc::Rc;
 
 use futures_util::stream::{self, StreamExt as _};
@@ -16,19 +15,23 @@ use krita_net::MemoryBudget;
 use krita_node_api::context::MetaView;
 use krita_node_api::part_replies::PartReplies;
 use krita_node_api::request::parts::Parts;
-use krita_node_api::request::{KeyOperation, KeyOperationExt as _, ShardOperation, ShardRequest, Write};
+use krita_node_api::request::{KeyOperation, KeyOperationExt as _, Write};
 use krita_node_api::responder::Responder;
+use krita_node_base::budget::Share;
 use krita_node_base::failure::Failure;
+use krita_node_replica::admission::check_index_entries;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_replica::replica::Replica;
-use krita_node_replica::replica::parts::ResolvedPart;
+use krita_node_replica::replica::proposer::KeyClaim;
 use krita_proto::batch::Size;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::{Instant, Runtime, TaskClass};
 
-use crate::writes::idempotency::IdempotencyRecords;
-use crate::writes::patch::Patcher;
+use crate::transaction::Host;
+use crate::unique::needs_check;
+use crate::writes::Stages;
+use crate::writes::pipeline::{Locked, Pipeline, Request, Resolved};
 
 #[cfg(test)]
 mod tests;
@@ -39,104 +42,78 @@ const PREPARED_AT_ONCE: usize = 16;
 /// The bytes of patched values that are computed before other tasks get their turn.
 const PATCHED_BYTES_PER_TURN: usize = 32 << 10;
 
-/// Holds a write's keys in the lock queue until it is dropped.
-pub(crate) type KeyGuard = Box<dyn Any>;
+/// An upper bound on the bytes that a part takes in a log entry, besides its operations.
+const PART_BYTES_MAX: usize = 96;
 
-/// The leader's path for a single write, as [`PartExecutor`] sees it.
-pub(crate) trait Writes {
-    /// Whether the write need not wait for a lock, needs no check of unique values, and is not rejected
-    /// for lack of disk space or by a quota.
-    fn is_unobstructed(&self, shard: ShardNumber, write: &Write) -> bool;
-
-    /// Waits for the write's keys, and resolves its conditions on values.
-    async fn hold_keys(
-        &self,
-        shard: ShardNumber,
-        write: &mut Write,
-        deadline: Instant,
-    ) -> Result<KeyGuard, Failure>;
-
-    /// Executes the write as a batch of its own, and responds.
-    fn execute_alone(&self, shard: ShardNumber, write: Write, deadline: Instant, responder: Responder);
-}
-
-/// Executes the batches with parts of one core.
-pub(crate) struct PartExecutor<R: Runtime> {
+/// Executes one core's batches that have parts, or only gets.
+pub(crate) struct PartExecutor<R: Runtime, H: Host> {
     runtime: R,
     replicas: Rc<ReplicaSet<R>>,
     leader: LeaderHandle<R>,
     meta: Rc<MetaView>,
     memory: MemoryBudget,
-    patcher: Rc<Patcher<R>>,
-    records: Rc<IdempotencyRecords<R>>,
+    stages: Rc<Stages<R>>,
+    pipeline: Rc<Pipeline<R, H>>,
 }
 
-/// What the parts of one batch have in common.
-struct Batch<'a, W> {
-    writes: &'a W,
-    shard: ShardNumber,
-    deadline: Instant,
-}
-
-/// A part that has not been answered.
+/// A part with writes that has not been answered.
 struct Part {
-    write: Write,
+    request: Request,
     responder: Responder,
-    /// Set once the leader has read the part's keys.
-    guard: Option<KeyGuard>,
 }
 
-impl<R: Runtime> PartExecutor<R> {
+/// The parts that will share an entry.
+struct Shared<H: Host> {
+    parts: Vec<(Part, Resolved<H>)>,
+    /// Their size in the entry; at most `Size::MAX.bytes`.
+    bytes: usize,
+}
+
+impl<R: Runtime, H: Host> PartExecutor<R, H> {
     pub(crate) fn new(
         handles: &Handles<'_, R>,
         memory: MemoryBudget,
-        patcher: Rc<Patcher<R>>,
-        records: Rc<IdempotencyRecords<R>>,
-    ) -> Self {
-        Self {
+        stages: Rc<Stages<R>>,
+        pipeline: Rc<Pipeline<R, H>>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
             leader: LeaderHandle::new(handles),
             meta: handles.meta.clone(),
             memory,
-            patcher,
-            records,
-        }
+            stages,
+            pipeline,
+        })
     }
 
-    /// Executes a request that has parts, and responds.
-    pub(crate) async fn execute(
-        &self,
-        writes: &impl Writes,
-        request: ShardRequest,
+    /// Executes the batch in a task of its own, and responds.
+    #[inline(never)]
+    pub(crate) fn spawn(
+        self: &Rc<Self>,
+        shard: ShardNumber,
+        batch: Write,
+        parts: Option<Box<Parts>>,
         deadline: Instant,
         responder: Responder,
     ) {
-        let ShardRequest { shard, operation: ShardOperation::Write(whole), parts: Some(parts), .. } = request
-        else {
-            unreachable!("only batches have parts")
-        };
-        if !whole.changes_data() {
-            return self.read(shard, whole, &parts, deadline, responder).await;
+        if !batch.changes_data() {
+            let read = self.clone().read(shard, batch, parts, deadline, responder);
+            return self.runtime.spawn(TaskClass::Foreground, "batch-gets", read);
         }
-        // A new leader knows neither its hash range nor all locks until it has applied its predecessors' entries.
-        if self.replicas.inspect(shard, |replica| replica.is_current()) != Some(true)
-            && let Err(failure) = self.replicas.barrier(shard, self.runtime.now(), deadline).await
-        {
-            return responder.fail(&failure);
-        }
-        let split =
-            self.replicas.inspect(shard, |replica| self.split(replica, parts.split(whole), responder));
-        if let Some((replies, parts)) = split {
-            self.write(&Batch { writes, shard, deadline }, parts, replies).await;
-        }
+        let writes = parts.expect("the pipeline executes a write without parts").split(batch);
+        self.runtime.spawn(
+            TaskClass::Foreground,
+            "batch-parts",
+            self.clone().write(shard, writes, deadline, responder),
+        );
     }
 
     async fn read(
-        &self,
+        self: Rc<Self>,
         shard: ShardNumber,
         gets: Write,
-        parts: &Parts,
+        parts: Option<Box<Parts>>,
         deadline: Instant,
         responder: Responder,
     ) {
@@ -145,13 +122,83 @@ impl<R: Runtime> PartExecutor<R> {
             if let Err(failure) = confirmed.and_then(|as_of| as_of.check(replica.source())) {
                 return responder.fail(&failure);
             }
-            if can_read_together(replica, &gets) {
+            let Some(parts) = parts.filter(|_| !can_read_together(replica, &gets)) else {
                 return replica.replier().reply_to_gets(gets, responder);
-            }
-            for part in self.split(replica, parts.split(gets), responder).1 {
-                replica.replier().reply_to_gets(part.write, part.responder);
+            };
+            for (gets, responder) in self.split(replica, parts.split(gets), responder).1 {
+                replica.replier().reply_to_gets(gets, responder);
             }
         });
+    }
+
+    async fn write(
+        self: Rc<Self>,
+        shard: ShardNumber,
+        writes: Vec<Write>,
+        deadline: Instant,
+        responder: Responder,
+    ) {
+        if let Err(failure) = self.replicas.await_current(shard, self.runtime.now(), deadline).await {
+            return responder.fail(&failure);
+        }
+        let split = self.replicas.inspect(shard, |replica| self.split(replica, writes, responder));
+        let Some((replies, writes)) = split else { return };
+        let (mut shared, mut unresolved) =
+            (Shared { parts: Vec::with_capacity(writes.len()), bytes: 0 }, Vec::new());
+        for (write, responder) in writes {
+            if !write.changes_data() {
+                self.spawn(shard, write, None, deadline, responder);
+                continue;
+            }
+            let part =
+                Part { request: self.pipeline.enter(shard, write, KeyClaim::Done, deadline), responder };
+            match self
+                .replicas
+                .inspect(shard, |replica| self.pipeline.shortcut(replica, &part.request))
+                .flatten()
+            {
+                Some(resolved) => self.add(&mut shared, part, resolved),
+                None => unresolved.push(part),
+            }
+        }
+        let memory = self.resolve(shard, unresolved, &mut shared, deadline).await;
+
+        // Nothing is awaited from here to the proposal, so no request that waits for a key is overtaken.
+        let (mut entry, mut proposed) = (Vec::new(), Vec::new());
+        self.replicas.inspect(shard, |replica| {
+            let operations = shared.parts.iter().flat_map(|(_, resolved)| resolved.operations());
+            let can_share = self.meta.feature() >= Feature::ShardBatches.version()
+                && check_index_entries(replica, operations).is_ok();
+            for (part, resolved) in shared.parts {
+                let write = part.request.write();
+                let has_turn = resolved.holds_keys() || !self.pipeline.is_contended(replica, write);
+                if can_share
+                    && has_turn
+                    && !needs_check(replica, write)
+                    && let Ok(admitted) = self.pipeline.admit(&part.request, &resolved)
+                {
+                    let (resolved, guard) = resolved.into_part(admitted, replica);
+                    entry.push((resolved, part.responder));
+                    proposed.push(Some((part.request, guard)));
+                } else {
+                    self.execute_alone(part);
+                }
+            }
+        });
+        if entry.is_empty() {
+            return;
+        }
+        let unapplied = self
+            .leader
+            .with_stamp(shard, |it, stamp| it.proposer().propose_parts(stamp, entry, replies, deadline));
+        // Raft limits the proposed bytes itself.
+        drop(memory);
+        for (index, responder) in
+            unapplied.expect("the replica has just admitted the parts").await.unwrap_or_default()
+        {
+            let (request, _) = proposed[index].take().expect("a part is returned at most once");
+            self.execute_alone(Part { request, responder });
+        }
     }
 
     /// Gives each part a responder, and returns the parts whose keys the shard owns.
@@ -160,7 +207,7 @@ impl<R: Runtime> PartExecutor<R> {
         replica: &Replica<R>,
         writes: Vec<Write>,
         responder: Responder,
-    ) -> (Rc<PartReplies>, Vec<Part>) {
+    ) -> (Rc<PartReplies>, Vec<(Write, Responder)>) {
         let (replies, responders) =
             PartReplies::new(responder, &writes, replica.group().served_by(), self.memory.clone());
         // The state machine of a plain shard would accept any key, so this check is not only an optimization.
@@ -168,128 +215,89 @@ impl<R: Runtime> PartExecutor<R> {
         let mut parts = Vec::with_capacity(writes.len());
         for (write, responder) in writes.into_iter().zip(responders) {
             match write.operations.iter().all(|operation| owned.owns_key(&operation.key)) {
-                true => parts.push(Part { write, responder, guard: None }),
+                true => parts.push((write, responder)),
                 false => responder.fail(&Failure::not_owner()),
             }
         }
         (replies, parts)
     }
 
-    async fn write(&self, batch: &Batch<'_, impl Writes>, parts: Vec<Part>, replies: Rc<PartReplies>) {
-        let (unprepared, mut parts): (Vec<Part>, Vec<Part>) =
-            parts.into_iter().partition(|part| part.write.receipt.is_some() || needs_resolving(&part.write));
-        let mut prepared =
-            stream::iter(unprepared).map(|part| self.prepare(batch, part)).buffer_unordered(PREPARED_AT_ONCE);
-        while let Some(part) = prepared.next().await {
-            parts.extend(part);
+    /// Takes the parts through the first three stages, and adds them to `shared`. Returns the memory of their patches.
+    async fn resolve(
+        &self,
+        shard: ShardNumber,
+        parts: Vec<Part>,
+        shared: &mut Shared<H>,
+        deadline: Instant,
+    ) -> Option<Share> {
+        if parts.is_empty() {
+            return None;
         }
-        let memory = match parts.iter().map(|part| part.write.patch_count()).sum::<usize>() {
-            0 => None,
-            patches => self.patcher.reserve(patches, batch.deadline).await,
-        };
-        if memory.is_none() {
-            parts.extract_if(.., |part| part.write.has_patches()).for_each(|part| batch.execute_alone(part));
-        }
-        let resolved = self.resolve(batch, parts).await;
-
-        // Nothing is awaited between this check and the proposal, so no request that waits for a key is overtaken.
-        let (mut shared, mut proposed) = (Vec::new(), Vec::new());
-        for (part, resolved) in resolved {
-            if part.guard.is_some() || self.may_share(batch, &part.write) {
-                shared.push((resolved, part.responder));
-                proposed.push(Some((part.write, part.guard)));
-            } else {
-                batch.execute_alone(part);
+        let locking = stream::iter(parts)
+            .map(|mut part| async move { (self.lock(shard, &mut part.request).await, part) });
+        let (mut locking, mut parts) = (locking.buffer_unordered(PREPARED_AT_ONCE), Vec::new());
+        while let Some((locked, part)) = locking.next().await {
+            match locked {
+                Some(locked) => parts.push((part, locked)),
+                None => self.execute_alone(part),
             }
         }
-        if shared.is_empty() {
-            return;
+        // Reserve for all parts at once. Batches that each held some memory could wait for each other.
+        let patches = parts.iter().map(|(part, _)| part.request.write().patch_count()).sum();
+        let mut memory = self.stages.patcher.reserve(patches, deadline).await.ok().flatten();
+        let mut pause_at_bytes = shared.bytes + PATCHED_BYTES_PER_TURN;
+        for (part, locked) in parts {
+            let write = part.request.write();
+            if write.has_patches() && shared.bytes > pause_at_bytes {
+                self.runtime.pause().await;
+                pause_at_bytes = shared.bytes + PATCHED_BYTES_PER_TURN;
+            }
+            // A unique index may have been added meanwhile.
+            if self.replicas.inspect(shard, |replica| needs_check(replica, write)) == Some(false)
+                && (memory.is_some() || !write.has_patches())
+                && let Ok(resolved) = self.pipeline.resolve(&part.request, locked, &mut memory).await
+            {
+                self.add(shared, part, resolved);
+            } else {
+                self.execute_alone(part);
+            }
         }
-        let unapplied = self.leader.with_stamp(batch.shard, |replica, stamp| {
-            replica.proposer().propose_parts(stamp, shared, replies, batch.deadline)
-        });
-        // Release the memory now, because Raft limits the proposed bytes itself.
-        drop(memory);
-        let Some(unapplied) = unapplied else { return };
-        for (index, responder) in unapplied.await.unwrap_or_default() {
-            let (write, guard) = proposed[index].take().expect("a part is returned at most once");
-            batch.execute_alone(Part { write, responder, guard });
-        }
+        memory
     }
 
-    /// Reads what a part needs before it is proposed. Returns `None` if it has been answered, or is executed alone.
-    async fn prepare(&self, batch: &Batch<'_, impl Writes>, mut part: Part) -> Option<Part> {
-        if part.write.receipt.is_some() {
-            let operation = ShardOperation::Write(part.write);
-            let returned =
-                self.records.answer_retry(batch.shard, operation, batch.deadline, part.responder).await?;
-            let (ShardOperation::Write(write), responder) = returned else {
-                unreachable!("a request that is not a retry is returned unchanged")
-            };
-            part = Part { write, responder, guard: None };
+    /// Returns `None` if the part meets an obstacle, or would make the others wait. A large write gains nothing from
+    /// sharing an entry.
+    async fn lock(&self, shard: ShardNumber, request: &mut Request) -> Option<Locked<H>> {
+        if request.write().is_large() {
+            return None;
         }
-        if !needs_resolving(&part.write) {
-            return Some(part);
-        }
-        // An error is not final here, because an earlier copy of the part may have an outcome.
-        if self.may_share(batch, &part.write)
-            && let Ok(guard) = batch.writes.hold_keys(batch.shard, &mut part.write, batch.deadline).await
+        let (new, write) = (self.pipeline.deduplicate(request).await.ok()?, request.write());
+        if self
+            .replicas
+            .inspect(shard, |it| self.pipeline.is_contended(it, write) || needs_check(it, write))?
         {
-            return Some(Part { guard: Some(guard), ..part });
+            return None;
         }
-        batch.execute_alone(part);
-        None
+        let mut locked = self.pipeline.lock(request, new).await.ok()?;
+        self.pipeline.resolve_conditions(request, &mut locked).await.ok()?;
+        Some(locked)
     }
 
-    /// Converts the prepared parts for the log entry. A part that fails or does not fit is executed alone.
-    async fn resolve(&self, batch: &Batch<'_, impl Writes>, parts: Vec<Part>) -> Vec<(Part, ResolvedPart)> {
-        let (mut converted, mut entry_bytes, mut patched_bytes) = (Vec::with_capacity(parts.len()), 0, 0);
-        for part in parts {
-            let placement = self.replicas.placement(batch.shard);
-            let resolved = if part.write.has_patches() {
-                if patched_bytes > PATCHED_BYTES_PER_TURN {
-                    self.runtime.pause().await;
-                    patched_bytes = 0;
-                }
-                let patches = self.patcher.resolve(batch.shard, &part.write, batch.deadline).await.ok();
-                let resolved = patches.map(|patches| ResolvedPart::patched(&part.write, placement, patches));
-                patched_bytes += resolved.as_ref().map_or(0, ResolvedPart::entry_bytes);
-                resolved
-            } else {
-                Some(ResolvedPart::plain(&part.write, placement))
-            };
-            let total_bytes = entry_bytes + resolved.as_ref().map_or(0, ResolvedPart::entry_bytes);
-            match resolved.filter(|_| total_bytes <= Size::MAX.bytes) {
-                Some(resolved) => {
-                    entry_bytes = total_bytes;
-                    converted.push((part, resolved));
-                }
-                None => batch.execute_alone(part),
-            }
+    /// Adds a part to the entry, if it fits.
+    fn add(&self, shared: &mut Shared<H>, part: Part, resolved: Resolved<H>) {
+        let bytes =
+            PART_BYTES_MAX + resolved.operations().iter().map(KeyOperation::entry_bytes).sum::<usize>();
+        if shared.bytes + bytes > Size::MAX.bytes {
+            return self.execute_alone(part);
         }
-        converted
+        shared.bytes += bytes;
+        shared.parts.push((part, resolved));
     }
 
-    /// Whether a part can be in the shared entry. A large write gains nothing from it, and alone, its retry is answered
-    /// without being replicated again.
-    fn may_share(&self, batch: &Batch<'_, impl Writes>, write: &Write) -> bool {
-        self.meta.feature() >= Feature::ShardBatches.version()
-            && write.changes_data()
-            && !write.is_large()
-            && batch.writes.is_unobstructed(batch.shard, write)
+    /// The caller releases the part's keys before it awaits anything, or the part would wait for itself.
+    fn execute_alone(&self, Part { request, responder }: Part) {
+        self.pipeline.spawn(request, responder);
     }
-}
-
-impl<W: Writes> Batch<'_, W> {
-    fn execute_alone(&self, Part { write, responder, guard }: Part) {
-        // The write would otherwise wait for its own guard.
-        drop(guard);
-        self.writes.execute_alone(self.shard, write, self.deadline, responder);
-    }
-}
-
-fn needs_resolving(write: &Write) -> bool {
-    write.operations.iter().any(KeyOperation::needs_resolving)
 }
 
 /// Whether all gets can be read at once. Otherwise one locked or moving key would delay or fail the other parts, and a

@@ -1,7 +1,4 @@
-//! Batches with parts on a real replica of shard 1, a plain shard that owns the first of two slices. The path of a
-//! single write is a fake, which records the parts that are executed alone.
-
-use std::cell::RefCell;
+//! Batches with parts on a real replica of shard 1, a plain shard that owns the first of two slices.
 
 use bytes::Bytes;
 use krita_node_api::request::Action;
@@ -9,43 +6,16 @@ use krita_node_api::request::receipt::prepend;
 use krita_node_machine::command::receipt::Receipt;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
-use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use prost::Message as _;
 
 use super::*;
-use crate::expiry::tests::{Fixture, TIMEOUT, operation, run};
-use crate::writes::idempotency::tests::{receipt, records};
+use crate::expiry::tests::{TIMEOUT, operation};
+use crate::writes::idempotency::tests::receipt;
+use crate::writes::testing::{Leader, key_in, run};
 
-const ALONE: Option<ErrorCode> = Some(ErrorCode::Overloaded);
-
-/// Fails each part that is executed alone with `OVERLOADED`.
-#[derive(Default)]
-struct FakeWrites {
-    /// The keys for which another request waits.
-    contended: RefCell<Vec<Bytes>>,
-}
-
-impl Writes for FakeWrites {
-    fn is_unobstructed(&self, _: ShardNumber, write: &Write) -> bool {
-        !write.operations.iter().any(|operation| self.contended.borrow().contains(&operation.key))
-    }
-
-    async fn hold_keys(&self, _: ShardNumber, _: &mut Write, _: Instant) -> Result<KeyGuard, Failure> {
-        Ok(Box::new(()))
-    }
-
-    fn execute_alone(&self, _: ShardNumber, _: Write, _: Instant, responder: Responder) {
-        responder.fail(&Failure::overloaded("alone"));
-    }
-}
-
-/// Returns the key with this number among those of a slice.
-fn key_in(slice: u32, number: usize) -> Bytes {
-    let keys = (0..1000).map(|number| Bytes::from(format!("k{number}")));
-    keys.filter(|key| ShardRing::plain(2).slice_of(key).0 == slice).nth(number).unwrap()
-}
+const TIMED_OUT: Option<ErrorCode> = Some(ErrorCode::DeadlineExceeded);
 
 fn key(number: usize) -> Bytes {
     key_in(1, number)
@@ -70,8 +40,7 @@ fn delete_at(key: Bytes, version: u64) -> Kind {
 
 /// Executes a batch whose first key is on the shard. Returns its reply, and the number of log entries that it took.
 async fn execute(
-    fixture: &Fixture,
-    writes: &FakeWrites,
+    leader: &Rc<Leader>,
     parts: Vec<Vec<Kind>>,
     receipt: Option<Receipt>,
     timeout: std::time::Duration,
@@ -82,14 +51,8 @@ async fn execute(
     }
     let body = batch.encode_to_vec();
     let body = receipt.map_or_else(|| Bytes::from(body.clone()), |receipt| prepend(&receipt, &body));
-    let request = ShardRequest::decode(FrameKind::Batch, &body, false, &ShardRing::plain(2), timeout);
-    let (handles, records) = (fixture.context.handles(), records(fixture));
-    let executor =
-        PartExecutor::new(&handles, MemoryBudget::new(64 << 20), Rc::new(Patcher::new(&handles)), records);
-    let applied = || fixture.replica(|replica| replica.applied().0);
-    let ((responder, pending), before, deadline) =
-        (fixture.responder(), applied(), fixture.stamp().now + timeout);
-    executor.execute(writes, request.unwrap().unwrap(), deadline, responder.until(deadline)).await;
+    let applied = || leader.shard.replica(|replica| replica.applied().0);
+    let (before, pending) = (applied(), leader.request(FrameKind::Batch, &body, timeout));
     let reply = pending.result().await.expect("a batch with parts does not fail as a whole");
     (reply, applied() - before)
 }
@@ -104,8 +67,8 @@ fn errors(reply: &v1::BatchReply) -> Vec<Option<ErrorCode>> {
 
 #[test]
 fn parts_share_one_entry_and_fail_independently() {
-    run(async |fixture| {
-        fixture.write(operation(key(0), Action::Put("old".into()))).await;
+    run(async |leader| {
+        leader.shard.write(operation(key(0), Action::Put("old".into()))).await;
         let patch = Kind::Patch(v1::OperationPatch { key: key(5), patch: "{}".into(), condition: None });
         let parts = vec![
             // The machine does not read the key of the add, because the delete fails first.
@@ -114,38 +77,38 @@ fn parts_share_one_entry_and_fail_independently() {
             vec![patch],
             vec![put(key_in(2, 0))],
         ];
-        let (reply, entries) = execute(&fixture, &FakeWrites::default(), parts, None, TIMEOUT).await;
+        let (reply, entries) = execute(&leader, parts, None, TIMEOUT).await;
         let expected = vec![Some(ErrorCode::ConditionFailed), None, None, Some(ErrorCode::NotLeader)];
         assert_eq!((errors(&reply), entries), (expected, 1));
         assert_eq!(reply.parts[0].error.as_ref().unwrap().operation, 1);
         let values: Vec<&[u8]> = reply.parts[1].results.iter().map(|result| &result.value[..]).collect();
         assert_eq!(values, [&b"old"[..], b"1"]);
-        assert!(!fixture.write(operation(key(1), Action::Delete)).await.existed);
+        assert!(!leader.shard.write(operation(key(1), Action::Delete)).await.existed);
     });
 }
 
 #[test]
 fn contended_and_locked_parts_are_executed_alone() {
-    run(async |fixture| {
-        // The fake does not know this lock, as if its prepare had been in flight.
-        fixture.prepare(1, operation(key(1), Action::Put("2".into()))).await;
-        let writes = FakeWrites { contended: RefCell::new(vec![key(0)]) };
+    run(async |leader| {
+        let _held = leader.hold(operation(key(0), Action::Delete)).await;
+        // The prepare is still in flight when the parts are proposed, so only the state machine finds its lock.
+        let prepare = leader.shard.prepare(1, operation(key(1), Action::Put("2".into())));
         let parts = (0..3).map(|number| vec![put(key(number))]).collect();
-        let (reply, entries) = execute(&fixture, &writes, parts, None, TIMEOUT).await;
-        assert_eq!((errors(&reply), entries), (vec![ALONE, ALONE, None], 1));
+        let (_, (reply, entries)) = futures_util::join!(prepare, execute(&leader, parts, None, TIMEOUT));
+        assert_eq!((errors(&reply), entries), (vec![TIMED_OUT, TIMED_OUT, None], 2));
     });
 }
 
 #[test]
 fn retry_with_a_receipt_applies_only_the_parts_that_have_no_record() {
-    run(async |fixture| {
-        let (writes, receipt) =
-            (FakeWrites { contended: RefCell::new(vec![key(1)]) }, Some(receipt(1, 1, 60_000)));
+    run(async |leader| {
+        let (held, receipt) =
+            (leader.hold(operation(key(1), Action::Delete)).await, Some(receipt(1, 1, 60_000)));
         let parts = || vec![vec![add(key(0))], vec![add(key(1))]];
-        assert_eq!(errors(&execute(&fixture, &writes, parts(), receipt, TIMEOUT).await.0), [None, ALONE]);
-        writes.contended.take();
+        assert_eq!(errors(&execute(&leader, parts(), receipt, TIMEOUT).await.0), [None, TIMED_OUT]);
+        drop(held);
         for expected_entries in [1, 0] {
-            let (reply, entries) = execute(&fixture, &writes, parts(), receipt, TIMEOUT).await;
+            let (reply, entries) = execute(&leader, parts(), receipt, TIMEOUT).await;
             assert!(reply.parts.iter().all(|part| part.results[0].value == "1"), "{reply:?}");
             assert_eq!(entries, expected_entries);
         }
@@ -154,13 +117,13 @@ fn retry_with_a_receipt_applies_only_the_parts_that_have_no_record() {
 
 #[test]
 fn gets_are_read_together_unless_a_key_is_locked() {
-    run(async |fixture| {
-        let (writes, timeout) = (FakeWrites::default(), std::time::Duration::from_millis(500));
+    run(async |leader| {
+        let timeout = std::time::Duration::from_millis(500);
         let parts = || vec![vec![get(key(0))], vec![get(key(1)), get(key(2))]];
-        let (reply, entries) = execute(&fixture, &writes, parts(), None, timeout).await;
+        let (reply, entries) = execute(&leader, parts(), None, timeout).await;
         assert_eq!((reply.results.len(), reply.parts.len(), entries), (3, 0, 0));
-        fixture.prepare(1, operation(key(2), Action::Put("2".into()))).await;
-        let (reply, _) = execute(&fixture, &writes, parts(), None, timeout).await;
+        leader.shard.prepare(1, operation(key(2), Action::Put("2".into()))).await;
+        let (reply, _) = execute(&leader, parts(), None, timeout).await;
         assert_eq!(errors(&reply), [None, Some(ErrorCode::DeadlineExceeded)]);
     });
 }

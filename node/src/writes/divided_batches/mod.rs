@@ -26,7 +26,7 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 use prost::Message as _;
 
-use crate::writes::idempotency::IdempotencyRecords;
+use crate::writes::Stages;
 
 #[cfg(test)]
 mod tests;
@@ -43,12 +43,12 @@ pub(crate) trait Router {
 pub(crate) struct DividedBatches<R: Runtime> {
     runtime: R,
     replicas: Rc<ReplicaSet<R>>,
-    records: Rc<IdempotencyRecords<R>>,
+    stages: Rc<Stages<R>>,
 }
 
 impl<R: Runtime> DividedBatches<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>, records: Rc<IdempotencyRecords<R>>) -> Self {
-        Self { runtime: handles.runtime.clone(), replicas: handles.replicas.clone(), records }
+    pub(crate) fn new(handles: &Handles<'_, R>, stages: Rc<Stages<R>>) -> Self {
+        Self { runtime: handles.runtime.clone(), replicas: handles.replicas.clone(), stages }
     }
 
     /// Executes a request that spans shards, and responds.
@@ -103,7 +103,7 @@ impl<R: Runtime> DividedBatches<R> {
         // Do not record the failure of a batch with gets: its sender retries without the gets, and the writes may then
         // still run as a transaction.
         if write.receipt.is_some() && write.operations.iter().all(KeyOperation::is_write) {
-            return self.records.record_divided(shard, write, deadline).await.map(Some);
+            return self.stages.records.record_divided(shard, write, deadline).await.map(Some);
         }
         let slice_count = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?.slice_count();
         Err(Failure::range_moved(request.slice.range(slice_count)))
@@ -141,14 +141,8 @@ impl<R: Runtime> DividedBatches<R> {
 
     /// The outcome of an earlier copy of the batch.
     async fn remembered(&self, shard: ShardNumber, write: &Write) -> Result<Option<Outcome>, Failure> {
-        match write.receipt.as_deref() {
-            Some(receipt) => {
-                self.records.outcome(shard, receipt, write.anchor(self.replicas.placement(shard))).await
-            }
-            None => {
-                Ok(self.replicas.inspect(shard, |replica| replica.state().remembered_write(write)).flatten())
-            }
-        }
+        let placement = self.replicas.placement(shard);
+        self.stages.deduplicator.outcome(shard, write.request(placement), write.anchor(placement)).await
     }
 }
 

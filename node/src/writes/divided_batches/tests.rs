@@ -15,7 +15,8 @@ use krita_proto::v1::operation::Operation as Kind;
 
 use super::*;
 use crate::expiry::tests::{Fixture, SHARD, TIMEOUT, operation};
-use crate::writes::idempotency::tests::{receipt, records};
+use crate::writes::idempotency::tests::receipt;
+use crate::writes::testing::stages;
 
 /// Records each request, and fails it.
 #[derive(Default)]
@@ -76,7 +77,7 @@ async fn execute(
     router: &FakeRouter,
     request: ShardRequest,
 ) -> Result<v1::BatchReply, Failure> {
-    let batches = DividedBatches::new(&fixture.context.handles(), records(fixture));
+    let batches = DividedBatches::new(&fixture.context.handles(), stages(fixture));
     let (responder, pending) = fixture.responder();
     batches.execute(router, request, fixture.stamp().now + TIMEOUT, responder).await;
     pending.result().await.map_err(Failure::from_wire)
@@ -130,8 +131,7 @@ fn batch_recorded_as_divided_is_not_applied_even_after_a_merge() {
         assert!(is_divided(&execute(&fixture, &FakeRouter::default(), request.clone()).await.unwrap_err()));
         own(&fixture, 2, HashRange::ALL).await;
         let ShardOperation::Write(write) = request.operation else { panic!("not a batch") };
-        let ((responder, delayed), stamp) = (fixture.responder(), fixture.stamp());
-        fixture.replica(|replica| replica.proposer().propose(stamp, write, stamp.now + TIMEOUT, responder));
+        let delayed = fixture.propose(write);
         assert!(is_divided(&Failure::from_wire(delayed.result::<v1::BatchReply>().await.unwrap_err())));
     });
 }

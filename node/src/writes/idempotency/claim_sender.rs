@@ -14,11 +14,16 @@ use futures_channel::oneshot;
 use krita_node_api::request::receipt::encode_claims;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::receipt::{CLAIMS_MAX, Receipt};
+use krita_proto::feature::Feature;
+use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 use prost::Message as _;
+
+use crate::transaction::Host;
 
 /// The longest time for which a slow request delays the next one.
 const DELAY_MAX: Duration = Duration::from_millis(50);
@@ -30,6 +35,17 @@ pub(crate) trait ClaimRouter: Clone + 'static {
 
     /// Executes a request from [`encode_claims`] once, and returns the encoded reply.
     async fn send_claims(&self, body: Bytes) -> Result<Bytes, Failure>;
+}
+
+impl<H: Host> ClaimRouter for H {
+    fn shard_for_shared_claim(&self, position: u64) -> Option<ShardNumber> {
+        let ring = self.ring().ok().filter(|_| self.feature() >= Feature::LeaderClaims.version())?;
+        Some(ring.shard_at(position))
+    }
+
+    async fn send_claims(&self, body: Bytes) -> Result<Bytes, Failure> {
+        self.send(FrameKind::Batch, body, Tenant::default()).await
+    }
 }
 
 pub(super) struct ClaimSender<R: Runtime> {

@@ -17,28 +17,27 @@ use krita_node_machine::command::step::Step;
 use krita_node_machine::receipts::{Ledger, RecordKey};
 use krita_node_machine::{FailedOperation, Machine, Outcome};
 use krita_node_meta::Setting;
+use krita_node_replica::admission::Admission;
+use krita_node_replica::admission::capacity::Fullest;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::reads::read_failure;
 use krita_node_replica::replica::receipts::{read_record, record_in_memory};
-use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime};
 
-mod capacity;
+use crate::writes::closed;
+
 mod claim_sender;
 mod claims;
-mod retries;
 mod schedule;
 mod sweeper;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use capacity::{Capacity, Fullest};
-pub(crate) use claim_sender::ClaimRouter;
 use claim_sender::ClaimSender;
 use schedule::Schedule;
 
@@ -53,8 +52,7 @@ pub(crate) struct IdempotencyRecords<R: Runtime> {
     leader: LeaderHandle<R>,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
-    disk_space: Rc<DiskSpaceMonitor<R>>,
-    capacity: Capacity,
+    admission: Rc<Admission<R>>,
     sender: Rc<ClaimSender<R>>,
     schedule: RefCell<Schedule>,
     is_sweeping: Cell<bool>,
@@ -62,7 +60,7 @@ pub(crate) struct IdempotencyRecords<R: Runtime> {
 }
 
 impl<R: Runtime> IdempotencyRecords<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>, disk_space: Rc<DiskSpaceMonitor<R>>) -> Self {
+    pub(crate) fn new(handles: &Handles<'_, R>, admission: Rc<Admission<R>>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
@@ -70,8 +68,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
             leader: LeaderHandle::new(handles),
             meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
-            disk_space,
-            capacity: Capacity::default(),
+            admission,
             sender: Rc::new(ClaimSender::new(handles.runtime.clone())),
             schedule: RefCell::default(),
             is_sweeping: Cell::new(false),
@@ -96,9 +93,6 @@ impl<R: Runtime> IdempotencyRecords<R> {
         receipt: &Receipt,
         anchor: u64,
     ) -> Result<Option<Outcome>, Failure> {
-        if self.meta.feature() < Feature::Sharding.version() {
-            return Err(Failure::needs_upgrade("idempotency keys"));
-        }
         let now = self.runtime.now();
         let state = self
             .replicas
@@ -125,7 +119,12 @@ impl<R: Runtime> IdempotencyRecords<R> {
         receipt: Receipt,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        self.await_current(shard, deadline).await?;
+        if self.meta.feature() < Feature::Sharding.version() {
+            return Err(Failure::needs_upgrade("idempotency keys"));
+        }
+        // A retry must not be mistaken for a new key, and refused for lack of disk space. Its claim may be among the
+        // entries of an earlier leader, or among those in flight.
+        self.replicas.await_current(shard, self.runtime.now(), deadline).await?;
         let (outcome, success) = match self.outcome(shard, &receipt, receipt.claim_position()).await? {
             Some(outcome) => (outcome, Claim::Repeated),
             None => (self.commit_claim(shard, receipt, deadline).await?, Claim::New),
@@ -162,7 +161,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
         let serving = self.replicas.serving();
         let replicas = || serving.iter().flat_map(|serving| serving.replicas.values());
         let ledgers = || replicas().filter_map(|replica| replica.machine().data()).map(Machine::ledger);
-        self.capacity.measure(ledgers());
+        self.admission.capacity().measure(ledgers());
         let records_max = self.meta.setting(Setting::IdempotencyRecordsMax);
         let (mut led_records, mut by_records, mut spare_bytes) = (0, Fullest::default(), None);
         for replica in replicas() {
@@ -173,9 +172,11 @@ impl<R: Runtime> IdempotencyRecords<R> {
                 true => Fullest::new(TokenTag::NONE, ledger.records(), records_max),
                 false => Fullest::by_records(ledger, records_max),
             });
-            spare_bytes = Some(self.disk_space.spare_bytes(replica).min(spare_bytes.unwrap_or(u64::MAX)));
+            spare_bytes =
+                Some(self.admission.disk_space().spare_bytes(replica).min(spare_bytes.unwrap_or(u64::MAX)));
         }
-        let by_disk = spare_bytes.map_or_else(Fullest::default, |bytes| self.capacity.fullest_by_disk(bytes));
+        let by_disk = spare_bytes
+            .map_or_else(Fullest::default, |bytes| self.admission.capacity().fullest_by_disk(bytes));
         self.metrics.idempotency.set_stored(Stored {
             led_records,
             bytes: ledgers().map(Ledger::bytes).sum(),
@@ -185,18 +186,9 @@ impl<R: Runtime> IdempotencyRecords<R> {
         let fullest = by_records.max(by_disk);
         if let Some(state) = self.meta.state().as_ref() {
             let limit = if by_disk.fraction > by_records.fraction { "disk" } else { "setting" };
-            self.capacity.warn(now, fullest, limit, state);
+            self.admission.capacity().warn(now, fullest, limit, state);
         }
         fullest.fraction
-    }
-
-    /// Waits until a new leader has applied its predecessors' entries. It could otherwise mistake a retry for a new
-    /// key, and reject it for lack of disk space.
-    async fn await_current(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure> {
-        if self.replicas.inspect(shard, |replica| replica.is_current()) == Some(false) {
-            self.replicas.barrier(shard, self.runtime.now(), deadline).await?;
-        }
-        Ok(())
     }
 
     async fn commit_claim(
@@ -206,7 +198,12 @@ impl<R: Runtime> IdempotencyRecords<R> {
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
         let admitted = self.replicas.inspect(shard, |replica| self.check_disk_space(replica, receipt.token));
-        admitted.ok_or_else(closed)?.inspect_err(|_| self.metrics.idempotency.count_claim(Claim::Full))?;
+        if let Err(failure) = admitted.ok_or_else(closed)? {
+            self.replicas.barrier(shard, self.runtime.now(), deadline).await?;
+            self.replicas.await_proposals(shard, deadline).await?;
+            let earlier = self.outcome(shard, &receipt, receipt.claim_position()).await?;
+            return earlier.ok_or(failure).inspect_err(|_| self.metrics.idempotency.count_claim(Claim::Full));
+        }
         let request = ClientRequest { receipt: Some(receipt), ..ClientRequest::default() };
         let request = request.within(HashRange::at(receipt.claim_position()));
         let step = ReceiptStep::Claim { records_max: self.meta.setting(Setting::IdempotencyRecordsMax) };
@@ -215,9 +212,11 @@ impl<R: Runtime> IdempotencyRecords<R> {
 
     /// Fails if the disks have no space for a new claim of this token.
     fn check_disk_space(&self, replica: &Replica<R>, token: TokenTag) -> Result<(), Failure> {
-        match self.disk_space.rejection_of_values(replica) {
+        match self.admission.disk_space().rejection_of_values(replica) {
             Some(disk_full) => Err(disk_full),
-            None => self.capacity.check_claim(token, self.disk_space.spare_bytes(replica)),
+            None => {
+                self.admission.capacity().check_claim(token, self.admission.disk_space().spare_bytes(replica))
+            }
         }
     }
 
@@ -240,10 +239,6 @@ fn not_recorded(failure: Failure) -> Failure {
         true => Failure::unavailable("cannot record the idempotency key now: retry"),
         false => failure,
     }
-}
-
-fn closed() -> Failure {
-    Failure::not_ready("the shard is not open on this node")
 }
 
 fn at_capacity(shard: ShardNumber) -> Failure {

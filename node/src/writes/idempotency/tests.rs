@@ -2,24 +2,22 @@
 
 use krita_engine::Headroom;
 use krita_node_api::access::testing::state_with_tokens;
-use krita_node_api::request::{Action, ShardOperation, Write};
+use krita_node_api::request::{Action, Write};
 use krita_node_machine::command::receipt::ReceiptId;
 use krita_node_machine::receipts::RECORD_PAGE_ITEMS_MAX;
 use krita_node_meta::testing::apply;
 use krita_node_meta::{Command, MetaState, Version};
 use krita_node_replica::peers::free_space::FreeSpace;
-use krita_node_replica::replication::Replication;
+use krita_node_replica::replica::proposer::KeyClaim;
 use krita_proto::v1;
 use krita_runtime::sim::SimRuntime;
 
 use super::*;
 use crate::expiry::tests::{Fixture, SHARD, TIMEOUT, operation, run};
+use crate::writes::testing;
 
 pub(crate) fn records(fixture: &Fixture) -> Rc<IdempotencyRecords<SimRuntime>> {
-    let context = &fixture.context;
-    context.meta.set(state_with_tokens(&[]));
-    let disk_space = Replication::new(&context.handles(), context.opener.clone()).disk_space;
-    Rc::new(IdempotencyRecords::new(&context.handles(), disk_space))
+    testing::stages(fixture).records.clone()
 }
 
 pub(crate) fn receipt(number: usize, digest: u64, retain_ms: u32) -> Receipt {
@@ -144,16 +142,14 @@ fn the_token_that_fills_the_disk_is_rejected_until_its_keys_expire() {
 
 #[test]
 fn claimed_write_rejected_for_disk_space_is_counted_in_the_metrics() {
-    run(async |fixture| {
-        let (records, deadline) = (records(&fixture), fixture.stamp().now + TIMEOUT);
-        claim_all(&fixture, &records, (0..10).map(|number| receipt(number, 1, 60_000))).await;
+    testing::run(async |leader| {
+        let (fixture, records) = (&leader.shard, &leader.stages.records);
+        claim_all(fixture, records, (0..10).map(|number| receipt(number, 1, 60_000))).await;
         let config = fixture.context.node.config();
         let free_bytes = config.disk_reserve_bytes + config.segment_bytes + 100;
         fixture.context.peers.set_own_space(FreeSpace { headroom: Headroom::Low, free_bytes });
         records.measure(fixture.stamp().now);
-        let write = ShardOperation::Write(put_with(receipt(0, 1, 60_000)));
-        let (responder, reply) = fixture.responder();
-        assert!(records.answer_retry(SHARD, write, deadline, responder).await.is_none());
+        let reply = leader.submit(put_with(receipt(0, 1, 60_000)), KeyClaim::Done);
         let error = reply.result::<v1::BatchReply>().await.unwrap_err();
         assert!(error.message.contains("more disk space than is still free"), "{error:?}");
         assert_eq!(records.metrics.idempotency.claims(Claim::Full), 1);
@@ -162,18 +158,12 @@ fn claimed_write_rejected_for_disk_space_is_counted_in_the_metrics() {
 
 #[test]
 fn only_a_retry_is_answered_from_its_record() {
-    run(async |fixture| {
-        let (records, deadline) = (records(&fixture), fixture.stamp().now + TIMEOUT);
-        let write = put_with(receipt(1, 1, 60_000));
-        let send = |responder| {
-            records.answer_retry(SHARD, ShardOperation::Write(write.clone()), deadline, responder)
+    testing::run(async |leader| {
+        let send = async || {
+            let reply =
+                leader.submit(put_with(receipt(1, 1, 60_000)), KeyClaim::Done).result::<v1::BatchReply>();
+            (reply.await.unwrap().results, leader.shard.replica(|replica| replica.applied()))
         };
-        let ((responder, first), stamp) = (fixture.responder(), fixture.stamp());
-        let (_, responder) = send(responder).await.expect("the write is new");
-        fixture.replica(|replica| replica.proposer().propose(stamp, write.clone(), deadline, responder));
-        let first: v1::BatchReply = first.result().await.unwrap();
-        let (responder, retry) = fixture.responder();
-        assert!(send(responder).await.is_none());
-        assert_eq!(retry.result::<v1::BatchReply>().await.unwrap().results, first.results);
+        assert_eq!(send().await, send().await);
     });
 }

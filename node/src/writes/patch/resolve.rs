@@ -5,11 +5,10 @@ use std::rc::Rc;
 use krita_node_api::request::patch::resolve as resolve_patch;
 use krita_node_api::request::{Action, Condition, KeyOperation, KeyOperationExt as _, Write};
 use krita_node_base::failure::Failure;
-use krita_node_machine::command::Operation;
 use krita_node_machine::command::patch::{PatchStep, Rejection};
+use krita_node_machine::command::step::Step;
 use krita_node_machine::expiry::has_expired;
-use krita_node_replica::replica::patch::Resolved;
-use krita_node_replica::replica::proposer::command_operation;
+use krita_node_replica::replica::patch::Attempt;
 use krita_node_replica::replica::reads::{AsOf, value_of};
 use krita_node_replica::replica::source::ReadSource;
 use krita_proto::routing::ENTRY_BYTES_MAX;
@@ -25,13 +24,13 @@ pub(super) async fn resolve<R: Runtime>(
     write: &Write,
     log_time_ms: u64,
     deadline: Instant,
-) -> Result<Resolved, Failure> {
+) -> Result<Attempt, Failure> {
     let as_of = AsOf::now(source);
     let mut entry_bytes: usize = write.operations.iter().map(KeyOperation::entry_bytes).sum();
     let (mut operations, mut patches, mut slice_bytes) = (Vec::new(), Vec::new(), 0);
     for (position, operation) in (0..).zip(&write.operations) {
         let Action::Patch(patch, options) = &operation.action else {
-            operations.extend(command_operation(operation.clone()));
+            operations.extend((!matches!(operation.action, Action::Get)).then(|| operation.clone()));
             continue;
         };
         if slice_bytes > SLICE_BYTES {
@@ -56,20 +55,20 @@ pub(super) async fn resolve<R: Runtime>(
             false => Err(Rejection::Condition),
         };
 
-        let key = operation.key.clone();
+        let (key, condition) = (operation.key.clone(), Some(Condition::Version(version)));
         let write_position = u16::try_from(operations.len()).expect("a batch has fewer operations");
         match result {
             Ok(action) => {
                 entry_bytes = other_bytes + action.value().map_or(0, |value| value.len());
-                let condition = Some(Condition::Version(version));
-                operations.extend(command_operation(KeyOperation { key, action, condition }));
+                operations.push(KeyOperation { key, action, condition });
                 patches.push(write_position);
             }
             Err(reason) => {
-                let step = PatchStep::Reject { operation: write_position, reason };
-                return Ok(Resolved { operations: vec![Operation::check(key, version)], step });
+                let step = Step::Patch(PatchStep::Reject { operation: write_position, reason });
+                let operations = vec![KeyOperation { key, action: Action::Check, condition }];
+                return Ok(Attempt { operations, step, clearance: None });
             }
         }
     }
-    Ok(Resolved { operations, step: PatchStep::Apply(patches) })
+    Ok(Attempt { operations, step: Step::Patch(PatchStep::Apply(patches)), clearance: None })
 }

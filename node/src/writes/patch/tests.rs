@@ -1,39 +1,21 @@
 //! Tests of patches on one simulated core, with a real store and the only replica of its group.
 
-use std::cell::Cell;
-use std::sync::Arc;
-
 use bytes::Bytes;
 use krita_node_api::request::{Action, KeyOperation, ShardOperation};
 use krita_node_machine::command::Expiry;
 use krita_node_machine::command::patch::PatchOptions;
-use krita_node_meta::MetaState;
+use krita_node_replica::context::testing::ADMITTED;
+use krita_node_replica::replica::patch::Retry;
+use krita_node_replica::replica::proposer::KeyClaim;
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::v1;
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, Spawn as _, TaskClass};
 
 use super::*;
-use crate::expiry::tests::{Fixture, HOUR_MS, Pending, SHARD, TIMEOUT, at_version, decode, operation};
+use crate::expiry::tests::{HOUR_MS, Pending, SHARD, TIMEOUT, at_version, decode, operation};
+use crate::writes::testing::{Leader, batch_of, run};
 
 type Response = Result<Vec<v1::OperationResult>, v1::Error>;
-
-struct Leader {
-    shard: Rc<Fixture>,
-    patcher: Patcher<SimRuntime>,
-    /// Simulates the lock queue: one request at a time holds all keys.
-    lock: Rc<Budget>,
-    locks_taken: Cell<u32>,
-}
-
-fn run(test: impl AsyncFnOnce(Rc<Leader>) + 'static) {
-    crate::expiry::tests::run(async move |shard| {
-        let patcher = Patcher::new(&shard.context.handles());
-        let leader = Rc::new(Leader { shard, patcher, lock: Budget::new(1), locks_taken: Cell::new(0) });
-        leader.set_feature(Feature::Queries.version());
-        test(leader).await;
-    });
-}
 
 fn patch(key: impl Into<Bytes>, patch: impl Into<Bytes>) -> KeyOperation {
     operation(key, Action::Patch(patch.into(), None))
@@ -68,67 +50,34 @@ async fn response(pending: Pending) -> Response {
 
 impl Leader {
     fn set_feature(&self, feature: u32) {
-        let meta = &self.shard.context.meta;
-        let mut state = MetaState::clone(meta.state().as_ref().expect("the core serves"));
-        state.feature = feature;
-        meta.set(Arc::new(state));
+        self.change_metadata(|state| state.feature = feature);
     }
 
-    fn id(&self, sequence: u64) -> v1::RequestId {
-        let register_until_ms = self.shard.now_ms() + 10_000;
-        v1::RequestId {
-            session: 7,
-            sequence,
-            lowest_unacknowledged: 1,
-            register_until_ms,
-            ..Default::default()
-        }
+    fn send(&self, sequence: u64, operations: Vec<KeyOperation>) -> Pending {
+        self.submit(Write { request_id: self.id(sequence), ..batch_of(operations) }, KeyClaim::Done)
     }
 
-    /// Starts a batch. `on_locked` runs whenever the batch has acquired its keys, just before it reads them.
-    fn send(
-        self: &Rc<Self>,
-        sequence: u64,
-        operations: Vec<KeyOperation>,
-        on_locked: impl AsyncFn(&Leader) + 'static,
-    ) -> Pending {
-        let (leader, (responder, pending)) = (self.clone(), self.shard.responder());
-        let write = Write {
-            operations,
-            request_id: self.id(sequence),
-            is_batch: true,
-            transaction: 0,
-            receipt: None,
-        };
-        let runtime = &self.shard.context.runtime;
-        let deadline = runtime.now() + TIMEOUT;
-        runtime.spawn(TaskClass::Foreground, "patch", async move {
-            let lock = async |_: &mut Write| -> Result<Share, Failure> {
-                let guard = leader.lock.take(1).await;
-                leader.locks_taken.update(|taken| taken + 1);
-                on_locked(&leader).await;
-                Ok(guard)
-            };
-            leader.patcher.execute(SHARD, write, deadline, responder, lock).await;
-        });
-        pending
-    }
-
-    async fn execute(self: &Rc<Self>, sequence: u64, operations: Vec<KeyOperation>) -> Response {
-        response(self.send(sequence, operations, async |_: &Leader| ())).await
+    async fn execute(&self, sequence: u64, operations: Vec<KeyOperation>) -> Response {
+        response(self.send(sequence, operations)).await
     }
 
     /// Executes a batch while `write` is proposed, but not yet applied.
-    async fn race(
-        self: &Rc<Self>,
-        sequence: u64,
-        operations: Vec<KeyOperation>,
-        write: KeyOperation,
-    ) -> Response {
-        let propose = async move |leader: &Leader| {
-            drop(leader.shard.send_write(Default::default(), vec![write.clone()]))
-        };
-        response(self.send(sequence, operations, propose)).await
+    async fn race(&self, sequence: u64, operations: Vec<KeyOperation>, write: KeyOperation) -> Response {
+        drop(self.shard.send_write(Default::default(), vec![write]));
+        self.execute(sequence, operations).await
+    }
+
+    /// Resolves a batch without deduplication or locks, and proposes it after a delay.
+    async fn attempt(&self, operations: Vec<KeyOperation>, delay_ms: u64) -> (Option<Retry>, Pending) {
+        let (write, deadline) =
+            (Write { request_id: self.id(1), ..batch_of(operations) }, self.shard.stamp().now + TIMEOUT);
+        let attempt = self.stages.patcher.resolve(SHARD, &write, deadline).await.unwrap();
+        self.shard.pass(delay_ms).await;
+        let (stamp, (responder, pending)) = (self.shard.stamp(), self.shard.responder());
+        let retry = self.shard.replica(|it| {
+            it.proposer().propose_attempt(ADMITTED, stamp, &write, attempt, deadline, responder)
+        });
+        (retry.await.ok(), pending)
     }
 
     async fn value(&self, key: &'static str) -> Bytes {
@@ -170,24 +119,10 @@ fn a_retry_returns_the_first_outcome_whatever_the_value_is_now() {
 #[test]
 fn patch_proposed_twice_is_applied_once() {
     run(async |leader| {
-        let (request, first) = (|| vec![patch("k", r#"{"a":1}"#)], Rc::new(Cell::new(None)));
-        let version = first.clone();
-        let apply_copy = async move |leader: &Leader| {
-            let (responder, pending) = leader.shard.responder();
-            let write = Write {
-                operations: request(),
-                request_id: leader.id(1),
-                is_batch: true,
-                transaction: 0,
-                receipt: None,
-            };
-            let deadline = leader.shard.context.runtime.now() + TIMEOUT;
-            leader.patcher.attempt(SHARD, &write, deadline, responder).await;
-            version.set(Some(response(pending).await.unwrap()[0].version));
-            leader.shard.write(put("k", r#"{"a":2,"b":2}"#)).await;
-        };
-        let second = response(leader.send(1, request(), apply_copy)).await.unwrap();
-        assert_eq!(Some(second[0].version), first.get());
+        let request = || vec![patch("k", r#"{"a":1}"#)];
+        let first = leader.execute(1, request()).await.unwrap();
+        leader.shard.write(put("k", r#"{"a":2,"b":2}"#)).await;
+        assert_eq!(response(leader.attempt(request(), 0).await.1).await.unwrap(), first);
         assert_eq!(leader.value("k").await, r#"{"a":2,"b":2}"#);
     });
 }
@@ -207,9 +142,12 @@ fn a_request_id_cannot_be_reused_for_another_write() {
 fn patch_that_loses_a_race_is_retried_with_the_same_request_id() {
     run(async |leader| {
         leader.shard.write(put("k", r#"{"a":0}"#)).await;
-        leader.race(1, vec![patch("k", r#"{"b":2}"#)], put("k", r#"{"a":1}"#)).await.unwrap();
-        assert_eq!(leader.value("k").await, r#"{"a":1,"b":2}"#);
-        assert_eq!((leader.retries(), leader.locks_taken.get()), (1, 1), "it keeps its place in the queue");
+        drop(leader.shard.send_write(Default::default(), vec![put("k", r#"{"a":1}"#)]));
+        let first = leader.send(1, vec![patch("k", r#"{"b":2}"#)]);
+        leader.execute(2, vec![patch("k", r#"{"c":3}"#)]).await.unwrap();
+        response(first).await.unwrap();
+        assert_eq!(leader.value("k").await, r#"{"a":1,"b":2,"c":3}"#, "it keeps its place in the queue");
+        assert_eq!(leader.retries(), 1);
     });
 }
 
@@ -225,7 +163,7 @@ fn rejected_patch_is_retried_if_the_value_changed_concurrently() {
 #[test]
 fn concurrent_patches_of_one_key_all_apply() {
     run(async |leader| {
-        let send = |n| leader.send(n, vec![patch("k", format!(r#"{{"{n}":0}}"#))], async |_: &Leader| ());
+        let send = |n| leader.send(n, vec![patch("k", format!(r#"{{"{n}":0}}"#))]);
         for pending in (1..=64).map(send).collect::<Vec<_>>() {
             response(pending).await.unwrap();
         }
@@ -317,23 +255,9 @@ fn patch_treats_an_expired_but_unswept_key_as_absent() {
 fn a_key_that_expires_after_it_was_read_does_not_come_back() {
     run(async |leader| {
         leader.shard.write(put_for("k", r#"{"old":1}"#, 1_000)).await;
-        let write = Write {
-            operations: vec![patch("k", r#"{"new":1}"#)],
-            request_id: Default::default(),
-            is_batch: true,
-            transaction: 0,
-            receipt: None,
-        };
-        let deadline = leader.shard.context.runtime.now() + TIMEOUT;
-        let resolved = leader.patcher.resolve(SHARD, &write, deadline).await.unwrap();
-        leader.shard.pass(1_100).await;
-        let (stamp, (responder, pending)) = (leader.shard.stamp(), leader.shard.responder());
-        let retry = leader.shard.replica(|replica| {
-            replica.proposer().propose_patch(stamp, &write, resolved, deadline, responder)
-        });
-        let Ok(Retry::LostRace(responder)) = retry.await else { panic!("the attempt loses") };
-        assert!(leader.patcher.attempt(SHARD, &write, deadline, responder).await.is_none());
-        response(pending).await.unwrap();
+        let request = || vec![patch("k", r#"{"new":1}"#)];
+        assert!(matches!(leader.attempt(request(), 1_100).await.0, Some(Retry::LostRace(_))));
+        leader.execute(1, request()).await.unwrap();
         assert_eq!(
             (leader.value("k").await, leader.shard.deadline("k").await),
             (r#"{"new":1}"#.into(), None)
@@ -344,22 +268,22 @@ fn a_key_that_expires_after_it_was_read_does_not_come_back() {
 #[test]
 fn patch_blocked_by_a_transaction_waits_and_then_sees_its_write() {
     run(async |leader| {
+        // The prepare is in flight, so the first attempt reaches the state machine.
+        let pending = leader.send(1, vec![patch("k", r#"{"b":2}"#)]);
         let transaction = leader.shard.prepare(1, put("k", r#"{"a":1}"#)).await;
-        let commit_later = async move |leader: &Leader| {
-            if leader.locks_taken.get() == 2 {
-                leader.shard.commit(transaction).await;
-            }
-        };
-        response(leader.send(1, vec![patch("k", r#"{"b":2}"#)], commit_later)).await.unwrap();
+        leader.shard.pass(500).await;
+        leader.shard.commit(transaction).await;
+        response(pending).await.unwrap();
+        assert_eq!(leader.retries(), 1);
         assert_eq!(leader.value("k").await, r#"{"a":1,"b":2}"#);
     });
 }
 
 #[test]
-fn attempts_are_bounded_and_leave_the_request_id_unused() {
+fn timeout_leaves_the_request_id_unused() {
     run(async |leader| {
         let transaction = leader.shard.prepare(1, put("k", "{}")).await;
-        assert_eq!(failure(leader.execute(1, vec![patch("k", "1")]).await).0, ErrorCode::Overloaded);
+        assert_eq!(failure(leader.execute(1, vec![patch("k", "1")]).await).0, ErrorCode::DeadlineExceeded);
         leader.shard.commit(transaction).await;
         leader.execute(1, vec![patch("k", "1")]).await.unwrap();
     });
@@ -391,6 +315,7 @@ fn patch_is_accepted_within_the_size_limit() {
 #[test]
 fn increments_need_their_feature_version_and_apply_once() {
     run(async |leader| {
+        leader.set_feature(Feature::Queries.version());
         let take = || vec![increment("n=1.5,at_most=3", Some(HOUR_MS))];
         assert_eq!(failure(leader.execute(1, take()).await).0, ErrorCode::NotReady);
         leader.set_feature(Feature::ExtendedPatches.version());

@@ -21,8 +21,8 @@ fn retry_agrees_with_a_copy_that_waits_for_a_lock() {
 }
 
 #[test]
-fn waiting_put_fails_after_a_rejection() {
-    quotas::waiting_put_fails_after_a_rejection();
+fn waiting_put_outlasts_the_rejection_of_another_write() {
+    quotas::waiting_put_outlasts_the_rejection_of_another_write();
 }
 
 #[test]

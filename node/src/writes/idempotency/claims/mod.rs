@@ -6,9 +6,7 @@
 
 use krita_node_api::metrics::idempotency::Claim;
 use krita_node_api::rejection::refusal_of;
-use krita_node_api::request::{ClientRequest, KeyOperationExt as _, Write};
-use krita_node_api::responder::Responder;
-use krita_node_base::events;
+use krita_node_api::request::ClientRequest;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::receipt::{CLAIMS_MAX, Receipt, ReceiptStep};
@@ -21,45 +19,30 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
-use super::{ClaimRouter, IdempotencyRecords, closed, not_recorded};
-use crate::writes::batch_parts::Writes;
+use super::{IdempotencyRecords, closed, not_recorded};
+use crate::transaction::Host;
 
 #[cfg(test)]
 mod tests;
 
 impl<R: Runtime> IdempotencyRecords<R> {
-    /// Executes a write whose key is unclaimed, and responds.
-    pub(crate) async fn claim_and_write(
+    /// Whether an entry that is proposed now may claim this key: the shard stores the claim, has none yet, and has
+    /// capacity for it.
+    pub(crate) async fn may_claim_with_write(&self, shard: ShardNumber, receipt: &Receipt) -> bool {
+        self.meta.feature() >= Feature::LeaderClaims.version()
+            && self.replicas.inspect(shard, |replica| stores_claim(replica, receipt)) == Some(true)
+            && matches!(self.outcome(shard, receipt, receipt.claim_position()).await, Ok(None))
+            && self.replicas.inspect(shard, |replica| self.has_capacity(replica, receipt)) == Some(true)
+    }
+
+    /// Claims a key on the shard that stores its claim, which any node may lead.
+    pub(crate) async fn claim_anywhere(
         &self,
-        core: &(impl Writes + ClaimRouter),
-        shard: ShardNumber,
-        write: Write,
+        host: &impl Host,
+        receipt: Receipt,
         deadline: Instant,
-        responder: Responder,
-    ) {
-        let receipt = *write.receipt.as_deref().expect("the router has checked");
-        match self.look_up_at(shard, &receipt, write.anchor(self.replicas.placement(shard)), deadline).await {
-            Err(failure) => return responder.fail(&failure),
-            Ok(Some(outcome)) => return self.repeat(shard, &write, responder, &outcome),
-            Ok(None) => {}
-        }
-        // Nothing is awaited between the last two checks and the proposal.
-        if self.may_carry_claim(&write)
-            && self.is_new_here(shard, &receipt).await
-            && self.replicas.inspect(shard, |replica| self.has_capacity(replica, &receipt)) == Some(true)
-            && core.is_unobstructed(shard, &write)
-        {
-            tracing::trace!(name: events::CLAIMED_WITH_WRITE, "proposing a write with its claim");
-            self.metrics.idempotency.count_claim(Claim::New);
-            self.leader.with_stamp(shard, |replica, stamp| {
-                replica.proposer().propose_with_claim(stamp, write, deadline, responder);
-            });
-            return;
-        }
-        match self.sender.claim(core, receipt, deadline).await {
-            Ok(()) => core.execute_alone(shard, write, deadline, responder),
-            Err(failure) => responder.fail(&failure),
-        }
+    ) -> Result<(), Failure> {
+        self.sender.claim(host, receipt, deadline).await
     }
 
     /// Serves a request that `krita_node_api::request::receipt::encode_claims` has encoded.
@@ -106,27 +89,6 @@ impl<R: Runtime> IdempotencyRecords<R> {
         receipts.retain(|_| outcomes.next() == Some(&Outcome::Finished));
         receipts.iter().for_each(|_| self.metrics.idempotency.count_claim(Claim::New));
         Ok(receipts)
-    }
-
-    /// Responds with a write's recorded outcome. The record shows which request has the key, so no claim is needed.
-    fn repeat(&self, shard: ShardNumber, write: &Write, responder: Responder, outcome: &Outcome) {
-        let is_reused = *outcome == Outcome::KeyReused;
-        self.metrics.idempotency.count_claim(if is_reused { Claim::Reused } else { Claim::Repeated });
-        self.replicas
-            .with_replica(shard, |replica| replica.replier().reply_remembered(write, responder, outcome));
-    }
-
-    /// Whether a write's entry may have its claim. A write that first reads its key can fail without a log entry, and
-    /// its key must then be claimed all the same.
-    fn may_carry_claim(&self, write: &Write) -> bool {
-        self.meta.feature() >= Feature::LeaderClaims.version()
-            && matches!(&write.operations[..], [only] if !only.needs_resolving())
-    }
-
-    /// Whether the shard stores the key's claim, and has none yet.
-    async fn is_new_here(&self, shard: ShardNumber, receipt: &Receipt) -> bool {
-        self.replicas.inspect(shard, |replica| stores_claim(replica, receipt)) == Some(true)
-            && matches!(self.outcome(shard, receipt, receipt.claim_position()).await, Ok(None))
     }
 
     /// Whether the token may claim a key even after all pending entries. The state machine checks no limit for a

@@ -24,7 +24,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The tokens' use of one core's disk.
 #[derive(Default)]
-pub(super) struct Capacity {
+pub struct Capacity {
     /// Bytes of idempotency records per token, summed over this core's replicas at the last measurement.
     bytes: RefCell<BTreeMap<TokenTag, u64>>,
     warn_at: Cell<Instant>,
@@ -32,15 +32,15 @@ pub(super) struct Capacity {
 
 /// The token that is nearest to a limit.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
-pub(super) struct Fullest {
-    pub(super) token: TokenTag,
+pub struct Fullest {
+    pub token: TokenTag,
     /// The used fraction of the limit, from 0 to 1. At 1, the token's new keys are rejected.
-    pub(super) fraction: f64,
+    pub fraction: f64,
 }
 
 impl Capacity {
     /// Adds up the ledgers of the core's replicas.
-    pub(super) fn measure<'a>(&self, ledgers: impl Iterator<Item = &'a Ledger>) {
+    pub fn measure<'a>(&self, ledgers: impl Iterator<Item = &'a Ledger>) {
         let mut bytes = BTreeMap::<TokenTag, u64>::new();
         for (token, usage) in ledgers.flat_map(Ledger::tokens) {
             let sum = bytes.entry(token).or_default();
@@ -50,7 +50,7 @@ impl Capacity {
     }
 
     /// Fails if a token may not claim a new key on a shard whose disks have this much spare space.
-    pub(super) fn check_claim(&self, token: TokenTag, spare_bytes: u64) -> Result<(), Failure> {
+    pub fn check_claim(&self, token: TokenTag, spare_bytes: u64) -> Result<(), Failure> {
         if self.bytes.borrow().get(&token).is_none_or(|bytes| *bytes <= spare_bytes) {
             return Ok(());
         }
@@ -71,7 +71,7 @@ impl Capacity {
 
     /// Returns the token that uses the most disk space. A token reaches its limit when its records are as large as the
     /// remaining spare space.
-    pub(super) fn fullest_by_disk(&self, spare_bytes: u64) -> Fullest {
+    pub fn fullest_by_disk(&self, spare_bytes: u64) -> Fullest {
         let bytes = self.bytes.borrow();
         let largest = bytes.iter().max_by_key(|(_, bytes)| **bytes);
         largest.map_or_else(Fullest::default, |(token, bytes)| {
@@ -80,7 +80,7 @@ impl Capacity {
     }
 
     /// Logs which token is near a limit, because metrics do not name tokens.
-    pub(super) fn warn(&self, now: Instant, fullest: Fullest, limit: &str, state: &MetaState) {
+    pub fn warn(&self, now: Instant, fullest: Fullest, limit: &str, state: &MetaState) {
         if fullest.fraction < WARNING_FRACTION || now < self.warn_at.get() {
             return;
         }
@@ -98,17 +98,17 @@ impl Capacity {
 }
 
 impl Fullest {
-    pub(super) fn new(token: TokenTag, used: u64, limit: u64) -> Self {
+    pub fn new(token: TokenTag, used: u64, limit: u64) -> Self {
         Self { token, fraction: (used as f64 / limit.max(1) as f64).min(1.0) }
     }
 
     /// The token with the most records on a shard.
-    pub(super) fn by_records(ledger: &Ledger, records_max: u64) -> Self {
+    pub fn by_records(ledger: &Ledger, records_max: u64) -> Self {
         let largest = ledger.tokens().max_by_key(|(_, usage)| usage.records);
         largest.map_or_else(Self::default, |(token, usage)| Self::new(token, usage.records, records_max))
     }
 
-    pub(super) fn max(self, other: Self) -> Self {
+    pub fn max(self, other: Self) -> Self {
         if other.fraction > self.fraction { other } else { self }
     }
 }

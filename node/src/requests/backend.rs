@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::access::Caller;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::metrics::TracedCore;
 use krita_node_api::request::ShardRequest;
@@ -16,15 +15,14 @@ use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_frontend::backend::Backend;
 use krita_node_frontend::range_request::RangeRequest;
-use krita_proto::frame::{FrameKind, RequestMessage};
+use krita_proto::frame::FrameKind;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::{CoreId, Runtime, TaskClass};
 
 use crate::core::Core;
-
-pub(crate) use krita_node_frontend::executor::decode_failure;
+use crate::core::router::Router;
 
 /// A core as its front ends see it. It implements the traits of [`krita_node_frontend::backend`].
 #[derive(Clone)]
@@ -39,24 +37,17 @@ impl<R: Runtime> Deref for CoreBackend<R> {
     }
 }
 
-impl<R: Runtime> Core<R> {
-    /// Executes a request once, as a native client would send it. Its `timeout_ms` bounds the wait.
-    ///
-    /// Dropping the future does not cancel a write; only the response is discarded.
-    pub(crate) async fn ask<M: RequestMessage>(
-        self: &Rc<Self>,
-        caller: &Caller,
-        request: &M,
-    ) -> Result<M::Reply, Failure> {
-        self.executor.execute(&CoreBackend(self.clone()), caller, request).await
+impl<R: Runtime> Router for Core<R> {
+    fn send_to_shard(self: Rc<Self>, request: ShardRequest, responder: Responder) {
+        self.dispatch(request, responder);
     }
 
-    /// Dispatches a decoded request, and returns the kind and the body of its response.
-    pub(crate) async fn answer_to(
-        self: &Rc<Self>,
-        request: ShardRequest,
-    ) -> Result<(FrameKind, Bytes), Failure> {
-        self.executor.await_dispatch(request, |request, responder| self.dispatch(request, responder)).await
+    fn send_to_core(self: Rc<Self>, core: CoreId, request: NodeRequest, responder: Responder) {
+        super::node_requests::send(&self, core, request, responder);
+    }
+
+    fn backend(self: Rc<Self>) -> Box<dyn Backend> {
+        Box::new(CoreBackend(self))
     }
 }
 

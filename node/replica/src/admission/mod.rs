@@ -1,0 +1,268 @@
+//! The rules that a client's operations must pass to enter a shard's log: stage 4 of the write pipeline. Each core has
+//! one [`Admission`], and a new rule is one more line in its list.
+//!
+//! A rule depends on what only the leader knows, such as its free disk space. The log does not record a refusal, so
+//! the same request can succeed later, and an earlier copy of it may be applied. The caller must account for that copy
+//! before it reports the refusal.
+
+use std::rc::Rc;
+
+use krita_node_api::context::MetaView;
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_api::metrics::idempotency::Claim;
+use krita_node_api::request::transaction::Transaction;
+use krita_node_api::request::{Action, KeyOperation, KeyOperationExt as _, Write};
+use krita_node_api::storage_quotas;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::Expiry;
+use krita_proto::feature::Feature;
+use krita_runtime::Runtime;
+
+use crate::context::Handles;
+use crate::replica::Replica;
+use crate::replica::proposer::Admitted;
+use crate::replication::disk_space::DiskSpaceMonitor;
+
+pub mod capacity;
+
+use capacity::Capacity;
+
+/// Where the operations of an entry come from. It decides which rules they are exempt from.
+#[derive(Clone, Copy)]
+pub enum Origin<'a> {
+    /// A write to one shard, or a part of a batch.
+    Write(&'a Write),
+    /// A transaction's operations on its coordinator, which also checks the rules for the transaction as a whole.
+    Coordinator(&'a Transaction),
+    /// A transaction's operations on a participant.
+    Participant,
+    /// A step of a queue's worker, which moves jobs that were admitted when they were sent. On a full disk, the worker
+    /// plans only purges. They store the queue's counts, but must pass.
+    QueueWorker,
+}
+
+/// The operations of one log entry, which each rule visits again.
+pub trait Operations<'a>: Iterator<Item = &'a KeyOperation> + Clone {}
+
+impl<'a, I: Iterator<Item = &'a KeyOperation> + Clone> Operations<'a> for I {}
+
+pub struct Admission<R: Runtime> {
+    meta: Rc<MetaView>,
+    metrics: Rc<CoreMetrics>,
+    disk_space: Rc<DiskSpaceMonitor<R>>,
+    capacity: Capacity,
+}
+
+impl<R: Runtime> Admission<R> {
+    pub fn new(handles: &Handles<'_, R>, disk_space: Rc<DiskSpaceMonitor<R>>) -> Self {
+        let (meta, metrics) = (handles.meta.clone(), handles.metrics.clone());
+        Self { meta, metrics, disk_space, capacity: Capacity::default() }
+    }
+
+    /// Checks every rule. The result holds only until the caller awaits anything.
+    #[inline]
+    pub fn admit<'a>(
+        &self,
+        replica: &Replica<R>,
+        origin: Origin<'_>,
+        operations: impl Operations<'a>,
+    ) -> Result<Admitted, Failure> {
+        self.check(replica, origin, operations.clone())?;
+        check_index_entries(replica, operations)?;
+        Ok(Admitted(()))
+    }
+
+    /// Checks the rules that do not read the values. A request calls this before it waits, so that it fails early.
+    #[inline]
+    pub fn check<'a>(
+        &self,
+        replica: &Replica<R>,
+        origin: Origin<'_>,
+        operations: impl Operations<'a>,
+    ) -> Result<(), Failure> {
+        origin.check_features(self.meta.feature())?;
+        check_ownership(replica, origin)?;
+        self.check_disk_space(replica, origin, operations.clone())?;
+        self.check_quotas(origin)?;
+        self.check_capacity(replica, origin)?;
+        check_clock(replica, operations)
+    }
+
+    pub fn disk_space(&self) -> &DiskSpaceMonitor<R> {
+        &self.disk_space
+    }
+
+    pub fn capacity(&self) -> &Capacity {
+        &self.capacity
+    }
+
+    #[inline]
+    fn check_disk_space<'a>(
+        &self,
+        replica: &Replica<R>,
+        origin: Origin<'_>,
+        operations: impl Operations<'a>,
+    ) -> Result<(), Failure> {
+        match origin {
+            Origin::Write(_) | Origin::Coordinator(_) | Origin::Participant => {
+                self.disk_space.rejection(replica, operations).map_or(Ok(()), Err)
+            }
+            Origin::QueueWorker => Ok(()),
+        }
+    }
+
+    #[inline]
+    fn check_quotas(&self, origin: Origin<'_>) -> Result<(), Failure> {
+        let exceeded = match origin {
+            Origin::Write(write) => storage_quotas::exceeded(&self.meta, write.operations.iter()),
+            Origin::Coordinator(whole) => storage_quotas::exceeded(&self.meta, whole.quota_operations()),
+            Origin::Participant | Origin::QueueWorker => None,
+        };
+        exceeded.map_or(Ok(()), |quota| Err(storage_quotas::failure(&quota)))
+    }
+
+    /// Fails if the request has an idempotency key, and its token may not store another outcome.
+    #[inline]
+    fn check_capacity(&self, replica: &Replica<R>, origin: Origin<'_>) -> Result<(), Failure> {
+        let receipt = match origin {
+            Origin::Write(write) => write.receipt.as_deref(),
+            Origin::Coordinator(transaction) => transaction.request.receipt.as_ref(),
+            Origin::Participant | Origin::QueueWorker => None,
+        };
+        let Some(receipt) = receipt else { return Ok(()) };
+        let checked = self.capacity.check_outcome(receipt.token, self.disk_space.spare_bytes(replica));
+        checked.inspect_err(|_| self.metrics.idempotency.count_claim(Claim::Full))
+    }
+}
+
+impl Origin<'_> {
+    /// Fails if the request needs a feature version above the cluster's.
+    #[inline]
+    pub fn check_features(self, version: u32) -> Result<(), Failure> {
+        match version < krita_proto::feature::FEATURE_MAX {
+            true => self.missing_feature(version).map_or(Ok(()), |name| Err(Failure::needs_upgrade(name))),
+            false => Ok(()),
+        }
+    }
+
+    #[cold]
+    fn missing_feature(self, version: u32) -> Option<&'static str> {
+        let uses: &[(Feature, bool, &str)] = match self {
+            Self::Write(write) => {
+                let any = |test: fn(&KeyOperation) -> bool| write.operations.iter().any(test);
+                let has_conditions = any(KeyOperation::has_extended_condition);
+                let has_options = any(|it| matches!(it.action, Action::Patch(_, Some(_))));
+                &[
+                    (Feature::Sharding, write.receipt.is_some(), "idempotency keys"),
+                    (
+                        Feature::ExtendedConditions,
+                        has_conditions,
+                        "conditions on several versions or on adds",
+                    ),
+                    (Feature::Expiry, any(|it| it.action.has_expiry()), "TTLs and leases"),
+                    (Feature::Contention, any(|it| it.action.is_add()), "adds"),
+                    (Feature::Queries, write.has_patches(), "patches"),
+                    (Feature::ExtendedPatches, has_options, "patches with a TTL or increments"),
+                ]
+            }
+            Self::Coordinator(transaction) => &[
+                (Feature::Sharding, transaction.request.receipt.is_some(), "idempotency keys"),
+                (Feature::Transactions, true, "transactions"),
+                (Feature::RangeChecks, !transaction.ranges.is_empty(), "range checks"),
+                (Feature::Contention, transaction.has_adds(), "adds"),
+                (Feature::Expiry, transaction.has_expiry(), "TTLs"),
+                (Feature::QueryChecks, transaction.has_queries(), "queries in transactions"),
+                (Feature::ExtendedPatches, transaction.has_patches(), "patches in atomic writes"),
+                (Feature::Queues, transaction.has_jobs(), "queues"),
+            ],
+            Self::Participant | Self::QueueWorker => &[],
+        };
+        uses.iter()
+            .find(|(feature, is_used, _)| *is_used && version < feature.version())
+            .map(|(.., name)| *name)
+    }
+}
+
+/// Fails if the index entries of one log entry would take too much memory. Those of a single put never do.
+#[inline]
+pub fn check_index_entries<'a, R: Runtime>(
+    replica: &Replica<R>,
+    operations: impl Operations<'a>,
+) -> Result<(), Failure> {
+    let values = operations.clone().filter_map(|it| Some((&it.key[..], &it.action.value()?[..])));
+    if operations.count() > 1
+        && let Some(machine) = replica.machine().data()
+        && !machine.indexes().live().is_empty()
+        && !machine.indexes().shared().can_afford(machine.placement(), values)
+    {
+        return Err(Failure::invalid(
+            "the values need too many entries in indexes on array elements: write fewer of them at once",
+        ));
+    }
+    Ok(())
+}
+
+/// The state machine checks that the shard owns the written keys. A batch's gets are not in the log, and are read
+/// after its writes, when it is too late to redirect the batch.
+#[inline]
+fn check_ownership<R: Runtime>(replica: &Replica<R>, origin: Origin<'_>) -> Result<(), Failure> {
+    let Origin::Write(write @ Write { is_batch: true, .. }) = origin else { return Ok(()) };
+    let mut gets = write.operations.iter().filter(|operation| matches!(operation.action, Action::Get));
+    gets.try_for_each(|get| replica.source().owned.check_key(&get.key))
+}
+
+/// Refuses a TTL that a later correction of log time could cut short. A lease is safe, because it also needs its whole
+/// TTL on a monotonic clock.
+#[inline]
+fn check_clock<'a, R: Runtime>(
+    replica: &Replica<R>,
+    mut operations: impl Operations<'a>,
+) -> Result<(), Failure> {
+    let has_ttl = |operation: &KeyOperation| {
+        matches!(
+            operation.action,
+            Action::PutExpiring(_, Expiry::After { .. })
+                | Action::Touch { ttl_ms: Some(_) }
+                | Action::Add { ttl_ms: Some(_), .. }
+        )
+    };
+    if replica.source().clock.get().may_be_behind() && operations.any(has_ttl) {
+        return Err(Failure::unavailable(
+            "cannot set a TTL: no other node has confirmed the leader's clock; correct the clocks, or start the other \
+             nodes",
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_node_api::request::Condition;
+
+    use super::*;
+
+    #[test]
+    fn each_operation_needs_its_feature_version() {
+        let addition = krita_proto::counter::Addition::new(1, None, None);
+        let add = Action::Add { addition, return_value: false, ttl_ms: None };
+        let cases = [
+            (Action::Delete, Some(Condition::NotVersion(0)), Feature::ExtendedConditions),
+            (add.clone(), Some(Condition::Version(7)), Feature::ExtendedConditions),
+            (add, None, Feature::Contention),
+            (Action::PutExpiring("v".into(), Expiry::Keep), None, Feature::Expiry),
+            (Action::Touch { ttl_ms: None }, None, Feature::Expiry),
+        ];
+        for (action, condition, feature) in cases {
+            let operations = vec![KeyOperation { key: "k".into(), condition, action }];
+            let write = Write {
+                operations,
+                request_id: Default::default(),
+                is_batch: true,
+                transaction: 0,
+                receipt: None,
+            };
+            assert!(Origin::Write(&write).check_features(feature.version() - 1).is_err());
+            assert!(Origin::Write(&write).check_features(feature.version()).is_ok());
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Checks the plain writes that put a key under a unique index, on the core of the shard's leader.
+//!
+//! Such a write stays one entry of its own shard, with its session or receipt. Like a patch, it holds its keys in the
+//! lock queue, and is attempted again if it loses a race. Its clearance names the version at which its check began.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_node_api::rejection::too_many_values;
+use krita_node_api::request::{Action, KeyOperation, Write};
+use krita_node_base::budget::{Budget, Share};
+use krita_node_base::failure::Failure;
+use krita_node_machine::FailedOperation;
+use krita_node_machine::command::patch::PatchStep;
+use krita_node_machine::command::step::Step;
+use krita_node_machine::command::unique::{Clearance, UniqueStep};
+use krita_node_machine::indexes::Definition;
+use krita_node_machine::unique::{Demand, Demands, Verification};
+use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::patch::Attempt;
+use krita_proto::error::ErrorCode;
+use krita_proto::sharding::ShardNumber;
+use krita_runtime::{Instant, Runtime};
+
+use crate::transaction::claimant::{Verdict, claim};
+use crate::transaction::{Host, shard_left};
+use crate::unique::view::{KeyView, led_machine};
+
+/// One core's memory limit for patched values that wait for claims. It is separate from the patcher's, so that an
+/// unavailable shard delays no patch that needs no claim.
+const CLAIMING_BYTES_MAX: u64 = 32 << 20;
+
+/// Whether the write puts or patches a key that a unique index covers.
+#[inline]
+pub(crate) fn needs_check<R: Runtime>(replica: &Replica<R>, write: &Write) -> bool {
+    replica.machine().data().is_some_and(|machine| {
+        machine.unique().is_active() && {
+            let enforced = machine.enforced();
+            write.operations.iter().any(|it| it.action.value().is_some() && enforced.cover(&it.key))
+        }
+    })
+}
+
+pub(crate) struct UniqueChecker<R: Runtime> {
+    replicas: Rc<ReplicaSet<R>>,
+    reading: Rc<Budget>,
+    claiming: Rc<Budget>,
+}
+
+/// Why an attempt was not proposed.
+pub(crate) enum Setback {
+    Retry(Failure),
+    Fail(Failure),
+}
+
+impl From<Failure> for Setback {
+    fn from(failure: Failure) -> Self {
+        Self::Fail(failure)
+    }
+}
+
+/// What a check takes from the replica, all at one log index.
+struct Start<R: Runtime> {
+    clearance: Clearance,
+    demands: Demands,
+    view: KeyView<R>,
+    /// The indexes of `demands` in which every key of the shard has claims on its values.
+    verified: Vec<Definition>,
+}
+
+impl<R: Runtime> UniqueChecker<R> {
+    pub(super) fn new(handles: &Handles<'_, R>, reading: Rc<Budget>) -> Self {
+        Self { replicas: handles.replicas.clone(), reading, claiming: Budget::new(CLAIMING_BYTES_MAX) }
+    }
+
+    /// Claims the values of an attempt. Returns the attempt with its clearance, or the one that records the violation.
+    /// The caller holds the keys, and `memory` for the patched values.
+    pub(crate) async fn check(
+        &self,
+        host: &impl Host,
+        shard: ShardNumber,
+        write: &Write,
+        attempt: Attempt,
+        memory: &mut Option<Share>,
+        deadline: Instant,
+    ) -> Result<Attempt, Setback> {
+        let start = self.replicas.inspect(shard, |replica| self.start(replica, write, &attempt.operations));
+        let Start { clearance, mut demands, view, verified } = start.ok_or_else(shard_left)??;
+        keep_held(&mut demands, view, &verified).await?;
+        if let Some(memory) = memory.as_mut().filter(|_| !demands.wanted().is_empty()) {
+            let bytes: usize =
+                attempt.operations.iter().filter_map(|it| it.action.value()).map(Bytes::len).sum();
+            let busy = "too many patches wait for unique values; this attempt was not applied";
+            *memory = self
+                .claiming
+                .try_take(bytes as u64)
+                .ok_or_else(|| Setback::Retry(Failure::overloaded(busy)))?;
+        }
+        match claim(host, &demands, deadline).await {
+            Ok(Verdict::Free { moves_values }) => {
+                Ok(Attempt { clearance: Some(Clearance { moves_values, ..clearance }), ..attempt })
+            }
+            Ok(Verdict::Taken(conflicts)) => {
+                host.metrics().indexes.count_violation();
+                Ok(refusal(attempt, &conflicts[0].demand))
+            }
+            Err(failure) if failure.code == ErrorCode::ResourceExhausted => Err(Setback::Fail(failure)),
+            Err(failure) => Err(Setback::Retry(failure)),
+        }
+    }
+
+    fn start(
+        &self,
+        replica: &Replica<R>,
+        write: &Write,
+        operations: &[KeyOperation],
+    ) -> Result<Start<R>, Failure> {
+        let machine = led_machine(replica)?;
+        let (enforced, mut demands) = (machine.enforced(), Demands::serial());
+        for (index, operation) in operations.iter().enumerate() {
+            let json = operation.action.value().map(|value| &value[..]);
+            if json.is_some() || operation.action == Action::Delete {
+                let position = || write.operations.iter().position(|it| it.key == operation.key).unwrap_or(0);
+                demands
+                    .add(&enforced, index, &operation.key, json)
+                    .map_err(|_| too_many_values(position()))?;
+            }
+        }
+        let ids: BTreeSet<_> = demands.wanted().iter().map(|demand| demand.value.index).collect();
+        let verified = ids
+            .into_iter()
+            .filter(|id| machine.unique().get(*id).is_some_and(|it| it.verification == Verification::Passed))
+            .filter_map(|id| Some(machine.indexes().get(id)?.definition.clone()))
+            .collect();
+        Ok(Start {
+            clearance: Clearance {
+                checked: enforced.last_id(),
+                since: machine.version(),
+                moves_values: false,
+            },
+            demands,
+            view: KeyView::pin(replica, machine.log_time_ms(), &self.reading)?,
+            verified,
+        })
+    }
+}
+
+/// Spares the claims on the values that the keys have already. Another key can get such a value only after a fence,
+/// which would void the clearance.
+async fn keep_held<R: Runtime>(
+    demands: &mut Demands,
+    view: KeyView<R>,
+    verified: &[Definition],
+) -> Result<(), Failure> {
+    if verified.is_empty() {
+        return Ok(());
+    }
+    let mut keys: Vec<Bytes> = demands.wanted().iter().map(|demand| demand.key.clone()).collect();
+    keys.dedup();
+    // A put must be able to replace an unreadable value, so a failed read only costs the claims.
+    let states = match view.states(&keys, verified).await {
+        Ok(states) => states,
+        Err(failure) if failure.code == ErrorCode::Corruption => return Ok(()),
+        Err(failure) => return Err(failure),
+    };
+    let held: BTreeMap<Bytes, _> = keys.into_iter().zip(states).collect();
+    demands.keep(|demand| held.get(&demand.key).is_some_and(|state| state.values.contains(&demand.value)));
+    Ok(())
+}
+
+/// The step that records a violation, unless one of the write's conditions fails.
+fn refusal(Attempt { operations, step, .. }: Attempt, demand: &Demand) -> Attempt {
+    let Step::Patch(PatchStep::Apply(patches)) = step else {
+        unreachable!("a rejected patch demands no value")
+    };
+    let operation =
+        FailedOperation::Index(u16::try_from(demand.operation).expect("a batch has fewer operations"));
+    Attempt {
+        operations: operations.into_iter().map(|it| KeyOperation { action: Action::Check, ..it }).collect(),
+        step: Step::Unique(UniqueStep::Refuse { operation, index: demand.value.index, patches }),
+        clearance: None,
+    }
+}

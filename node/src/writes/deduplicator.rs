@@ -1,0 +1,171 @@
+//! Finds the other copies of a request, on the shards that one core leads. A client that has lost a response sends the
+//! request again, with the same ID or idempotency key, so an earlier copy can be in any of these states:
+//!
+//! | State | Known to |
+//! |---|---|
+//! | Waiting in a task, for example for a lock | Its [`Registration`] |
+//! | Proposed, even if its sender has timed out | [`Replica::holds_copy`] |
+//! | Proposed by another leader | The log, once this leader is confirmed |
+//! | Applied | The session, or the idempotency record |
+//!
+//! The state machine applies at most one copy. But it never sees a copy that the leader refuses, so that refusal must
+//! pass [`Deduplicator::refuse`]. A copy that has not reached the leader yet cannot be told from a later retry.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_node_api::request::{ClientRequest, Identity};
+use krita_node_base::failure::Failure;
+use krita_node_machine::Outcome;
+use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_replica::replica::{Replica, raft_time};
+use krita_proto::error::ErrorCode;
+use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
+use krita_runtime::{Instant, Runtime};
+
+use crate::writes::closed;
+use crate::writes::idempotency::IdempotencyRecords;
+
+/// How often a refused request checks whether its other copies have ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The number of tasks that execute each request; never 0. The limits on requests in flight bound the map.
+type Tasks = Rc<RefCell<BTreeMap<(ShardNumber, Identity), u32>>>;
+
+pub(crate) struct Deduplicator<R: Runtime> {
+    runtime: R,
+    replicas: Rc<ReplicaSet<R>>,
+    records: Rc<IdempotencyRecords<R>>,
+    tasks: Tasks,
+}
+
+/// Marks a copy of a request as able to propose, until it is dropped.
+pub(crate) struct Registration {
+    tasks: Tasks,
+    request: (ShardNumber, Identity),
+}
+
+impl<R: Runtime> Deduplicator<R> {
+    pub(super) fn new(handles: &Handles<'_, R>, records: Rc<IdempotencyRecords<R>>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            replicas: handles.replicas.clone(),
+            records,
+            tasks: Tasks::default(),
+        }
+    }
+
+    pub(crate) fn register(&self, shard: ShardNumber, identity: Option<Identity>) -> Option<Registration> {
+        let request = (shard, identity?);
+        *self.tasks.borrow_mut().entry(request).or_default() += 1;
+        Some(Registration { tasks: self.tasks.clone(), request })
+    }
+
+    /// The outcome of an applied copy. It is committed and final, so it needs no confirmation by a quorum. `None`
+    /// proves nothing.
+    pub(crate) async fn outcome(
+        &self,
+        shard: ShardNumber,
+        request: ClientRequest,
+        anchor: u64,
+    ) -> Result<Option<Outcome>, Failure> {
+        if let Some(receipt) = &request.receipt {
+            return self.records.outcome(shard, receipt, anchor).await;
+        }
+        // The state of a stopped replica may be corrupt.
+        let remembered = |replica: &Replica<R>| {
+            replica.state().remembered(anchor, request).filter(|_| !replica.lifecycle().is_stopped())
+        };
+        self.replicas.inspect(shard, remembered).ok_or_else(closed)
+    }
+
+    /// Decides the response to a request that the leader will not propose. That is the outcome of another copy if there
+    /// is one, or an unknown outcome if such a copy is still in flight at the deadline. Only otherwise is it `failure`.
+    ///
+    /// The caller must have dropped its registration and its locks, or two copies could wait for each other.
+    pub(crate) async fn refuse(
+        &self,
+        shard: ShardNumber,
+        request: ClientRequest,
+        anchor: u64,
+        failure: Failure,
+        deadline: Instant,
+    ) -> Result<Outcome, Failure> {
+        let Some(identity) = request.identity() else { return Err(failure) };
+        // A copy moves from a task to the log, and from there to its session. Looking in that order cannot miss it.
+        let settled = self.await_copies(shard, identity, deadline).await;
+        let confirmed = match settled {
+            Ok(()) if !failure.describes_only_attempt() => self.confirm_leadership(shard, deadline).await,
+            other => other,
+        };
+        if let Some(outcome) = self.outcome(shard, request, anchor).await? {
+            return Ok(outcome);
+        }
+        confirmed?;
+        if failure.describes_only_attempt() {
+            return Err(failure);
+        }
+        // The absence of an outcome proves something only if this shard would still have it.
+        let verdict = self.replicas.inspect(shard, |replica| {
+            let (machine, id) = (replica.machine().data().ok_or_else(closed)?, request.id);
+            if !replica.source().owned.owns(HashRange::at(anchor)) {
+                return Err(Failure::not_owner());
+            }
+            let may_be_evicted = id.session != 0
+                && id.register_until_ms < machine.log_time_ms()
+                && !machine.knows_session(anchor, id.session);
+            if may_be_evicted { Ok(Outcome::SessionUnknown) } else { Err(failure) }
+        });
+        verdict.ok_or_else(closed)?
+    }
+
+    async fn await_copies(
+        &self,
+        shard: ShardNumber,
+        identity: Identity,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        while self.tasks.borrow().contains_key(&(shard, identity))
+            || self.replicas.inspect(shard, |replica| replica.holds_copy(identity)) == Some(true)
+        {
+            // A deposed leader may never learn the outcome, so the client had better ask its successor.
+            if self.runtime.now() + POLL_INTERVAL >= deadline
+                || self.replicas.inspect(shard, Replica::is_leader) != Some(true)
+            {
+                return Err(Failure::new(
+                    ErrorCode::UnknownOutcome,
+                    "another attempt of the write is still in progress",
+                ));
+            }
+            self.runtime.sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Ensures that no other leader can apply a copy that this replica has not applied.
+    async fn confirm_leadership(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure> {
+        // With a lease, do not wait for this term's entries: none is a copy, and a full disk may be delaying them.
+        let now = self.runtime.now();
+        let has_lease = |replica: &mut Replica<R>| {
+            replica.led_machine().is_some() && replica.raft_mut().read_by_lease(raft_time(now)).is_some()
+        };
+        match self.replicas.with_replica(shard, has_lease) {
+            Some(true) => Ok(()),
+            Some(false) | None => self.replicas.barrier(shard, now, deadline).await.map(drop),
+        }
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        match self.tasks.borrow_mut().entry(self.request) {
+            Entry::Occupied(mut tasks) if *tasks.get() > 1 => *tasks.get_mut() -= 1,
+            Entry::Occupied(last) => drop(last.remove()),
+            Entry::Vacant(_) => unreachable!("a registration is counted until it is dropped"),
+        }
+    }
+}

@@ -1,0 +1,456 @@
+//! The path of a write through its shard's leader. Each core has one [`Pipeline`].
+//!
+//! | Stage | Job | Returns |
+//! |---|---|---|
+//! | 1. Deduplicate | Answers a retry from its session or record, and claims a new idempotency key | [`New`] |
+//! | 2. Lock | Waits for older requests and transactions that have the keys | [`Locked`] |
+//! | 3. Resolve | Reads what the entry depends on: compared values, patched values, unique values | [`Resolved`] |
+//! | 4. Admit | Checks feature version, ownership, disk space, quotas and other limits | [`Admitted`] |
+//! | 5. Propose | Appends the entry. The replica responds when it applies it. | |
+//!
+//! Each stage takes the value of the one before, so none can be skipped. A stage never responds: it returns a [`Stop`],
+//! and [`Pipeline::respond`] is the only exit besides the log. One loop owns the retries, as in CockroachDB's
+//! `executeBatchWithConcurrencyRetries`.
+//!
+//! The state machine checks sessions, locks, versions and unique values again when it applies the entry. An entry that
+//! was resolved from stale state has no effect there, and is attempted again.
+//!
+//! `batch_parts` calls the same methods for each part of a batch. A transaction locks and resolves on several shards,
+//! so its coordinator has its own loop, over the same [`Stages`] and the same lock manager.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_channel::oneshot;
+use krita_node_api::metrics::count;
+use krita_node_api::metrics::idempotency::Claim;
+use krita_node_api::request::{KeyOperation, KeyOperationExt as _, Write};
+use krita_node_api::responder::Responder;
+use krita_node_base::budget::Share;
+use krita_node_base::events;
+use krita_node_base::failure::Failure;
+use krita_node_machine::Outcome;
+use krita_node_replica::admission::Origin;
+use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::parts::ResolvedPart;
+use krita_node_replica::replica::patch::{Attempt, Retry};
+use krita_node_replica::replica::proposer::{Admitted, KeyClaim};
+use krita_proto::sharding::ShardNumber;
+use krita_runtime::{Backoff, Instant, Runtime, TaskClass, jitter};
+
+use crate::transaction::{Adds, Guard, Host, LockManager, TransactionService};
+use crate::unique::{Setback, UniqueChecker, needs_check};
+use crate::writes::conditions::{self, Mismatch};
+use crate::writes::deduplicator::Registration;
+use crate::writes::{Stages, closed};
+
+/// The pause between two attempts, before jitter. It lets one of several conflicting writes finish.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(200));
+
+/// An attempt that starts this close to the deadline could end with an unknown outcome.
+const RETRY_MARGIN: Duration = Duration::from_millis(50);
+
+/// After this many attempts, a write that loses a race releases its keys and pauses.
+const IMMEDIATE_RETRIES_MAX: u32 = 16;
+
+pub(crate) struct Pipeline<R: Runtime, H: Host> {
+    runtime: R,
+    replicas: Rc<ReplicaSet<R>>,
+    leader: LeaderHandle<R>,
+    stages: Rc<Stages<R>>,
+    locks: Rc<LockManager<H>>,
+    unique: Rc<UniqueChecker<R>>,
+    host: H,
+}
+
+/// A write as the client sent it. While this exists, no other copy is told that nothing was applied.
+pub(crate) struct Request {
+    shard: ShardNumber,
+    write: Write,
+    claim: KeyClaim,
+    deadline: Instant,
+    registration: Option<Registration>,
+}
+
+/// The write has no known outcome.
+pub(super) struct New(());
+
+/// No older request and no transaction has the write's keys.
+pub(super) struct Locked<H: Host> {
+    /// A copy of the request, in which stage 3 replaces the conditions.
+    write: Write,
+    /// `None` if the keys were free and there is nothing to resolve, so that the write is proposed without a wait.
+    guard: Option<Guard<H>>,
+}
+
+/// The write's entry depends only on versions, which the state machine can check.
+pub(super) struct Resolved<H: Host> {
+    locked: Locked<H>,
+    /// The entry, if it is not the write itself.
+    attempt: Option<Attempt>,
+}
+
+/// Why an attempt has ended without an outcome from the log.
+pub(super) enum Stop {
+    /// An earlier copy has this outcome.
+    Repeat(Outcome),
+    Refuse(Failure),
+    /// Another attempt may succeed. If there is no time for one, the write is refused with this failure.
+    Retry(Failure),
+}
+
+impl<R: Runtime, H: Host> Pipeline<R, H> {
+    pub(crate) fn new(
+        handles: &Handles<'_, R>,
+        stages: Rc<Stages<R>>,
+        transactions: &TransactionService<H>,
+        unique: Rc<UniqueChecker<R>>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            runtime: handles.runtime.clone(),
+            replicas: handles.replicas.clone(),
+            leader: LeaderHandle::new(handles),
+            stages,
+            locks: transactions.locks.clone(),
+            unique,
+            host: transactions.host.clone(),
+        })
+    }
+
+    /// Executes a write on a replica that leads its shard, and responds. Most writes are proposed within this call,
+    /// because the first three stages have nothing to do for them.
+    #[inline]
+    pub(crate) fn submit(
+        self: &Rc<Self>,
+        replica: &mut Replica<R>,
+        write: Write,
+        claim: KeyClaim,
+        deadline: Instant,
+        responder: Responder,
+    ) {
+        if self.is_ready(replica, &write)
+            && let Ok(admitted) =
+                self.stages.admission.admit(replica, Origin::Write(&write), write.operations.iter())
+        {
+            replica.proposer().propose(admitted, self.leader.stamp(), write, claim, deadline, responder);
+            return self.replicas.mark_dirty(replica);
+        }
+        self.spawn(self.enter(replica.shard(), write, claim, deadline), responder);
+    }
+
+    pub(super) fn enter(
+        &self,
+        shard: ShardNumber,
+        write: Write,
+        claim: KeyClaim,
+        deadline: Instant,
+    ) -> Request {
+        assert!(write.changes_data(), "a batch of gets is a read");
+        assert!(claim == KeyClaim::Done || write.receipt.is_some(), "only an idempotency key is claimed");
+        let registration = self.stages.deduplicator.register(shard, write.identity());
+        Request { shard, write, claim, deadline, registration }
+    }
+
+    #[inline(never)]
+    pub(super) fn spawn(self: &Rc<Self>, request: Request, responder: Responder) {
+        self.runtime.spawn(TaskClass::Foreground, "write", self.clone().execute(request, responder));
+    }
+
+    /// Attempts the write until the log decides it, or it is refused.
+    async fn execute(self: Rc<Self>, mut request: Request, mut responder: Responder) {
+        let (mut held, mut attempts) = (None, 0);
+        let stop = loop {
+            attempts += 1;
+            let proposal = match self.prepare(&mut request, held.take()).await {
+                Ok((resolved, admitted)) => Ok(self.propose(&request, resolved, admitted, responder)),
+                Err(stop) => Err((stop, responder)),
+            };
+            let stop;
+            (stop, responder) = match proposal {
+                Err(stopped) => stopped,
+                Ok(None) => return,
+                Ok(Some((locked, retry))) => {
+                    // The replica returns the responder only if the entry had no effect.
+                    let Ok(retry) = retry.await else { return };
+                    if request.write.has_patches() {
+                        count(&self.host.metrics().patch_retries);
+                    }
+                    // A patch can lose only to an entry that was proposed before it got its keys, or to expiry, so it
+                    // keeps its turn. Any other conflict is with a request that may be waiting for these keys.
+                    let is_unique = self.inspect(&request, |replica| needs_check(replica, &request.write));
+                    if matches!((&retry, is_unique), (Retry::LostRace(_), Ok(false)))
+                        && attempts < IMMEDIATE_RETRIES_MAX
+                    {
+                        held = Some(locked);
+                    }
+                    let (Retry::LostRace(responder) | Retry::Locked(responder)) = retry;
+                    let message = "conflict with other writes of the same keys or unique values; this attempt was not \
+                                   applied";
+                    (Stop::Retry(Failure::overloaded(message)), responder)
+                }
+            };
+            match stop {
+                Stop::Retry(_) if held.is_some() || self.back_off(attempts, request.deadline).await => {}
+                Stop::Retry(_) | Stop::Repeat(_) | Stop::Refuse(_) => break stop,
+            }
+        };
+        assert!(held.is_none(), "another copy may be waiting for the keys");
+        // Boxed, like the other rare steps, so that the task of every write stays small.
+        Box::pin(self.respond(request, stop, responder)).await;
+    }
+
+    /// Stages 1 to 4. `held` has the keys, if the previous attempt has kept them.
+    async fn prepare(
+        &self,
+        request: &mut Request,
+        held: Option<Locked<H>>,
+    ) -> Result<(Resolved<H>, Admitted), Stop> {
+        let mut locked = match held {
+            Some(locked) => locked,
+            None => {
+                let new = self.deduplicate(request).await?;
+                self.lock(request, new).await?
+            }
+        };
+        // The memory is reserved only after the wait for a quorum, so that a lost shard cannot hold all of it. It is
+        // released on return, because Raft limits the proposed bytes itself.
+        self.resolve_conditions(request, &mut locked).await?;
+        let mut memory = self.stages.patcher.reserve(request.write.patch_count(), request.deadline).await?;
+        let resolved = self.resolve(request, locked, &mut memory).await?;
+        let admitted = self.admit(request, &resolved)?;
+        Ok((resolved, admitted))
+    }
+
+    /// Stage 1. A retry gets its outcome before it waits for a lock, or is replicated again.
+    pub(super) async fn deduplicate(&self, request: &mut Request) -> Result<New, Stop> {
+        let Request { shard, ref write, claim, deadline, .. } = *request;
+        let (placement, records) = (self.replicas.placement(shard), &self.stages.records);
+        if write.receipt.is_some() {
+            // A new leader could otherwise mistake a retry for a new key, and count it against a limit.
+            self.replicas.await_current(shard, self.runtime.now(), deadline).await?;
+        }
+        let outcome =
+            self.stages.deduplicator.outcome(shard, write.request(placement), write.anchor(placement));
+        if let Some(outcome) = outcome.await? {
+            if claim == KeyClaim::Pending {
+                let claim = if outcome == Outcome::KeyReused { Claim::Reused } else { Claim::Repeated };
+                self.host.metrics().idempotency.count_claim(claim);
+            }
+            return Err(Stop::Repeat(outcome));
+        }
+        if let (KeyClaim::Pending, Some(receipt)) = (claim, write.receipt.as_deref()) {
+            // The write's own entry can claim the key only if no later stage waits: the token's capacity could change.
+            let carries_claim = write.operations.len() == 1
+                && records.may_claim_with_write(shard, receipt).await
+                && self.inspect(request, |replica| !self.needs_lock(replica, write))?;
+            if !carries_claim {
+                records.claim_anywhere(&self.host, *receipt, deadline).await?;
+                request.claim = KeyClaim::Done;
+            }
+        }
+        Ok(New(()))
+    }
+
+    /// Stage 2. The lock queue is in the leader's memory, and orders requests by age, so that none starves.
+    pub(super) async fn lock(&self, request: &Request, _: New) -> Result<Locked<H>, Stop> {
+        let Request { shard, ref write, deadline, .. } = *request;
+        let mut guard = None;
+        if self.inspect(request, |replica| self.needs_lock(replica, write))? {
+            // A write that stage 4 would refuse now must not wait, abort a transaction, or store a claim.
+            let (admission, operations) = (&self.stages.admission, write.operations.iter());
+            self.inspect(request, |replica| admission.check(replica, Origin::Write(write), operations))??;
+            guard = Some(Box::pin(self.locks.acquire_for_write(shard, write, deadline)).await?);
+        }
+        Ok(Locked { write: write.clone(), guard })
+    }
+
+    /// The first half of stage 3, which needs a quorum.
+    pub(super) async fn resolve_conditions(
+        &self,
+        request: &Request,
+        locked: &mut Locked<H>,
+    ) -> Result<(), Stop> {
+        let operations = &mut locked.write.operations;
+        if operations.iter().any(KeyOperation::has_unresolved_condition) {
+            let mismatch = if request.write.identity().is_some() { Mismatch::Record } else { Mismatch::Fail };
+            Box::pin(conditions::resolve(
+                &self.replicas,
+                request.shard,
+                operations,
+                mismatch,
+                request.deadline,
+            ))
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Stage 3. `memory` is reserved for the patched values. A rejected patch and a violated index become entries too,
+    /// so that every copy of the request gets the same error.
+    pub(super) async fn resolve(
+        &self,
+        request: &Request,
+        mut locked: Locked<H>,
+        memory: &mut Option<Share>,
+    ) -> Result<Resolved<H>, Stop> {
+        self.resolve_conditions(request, &mut locked).await?;
+        let (Request { shard, deadline, .. }, write) = (request, &locked.write);
+        let is_unique = self.inspect(request, |replica| needs_check(replica, write))?;
+        if !is_unique && !write.has_patches() {
+            return Ok(Resolved { locked, attempt: None });
+        }
+        assert!(memory.is_some() || !write.has_patches(), "a small patch can produce a large value");
+        // Patches come first, because the unique values are in their results.
+        let mut attempt = Box::pin(self.stages.patcher.resolve(*shard, write, *deadline)).await?;
+        if is_unique {
+            attempt =
+                Box::pin(self.unique.check(&self.host, *shard, write, attempt, memory, *deadline)).await?;
+        }
+        Ok(Resolved { locked, attempt: Some(attempt) })
+    }
+
+    /// Stage 4. It comes last and does not wait, so every rule still holds when the entry is appended.
+    pub(super) fn admit(&self, request: &Request, resolved: &Resolved<H>) -> Result<Admitted, Failure> {
+        let (origin, operations) = (Origin::Write(&request.write), resolved.operations().iter());
+        self.inspect(request, |replica| self.stages.admission.admit(replica, origin, operations))?
+    }
+
+    /// Stage 5. Returns the keys and a receiver if the entry can lose a race. Later writes of those keys then wait for
+    /// its outcome. Otherwise the keys are released at once: the log orders the writes, and they can share a flush.
+    fn propose(
+        &self,
+        &Request { shard, claim, deadline, .. }: &Request,
+        Resolved { locked, attempt }: Resolved<H>,
+        admitted: Admitted,
+        responder: Responder,
+    ) -> Option<(Locked<H>, oneshot::Receiver<Retry>)> {
+        if claim == KeyClaim::Pending {
+            assert!(locked.guard.is_none() && attempt.is_none(), "a write that waits claims its key first");
+            tracing::trace!(name: events::CLAIMED_WITH_WRITE, "proposing a write with its claim");
+            self.host.metrics().idempotency.count_claim(Claim::New);
+        }
+        let proposed = self.leader.with_stamp(shard, |replica, stamp| {
+            let mut proposer = replica.proposer();
+            let Some(attempt) = attempt else {
+                proposer.propose(admitted, stamp, locked.write, claim, deadline, responder);
+                return None;
+            };
+            let retry =
+                proposer.propose_attempt(admitted, stamp, &locked.write, attempt, deadline, responder);
+            Some((locked, retry))
+        });
+        proposed.expect("the replica has just admitted the write")
+    }
+
+    /// Responds to a write that the log has not decided.
+    async fn respond(&self, request: Request, stop: Stop, responder: Responder) {
+        let Request { shard, write, deadline, registration, .. } = request;
+        // This copy will propose nothing, so other refused copies need not wait for it.
+        drop(registration);
+        let outcome = match stop {
+            Stop::Repeat(outcome) => Ok(outcome),
+            Stop::Refuse(failure) | Stop::Retry(failure) => {
+                let placement = self.replicas.placement(shard);
+                let (request, anchor) = (write.request(placement), write.anchor(placement));
+                self.stages.deduplicator.refuse(shard, request, anchor, failure, deadline).await
+            }
+        };
+        match outcome {
+            Ok(outcome) => {
+                self.replicas
+                    .with_replica(shard, |it| it.replier().reply_remembered(&write, responder, &outcome));
+            }
+            Err(failure) => responder.fail(&failure),
+        }
+    }
+
+    /// Pauses before the next attempt. Returns false at once if there is no time for one.
+    async fn back_off(&self, attempts: u32, deadline: Instant) -> bool {
+        let pause = jitter(BACKOFF.delay(attempts), self.runtime.random_u64());
+        let has_time = self.runtime.now() + pause + RETRY_MARGIN < deadline;
+        if has_time {
+            self.runtime.sleep(pause).await;
+        }
+        has_time
+    }
+
+    /// The result of the first three stages, if they have nothing to do.
+    pub(super) fn shortcut(
+        &self,
+        replica: &Replica<R>,
+        Request { write, .. }: &Request,
+    ) -> Option<Resolved<H>> {
+        let locked = self.is_ready(replica, write).then(|| Locked { write: write.clone(), guard: None })?;
+        Some(Resolved { locked, attempt: None })
+    }
+
+    /// A small write leaves its session to the state machine, because a lookup here would checksum its values twice.
+    #[inline]
+    fn is_ready(&self, replica: &Replica<R>, write: &Write) -> bool {
+        write.receipt.is_none() && !write.is_large() && !self.needs_lock(replica, write)
+    }
+
+    #[inline]
+    fn needs_lock(&self, replica: &Replica<R>, write: &Write) -> bool {
+        write.needs_resolving() || needs_check(replica, write) || self.is_contended(replica, write)
+    }
+
+    /// Whether the write may have to wait for its keys. The gets of a batch count too: if they had to wait for a lock
+    /// after its writes were applied, they would see a later state. A new leader does not know all locks yet.
+    #[inline]
+    pub(super) fn is_contended(&self, replica: &Replica<R>, write: &Write) -> bool {
+        let is_taken =
+            |machine| self.locks.is_contended(replica.shard(), machine, &write.operations, Adds::Exclusive);
+        replica.machine().data().is_some_and(is_taken)
+            || (write.is_batch
+                && !write.operations.iter().all(KeyOperation::is_write)
+                && !replica.is_current())
+    }
+
+    fn inspect<T>(&self, request: &Request, read: impl FnOnce(&Replica<R>) -> T) -> Result<T, Failure> {
+        self.replicas.inspect(request.shard, read).ok_or_else(closed)
+    }
+}
+
+impl Request {
+    pub(super) fn write(&self) -> &Write {
+        &self.write
+    }
+}
+
+impl<H: Host> Resolved<H> {
+    /// The operations of the entry.
+    pub(super) fn operations(&self) -> &[KeyOperation] {
+        self.attempt.as_ref().map_or(&self.locked.write.operations, |attempt| &attempt.operations)
+    }
+
+    pub(super) fn holds_keys(&self) -> bool {
+        self.locked.guard.is_some()
+    }
+
+    /// Converts the write for an entry that it shares with others. The guard holds its keys.
+    pub(super) fn into_part<R: Runtime>(
+        self,
+        admitted: Admitted,
+        replica: &Replica<R>,
+    ) -> (ResolvedPart, Option<Guard<H>>) {
+        let Locked { write, guard } = self.locked;
+        (ResolvedPart::new(admitted, &write, replica.machine().placement(), self.attempt), guard)
+    }
+}
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Self {
+        Self::Refuse(failure)
+    }
+}
+
+impl From<Setback> for Stop {
+    fn from(setback: Setback) -> Self {
+        match setback {
+            Setback::Retry(failure) => Self::Retry(failure),
+            Setback::Fail(failure) => Self::Refuse(failure),
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! The write pipeline and the transaction components on one real replica, for tests. The router sends every request
+//! to that replica.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_net::MemoryBudget;
+use krita_node_api::access::testing::state_with_tokens;
+use krita_node_api::access::{Auditor, Authorizer};
+use krita_node_api::context::messages::NodeRequest;
+use krita_node_api::request::receipt::is_unclaimed;
+use krita_node_api::request::{KeyOperation, ShardOperation, ShardRequest, Write};
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_frontend::backend::Backend;
+use krita_node_frontend::executor::Executor;
+use krita_node_meta::MetaState;
+use krita_node_replica::replica::proposer::KeyClaim;
+use krita_proto::frame::FrameKind;
+use krita_proto::sharding::ShardRing;
+use krita_proto::v1;
+use krita_runtime::sim::SimRuntime;
+use krita_runtime::{Clock as _, CoreId, Spawn as _, TaskClass};
+
+use crate::core::leader_links::LeaderLinks;
+use crate::core::router::{Router, RouterHandle};
+use crate::core::transaction_host::TransactionHost;
+use crate::expiry::tests::{Fixture, Pending, SHARD, TIMEOUT};
+use crate::transaction::TransactionService;
+use crate::unique::Unique;
+use crate::writes::Stages;
+use crate::writes::batch_parts::PartExecutor;
+use crate::writes::pipeline::Pipeline;
+
+type Host = TransactionHost<SimRuntime>;
+
+pub(super) struct Leader {
+    pub(super) shard: Rc<Fixture>,
+    pub(super) stages: Rc<Stages<SimRuntime>>,
+    /// The number of receipts in each request for claims.
+    pub(super) claims_sent: RefCell<Vec<usize>>,
+    pub(super) transactions: TransactionService<Host>,
+    unique: Unique<SimRuntime>,
+    pipeline: Rc<Pipeline<SimRuntime, Host>>,
+    parts: Rc<PartExecutor<SimRuntime, Host>>,
+}
+
+/// Runs a test on the leader of shard 1, a plain shard that owns the first of two slices.
+pub(super) fn run(test: impl AsyncFnOnce(Rc<Leader>) + 'static) {
+    crate::expiry::tests::run(async move |shard| test(Leader::new(shard)).await);
+}
+
+pub(super) fn stages(shard: &Fixture) -> Rc<Stages<SimRuntime>> {
+    shard.context.meta.set(state_with_tokens(&[]));
+    Stages::new(&shard.context.handles(), shard.replication.disk_space.clone())
+}
+
+/// Returns the key with this number among those of a slice.
+pub(super) fn key_in(slice: u32, number: usize) -> Bytes {
+    let keys = (0..1000).map(|number| Bytes::from(format!("k{number}")));
+    keys.filter(|key| ShardRing::plain(2).slice_of(key).0 == slice).nth(number).unwrap()
+}
+
+pub(super) fn batch_of(operations: Vec<KeyOperation>) -> Write {
+    Write { operations, request_id: v1::RequestId::default(), is_batch: true, transaction: 0, receipt: None }
+}
+
+impl Leader {
+    fn new(shard: Rc<Fixture>) -> Rc<Self> {
+        let (handles, stages, memory) =
+            (shard.context.handles(), stages(&shard), MemoryBudget::new(64 << 20));
+        let (runtime, input) = (handles.runtime.clone(), handles.node.input());
+        let (authorizer, meta) = (Rc::new(Authorizer::new(None, || 0)), handles.meta.clone());
+        let auditor =
+            Auditor::new(input.audit.clone(), &input.config.audit, authorizer.clone(), meta, move || {
+                runtime.wall_clock()
+            });
+        let (runtime, running, metrics) =
+            (handles.runtime.clone(), handles.running.clone(), handles.metrics.clone());
+        let executor =
+            Executor::new(runtime.clone(), running, authorizer, auditor.into(), metrics, memory.clone());
+        let router = RouterHandle::new(runtime, executor.into());
+        let links = LeaderLinks::new(&handles, shard.replication.node_removal.clone());
+        let transactions =
+            TransactionService::new(Host::new(&handles, stages.clone(), router.clone(), links));
+        let unique = Unique::new(&handles, shard.replication.disk_space.clone());
+        let pipeline = Pipeline::new(&handles, stages.clone(), &transactions, unique.checker.clone());
+        let parts = PartExecutor::new(&handles, memory, stages.clone(), pipeline.clone());
+        let claims_sent = RefCell::default();
+        let leader = Rc::new(Self { shard, stages, claims_sent, transactions, unique, pipeline, parts });
+        router.connect(&leader);
+        leader
+    }
+
+    pub(super) fn submit(&self, write: Write, claim: KeyClaim) -> Pending {
+        let ((responder, pending), deadline) = (self.shard.responder(), self.shard.stamp().now + TIMEOUT);
+        self.shard.replica(|replica| self.pipeline.submit(replica, write, claim, deadline, responder));
+        pending
+    }
+
+    pub(super) fn request(self: &Rc<Self>, kind: FrameKind, body: &Bytes, timeout: Duration) -> Pending {
+        let request = self.shard.context.replicas.decode(kind, body, false, timeout).unwrap().unwrap();
+        let (responder, pending) = self.shard.responder();
+        self.clone().send_to_shard(request, responder);
+        pending
+    }
+
+    /// Holds the operation's key in the lock queue until the result is dropped. `None` if another request has it.
+    pub(super) async fn hold(&self, operation: KeyOperation) -> Option<impl Sized + use<>> {
+        let deadline = self.shard.stamp().now + Duration::from_millis(10);
+        self.transactions.locks.acquire_for_write(SHARD, &batch_of(vec![operation]), deadline).await.ok()
+    }
+
+    pub(super) fn change_metadata(&self, change: impl FnOnce(&mut MetaState)) {
+        let mut state = MetaState::clone(&state_with_tokens(&[]));
+        change(&mut state);
+        self.shard.context.meta.set(state.into());
+    }
+
+    pub(super) fn id(&self, sequence: u64) -> v1::RequestId {
+        let register_until_ms = self.shard.now_ms() + 20_000;
+        v1::RequestId {
+            session: 7,
+            sequence,
+            lowest_unacknowledged: 1,
+            register_until_ms,
+            ..Default::default()
+        }
+    }
+
+    async fn serve(self: Rc<Self>, request: ShardRequest, responder: Responder) {
+        let deadline = self.shard.stamp().now + request.timeout;
+        let TransactionService { coordinator, participant, read_for_update, locks, .. } = &self.transactions;
+        let responder = responder.until(deadline);
+        match request.operation {
+            ShardOperation::Write(batch) if request.parts.is_some() || !batch.changes_data() => {
+                self.parts.spawn(SHARD, batch, request.parts, deadline, responder);
+            }
+            ShardOperation::Write(write) => {
+                let claim = if is_unclaimed(&request.body) { KeyClaim::Pending } else { KeyClaim::Done };
+                self.shard
+                    .replica(|replica| self.pipeline.submit(replica, write, claim, deadline, responder));
+            }
+            ShardOperation::Claim(receipts) => {
+                self.claims_sent.borrow_mut().push(receipts.len());
+                responder.result(self.stages.records.serve_claims(SHARD, &receipts, deadline).await);
+            }
+            ShardOperation::UniqueClaims(claims) => {
+                let hold = async |write: &Write, until| locks.acquire_for_write(SHARD, write, until).await;
+                responder.result(self.unique.service.serve(SHARD, *claims, deadline, hold).await);
+            }
+            ShardOperation::Transact(transaction) => {
+                coordinator.clone().transact(request.tenant, SHARD, *transaction, deadline, responder).await;
+            }
+            ShardOperation::Lock(lock) => {
+                read_for_update.clone().serve(SHARD, *lock, deadline, responder).await
+            }
+            ShardOperation::Step(step) if request.shard == SHARD => {
+                participant.clone().execute(SHARD, *step, deadline, responder).await;
+            }
+            _ => responder.fail(&Failure::unavailable("the test has only one shard")),
+        }
+    }
+}
+
+impl Router for Leader {
+    fn send_to_shard(self: Rc<Self>, request: ShardRequest, responder: Responder) {
+        self.shard.context.runtime.spawn(
+            TaskClass::Foreground,
+            "request",
+            self.clone().serve(request, responder),
+        );
+    }
+
+    fn send_to_core(self: Rc<Self>, _: CoreId, _: NodeRequest, _: Responder) {
+        unreachable!("a write sends requests only to shards")
+    }
+
+    fn backend(self: Rc<Self>) -> Box<dyn Backend> {
+        unreachable!("a write sends only decoded requests")
+    }
+}

@@ -1,0 +1,312 @@
+//! A refusal never contradicts another copy of the request. The table has each kind of write, under each kind of
+//! identity, for each refusal, with an earlier copy in each state.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_engine::Headroom;
+use krita_json::{IndexFields, Path, TermKind};
+use krita_node_api::request::receipt::{prepend, prepend_unclaimed};
+use krita_node_api::request::{Action, Identity, Write, request_id};
+use krita_node_base::clock::{Clock, Readings};
+use krita_node_machine::command::index::IndexStep;
+use krita_node_machine::command::step::Step;
+use krita_node_machine::command::unique::UniqueStep;
+use krita_node_machine::indexes::{Definition, IndexId};
+use krita_node_meta::QuotaCommand;
+use krita_node_replica::peers::free_space::FreeSpace;
+use krita_node_replica::replica::proposer::KeyClaim;
+use krita_node_replica::replica::reads::Read;
+use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
+use krita_proto::frame::FrameKind;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation;
+use prost::Message as _;
+
+use crate::expiry::tests::{HOUR_MS, Log, Pending, SHARD, TIMEOUT, operation};
+use crate::writes::idempotency::tests::receipt;
+use crate::writes::testing::{Leader, batch_of, key_in, run};
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Envelope {
+    Single,
+    Part,
+    Transaction,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Kind {
+    Put,
+    Add,
+    IfValue,
+    Patch,
+    Unique,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Id {
+    Session,
+    ClaimedKey,
+    UnclaimedKey,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Refusal {
+    FeatureVersion,
+    DiskFull,
+    Quota,
+    KeyCapacity,
+    UnconfirmedClock,
+    LockTimeout,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Earlier {
+    Absent,
+    /// It waits in the lock queue.
+    Waiting,
+    /// Its entry has met a transaction's lock, and will be proposed again.
+    Blocked,
+    Proposed,
+    /// It is in the log, and its sender has timed out.
+    Overdue,
+    Applied,
+}
+
+/// One request, which a test sends several times.
+struct Case {
+    envelope: Envelope,
+    key: Bytes,
+    body: Bytes,
+    identity: Identity,
+}
+
+const SHORT: Duration = Duration::from_millis(300);
+
+#[test]
+fn refusal_agrees_with_every_earlier_copy() {
+    for envelope in [Envelope::Single, Envelope::Part, Envelope::Transaction] {
+        for kind in [Kind::Put, Kind::Add, Kind::IfValue, Kind::Patch, Kind::Unique] {
+            for id in [Id::Session, Id::ClaimedKey, Id::UnclaimedKey] {
+                // The front end claims the key of a batch or a transaction.
+                if id != Id::UnclaimedKey || envelope == Envelope::Single {
+                    run(async move |leader| check_all(&leader, envelope, kind, id).await);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn retry_waits_for_its_earlier_copy_and_returns_that_outcome() {
+    run(async |leader| {
+        let case = Case::new(&leader, 1, Envelope::Single, Kind::Put, Id::Session);
+        leader.shard.log.set(Log::Stalled);
+        let first = case.send(&leader, TIMEOUT);
+        leader.shard.pass(100).await;
+        impose(&leader, Refusal::DiskFull);
+        let mut retry = case.send(&leader, TIMEOUT);
+        leader.shard.pass(1_000).await;
+        assert!(retry.is_waiting());
+        leader.shard.log.set(Log::Running);
+        assert_eq!(first.result::<v1::BatchReply>().await.unwrap(), retry.result().await.unwrap());
+    });
+}
+
+#[test]
+fn write_is_admitted_again_after_its_wait() {
+    for envelope in [Envelope::Single, Envelope::Part, Envelope::Transaction] {
+        run(async move |leader| {
+            let case = Case::new(&leader, 1, envelope, Kind::Put, Id::Session);
+            let held = leader.hold(operation(case.key.clone(), Action::Delete)).await;
+            let copies = [case.send(&leader, TIMEOUT), case.send(&leader, TIMEOUT)];
+            leader.shard.pass(100).await;
+            let code = impose(&leader, Refusal::DiskFull);
+            drop(held);
+            for copy in copies {
+                assert_eq!(case.error(copy).await, Some(code), "{envelope:?}");
+            }
+            assert_eq!(case.version(&leader).await, 0);
+        });
+    }
+}
+
+#[test]
+fn refusal_is_unknown_if_the_session_may_have_been_evicted() {
+    run(async |leader| {
+        let (request_id, put) = (leader.id(1), operation("k", Action::Put("1".into())));
+        leader.shard.pass(60_000).await;
+        leader.shard.write(put.clone()).await;
+        impose(&leader, Refusal::DiskFull);
+        let reply = leader.submit(Write { request_id, ..batch_of(vec![put]) }, KeyClaim::Done);
+        assert_eq!(
+            reply.result::<v1::BatchReply>().await.unwrap_err().error_code(),
+            ErrorCode::UnknownOutcome
+        );
+    });
+}
+
+async fn check_all(leader: &Rc<Leader>, envelope: Envelope, kind: Kind, id: Id) {
+    use {Earlier::*, Refusal::*};
+    // The token needs a record to be over its capacity.
+    let (records, now) = (&leader.stages.records, leader.shard.stamp().now);
+    records.claim(SHARD, receipt(1_000, 1, 3_600_000), now + TIMEOUT).await.unwrap();
+    records.tick(now);
+    if kind == Kind::Unique {
+        let (id, fields) = (IndexId(5), IndexFields::new(TermKind::Instant, Path::parse_list("n").unwrap()));
+        let index = Definition { id, prefix: "k".into(), fields: fields.unwrap(), unique: true };
+        leader.shard.step(Vec::new(), Step::Index(IndexStep::Add(index))).await;
+        leader.shard.step(Vec::new(), Step::Unique(UniqueStep::Enforce { id, name: "n".to_owned() })).await;
+    }
+    let refusals = [FeatureVersion, DiskFull, Quota, KeyCapacity, UnconfirmedClock, LockTimeout];
+    let refusals = refusals.into_iter().filter(|refusal| *refusal != KeyCapacity || id != Id::Session);
+    let table = refusals
+        .flat_map(|it| [Absent, Waiting, Blocked, Proposed, Overdue, Applied].map(|earlier| (it, earlier)));
+    for (number, (refusal, earlier)) in (1..).zip(table) {
+        let name = format!("{envelope:?}, {kind:?}, {id:?}, {refusal:?}, {earlier:?}");
+        let (case, shard) = (Case::new(leader, number, envelope, kind, id), &leader.shard);
+        if kind == Kind::IfValue {
+            shard.write(operation(case.key.clone(), Action::Put("old".into()))).await;
+        }
+        let (before, lock) = (case.version(leader).await, || operation(case.key.clone(), Action::Delete));
+
+        let mut held = if earlier == Waiting { leader.hold(lock()).await } else { None };
+        if matches!(earlier, Proposed | Overdue) {
+            shard.log.set(Log::StallsAt(case.identity));
+        }
+        let first = (earlier != Absent)
+            .then(|| case.send(leader, if earlier == Overdue { SHORT / 2 } else { TIMEOUT }));
+        let prepare = shard.prepare(number as u64, operation(case.key.clone(), Action::Check));
+        let transaction = if earlier == Blocked { Some(prepare.await) } else { None };
+        shard.pass(250).await;
+
+        if refusal == LockTimeout && held.is_none() {
+            held = leader.hold(lock()).await;
+        }
+        let (space, code) = (shard.context.peers.own_space(), impose(leader, refusal));
+        let expected = match earlier {
+            Absent if (envelope, refusal) == (Envelope::Transaction, LockTimeout) && kind != Kind::Patch => {
+                Some(ErrorCode::Overloaded)
+            }
+            Absent => Some(code),
+            Waiting | Blocked | Proposed | Overdue => Some(ErrorCode::UnknownOutcome),
+            Applied => None,
+        };
+        assert_eq!(case.error(case.send(leader, SHORT)).await, expected, "{name}");
+
+        leader.change_metadata(|_| ());
+        shard.context.peers.set_own_space(space);
+        shard.context.clock.shared().set(Clock::new(shard.stamp().now, shard.now_ms()));
+        shard.log.set(Log::Running);
+        drop(held);
+        if let Some(transaction) = transaction {
+            shard.commit(transaction).await;
+        }
+        if let Some(first) = first {
+            assert_eq!(case.error(first).await, expected.filter(|_| earlier == Overdue), "{name}");
+        }
+        shard.pass(100).await;
+        let after = case.version(leader).await;
+        assert_eq!(after == before, earlier == Absent, "{name}");
+        // No refusal is recorded, and no write is applied twice.
+        assert_eq!(case.error(case.send(leader, TIMEOUT)).await, None, "{name}");
+        assert_eq!(case.version(leader).await == after, earlier != Absent, "{name}");
+    }
+}
+
+/// Makes the leader refuse new writes, and returns their error. The caller takes the lock for a timeout.
+fn impose(leader: &Leader, refusal: Refusal) -> ErrorCode {
+    let (context, config) = (&leader.shard.context, leader.shard.context.node.config());
+    match refusal {
+        Refusal::FeatureVersion => {
+            leader.change_metadata(|state| state.feature = Feature::Expiry.version() - 1);
+            ErrorCode::NotReady
+        }
+        Refusal::DiskFull => {
+            context.peers.set_own_space(FreeSpace { headroom: Headroom::Full, free_bytes: 0 });
+            ErrorCode::ResourceExhausted
+        }
+        Refusal::Quota => {
+            let quota = QuotaCommand::Set { prefix: "k".into(), limit_bytes: 0 };
+            leader.change_metadata(|state| assert!(state.quotas.apply(1, &quota).is_ok()));
+            ErrorCode::QuotaExceeded
+        }
+        Refusal::KeyCapacity => {
+            let free_bytes = config.disk_reserve_bytes + config.segment_bytes + 1;
+            context.peers.set_own_space(FreeSpace { headroom: Headroom::Low, free_bytes });
+            ErrorCode::ResourceExhausted
+        }
+        Refusal::UnconfirmedClock => {
+            let (now, wall_ms) = (leader.shard.stamp().now, leader.shard.now_ms());
+            let alone = Readings { wall_ms, ahead_ms: &[], members: 3, logged_ms: 0 };
+            context.clock.shared().set(Clock::new(now, wall_ms).set(now, alone));
+            ErrorCode::Unavailable
+        }
+        Refusal::LockTimeout => ErrorCode::DeadlineExceeded,
+    }
+}
+
+impl Case {
+    /// Every write has a TTL, so that each refusal applies to it.
+    fn new(leader: &Leader, number: usize, envelope: Envelope, kind: Kind, id: Id) -> Self {
+        let (key, value, ttl_ms) = (key_in(1, number), format!(r#"{{"n":{number}}}"#).into(), Some(HOUR_MS));
+        let operation = Some(match kind {
+            Kind::Add => Operation::Add(v1::OperationAdd { key, delta: 1, ttl_ms, ..Default::default() }),
+            Kind::Patch => Operation::PatchExtended(v1::OperationPatchExtended {
+                key,
+                patch: value,
+                ttl_ms,
+                ..Default::default()
+            }),
+            Kind::Put | Kind::IfValue | Kind::Unique => {
+                let condition = Some(v1::condition::Condition::IfValue("old".into()));
+                let condition = (kind == Kind::IfValue).then_some(v1::Condition { condition });
+                let expiry = Some(v1::Expiry { expiry: ttl_ms.map(v1::expiry::Expiry::TtlMs) });
+                Operation::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry })
+            }
+        });
+        let (session, receipt) = (leader.id(number as u64), receipt(number, 1, 3_600_000));
+        let identity = Identity::of((id != Id::Session).then_some(&receipt), request_id(&session)).unwrap();
+        let (operations, request_id) =
+            (vec![v1::Operation { operation }], (id == Id::Session).then_some(session));
+        let body = match envelope {
+            Envelope::Single => v1::Batch { operations, request_id, ..Default::default() }.encode_to_vec(),
+            Envelope::Transaction => {
+                v1::Transact { shard: 1, operations, request_id, ..Default::default() }.encode_to_vec()
+            }
+            Envelope::Part => {
+                let mut batch = v1::Batch::default();
+                batch.push_part(operations).request_id = request_id;
+                batch.encode_to_vec()
+            }
+        };
+        let body = match id {
+            Id::Session => body.into(),
+            Id::ClaimedKey => prepend(&receipt, &body),
+            Id::UnclaimedKey => prepend_unclaimed(&receipt, &body),
+        };
+        Self { envelope, key: key_in(1, number), body, identity }
+    }
+
+    fn send(&self, leader: &Rc<Leader>, timeout: Duration) -> Pending {
+        let kind =
+            if self.envelope == Envelope::Transaction { FrameKind::Transact } else { FrameKind::Batch };
+        leader.request(kind, &self.body, timeout)
+    }
+
+    async fn error(&self, pending: Pending) -> Option<ErrorCode> {
+        let error = match self.envelope {
+            Envelope::Single => pending.result::<v1::BatchReply>().await.err(),
+            Envelope::Part => pending.result::<v1::BatchReply>().await.unwrap().parts.remove(0).error,
+            Envelope::Transaction => pending.result::<v1::TransactReply>().await.err(),
+        };
+        error.map(|error| error.error_code())
+    }
+
+    async fn version(&self, leader: &Leader) -> u64 {
+        let get = leader.shard.send_read(|responder| Read::Get { key: self.key.clone(), responder });
+        get.result::<v1::GetReply>().await.unwrap().version
+    }
+}
