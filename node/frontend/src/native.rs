@@ -244,7 +244,15 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             admitted.map_err(|it| rejection.set(Some(it))).is_ok()
         };
         while !self.lifecycle.is_ending() {
-            match receiver.receive_if(&memory, &admit).await {
+            let received = receiver.receive_if(&memory, &admit).await;
+            // Peers must pass, because they raise the feature version. The node's status explains the wait.
+            if self.meta.is_founding()
+                && session.peer.is_none()
+                && matches!(&received, Ok(Received::Frame(frame, _)) if frame.kind != FrameKind::NodeStatus)
+            {
+                Box::pin(self.meta.founded(&self.runtime)).await;
+            }
+            match received {
                 Ok(Received::Frame(frame, reservation)) if frame.kind == FrameKind::Bundle => {
                     // Boxed, so that the task of every connection does not carry this future.
                     Box::pin(self.on_bundle(&mut session, frame, reservation)).await;

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::context::{Lifecycle, LocalNode, MetaView};
@@ -21,6 +22,10 @@ use krita_runtime::{CoreId, Runtime};
 
 use crate::cluster::catch_up::CatchUp;
 use crate::cluster::host::CoreRequests;
+
+/// The longest that clients wait for a new cluster's feature version. A founder that has failed cannot register.
+const FOUNDING_MAX: Duration = Duration::from_secs(4);
+const FOUNDING_POLL: Duration = Duration::from_millis(10);
 
 /// What one core reports about the shards that it owns, including those that have no replica on this node.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -74,13 +79,12 @@ fn decide(cores: &[CoreReport]) -> Readiness {
 /// it is new.
 const STARTING_VERSIONS: [u32; 2] = [FEATURE_MIN, Feature::CoreBalance.version()];
 
-/// Whether a new cluster has yet to raise its feature version. `supported` yields the highest version that each member
-/// supports, as far as it is known.
+/// Whether a new cluster has yet to raise its feature version. `attainable` gives the version that it can reach.
 ///
 /// A new cluster raises its version in one step, once all members have registered. A later raise is part of an upgrade,
 /// during which nodes must stay ready. Nodes must also stay ready if a member supports no higher version.
-fn is_initializing(active: u32, mut supported: impl Iterator<Item = u32>) -> bool {
-    STARTING_VERSIONS.contains(&active) && supported.all(|version| version > active)
+fn is_initializing(active: u32, attainable: impl FnOnce() -> u32) -> bool {
+    STARTING_VERSIONS.contains(&active) && attainable() > active
 }
 
 pub(crate) struct ReadinessCheck<R: Runtime> {
@@ -181,21 +185,38 @@ impl<R: Runtime> ReadinessCheck<R> {
         problems
     }
 
+    /// Makes this core's clients wait until the new cluster has every feature that all of its founders support.
+    ///
+    /// The cluster cannot simply start at that version. Every release derives the initial state from the cluster
+    /// record, so an earlier one that joins, or is rolled back to, would replay the log from a different state.
+    pub(crate) async fn hold_clients(&self) {
+        let deadline = self.runtime.now() + FOUNDING_MAX;
+        let will_rise = |serving: &Serving<R>| self.meta.feature() < self.attainable_feature(serving);
+        self.meta.set_founding(true);
+        while self.runtime.now() < deadline && self.replicas.serving().as_ref().is_some_and(will_rise) {
+            self.runtime.sleep(FOUNDING_POLL).await;
+        }
+        self.meta.set_founding(false);
+    }
+
     fn is_cluster_initializing(&self, serving: &Serving<R>) -> bool {
+        is_initializing(self.meta.feature(), || self.attainable_feature(serving))
+    }
+
+    /// The feature version that the cluster can reach now. A member that is not known yet does not limit it.
+    fn attainable_feature(&self, serving: &Serving<R>) -> u32 {
         // Use gossip, because the cluster's state cannot distinguish an unregistered member from one that supports only
         // the lowest version.
         let view = self.meta.gossip_view();
         // Do not wait for a member that is down. It cannot register, and without it the others can still serve all
         // requests except transactions.
         let is_down = |node| view.standing(node).is_some_and(|standing| standing.down_since().is_some());
-        if !STARTING_VERSIONS.contains(&self.meta.feature())
-            || serving.cluster.others().any(|member| is_down(member.node_uuid))
-        {
-            return false;
+        if serving.cluster.others().any(|member| is_down(member.node_uuid)) {
+            return self.meta.feature();
         }
         let members = view.nodes().filter(|(node, _)| serving.cluster.number_of(*node).is_some());
         let supported = members.map(|(_, sighting)| sighting.profile.feature_version);
-        is_initializing(self.meta.feature(), supported.chain([self.node.config().feature_version_max]))
+        supported.fold(self.node.config().feature_version_max, u32::min)
     }
 
     /// This node, and the members that it is connected to and that gossip has not declared down.
@@ -253,10 +274,10 @@ mod tests {
 
     #[test]
     fn only_a_new_cluster_waits_for_its_feature_version() {
-        assert!(is_initializing(FEATURE_MIN, [9, 9].into_iter()));
-        assert!(!is_initializing(FEATURE_MIN, [9, FEATURE_MIN].into_iter()), "a member holds it back");
-        assert!(!is_initializing(2, [9, 9].into_iter()), "an upgrade");
-        assert!(is_initializing(17, [18, 18].into_iter()), "a new cluster with default settings");
-        assert!(!is_initializing(15, [18, 18].into_iter()), "an upgrade from e307288");
+        assert!(is_initializing(FEATURE_MIN, || 9));
+        assert!(!is_initializing(FEATURE_MIN, || FEATURE_MIN), "a member holds it back");
+        assert!(!is_initializing(2, || 9), "an upgrade");
+        assert!(is_initializing(17, || 18), "a new cluster with default settings");
+        assert!(!is_initializing(15, || 18), "an upgrade from e307288");
     }
 }

@@ -37,6 +37,9 @@ impl<R: Runtime> Core<R> {
         self.runtime.spawn(TaskClass::Foreground, "open", async move {
             if let Err(failure) = core.open(Arc::new(serve.cluster.clone())).await {
                 core.lifecycle.fail(failure.0);
+            } else if serve.is_founding {
+                // Nothing has been awaited since the core began to serve, so no request has passed yet.
+                core.cluster.readiness.hold_clients().await;
             }
         });
     }

@@ -64,6 +64,7 @@ pub mod distant_nodes;
 pub mod escrow;
 pub mod expiry_watch;
 pub mod failover;
+pub mod founding;
 pub mod full_disks;
 pub mod gossip;
 pub mod growth;

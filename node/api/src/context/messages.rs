@@ -197,4 +197,6 @@ pub struct Serve {
     /// The longest election timeout that this node used before it restarted. Leader leases on other nodes may still
     /// rely on that timeout.
     pub promised: Duration,
+    /// This process has formed the cluster, as opposed to joining it or restarting in it.
+    pub is_founding: bool,
 }

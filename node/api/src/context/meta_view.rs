@@ -1,22 +1,28 @@
 //! One core's copy of the cluster metadata and of the gossip view. Core 0 applies shard 0, runs gossip, and sends
 //! each change to the other cores.
 
-use std::cell::{Ref, RefCell, RefMut};
+use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use krita_node_meta::planner::Observed;
 use krita_node_meta::planner::explain::WaitBoard;
 use krita_node_meta::{FEATURE_MIN, MetaState, Setting, ShardNumber};
+use krita_runtime::Clock;
 
 use crate::context::old_clients::OldClients;
 use crate::topology::view::View;
+
+/// How often a request that waits for a new cluster checks whether it may continue.
+const FOUNDING_POLL: Duration = Duration::from_millis(10);
 
 /// The newest metadata that this core has received. It may arrive before the core starts to serve.
 #[derive(Default)]
 pub struct MetaView {
     state: RefCell<Option<Arc<MetaState>>>,
     gossip: RefCell<Arc<View>>,
+    is_founding: Cell<bool>,
     /// The measurements that the planner uses. This field and `splits_waiting` are set only on core 0 of the meta
     /// group's leader.
     observed: RefCell<Rc<Observed>>,
@@ -52,6 +58,24 @@ impl MetaView {
     /// The cluster's feature version, as far as this core knows.
     pub fn feature(&self) -> u32 {
         self.state().as_ref().map_or(FEATURE_MIN, |state| state.feature().0)
+    }
+
+    /// Whether this node has just formed its cluster, whose feature version is about to rise. Clients must wait for
+    /// that. It takes a few seconds at most.
+    #[inline]
+    pub fn is_founding(&self) -> bool {
+        self.is_founding.get()
+    }
+
+    pub fn set_founding(&self, is_founding: bool) {
+        self.is_founding.set(is_founding);
+    }
+
+    /// Completes once [`Self::is_founding`] is false.
+    pub async fn founded(&self, clock: &impl Clock) {
+        while self.is_founding() {
+            clock.sleep(FOUNDING_POLL).await;
+        }
     }
 
     /// Returns the value of a setting, or its default if this core has no metadata yet.

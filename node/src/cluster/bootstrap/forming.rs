@@ -168,7 +168,7 @@ impl<R: Runtime> Bootstrap<R> {
 
     /// Calls `change` with the formation protocol's state. That state exists, because the node stops forming only
     /// between rounds, and never once it has accepted a record or is persisting one.
-    fn with_forming<T>(&self, change: impl FnOnce(&mut Forming) -> T) -> T {
+    pub(super) fn with_forming<T>(&self, change: impl FnOnce(&mut Forming) -> T) -> T {
         change(self.phase.borrow_mut().forming().expect("the node is forming"))
     }
 }

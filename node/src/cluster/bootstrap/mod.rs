@@ -223,11 +223,13 @@ impl<R: Runtime> Bootstrap<R> {
     }
 
     async fn run(self: &Rc<Self>, plan: Plan, host: &impl Startup) -> Result<(), NodeFailure> {
+        let was_forming = matches!(plan, Plan::Form) && self.with_forming(|it| it.formed().is_none());
         let membership = match plan {
             Plan::Form => self.form().await?,
             Plan::Join(members) => self.join(&members).await?,
             Plan::Rejoin(joined) => Some(Membership::Joined(Admitted { joined, state: None })),
         };
+        let is_founding = was_forming && matches!(membership, Some(Membership::Founder(_)));
         let cluster = match membership {
             None => return Ok(()),
             Some(Membership::Founder(record)) => {
@@ -246,7 +248,7 @@ impl<R: Runtime> Bootstrap<R> {
             }
         };
         self.gossip.start(&cluster)?;
-        let serve = Arc::new(Serve { cluster, promised: self.promises.recover().await? });
+        let serve = Arc::new(Serve { cluster, promised: self.promises.recover().await?, is_founding });
         self.mesh.broadcast(|| CoreMessage::Serve(serve.clone()));
         host.start_serving(serve);
         Ok(())

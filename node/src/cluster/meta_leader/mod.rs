@@ -83,6 +83,8 @@ impl<R: Runtime, H: MetaGroup + ShardRequests + AuditTrail> MetaLeader<R, H> {
     pub(crate) async fn run(self) {
         let (mut memory, mut is_busy, mut outages) = (Memory::default(), false, Outages::default());
         while !self.lifecycle.is_ending() && !self.lifecycle.is_stopping() {
+            // The clients of a new cluster wait for the round that raises its feature version.
+            is_busy |= self.meta.is_founding();
             self.runtime.sleep(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
             self.observer.track_members(&mut outages);
             match self.host.leader_state() {

@@ -11,6 +11,7 @@ mod counts;
 mod escrow;
 mod expiry_watch;
 mod failover;
+mod founding;
 mod full_disks;
 mod gossip;
 mod growth;
