@@ -13,11 +13,12 @@ use krita_node_api::access::{Auditor, Authorizer, Caller};
 use krita_node_api::context::RunningConfig;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::metrics::{CoreMetrics, RequestMeter};
-use krita_node_api::request::ShardRequest;
+use krita_node_api::request::{ShardOperation, ShardRequest};
 use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_api::tracer::Span;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
+use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::META_SHARD;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage, RequestMessage};
@@ -221,7 +222,7 @@ impl<R: Runtime> Executor<R> {
         let began = self.runtime.now();
         let deadline = began + self.timeout_of(&request);
         let mut leaderless_until = deadline.min(began + RETRY_DURATION_MAX);
-        let mut left = deadline.since(began);
+        let (mut left, mut is_first) = (deadline.since(began), true);
         loop {
             let failure = match self.attempt(backend, &request, left, scope).await {
                 Err(failure) if failure.is_transient() => failure,
@@ -231,7 +232,11 @@ impl<R: Runtime> Executor<R> {
             if failure.is_redirect() {
                 leaderless_until = deadline.min(now + RETRY_DURATION_MAX);
             }
-            if let Some(shard) = request.lost_shard(backend) {
+            let is_last = now + RETRY_INTERVAL >= leaderless_until;
+            // A range may span every shard, so the attempts in between skip this check.
+            if (std::mem::take(&mut is_first) || is_last)
+                && let Some(shard) = request.lost_shard(backend)
+            {
                 let message = format!(
                     "shard {shard} has no quorum, because too many of its nodes are down: start them"
                 );
@@ -240,7 +245,7 @@ impl<R: Runtime> Executor<R> {
                     ..Failure::unavailable(message)
                 });
             }
-            if now + RETRY_INTERVAL >= leaderless_until {
+            if is_last {
                 return Err(failure);
             }
             self.runtime.sleep(RETRY_INTERVAL).await;
@@ -355,37 +360,29 @@ enum Authorized {
 }
 
 impl Authorized {
-    /// A lost data shard that the request cannot do without.
+    /// A lost data shard whose quorum the request needs. Stale reads and the views of a snapshot need none.
     fn lost_shard(&self, backend: &dyn Backend) -> Option<ShardNumber> {
-        if let Self::Shard(request) = self
-            && request.kind != FrameKind::Transact
-        {
-            return Some(request.shard).filter(|shard| *shard != META_SHARD && backend.is_lost(*shard));
-        }
         let ring = backend.ring()?;
-        let mut lost =
-            ring.shards().map(|(shard, _)| shard).filter(|shard| backend.is_lost(*shard)).peekable();
-        // Nothing is decoded again unless a shard is lost.
-        lost.peek()?;
-        let (prefix, start, end) = match self {
-            Self::Shard(request) => {
-                let operations = v1::Transact::decode(request.body.clone()).ok()?.operations;
-                let keys = || operations.iter().filter_map(v1::Operation::key);
-                return lost
-                    .find(|shard| *shard == request.shard || keys().any(|key| ring.shard_of(key) == *shard));
-            }
-            Self::Range { kind: FrameKind::Query, body, .. } => {
-                v1::Query::decode(body.clone()).map(|it| (it.prefix, it.start, it.end)).ok()?
-            }
-            Self::Range { kind: FrameKind::DeleteRange, body, .. } => {
-                v1::DeleteRange::decode(body.clone()).map(|it| (it.prefix, it.start, it.end)).ok()?
-            }
-            Self::Range { .. } | Self::Node { .. } => return None,
+        let lost = |shard: ShardNumber| (shard != META_SHARD && backend.is_lost(shard)).then_some(shard);
+        let lost_in = |keys: &KeyRange| {
+            ring.parts(ring.placement().positions(&keys.start, &keys.end)).find_map(|(shard, _)| lost(shard))
         };
-        // Only a hash tag confines a range to one shard.
-        let of_bounds = || ring.placement().position_of_tag([], [(&start[..], &end[..])]);
-        let position = ring.placement().position_of_tag([&prefix[..]], []).or_else(of_bounds);
-        lost.find(|shard| position.is_none_or(|position| ring.shard_at(position) == *shard))
+        match self {
+            Self::Shard(request) if request.view_holder().is_some() => None,
+            Self::Shard(request) if request.is_read() && request.consistency == v1::Consistency::Any => None,
+            Self::Shard(request) => lost(request.shard).or_else(|| {
+                let ShardOperation::Transact(transaction) = &request.operation else { return None };
+                let of_keys = transaction.operations.iter().find_map(|(_, it)| lost(ring.shard_of(&it.key)));
+                of_keys.or_else(|| transaction.ranges.iter().find_map(|(_, it)| lost_in(&it.range)))
+            }),
+            Self::Range { request: RangeRequest::Query(page), .. }
+                if page.snapshot.is_none() && page.query.consistency != v1::Consistency::Any =>
+            {
+                lost_in(&page.query.range)
+            }
+            Self::Range { request: RangeRequest::Delete(delete), .. } => lost_in(&delete.range),
+            Self::Range { .. } | Self::Node { .. } => None,
+        }
     }
 }
 
@@ -487,7 +484,7 @@ mod tests {
     use krita_runtime::Clock as _;
 
     use super::*;
-    use crate::testing::{READER_TOKEN, TestServer, run};
+    use crate::testing::{READER_TOKEN, TestServer, key_on, run};
 
     async fn put(server: &TestServer) -> Result<Bytes, Failure> {
         let body = encode(&v1::Put { key: "a".into(), ..Default::default() });
@@ -521,6 +518,29 @@ mod tests {
             assert_eq!(put(&server).await.unwrap_err().code, ErrorCode::Unavailable);
             let took = server.runtime().now().since(began);
             assert!(took.abs_diff(RETRY_DURATION_MAX) < 2 * RETRY_INTERVAL, "{took:?}");
+        });
+    }
+
+    #[test]
+    fn lost_shard_is_blamed_only_if_the_request_needs_its_quorum() {
+        run("", async |server| {
+            server.backend.lost.set(Some(ShardNumber(2)));
+            let is_blamed = |kind, body| {
+                let request = server.executor.authorize(&server.backend, &server.admin(), kind, body, None);
+                request.unwrap().lost_shard(&server.backend).is_some()
+            };
+            let (consistency, snapshot) = (v1::Consistency::Any as i32, Some(Default::default()));
+            let query = |query: v1::Query| is_blamed(FrameKind::Query, encode(&query));
+            assert!(query(v1::Query::default()));
+            assert!(!query(v1::Query { consistency, ..Default::default() }));
+            assert!(!query(v1::Query { snapshot, ..Default::default() }));
+            let get = |slice, consistency| {
+                is_blamed(
+                    FrameKind::Get,
+                    encode(&v1::Get { key: key_on(slice), consistency, ..Default::default() }),
+                )
+            };
+            assert_eq!([get(2, 0), get(1, 0), get(2, consistency)], [true, false, false]);
         });
     }
 

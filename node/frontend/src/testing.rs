@@ -1,6 +1,6 @@
 //! Runs the front ends on the simulated runtime against a fake backend, for unit tests.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -225,6 +225,7 @@ impl TestServer {
 /// Records requests, and replies with scripted responses. A request without a scripted response gets no reply.
 #[derive(Default)]
 pub(super) struct FakeBackend {
+    pub(super) lost: Cell<Option<ShardNumber>>,
     ring: RefCell<Option<Arc<ShardRing>>>,
     cluster: RefCell<Option<Arc<Cluster>>>,
     responses: RefCell<VecDeque<(FrameKind, Bytes)>>,
@@ -303,8 +304,8 @@ impl FakeBackend {
 }
 
 impl Backend for Rc<FakeBackend> {
-    fn is_lost(&self, _: ShardNumber) -> bool {
-        false
+    fn is_lost(&self, shard: ShardNumber) -> bool {
+        self.lost.get() == Some(shard)
     }
 
     fn ring(&self) -> Option<Arc<ShardRing>> {
