@@ -88,6 +88,11 @@ impl Survey {
         for leader in self.leaders().filter(|leader| !self.is_needed(number, leader)) {
             stopped.remove(&leader.shard);
         }
+        // The successor of a leader needs the links between the followers, which only they report.
+        let replicas = self.reports.values().flat_map(|status| &status.shards);
+        let relayed = replicas.filter(|it| it.role != "leader" && it.needed_nodes.contains(&number));
+        let is_led = |shard: &u32| self.replica(number, *shard).is_some_and(|it| it.role == "leader");
+        stopped.extend(relayed.map(|follower| follower.shard).filter(is_led));
         stopped
     }
 
@@ -269,6 +274,14 @@ mod tests {
         assert_eq!(survey.stopped_without(2), [1, 2].into());
         assert_eq!(survey.stopped_without(3), [2].into(), "shard 2 has no leader");
         assert_eq!(survey.under_replicated(), 2);
+    }
+
+    #[test]
+    fn leader_is_needed_if_it_relays_between_its_followers() {
+        let mut survey = older_release(&[]);
+        survey.reports.get_mut(&2).expect("it responds").shards[1].needed_nodes = vec![1, 4];
+        assert_eq!(survey.stopped_without(1), [1].into());
+        assert!(survey.stopped_without(4).is_empty(), "the leader stays, and reaches both followers");
     }
 
     #[test]

@@ -20,7 +20,7 @@ use krita_node_replica::peers::Peers;
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::receipts::record_bytes;
 use krita_node_replica::replica::source::Counters;
-use krita_node_replica::replication::copies::{Copies, copies, under_replicated};
+use krita_node_replica::replication::copies::{Copies, copies, follower_copies, under_replicated};
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::{condition, v1};
@@ -265,7 +265,8 @@ impl<R: Runtime> StatusReporter<R> {
             reply.problems.extend(replica.transfer().ownership_problem());
             reply.oversized_tags.extend(replica.oversized_tags(serving.cluster.state.settings()));
             if shards {
-                let copies = copies(&self.peers, &gossip, &serving.cluster, replica).unwrap_or_default();
+                let copies = copies(&self.peers, &gossip, &serving.cluster, replica)
+                    .unwrap_or_else(|| follower_copies(&self.peers, replica));
                 reply.shards.push(shard_status(self.runtime.core(), &serving.cluster.state, replica, copies));
             }
         }

@@ -2798,6 +2798,7 @@ pub struct ShardStatus {
     #[prost(uint32, tag = "17")]
     pub copies_wanted: u32,
     /// Nodes whose failure alone would currently make the shard unavailable.
+    /// A follower sets this field too: it lists the relays without which it cannot reach a majority.
     #[prost(uint32, repeated, tag = "18")]
     pub needed_nodes: ::prost::alloc::vec::Vec<u32>,
     /// Where the repair of a suspect replica must come from.

@@ -52,6 +52,21 @@ impl Copies {
             needed_nodes: voters().filter(is_needed).map(|id| node_of(id).0).collect(),
         }
     }
+
+    /// Adds the relays that the quorum depends on. A voter that is reached through another node may be lost with it.
+    fn add_relays(
+        &mut self,
+        configuration: &Configuration,
+        is_current: impl Fn(ReplicaId) -> bool,
+        relay_of: impl Fn(ReplicaId) -> Option<u32>,
+    ) {
+        for relay in configuration.all_voters().filter_map(&relay_of) {
+            let remains = |id| is_current(id) && node_of(id).0 != relay && relay_of(id) != Some(relay);
+            if !configuration.is_quorum(remains) && !self.needed_nodes.contains(&relay) {
+                self.needed_nodes.push(relay);
+            }
+        }
+    }
 }
 
 /// How many replicas a shard should have, at most one for each node.
@@ -94,15 +109,18 @@ pub fn copies<R: Runtime>(
     let wanted = wanted(cluster, replica.shard(), configuration);
     let is_current = |id| id == replica.id() || current.contains(&id);
     let mut copies = Copies::of(configuration, wanted, is_current);
-    // A voter that is reached through another node may be lost with that node.
-    let relay_of = |id| peers.relay_to(node_of(id).0);
-    for relay in configuration.all_voters().filter_map(relay_of) {
-        let remains = |id| is_current(id) && node_of(id).0 != relay && relay_of(id) != Some(relay);
-        if !configuration.is_quorum(remains) && !copies.needed_nodes.contains(&relay) {
-            copies.needed_nodes.push(relay);
-        }
-    }
+    copies.add_relays(configuration, is_current, |id| peers.relay_to(node_of(id).0));
     Some(copies)
+}
+
+/// What a follower knows: the relays without which it could not be elected. Its leader does not see those links.
+pub fn follower_copies<R: Runtime>(peers: &Peers<R>, replica: &Replica<R>) -> Copies {
+    let (mut copies, configuration) = (Copies::default(), replica.raft().configuration());
+    if configuration.is_voter(replica.id()) {
+        let is_reached = |id| id == replica.id() || peers.is_connected(node_of(id).0);
+        copies.add_relays(configuration, is_reached, |id| peers.relay_to(node_of(id).0));
+    }
+    copies
 }
 
 /// How many of the shards that this core leads have fewer copies than they should.
@@ -134,6 +152,16 @@ mod tests {
         assert!(is_caught_up(999, 1_000, |_| Some(16 << 20)), "one large entry is in flight");
         assert!(!is_caught_up(900, 1_000, |_| None), "it needs a snapshot");
         assert!(is_caught_up(1_001, 1_000, |_| None));
+    }
+
+    #[test]
+    fn relay_is_needed_unless_a_majority_is_reached_without_it() {
+        for (voters, needed) in [(3, vec![1]), (5, vec![])] {
+            let ids = (1..=voters).map(|node| replica_id(ShardNumber(5), NodeNumber(node), 0));
+            let mut copies = Copies::default();
+            copies.add_relays(&Configuration::new(ids, []), |_| true, |id| (node_of(id).0 == 3).then_some(1));
+            assert_eq!(copies.needed_nodes, needed);
+        }
     }
 
     #[test]
