@@ -243,6 +243,12 @@ impl Describer<'_> {
                 FREE_SPACE,
                 "",
             ),
+            Wait::Impaired => description(
+                "impaired_node",
+                format!("No data moves to a slow or unhealthy node: {nodes}."),
+                "Fix the problem that the node's status reports, or drain the node.",
+                "kritactl status",
+            ),
             Wait::Repairs => description(
                 "repairs",
                 format!("{transfers} until all shards have their replicas on healthy, active nodes."),
@@ -394,6 +400,7 @@ impl Describer<'_> {
             let reason = match (obstacle, member.state) {
                 (Obstacle::HasReplica, _) => "has a replica already",
                 (Obstacle::Recovering, _) => "was lost recently",
+                (Obstacle::Impaired, _) => "is slow or unhealthy",
                 (Obstacle::NoSpace, _) => "lacks the disk space",
                 (Obstacle::Unfit, MemberState::Retired) => "is retired",
                 (Obstacle::Unfit, _) if member.is_down() => "is down",
@@ -430,6 +437,7 @@ fn subject(wait: Wait) -> Option<NodeNumber> {
         | Wait::TargetVoters(_)
         | Wait::TransferSpace
         | Wait::BalanceSpace
+        | Wait::Impaired
         | Wait::Repairs
         | Wait::Statistics
         | Wait::HashTags

@@ -71,6 +71,8 @@ pub struct NodeView {
     pub alive: bool,
     /// True if the node's disk has no space for more replicas.
     pub full: bool,
+    /// True if the node is too slow or unhealthy to receive replicas.
+    pub impaired: bool,
     /// True if the node's replica of the meta group has caught up.
     pub follows_meta: bool,
 }

@@ -303,8 +303,7 @@ impl<'a> Policy<'_, 'a> {
             takers.min_by_key(|node| (!node.has_space_for(bytes), node.is_recovering, node.surplus()));
         let Some(node) = first.map(|node| node.number) else {
             let shard = self.table.shard_number(row);
-            let full = self.table.nodes.iter().filter(|node| node.holds).map(|node| node.number);
-            self.table.waits.add(Wait::TransferSpace, shard).nodes.extend(full);
+            self.table.waits.add_unfit(shard, self.table.nodes.iter().filter(|node| node.holds));
             return false;
         };
         let is_planned = self.table.transfer(row, TransferPlan::Split { position, node }, cause, bytes);

@@ -10,7 +10,7 @@ use crate::grid::Grid;
 use crate::planner::footprint::{Footprint, footprints};
 use crate::planner::quota::{Holder, SCALE, shares, zone_replicas_max};
 use crate::planner::statistics::{ShardStatistics, Statistics};
-use crate::planner::waits::{Obstacle, Wait, Waits};
+use crate::planner::waits::{Obstacle, Waits};
 use crate::planner::{Finding, Input, NodeView, Step, changes_running, factor, score, sharding};
 use crate::{
     Enters, JobKind, META_SHARD, MemberState, MetaState, NodeNumber, Reason, Role, Setting, Shard,
@@ -37,6 +37,8 @@ pub(super) struct Node {
     pub(super) holds: bool,
     /// True if the node may receive new replicas.
     pub(super) receives: bool,
+    /// True if the node would receive replicas, were it not impaired.
+    pub(super) is_impaired: bool,
     /// True if the node's replicas are lost, or are treated as lost.
     pub(super) lost: bool,
     /// True if the node was lost recently and the replication factor floats.
@@ -423,7 +425,7 @@ impl<'a> Table<'a> {
         if self.rows[row].holders.contains(&to) || shard.replica_on(node.number).is_some() {
             Some(Obstacle::HasReplica)
         } else if !node.receives {
-            Some(Obstacle::Unfit)
+            Some(Obstacle::of_unfit(node))
         } else if node.is_recovering && !is_needed() {
             // Otherwise a node that keeps failing would be refilled repeatedly.
             Some(Obstacle::Recovering)
@@ -550,8 +552,7 @@ impl<'a> Table<'a> {
                 |target| self.rows[target].holders.clone(),
             );
             let lacking = candidates.iter().map(|at| &self.nodes[*at as usize]);
-            let lacking = lacking.filter(|node| node.holds && !has_space(node)).map(|node| node.number);
-            self.waits.add(Wait::TransferSpace, source).nodes.extend(lacking);
+            self.waits.add_unfit(source, lacking.filter(|node| node.holds && !has_space(node)));
         }
         let Some(known) = self.statistics(row).filter(|_| fits && self.steps_left > 0) else {
             return false;
@@ -624,7 +625,8 @@ fn nodes(input: &Input<'_>) -> Vec<Node> {
             seed: score::seed(&member.node.node_uuid.0),
             live,
             holds: active && !lost,
-            receives: receives(member, view),
+            receives: receives(member, view) && !view.impaired,
+            is_impaired: receives(member, view) && view.impaired,
             lost,
             is_recovering: is_floating && input.observed.recovering.contains_key(&member.number),
             free_bytes: input.observed.free_bytes.get(&member.number).copied().unwrap_or(u64::MAX),

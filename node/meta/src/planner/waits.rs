@@ -47,6 +47,8 @@ pub enum Wait {
     TransferSpace,
     /// Nodes that hold less than their share lack the disk space for more.
     BalanceSpace,
+    /// Transfers or balancing wait for impaired nodes.
+    Impaired,
     /// Transfers wait for repairs.
     Repairs,
     /// Transfers or balancing wait for the size of some shards.
@@ -69,6 +71,14 @@ pub(super) enum Obstacle {
     Unfit,
     Recovering,
     NoSpace,
+    Impaired,
+}
+
+impl Obstacle {
+    /// Why a node receives no replicas at all.
+    pub(super) fn of_unfit(node: &Node) -> Self {
+        if node.is_impaired { Self::Impaired } else { Self::Unfit }
+    }
 }
 
 /// What a wait affects, and what causes it.
@@ -124,6 +134,17 @@ impl Waits {
         let extent = self.entry(wait);
         extent.shards.insert(shard);
         extent
+    }
+
+    /// Records that a shard's transfer waits for these nodes, which cannot take its data.
+    pub(super) fn add_unfit<'a>(&mut self, shard: ShardNumber, nodes: impl Iterator<Item = &'a Node>) {
+        let (impaired, full): (Vec<_>, Vec<_>) = nodes.partition(|node| node.is_impaired);
+        if impaired.is_empty() || !full.is_empty() {
+            self.add(Wait::TransferSpace, shard).nodes.extend(full.iter().map(|node| node.number));
+        }
+        for node in impaired {
+            self.add(Wait::Impaired, shard).nodes.insert(node.number);
+        }
     }
 
     fn entry(&mut self, wait: Wait) -> &mut Extent {
@@ -283,7 +304,7 @@ fn missing_replicas(table: &mut Table<'_>) -> bool {
         Wait::FactorRise(wanted)
     } else {
         let unfit = table.nodes.iter().filter(|node| !node.receives);
-        extent.obstacles = unfit.map(|node| (node.number, Obstacle::Unfit)).collect();
+        extent.obstacles = unfit.map(|node| (node.number, Obstacle::of_unfit(node))).collect();
         Wait::Nodes
     };
     table.waits.0.insert(wait, extent);
@@ -306,6 +327,9 @@ fn nodes_below_their_share(table: &mut Table<'_>, is_factor_rising: bool) {
         match obstacles.find(|obstacle| *obstacle != Some(Obstacle::HasReplica)).flatten() {
             Some(Obstacle::Unfit | Obstacle::NoSpace) => {
                 table.waits.entry(Wait::BalanceSpace).nodes.insert(number);
+            }
+            Some(Obstacle::Impaired) => {
+                table.waits.entry(Wait::Impaired).nodes.insert(number);
             }
             Some(Obstacle::Recovering) if !is_factor_rising && !is_off => {
                 let until_ms = table.input.observed.recovering.get(&number).copied();

@@ -334,7 +334,7 @@ impl World {
     }
 
     fn plan(&mut self) {
-        let view = |alive: bool| NodeView { alive, full: false, follows_meta: alive };
+        let view = |alive: bool| NodeView { alive, full: false, impaired: false, follows_meta: alive };
         let nodes: BTreeMap<NodeNumber, NodeView> =
             self.alive.iter().map(|(number, alive)| (*number, view(*alive))).collect();
         let (now_ms, steps_max) = (self.now_ms, 16);
@@ -377,7 +377,7 @@ impl World {
         // A drain may stay unfinished if no other node can take the replicas.
         let is_change = |kind: &JobKind| matches!(kind, JobKind::Change(_));
         let idle = self.state.jobs().all(|job| job.state.has_ended() || !is_change(&job.kind));
-        let view = |alive: bool| NodeView { alive, full: false, follows_meta: alive };
+        let view = |alive: bool| NodeView { alive, full: false, impaired: false, follows_meta: alive };
         let nodes: BTreeMap<NodeNumber, NodeView> =
             self.alive.iter().map(|(number, alive)| (*number, view(*alive))).collect();
         let input = Input {

@@ -58,7 +58,7 @@ impl<R: Runtime> HealthMonitor<R> {
             let number = member.number;
             if number.0 == cluster.node_number {
                 let full = self.peers.own_space().is_full();
-                health.insert(number, NodeView { alive: true, full, follows_meta: true });
+                health.insert(number, NodeView { alive: true, full, impaired: false, follows_meta: true });
                 continue;
             }
             let alive = is_up(view.standing(member.node.node_uuid), is_in_contact(&self.peers, number, now));
@@ -70,12 +70,12 @@ impl<R: Runtime> HealthMonitor<R> {
                 let follower = status.followers.iter().find(|follower| node_of(follower.id) == number);
                 follower.is_some_and(|follower| keeps_up(follower, status.commit))
             });
-            health.insert(number, NodeView { alive, full, follows_meta });
+            health.insert(number, NodeView { alive, full, impaired: false, follows_meta });
         }
         health
     }
 
-    /// Keeps new replicas off slow and stalled nodes, as off full ones, if the other nodes can hold a whole shard.
+    /// Keeps new replicas off slow and stalled nodes, if the other nodes can hold a whole shard.
     pub(super) fn exclude_impaired(&self, state: &MetaState, health: &mut Health) {
         let is_fit = |member: &&Member| {
             member.state == MemberState::Active
@@ -83,7 +83,7 @@ impl<R: Runtime> HealthMonitor<R> {
                 && !self.peers.is_best_avoided(member.number.0)
         };
         if state.members().filter(is_fit).count() >= factor::target(state) {
-            health.iter_mut().for_each(|(node, view)| view.full |= self.peers.is_best_avoided(node.0));
+            health.iter_mut().for_each(|(node, view)| view.impaired = self.peers.is_best_avoided(node.0));
         }
     }
 
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     fn view(alive: bool) -> NodeView {
-        NodeView { alive, full: false, follows_meta: true }
+        NodeView { alive, full: false, impaired: false, follows_meta: true }
     }
 
     #[test]
@@ -188,8 +188,10 @@ mod tests {
     fn a_long_disk_stall_marks_the_node_down() {
         let (mut stalled, began) = (StalledDisks::default(), Instant::default());
         let mut alive = |after: Duration, full: bool, fails: bool| {
-            let mut health =
-                Health::from([(NodeNumber(4), NodeView { alive: true, full, follows_meta: true })]);
+            let mut health = Health::from([(
+                NodeNumber(4),
+                NodeView { alive: true, full, impaired: false, follows_meta: true },
+            )]);
             stalled.update(&mut health, began + after, |_| fails);
             health[&NodeNumber(4)].alive
         };

@@ -241,7 +241,7 @@ mod tests {
     fn replica_move_blocked_by_a_full_destination_disk_is_detected() {
         let (state, to) = state_with_a_move();
         let job = state.job(JobNumber(1)).expect("it runs");
-        let view = |full| NodeView { alive: true, full, follows_meta: true };
+        let view = |full| NodeView { alive: true, full, impaired: false, follows_meta: true };
         let waits = Next::Wait(Waiting::ForCatchUp);
         assert_eq!(full_destination(&waits, job, &[(to, view(false))].into()), None);
         assert_eq!(full_destination(&waits, job, &[(to, view(true))].into()), Some(to));

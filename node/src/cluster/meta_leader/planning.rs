@@ -273,7 +273,7 @@ mod tests {
         let (mut schedule, start) = (PlanSchedule::default(), Instant::default());
         schedule.exclude([NodeNumber(2)].into_iter(), start);
         let mut is_full = |now| {
-            let view = planner::NodeView { alive: true, full: false, follows_meta: true };
+            let view = planner::NodeView { alive: true, full: false, impaired: false, follows_meta: true };
             let mut health = Health::from([(NodeNumber(2), view)]);
             schedule.mark_excluded(&mut health, now);
             health[&NodeNumber(2)].full

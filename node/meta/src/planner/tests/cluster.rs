@@ -68,7 +68,7 @@ impl Cluster {
     }
 
     pub(super) fn set_alive(&mut self, number: u32, alive: bool) {
-        let view = NodeView { alive, full: false, follows_meta: alive };
+        let view = NodeView { alive, full: false, impaired: false, follows_meta: alive };
         self.views.insert(NodeNumber(number), view);
     }
 

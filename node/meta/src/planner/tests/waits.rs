@@ -146,6 +146,8 @@ fn new_node_that_stays_empty_has_a_reason() {
     cluster.settle();
     assert_eq!(cluster.wait_kinds(), ["balance_off"]);
     cluster.set(Setting::Balance, 1);
+    cluster.views.get_mut(&new).unwrap().impaired = true;
+    assert_eq!(cluster.wait_kinds(), ["impaired_node"]);
     cluster.views.get_mut(&new).unwrap().full = true;
     assert_eq!(cluster.waits()[0].message, "Balancing waits for disk space on n4.");
 }
