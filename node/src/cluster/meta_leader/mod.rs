@@ -129,7 +129,6 @@ impl<R: Runtime, H: MetaGroup + ShardRequests + AuditTrail> MetaLeader<R, H> {
         let waits = Waits::of_jobs(state, progress.iter().filter_map(|job| job.waiting));
         self.meta.waits().update(Source::Jobs, waits, self.clock.now_ms());
         memory.schedule.exclude(progress.iter().filter_map(|job| job.full_node), self.runtime.now());
-        self.monitor.exclude_impaired(state, &mut health);
         // A new leader waits before it plans, because a silent node might be healthy and simply not have contacted this
         // leader yet.
         if leads_since + DOWN_AFTER <= now {

@@ -87,7 +87,7 @@ impl<R: Runtime> Rebalancer<R> {
         let (_, state) =
             group.leader_state().ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
         let mut health = self.monitor.health(&state, self.node.started_at());
-        self.mark_failing(&mut health);
+        self.mark_unfit(&state, &mut health);
         let mut balanced = (*state).clone();
         balanced.settings.set.insert(Setting::Balance, (1, Version(0)));
         balanced.events = Default::default();
@@ -114,7 +114,7 @@ impl<R: Runtime> Rebalancer<R> {
         };
         let mut health = health.clone();
         schedule.mark_excluded(&mut health, began);
-        self.mark_failing(&mut health);
+        self.mark_unfit(&state, &mut health);
         // An empty plan stays valid while its inputs are unchanged. Time is an input only while a member is down, and
         // measurements only if shards differ.
         let is_any_down = state.members().any(|member| member.down_since_ms != 0);
@@ -142,11 +142,13 @@ impl<R: Runtime> Rebalancer<R> {
     }
 
     /// Treats nodes that cannot write as full, because a replica that is moved there would never catch up.
-    fn mark_failing(&self, health: &mut Health) {
+    fn mark_unfit(&self, state: &MetaState, health: &mut Health) {
         let gossip = self.meta.gossip_view();
         for (_, view) in health.iter_mut().filter(|(node, _)| gossip.is_failing(node.0)) {
             view.full = true;
         }
+        // This comes last, because it counts the nodes that remain.
+        self.monitor.exclude_impaired(state, health);
     }
 
     fn plan(&self, state: &MetaState, health: &Health, leads_since: Instant) -> Plan {
