@@ -11,8 +11,11 @@ pub const LOG_TRUNCATED: &str = "log_truncated";
 pub const LOGS_ADDED: &str = "logs_added";
 /// A read found a corrupt value.
 pub const CORRUPT_VALUE_READ: &str = "corrupt_value_read";
-/// A sweep left a page of index entries unchecked, because a value was corrupt. Field: `entries`.
+/// A sweep left a page of index entries unchecked, because a value was corrupt. Fields: `shard`, `term`,
+/// `index`, `entries`.
 pub const INDEX_PAGE_SKIPPED: &str = "index_page_skipped";
+/// A sweep has reached the end of a shard's index entries. Fields: `shard`, `term`.
+pub const INDEXES_SWEPT: &str = "indexes_swept";
 /// A step of a transaction was sent to a shard.
 pub const TRANSACTION_STEP_SENT: &str = "transaction_step_sent";
 /// A step of a transaction waits for a busy log's write before it is replicated.

@@ -68,7 +68,10 @@ pub(super) async fn sweep<R: Runtime>(worker: &Worker<R>) -> Result<(), Failure>
         })
     })?;
     let (view, rest) = (worker.view()?, KeyRange { start: from, end: Bytes::new() });
-    let Some(range) = view.definitions().find_map(|index| index.id.entries().intersection(&rest)) else {
+    let (shard, term) = (worker.leader.shard().0, worker.leader.term().0);
+    let next = view.definitions().find_map(|it| Some((it.id.0, it.id.entries().intersection(&rest)?)));
+    let Some((index, range)) = next else {
+        tracing::debug!(name: events::INDEXES_SWEPT, shard, term, "swept the indexes");
         return worker.with_cleaning(|_, cleaning| cleaning.sweep_from = None);
     };
     let page = view.page_of_entries(&range, SWEEP_ENTRIES).await?;
@@ -78,7 +81,10 @@ pub(super) async fn sweep<R: Runtime>(worker: &Worker<R>) -> Result<(), Failure>
     // A corrupt value must not stop the sweep. After any other failure, it repeats the page.
     let is_corrupt = removal.as_ref().is_err_and(|failure| failure.code == ErrorCode::Corruption);
     if is_corrupt {
-        tracing::warn!(name: events::INDEX_PAGE_SKIPPED, entries = count, "cannot check a page of index entries");
+        tracing::warn!(
+            name: events::INDEX_PAGE_SKIPPED,
+            shard, term, index, entries = count, "cannot check a page of index entries"
+        );
     }
     if removal.is_ok() || is_corrupt {
         worker.with_cleaning(|_, cleaning| cleaning.sweep_from = Some(page.next.unwrap_or(range.end)))?;

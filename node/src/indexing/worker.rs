@@ -28,7 +28,7 @@ const REST_AFTER_FAILURE: Duration = Duration::from_secs(1);
 /// The indexing task of one shard. Every method fails once the term has ended.
 pub(super) struct Worker<R: Runtime> {
     pub(super) indexer: Rc<Indexer<R>>,
-    leader: LeaderTerm<R>,
+    pub(super) leader: LeaderTerm<R>,
 }
 
 impl<R: Runtime> Worker<R> {

@@ -18,6 +18,9 @@ pub(crate) struct EventLog {
     inner: Arc<Mutex<Counts>>,
 }
 
+/// The number of entries on the pages that one sweep has skipped, by index id.
+type Skipped = BTreeMap<u64, u64>;
+
 #[derive(Default)]
 struct Counts {
     /// How many times a replica became leader, by shard and term. More than once means two leaders.
@@ -26,7 +29,10 @@ struct Counts {
     conflicts: u64,
     handoffs: u64,
     corruptions: u64,
-    unchecked_index_entries: u64,
+    /// What the running sweeps have skipped, by shard and term.
+    sweeping: BTreeMap<(u64, u64), Skipped>,
+    /// The term of each shard's last complete sweep, and what that sweep skipped.
+    swept: BTreeMap<u64, (u64, Skipped)>,
     releases_of_held_adds: u64,
     /// How many times each replica was created empty. Creating it a second time would lose its votes and entries.
     opened: BTreeMap<u64, u32>,
@@ -64,9 +70,13 @@ impl EventLog {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The index entries that sweeps have skipped because of corrupt values.
-    pub(crate) fn unchecked_index_entries(&self) -> u64 {
-        self.lock().unchecked_index_entries
+    /// The entries of an index that the shard's last complete sweep skipped because of corrupt values.
+    pub(crate) fn unchecked_index_entries(&self, shard: u32, index: u64) -> u64 {
+        self.lock()
+            .swept
+            .get(&shard.into())
+            .and_then(|(_, skipped)| skipped.get(&index).copied())
+            .unwrap_or(0)
     }
 
     /// The entries that wrote adds which had waited in escrow for another transaction.
@@ -103,7 +113,17 @@ impl Counts {
             events::LOG_TRUNCATED => self.conflicts += 1,
             events::LOGS_ADDED => self.handoffs += 1,
             events::CORRUPT_VALUE_READ => self.corruptions += 1,
-            events::INDEX_PAGE_SKIPPED => self.unchecked_index_entries += fields.entries,
+            events::INDEX_PAGE_SKIPPED => {
+                let skipped = self.sweeping.entry((fields.shard, fields.term)).or_default();
+                *skipped.entry(fields.index).or_default() += fields.entries;
+            }
+            events::INDEXES_SWEPT => {
+                let skipped = self.sweeping.remove(&(fields.shard, fields.term)).unwrap_or_default();
+                // A deposed leader may finish after its successor.
+                if self.swept.get(&fields.shard).is_none_or(|(term, _)| *term <= fields.term) {
+                    self.swept.insert(fields.shard, (fields.term, skipped));
+                }
+            }
             events::HELD_ADDS_RELEASED => self.releases_of_held_adds += 1,
             events::REPLICA_CREATED => *self.opened.entry(fields.replica).or_default() += 1,
             events::REPLICA_DELETED => self.dropped += 1,
@@ -123,6 +143,7 @@ struct Fields {
     shard: u64,
     term: u64,
     replica: u64,
+    index: u64,
     entries: u64,
 }
 
@@ -132,6 +153,7 @@ impl Visit for Fields {
             "shard" => self.shard = value,
             "term" => self.term = value,
             "replica" => self.replica = value,
+            "index" => self.index = value,
             "entries" => self.entries = value,
             _ => {}
         }
@@ -164,6 +186,7 @@ pub(crate) fn listen<T>(event_log: &EventLog, shown: bool, body: impl FnOnce() -
     ]
     .map(|target| (target, LevelFilter::TRACE));
     let wanted = Targets::new().with_default(LevelFilter::INFO).with_targets(debug).with_targets(trace);
+    let wanted = wanted.with_target("krita_node::indexing", LevelFilter::DEBUG);
     let counter = Counter(event_log.clone()).with_filter(wanted);
     let counting = tracing_subscriber::registry().with(counter);
     if !shown {

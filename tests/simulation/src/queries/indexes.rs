@@ -1,5 +1,7 @@
 //! An administrator who creates and drops indexes during the faults, and the checks of those indexes at the end.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
@@ -13,13 +15,16 @@ use super::readers::read_pages;
 use crate::placement::shard_of;
 use crate::scenario::client::{Client, put, wrap};
 use crate::scenario::{Phase, operator};
-use crate::sharding::owning_shards;
+use crate::sharding::{owning_shards, read_state};
 use crate::trace::EventLog;
 
 const BULK_PREFIX: &str = "bulk/";
 
 /// The number of bulk keys: more than the index builder processes in one batch.
 const BULK_KEYS: usize = 600;
+
+/// Shorter than the limit of a step, so that the violation can name the index.
+const CLEAN_WITHIN: Duration = Duration::from_secs(55);
 
 const INDEXES: [Index; 7] = [
     Index { name: "by_rank", prefix: PREFIX, leading: None, last: Some(Field::Rank) },
@@ -93,15 +98,31 @@ pub(super) async fn build_and_verify(mut client: Client) {
     }
 }
 
-/// Waits until no index has a stale entry, except on the pages that a sweep skipped because a value was corrupt.
+/// Waits until no index has a stale entry, except on those of its pages that a shard's last sweep skipped because a
+/// value was corrupt.
 pub(super) async fn await_clean(events: EventLog, mut client: Client) {
+    let until = client.now() + CLEAN_WITHIN;
+    let shards = owning_shards(&mut client.worker.lane).await;
+    let declared = read_state(&mut client.worker.lane).await.indexes;
     for index in INDEXES {
-        let is_clean = |stale: u64| stale <= events.unchecked_index_entries();
-        while !stale_entries(&mut client, index).await.is_some_and(is_clean) {
+        let id = declared.iter().find(|it| it.name == index.name).expect("the index is ready").id;
+        loop {
+            let stale = stale_entries(&mut client, index).await;
+            let skipped: Vec<u64> = shards.iter().map(|it| events.unchecked_index_entries(*it, id)).collect();
+            if let Some(stale) = stale.filter(|stale| *stale <= skipped.iter().sum()) {
+                client.add("index entries skipped as corrupt", stale);
+                break;
+            }
+            if client.now() >= until {
+                return client.violation(format!(
+                    "index {id} ({}) has {stale:?} stale entries, but the last sweeps of shards {shards:?} skipped \
+                     only {skipped:?}",
+                    index.name
+                ));
+            }
             client.pause(500, 600).await;
         }
     }
-    client.add("index entries skipped as corrupt", events.unchecked_index_entries());
 }
 
 impl Index {

@@ -226,7 +226,7 @@ pub(super) async fn has_shard(lane: &mut Lane, shard: u32) -> bool {
     data_shards(&read_state(lane).await).any(|(number, _)| number == shard)
 }
 
-async fn read_state(lane: &mut Lane) -> v1::MetaSnapshot {
+pub(crate) async fn read_state(lane: &mut Lane) -> v1::MetaSnapshot {
     loop {
         match lane.run(CallKind::Read, 1, Request::ClusterRead(v1::ClusterRead::default())).await {
             Ok(Response::ClusterRead(reply)) => return reply.state.expect("a reply has the state"),
