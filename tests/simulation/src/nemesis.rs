@@ -2,7 +2,7 @@
 //! restarts.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -102,8 +102,8 @@ pub(crate) struct Nemesis {
     /// The scheduled actions, sorted by time and then by the order in which they were scheduled.
     acts: BTreeMap<(Duration, u64), Act>,
     scheduled: u64,
-    /// For each node, whether a disk failure was injected. Only then may the node exit with a fatal error.
-    excused: Vec<bool>,
+    /// For each node, the symptoms of the faults that its disk has had. A fatal error must contain one of them.
+    excused: Vec<BTreeSet<&'static str>>,
     /// The node with a bad disk, if the run has one.
     rot: Option<Rot>,
     pub(crate) counts: Counts,
@@ -127,10 +127,7 @@ impl Nemesis {
         rot: Option<Rot>,
     ) -> Self {
         let random = cluster.simulation.random();
-        let mut excused = vec![false; cluster.nodes.len()];
-        if let Some(rot) = &rot {
-            excused[rot.position] = true;
-        }
+        let excused = vec![BTreeSet::new(); cluster.nodes.len()];
         Self {
             cluster,
             scene,
@@ -216,10 +213,12 @@ impl Nemesis {
 
     fn supervise(&mut self) {
         for (position, failure) in self.cluster.take_failures() {
-            if self.excused[position] {
+            let (node, symptoms) = (position + 1, &self.excused[position]);
+            if symptoms.iter().any(|symptom| failure.contains(symptom)) {
                 self.counts.excused_failures += 1;
             } else {
-                self.scene.violation(format!("node {} failed: {failure}", position + 1));
+                self.scene
+                    .violation(format!("node {node} failed: {failure}; its disk explains only {symptoms:?}"));
             }
         }
         for position in 0..self.cluster.nodes.len() {
@@ -295,7 +294,8 @@ impl Nemesis {
     fn rot(&mut self) {
         let Some(rot) = &self.rot else { return };
         let disk = self.cluster.simulation.disk(self.cluster.nodes[rot.position].host);
-        let (lasts, pause) = (rot.strike(&disk), rot.pause());
+        let ((lasts, symptoms), pause) = (rot.strike(&disk), rot.pause());
+        self.excused[rot.position].extend(symptoms);
         self.schedule(lasts, Act::CalmRot);
         self.schedule(lasts + pause, Act::Rot);
     }
@@ -499,7 +499,7 @@ impl Nemesis {
                 Fault::SlowDisk => disk.slow(delay),
                 Fault::HangingDisk => disk.hang(),
                 _ => {
-                    this.excused[position] = true;
+                    this.excused[position].insert(rot::EIO);
                     match is_sync {
                         true => disk.fail_syncs(failing),
                         false => disk.fail_writes(failing),

@@ -27,6 +27,29 @@ enum Fault {
     Hang,
 }
 
+impl Fault {
+    /// Parts of the fatal errors that this fault can cause, at once or when the node next reads the file.
+    fn symptoms(self) -> &'static [&'static str] {
+        match self {
+            Self::Corrupt(CorruptionKind::DeletedFile) => &["corrupt", LOSES_WRITES, "not found"],
+            Self::Corrupt(_) | Self::LostWrites | Self::MisdirectedWrites | Self::RepeatedWrites => {
+                &["corrupt", LOSES_WRITES]
+            }
+            // The engine reports a block that stays unreadable as corrupt.
+            Self::FailedReads => &[EIO, "corrupt", LOSES_WRITES],
+            Self::UnreadableBlocks => &["(os error ", "corrupt", LOSES_WRITES],
+            Self::Full => &["no storage space", "the disk is full", "free some disk space"],
+            Self::Slow | Self::Hang => &[],
+        }
+    }
+}
+
+/// The engine reports this if it cannot read back its manifest.
+const LOSES_WRITES: &str = "the disk loses writes";
+
+/// How a message names the error of a failed read, write or flush.
+pub(crate) const EIO: &str = "(os error 5)";
+
 /// The relative frequency of each fault.
 const WEIGHTS: [(Fault, u64); 13] = [
     (Fault::Corrupt(CorruptionKind::FlippedBit), 12),
@@ -82,8 +105,8 @@ impl Rot {
         Duration::from_millis(self.random.between(CALM_MEAN_MS / 5, CALM_MEAN_MS * 9 / 5))
     }
 
-    /// Injects one fault, and returns its duration.
-    pub(crate) fn strike(&self, disk: &DiskControl) -> Duration {
+    /// Injects one fault, and returns its duration and its [symptoms](Fault::symptoms).
+    pub(crate) fn strike(&self, disk: &DiskControl) -> (Duration, &'static [&'static str]) {
         let fault = self.draw_fault();
         tracing::info!(?fault, node = self.position + 1, "the disk is bad");
         let faults = DiskFaultOptions { is_exempt, ..DiskFaultOptions::default() };
@@ -113,7 +136,7 @@ impl Rot {
             | Fault::FailedReads
             | Fault::UnreadableBlocks => {}
         }
-        duration
+        (duration, fault.symptoms())
     }
 
     fn draw_fault(&self) -> Fault {
