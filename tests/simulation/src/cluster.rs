@@ -36,7 +36,8 @@ pub(crate) struct Node {
     stop: RefCell<StopSignal>,
     /// The fatal errors of this node's processes that have not been collected yet.
     pub(crate) failures: Rc<RefCell<Vec<String>>>,
-    pub(crate) boots: Cell<u64>,
+    /// When the node was started.
+    pub(crate) boots: RefCell<Vec<Duration>>,
     /// The number of cores at the latest start.
     pub(crate) cores: Cell<u16>,
 }
@@ -62,7 +63,7 @@ impl Cluster {
             state: Cell::new(if number + plan.joiners > plan.nodes { State::Absent } else { State::Down }),
             stop: RefCell::default(),
             failures: Rc::default(),
-            boots: Cell::new(0),
+            boots: RefCell::default(),
             cores: Cell::new(0),
         };
         Self {
@@ -90,7 +91,7 @@ impl Cluster {
     pub(crate) fn boot_on(&self, position: usize, cores: u16) {
         let node = &self.nodes[position];
         tracing::info!(node = position + 1, cores, "boot");
-        node.boots.set(node.boots.get() + 1);
+        node.boots.borrow_mut().push(self.simulation.now());
         node.cores.set(cores);
         node.state.set(State::Up);
         let failures = node.failures.clone();

@@ -12,6 +12,7 @@ use super::cluster::{Cluster, State};
 use super::observer::Observed;
 use super::plan::healthy_network;
 use super::rot::{self, Rot};
+use super::scenario::clocks::{self, Lags};
 use super::workload::Scene;
 
 /// A scheduled action.
@@ -107,6 +108,7 @@ pub(crate) struct Nemesis {
     /// The node with a bad disk, if the run has one.
     rot: Option<Rot>,
     pub(crate) counts: Counts,
+    pub(crate) lags: Lags,
 }
 
 /// Statistics of the injected faults.
@@ -114,8 +116,6 @@ pub(crate) struct Nemesis {
 pub(crate) struct Counts {
     pub(crate) faults: u64,
     pub(crate) excused_failures: u64,
-    /// The longest delay that a slow network could add to a message.
-    pub(crate) latency_ms_max: u64,
 }
 
 impl Nemesis {
@@ -141,6 +141,7 @@ impl Nemesis {
             excused,
             rot,
             counts: Counts::default(),
+            lags: Lags::default(),
         }
     }
 
@@ -187,11 +188,13 @@ impl Nemesis {
             let pause = rot.pause();
             self.schedule(pause, Act::Rot);
         }
-        while let Some((at, act)) = self.acts.pop_first().map(|((at, _), act)| (at, act)) {
+        while let Some((&(at, number), &act)) = self.acts.first_key_value() {
             if at >= end {
                 break;
             }
+            // The action stays scheduled meanwhile, which shows that the fault that it ends is in place.
             self.wait_until(at);
+            self.acts.remove(&(at, number));
             self.act(act);
         }
         self.wait_until(end);
@@ -208,7 +211,30 @@ impl Nemesis {
             }
             simulation.run_for((until - now).min(Duration::from_millis(250)));
             self.supervise();
+            if let Some(recovery) = self.clock_recovery() {
+                self.lags.record_disturbance(now..simulation.now() + recovery);
+            }
         }
+    }
+
+    /// If a fault may keep a node from reading the others' clocks, how long that can outlast the fault.
+    fn clock_recovery(&self) -> Option<Duration> {
+        if self.cluster.nodes.iter().any(|node| !matches!(node.state.get(), State::Up | State::Absent)) {
+            return Some(clocks::CONNECTS_WITHIN);
+        }
+        let recovery = |act: &Act| match act {
+            Act::HealNetwork => Some(clocks::CONNECTS_WITHIN),
+            // A bad disk delays the start of a node.
+            Act::CalmNetwork | Act::CalmDisk(_) | Act::CalmRot => Some(clocks::READS_WITHIN),
+            Act::Strike
+            | Act::Must(_)
+            | Act::Boot(_)
+            | Act::Join(_)
+            | Act::Resume(_)
+            | Act::PowerCut(_)
+            | Act::Rot => None,
+        };
+        self.acts.values().filter_map(recovery).max()
     }
 
     fn supervise(&mut self) {
@@ -481,7 +507,8 @@ impl Nemesis {
             Fault::Lossy => network.set_loss_chance(0.05),
             _ => {
                 let latency_ms = self.random.between(20, 250);
-                self.counts.latency_ms_max = self.counts.latency_ms_max.max(latency_ms);
+                let now = self.cluster.simulation.now();
+                self.lags.record_delay(now..now, Duration::from_millis(latency_ms));
                 network.set_latency(Latency::millis(1, latency_ms));
             }
         }

@@ -7,6 +7,7 @@
 //! the register can be in, and linearizes pending operations only when one of them returns.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
 /// One request on the key. Requests that are known not to have been applied are left out.
@@ -101,7 +102,7 @@ pub struct Reply {
 }
 
 /// How far the nodes' clock errors may move an expiry. [`Duration::MAX`] disables the check in that direction.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Tolerance {
     /// How much earlier than `sent + ttl` a key may expire.
     pub early: Duration,
@@ -109,11 +110,15 @@ pub struct Tolerance {
     pub late: Duration,
 }
 
-/// Checks the operations on one key, which is absent at first.
+/// Checks the operations on one key, which is absent at first. `tolerance` gives the clock errors during an operation:
+/// `early` applies to the TTL that it sets, and `late` to the key that it finds.
 ///
 /// # Errors
 /// The first operation that no order explains, with the operations before it and the states that were possible.
-pub fn check(operations: &[Operation], tolerance: Tolerance) -> Result<(), String> {
+pub fn check(
+    operations: &[Operation],
+    tolerance: impl Fn(Range<Duration>) -> Tolerance,
+) -> Result<(), String> {
     let is_conclusive = |operation: &&Operation| !operation.may_fail_by_chance(operations);
     let operations: Vec<Operation> = operations.iter().filter(is_conclusive).copied().collect();
     let mut returns: Vec<usize> =
@@ -125,7 +130,7 @@ pub fn check(operations: &[Operation], tolerance: Tolerance) -> Result<(), Strin
         let now = operations[returning].received;
         let pending = unreturned.iter().map(|index| (*index, &operations[*index]));
         let pending: Vec<_> = pending.filter(|(_, operation)| operation.sent <= now).collect();
-        let next = linearize(&branches, &pending, returning, now, tolerance);
+        let next = linearize(&branches, &pending, returning, now, &tolerance);
         if next.is_empty() {
             let recent =
                 returns[position.saturating_sub(8)..position].iter().map(|index| &operations[*index]);
@@ -161,8 +166,7 @@ struct Stored {
 struct Expiry {
     earliest: Duration,
     latest: Duration,
-    /// The longest time for which the key may exist: the TTL plus the tolerance.
-    lifetime_max: Duration,
+    ttl: Duration,
     deadline_ms: Option<u64>,
 }
 
@@ -172,7 +176,7 @@ fn linearize(
     pending: &[(usize, &Operation)],
     returning: usize,
     now: Duration,
-    tolerance: Tolerance,
+    tolerance: &impl Fn(Range<Duration>) -> Tolerance,
 ) -> BTreeSet<Branch> {
     let (mut seen, mut complete) = (branches.clone(), BTreeSet::new());
     let mut open: Vec<Branch> = branches.iter().cloned().collect();
@@ -185,7 +189,7 @@ fn linearize(
         let expired = may_expire.then(|| Branch { state: None, linearized: branch.linearized.clone() });
         let waiting = pending.iter().filter(|(index, _)| !branch.linearized.contains(index));
         let stepped = waiting.filter_map(|(index, operation)| {
-            let state = operation.apply(branch.state, tolerance)?;
+            let state = operation.apply(branch.state, tolerance(operation.sent..operation.end()))?;
             Some(Branch { state, linearized: branch.linearized.iter().copied().chain([*index]).collect() })
         });
         open.extend(stepped.chain(expired).filter(|next| seen.insert(next.clone())));
@@ -212,7 +216,9 @@ impl Operation {
 
     /// The state after this operation, or `None` if its outcome is impossible in `state`.
     fn apply(&self, state: Option<Stored>, tolerance: Tolerance) -> Option<Option<Stored>> {
-        let is_overdue = state.and_then(|it| it.expiry).is_some_and(|it| it.latest < self.sent);
+        let is_overdue = state
+            .and_then(|it| it.expiry)
+            .is_some_and(|it| it.latest.saturating_add(tolerance.late) < self.sent);
         if is_overdue && !matches!(self.action, Action::ReadSnapshot) {
             return None;
         }
@@ -237,8 +243,8 @@ impl Operation {
         let applied_by = if reply.version.is_some() { self.received } else { Duration::MAX };
         let after = |ttl: Duration| Expiry {
             earliest: (self.sent + ttl).saturating_sub(tolerance.early),
-            latest: applied_by.saturating_add(ttl).saturating_add(tolerance.late),
-            lifetime_max: ttl.saturating_add(tolerance.late),
+            latest: applied_by.saturating_add(ttl),
+            ttl,
             deadline_ms: None,
         };
         if reply.existed.is_some_and(|existed| existed != state.is_some()) {
@@ -268,7 +274,7 @@ impl Stored {
         let expiry = match (self.expiry, item.deadline_ms) {
             (None, None) => None,
             (Some(expiry), Some(read)) if expiry.deadline_ms.is_none_or(|known| known == read) => {
-                let latest = expiry.latest.min(received.saturating_add(expiry.lifetime_max));
+                let latest = expiry.latest.min(received.saturating_add(expiry.ttl));
                 Some(Expiry { latest, deadline_ms: Some(read), ..expiry })
             }
             _ => return None,
@@ -309,7 +315,7 @@ mod tests {
     /// Whether the operations are legal after a put that expires between 100 and 110 ms.
     fn is_legal(operations: &[Operation]) -> bool {
         let applied = Outcome::Applied(Reply { version: Some(5), ..Reply::default() });
-        check(&[&[at(0, Action::Put(FIVE, TTL), applied)], operations].concat(), EXACT).is_ok()
+        check(&[&[at(0, Action::Put(FIVE, TTL), applied)], operations].concat(), |_| EXACT).is_ok()
     }
 
     #[test]
@@ -323,10 +329,10 @@ mod tests {
     fn expired_key_never_reappears_even_with_wrong_clocks() {
         let any = Tolerance { early: Duration::MAX, late: Duration::MAX };
         let put = write(0, Action::Put(FIVE, TTL));
-        assert!(check(&[put, absent(20), found(25, FIVE, Some(1))], any).is_ok(), "concurrent reads");
-        assert!(check(&[put, absent(20), found(31, FIVE, Some(1))], any).is_err());
+        assert!(check(&[put, absent(20), found(25, FIVE, Some(1))], |_| any).is_ok(), "concurrent reads");
+        assert!(check(&[put, absent(20), found(31, FIVE, Some(1))], |_| any).is_err());
         let touched = Outcome::Applied(Reply { existed: Some(true), ..Reply::default() });
-        assert!(check(&[put, absent(20), at(31, Action::Touch(None), touched)], any).is_err());
+        assert!(check(&[put, absent(20), at(31, Action::Touch(None), touched)], |_| any).is_err());
     }
 
     #[test]

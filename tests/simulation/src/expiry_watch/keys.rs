@@ -10,12 +10,13 @@ use krita_proto::counter;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_tests::data::key_on;
-use krita_tests::expiry::keys::{self, Action, Condition, Item, Operation, Outcome, Reply, Tolerance, Value};
+use krita_tests::expiry::keys::{self, Action, Condition, Item, Operation, Outcome, Reply, Value};
 use kritaclient::core::message::{Request, Response};
 
 use crate::money;
 use crate::scenario::Phase;
 use crate::scenario::client::{Client, Failure, filled, put, put_expiring};
+use crate::scenario::clocks::Tolerances;
 
 pub(super) const CLIENTS: usize = 4;
 
@@ -92,9 +93,10 @@ impl Keys {
         }
     }
 
-    pub(super) fn check(&self, tolerance: Tolerance) -> Result<(), String> {
+    pub(super) fn check(&self, tolerance: &Tolerances) -> Result<(), String> {
         self.histories.borrow().iter().try_for_each(|(key, operations)| {
-            keys::check(operations, tolerance).map_err(|problem| format!("{key:?}: {problem}"))
+            keys::check(operations, |period| tolerance.during(period))
+                .map_err(|problem| format!("{key:?}: {problem}"))
         })
     }
 

@@ -133,7 +133,7 @@ impl Scenario {
     fn check(&mut self) {
         self.harness.check_cluster();
         let (scene, streams) = (&self.harness.run.scene, self.watchers.streams());
-        let mut problems = vec![self.keys.check(self.harness.expiry_tolerance())];
+        let mut problems = vec![self.keys.check(&self.harness.expiry_tolerance())];
         problems.extend(streams.iter().map(|stream| watch::check_total(stream, &writers::accounts())));
         if let Some(state) = self.watchers.final_state() {
             problems.push(self.locks.check(&state));

@@ -90,8 +90,13 @@ impl LastingFault {
     pub(crate) fn begin(self: Rc<Self>, harness: &mut Harness) -> ControlFlow<()> {
         let (cluster, fault) = (harness.run.cluster.clone(), self.fault);
         harness.run.simulation.network().set_loss_chance(0.0);
-        harness.run.nemesis.counts.latency_ms_max = fault.clock_lag_ms();
         harness.run.nemesis.settle(WARM_UP);
+        let since = if fault.kind == Kind::DistantNode { Duration::ZERO } else { cluster.simulation.now() };
+        harness
+            .run
+            .nemesis
+            .lags
+            .record_delay(since..Duration::MAX, Duration::from_millis(fault.clock_lag_ms()));
         tracing::info!(?fault, "lasting fault");
         let faulty = cluster.clone();
         harness.spawn(&Running::default(), async move |client| {

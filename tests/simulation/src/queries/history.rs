@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_tests::expiry::keys::Tolerance;
 
 use super::model::{self, Document, Selection};
+use crate::scenario::clocks::Tolerances;
 
 #[derive(Default)]
 pub(super) struct History {
@@ -81,7 +81,7 @@ impl History {
 
     /// Checks the history. Returns how many keys the queries were required to return, which shows that the check was
     /// not vacuous.
-    pub(super) fn check(&self, tolerance: Tolerance) -> Result<u64, String> {
+    pub(super) fn check(&self, tolerance: &Tolerances) -> Result<u64, String> {
         self.check_versions()?;
         let check = |read: &Read| {
             self.check_read(read, tolerance).map_err(|problem| format!("{problem}\nin {read:?}"))
@@ -104,7 +104,7 @@ impl History {
         Ok(())
     }
 
-    fn check_read(&self, read: &Read, tolerance: Tolerance) -> Result<u64, String> {
+    fn check_read(&self, read: &Read, tolerance: &Tolerances) -> Result<u64, String> {
         let (selection, writes) = (&read.selection, self.writes.borrow());
         read.check_order()?;
         let (mut count_min, mut count_max) = (0, 0);
@@ -174,7 +174,7 @@ impl Read {
 
     /// Returns the states that a key with these writes may have had during the read. `None` means absent. The result is
     /// never empty.
-    fn possible_states(&self, writes: &[Write], tolerance: Tolerance) -> Vec<Option<Document>> {
+    fn possible_states(&self, writes: &[Write], tolerance: &Tolerances) -> Vec<Option<Document>> {
         let last_sent =
             writes.iter().filter(|write| write.acknowledged < self.began).map(|write| write.sent).max();
         let is_possible = |write: &&Write| {
@@ -185,11 +185,13 @@ impl Read {
             match write.effect {
                 Effect::Put(document) => states.push(Some(document)),
                 Effect::PutExpiring(document, ttl) => {
-                    let latest = write.acknowledged.saturating_add(ttl).saturating_add(tolerance.late);
+                    let early = tolerance.during(write.sent..write.acknowledged).early;
+                    let late = tolerance.during(self.began..self.ended).late;
+                    let latest = write.acknowledged.saturating_add(ttl).saturating_add(late);
                     if self.began <= latest {
                         states.push(Some(document));
                     }
-                    if self.ended >= (write.sent + ttl).saturating_sub(tolerance.early) {
+                    if self.ended >= (write.sent + ttl).saturating_sub(early) {
                         states.push(None);
                     }
                 }
@@ -205,8 +207,6 @@ impl Read {
 mod tests {
     use super::*;
     use model::EXPIRING_PREFIX;
-
-    const EXACT: Tolerance = Tolerance { early: Duration::ZERO, late: Duration::ZERO };
 
     fn ms(count: u64) -> Duration {
         Duration::from_millis(count)
@@ -225,7 +225,7 @@ mod tests {
         selection.prefix = EXPIRING_PREFIX;
         let (began, ended) = (ms(began_ms), ms(began_ms + 10));
         history.record_read(Read { selection, began, ended, found: Found::Count(1) });
-        history.check(EXACT)
+        history.check(&Tolerances::default())
     }
 
     #[test]

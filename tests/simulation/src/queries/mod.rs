@@ -38,7 +38,7 @@ pub(crate) fn run_on(mut harness: Harness) -> Result<Counts, String> {
     if run_phases(&mut harness, &history, &patchers).is_continue() {
         harness.check_cluster();
     }
-    let checked = history.check(harness.expiry_tolerance()).and_then(|required| {
+    let checked = history.check(&harness.expiry_tolerance()).and_then(|required| {
         harness.world.counts.borrow_mut().add("keys that a query had to return", required);
         patchers.check()
     });

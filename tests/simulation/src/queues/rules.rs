@@ -5,17 +5,18 @@
 //! durations allow for the run's clock errors; all others hold however wrong the clocks are.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use krita_proto::v1::NackAction;
-use krita_tests::expiry::keys::Tolerance;
 
 use super::history::{Delivery, History, Outcome, Update};
 use super::{ATTEMPTS_MAX, BACKOFF_MS};
 use crate::Counts;
+use crate::scenario::clocks::Tolerances;
 
 /// Checks the rules that hold at any time, and returns the violations.
-pub(super) fn check(history: &History, tolerance: &Tolerance, counts: &mut Counts) -> Vec<String> {
+pub(super) fn check(history: &History, tolerance: &Tolerances, counts: &mut Counts) -> Vec<String> {
     let mut checker = Checker { history, tolerance, counts, violations: Vec::new() };
     let mut ordered: Vec<&Delivery> = history.deliveries.iter().collect();
     ordered.sort_by_key(|delivery| delivery.version);
@@ -56,7 +57,7 @@ pub(super) fn check_completion(history: &History) -> Vec<String> {
 
 struct Checker<'a> {
     history: &'a History,
-    tolerance: &'a Tolerance,
+    tolerance: &'a Tolerances,
     counts: &'a mut Counts,
     violations: Vec<String>,
 }
@@ -69,12 +70,13 @@ impl Checker<'_> {
         let mut latest = delivery.received + delivery.visibility;
         let mut has_ended = false;
         for (update, write) in self.history.updates(delivery) {
+            let late = self.tolerance.during(write.started..write.ended).late;
             match write.outcome {
                 Outcome::Applied if has_ended => self.report("a used receipt is accepted", &[delivery]),
-                Outcome::Applied if write.started > latest.saturating_add(self.tolerance.late) => {
+                Outcome::Applied if write.started > latest.saturating_add(late) => {
                     self.report("a receipt is accepted after its timeout", &[delivery]);
                 }
-                Outcome::Lost if !has_ended && self.is_before(write.ended, earliest) => {
+                Outcome::Lost if !has_ended && self.is_before(delivery.requested..write.ended, earliest) => {
                     self.report("a valid receipt is refused", &[delivery]);
                 }
                 Outcome::Applied | Outcome::Lost | Outcome::NotApplied | Outcome::Unknown => {}
@@ -98,7 +100,7 @@ impl Checker<'_> {
             self.report(&format!("job {number} exists although its send is {send:?}"), deliveries);
         }
         let due = send.started + Duration::from_millis(job.send.delay_ms);
-        if deliveries.iter().any(|delivery| self.is_before(delivery.received, due)) {
+        if deliveries.iter().any(|delivery| self.is_before(send.started..delivery.received, due)) {
             self.report(&format!("a job is delivered before its delay ends at {due:?}"), deliveries);
         }
         self.counts.add("delayed jobs", u64::from(job.send.delay_ms > 0 && !deliveries.is_empty()));
@@ -165,7 +167,7 @@ impl Checker<'_> {
                 Outcome::Lost | Outcome::NotApplied => {}
             }
         }
-        if is_overlap || self.is_before(after.received, earliest) {
+        if is_overlap || self.is_before(before.requested..after.received, earliest) {
             self.report("a job is delivered while it or its group is held", &[before, after]);
         }
     }
@@ -197,9 +199,9 @@ impl Checker<'_> {
         delivery.requested.max(self.history.writes[self.history.jobs[delivery.job].write].started)
     }
 
-    /// Whether `time` is before `deadline` by more than the clock errors explain.
-    fn is_before(&self, time: Duration, deadline: Duration) -> bool {
-        time.saturating_add(self.tolerance.early) < deadline
+    /// Whether the period in which `deadline` was set ends before it, by more than the clock errors explain.
+    fn is_before(&self, period: Range<Duration>, deadline: Duration) -> bool {
+        period.end.saturating_add(self.tolerance.during(period).early) < deadline
     }
 
     fn report(&mut self, problem: &str, deliveries: &[&Delivery]) {

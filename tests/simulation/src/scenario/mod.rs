@@ -17,7 +17,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_runtime::sim::Random;
-use krita_tests::expiry::keys::Tolerance;
 
 use crate::client::Shared;
 use crate::cluster::State;
@@ -28,7 +27,7 @@ use crate::sharding::Resharder;
 use crate::trace::EventLog;
 use crate::{Run, SERVES_WITHIN, checks};
 use client::Client;
-use clocks::Clocks;
+use clocks::{Clocks, Tolerances};
 
 /// How long the faults last.
 pub(crate) const LOAD: Duration = Duration::from_secs(15);
@@ -80,7 +79,7 @@ pub(crate) enum Phase {
 pub(crate) struct World {
     pub(crate) shard_count: u32,
     pub(crate) clocks: Clocks,
-    clock_errors: Cell<clocks::Errors>,
+    clocks_behind: RefCell<Vec<clocks::Lag>>,
     pub(crate) has_bad_disk: bool,
     /// If set, a history retention that is so short that slow watchers fall behind it.
     pub(crate) history_retain_ms: Option<u64>,
@@ -128,7 +127,7 @@ impl Harness {
         let world = Rc::new(World {
             shard_count: plan.shards,
             clocks: Clocks::draw(&random),
-            clock_errors: Cell::default(),
+            clocks_behind: RefCell::default(),
             has_bad_disk: rot.is_some(),
             history_retain_ms: random.chance(0.2).then(|| random.between(1_000, 2_000)),
             phase: Cell::new(Phase::Faults),
@@ -149,7 +148,7 @@ impl Harness {
         let world = Rc::new(World {
             shard_count: plan.shards,
             clocks: Clocks::Right,
-            clock_errors: Cell::default(),
+            clocks_behind: RefCell::default(),
             has_bad_disk: false,
             history_retain_ms: None,
             phase: Cell::new(Phase::Faults),
@@ -257,12 +256,11 @@ impl Harness {
     }
 
     /// How far this run's clock errors may have moved an expiry.
-    pub(crate) fn expiry_tolerance(&self) -> Tolerance {
-        let restarts = self.run.cluster.nodes.iter().map(|node| node.boots.get().saturating_sub(1)).sum();
-        let Tolerance { early, late } = self.world.clocks.tolerance(self.world.clock_errors.get(), restarts);
-        // Nodes learn each other's time from messages, so log time lags by the message delay.
-        let lag = Duration::from_millis(self.run.nemesis.counts.latency_ms_max);
-        Tolerance { early: early.saturating_add(lag), late: late.saturating_add(lag) }
+    pub(crate) fn expiry_tolerance(&self) -> Tolerances {
+        let nodes = self.run.cluster.nodes.iter();
+        let restarts: Vec<_> =
+            nodes.flat_map(|node| node.boots.borrow().clone().into_iter().skip(1)).collect();
+        self.run.nemesis.lags.tolerances(self.world.clocks, &self.world.clocks_behind.borrow(), &restarts)
     }
 
     /// Returns the counts, or all violations as text.
@@ -272,8 +270,9 @@ impl Harness {
             let World { clocks, has_bad_disk, .. } = *self.world;
             let nodes = self.run.cluster.nodes.len();
             return Err(format!(
-                "{}\nwith {nodes} nodes, {clocks:?} clocks, bad disk: {has_bad_disk}",
-                violations.join("\n")
+                "{}\nwith {nodes} nodes, {clocks:?} clocks, bad disk: {has_bad_disk}, expiry: {:.3?}",
+                violations.join("\n"),
+                self.expiry_tolerance()
             ));
         }
         let (mut counts, report) = (self.world.counts.take(), self.run.report());
