@@ -9,9 +9,9 @@ use krita_proto::v1;
 use krita_tests::data::key_on;
 use kritaclient::core::message::Request;
 
-use super::{Fault, Kind};
+use super::{ADAPTS_WITHIN, Fault, Kind};
 use crate::client::node_status;
-use crate::cluster::{CLUSTER_NAME, Cluster};
+use crate::cluster::{CLUSTER_NAME, Cluster, State};
 use crate::scenario::client::{Client, put};
 use crate::sharding::owning_shards;
 use crate::single_node::NodeClient;
@@ -77,6 +77,9 @@ pub(super) async fn check((cluster, fault): (Rc<Cluster>, Fault), mut client: Cl
         }
     }
     check_symptom(&cluster, fault, &keys, &mut client).await;
+    if fault.kind == Kind::SlowCore {
+        check_siblings(&cluster, fault, &mut client).await;
+    }
     // Some scenarios account for every key in the cluster.
     for key in &keys {
         while client.delete(key, None).await.is_err() {}
@@ -108,15 +111,57 @@ async fn check_status(cluster: &Cluster, fault: Fault, owners: &[u32], client: &
             client.violation(format!("the healthy node {} is evicted", position + 1));
         }
     }
-    // A node whose only core is hung is simply down.
-    let Some(faulty) = &statuses[fault.node] else { return };
-    // The new shard of a split begins with a single replica, but serves nothing yet.
-    let led = |it: &&v1::ShardStatus| it.role == "leader" && (it.shard == 0 || owners.contains(&it.shard));
-    // A slow core that leads nothing may have had no traffic until just now. `check_symptom` covers it.
+    for position in (0..statuses.len()).filter(|position| statuses[*position].is_none()) {
+        if position != fault.node || !is_mute(cluster, fault) {
+            client.violation(format!("node {} does not report its status", position + 1));
+        }
+    }
+    let Some(faulty) = &statuses[fault.node] else {
+        for shard in owners.iter().chain(&[0]) {
+            let replicas = statuses.iter().flatten().flat_map(|status| &status.shards);
+            let newest = replicas.filter(|it| it.shard == *shard).max_by_key(|it| it.term);
+            if newest.is_some_and(|it| it.leader_node as usize == fault.node + 1) {
+                client.violation(format!("the silent node still leads: {newest:?}"));
+            }
+        }
+        return;
+    };
+    // A slow core that leads nothing may have had no traffic until just now. `check_siblings` covers the other cores.
     let is_affected =
         |it: &v1::ShardStatus| fault.kind != Kind::SlowCore || it.core == fault.core % faulty.cores;
-    if !fault.spares_nodes() && faulty.shards.iter().filter(led).any(is_affected) {
+    if !fault.spares_nodes() && led(faulty, owners).any(is_affected) {
         client.violation(format!("the faulty node still leads: {:?}", faulty.problems));
+    }
+}
+
+/// Whether the faulty node cannot report its status: core 0, which does that, hangs, or the node has exited.
+fn is_mute(cluster: &Cluster, fault: Fault) -> bool {
+    let node = &cluster.nodes[fault.node];
+    fault.kind == Kind::HungCore
+        && (fault.core.is_multiple_of(node.cores.get().into()) || node.state.get() == State::Absent)
+}
+
+/// The shards that a node leads, except the new shard of a split, which begins with one replica and serves nothing.
+fn led<'a>(node: &'a v1::NodeStatusReply, owners: &[u32]) -> impl Iterator<Item = &'a v1::ShardStatus> {
+    node.shards.iter().filter(|it| it.role == "leader" && (it.shard == 0 || owners.contains(&it.shard)))
+}
+
+/// Requires that all cores of a node stop leading once one of them is known to be slow.
+async fn check_siblings(cluster: &Cluster, fault: Fault, client: &mut Client) {
+    let (owners, until) = (owning_shards(&mut client.worker.lane).await, client.now() + ADAPTS_WITHIN);
+    loop {
+        let Some(faulty) = statuses(cluster, client).await.swap_remove(fault.node) else {
+            return client.violation("the slow node does not report its status".to_owned());
+        };
+        let led: Vec<_> = led(&faulty, &owners).map(|it| (it.shard, it.core)).collect();
+        if led.is_empty() || !faulty.problems.iter().any(|problem| problem.contains(EVICTED)) {
+            return;
+        }
+        if client.now() >= until {
+            return client
+                .violation(format!("the evicted node leads (shard, core) {led:?}: {:?}", faulty.problems));
+        }
+        client.pause(300, 300).await;
     }
 }
 
@@ -126,13 +171,22 @@ async fn check_symptom(cluster: &Cluster, fault: Fault, keys: &[Bytes], client: 
     let until = client.now() + NAMED_WITHIN;
     loop {
         let statuses = statuses(cluster, client).await;
-        let (Some(faulty), Some(peer)) = (&statuses[fault.node], &statuses[fault.peer]) else { return };
-        if faulty.problems.iter().chain(&peer.problems).any(|problem| problem.contains(symptom)) {
+        let (faulty, peer) = (statuses[fault.node].as_ref(), statuses[fault.peer].as_ref());
+        let problems: Vec<_> = faulty.into_iter().chain(peer).flat_map(|status| &status.problems).collect();
+        // Core 0 also runs gossip, so the others must report a mute node as down.
+        let is_down =
+            |it: &v1::NodeSighting| it.node_number as usize == fault.node + 1 && it.state != "alive";
+        if problems.iter().any(|problem| problem.contains(symptom))
+            || (is_mute(cluster, fault) && peer.is_some_and(|peer| peer.sightings.iter().any(is_down)))
+        {
             return;
         }
         if client.now() >= until {
-            if carries_traffic(fault, faulty, peer) {
-                client.violation(format!("no status says \"{symptom}\": {:?}", faulty.problems));
+            if faulty.zip(peer).is_none_or(|(faulty, peer)| carries_traffic(fault, faulty, peer)) {
+                let responses: Vec<_> = statuses.iter().map(Option::is_some).collect();
+                client.violation(format!(
+                    "no status says \"{symptom}\": {problems:?}; responses: {responses:?}"
+                ));
             }
             return;
         }
