@@ -536,7 +536,10 @@ pub(super) fn limit(request: &ShardRequest) -> Duration {
 fn no_such_shard(cluster: &Cluster, view: &View, request: &ShardRequest) -> Failure {
     let (map, shard) = (cluster.state.map(), request.shard);
     // A node with a stalled disk applies no change of the map.
-    let is_behind = view.nodes().any(|(_, node)| node.vitals.shard_map_epoch > cluster.epoch());
+    let mut live = view
+        .nodes()
+        .filter(|(uuid, it)| cluster.number_of(*uuid).is_some() && it.standing.down_since().is_none());
+    let is_behind = live.any(|(_, node)| node.vitals.shard_map_epoch > cluster.epoch());
     match (map.is_removed(shard), request.is_between_nodes()) {
         (true, true) => Failure::new(ErrorCode::RangeMoved, format!("shard {shard} has been removed")),
         (true, false) => Failure::invalid(format!("there is no shard {shard}: it has been removed")),

@@ -333,7 +333,12 @@ impl<R: Runtime> SnapshotReceiver<R> {
         if let (Some(LogError::DiskFull(_)), Some(applied)) =
             (error, self.replicas.inspect(shard, |it| it.applied()))
         {
-            let count = self.misfits.borrow().get(&shard).map_or(1, |it| it.count + 1);
+            let count = self
+                .misfits
+                .borrow()
+                .get(&shard)
+                .filter(|it| it.applied == applied)
+                .map_or(1, |it| it.count + 1);
             self.misfits.borrow_mut().insert(shard, Misfits { applied, count, last_at: self.runtime.now() });
         }
         self.replicas.task_failures().record(
