@@ -546,6 +546,7 @@ fn check<R: Runtime>(
     Ok(())
 }
 
+/// Replaces the shard by the staged snapshot. One frame of the manifest is the commit point.
 async fn replace<R: Runtime>(
     installer: &Installer<R>,
     mut staged: Box<Staged<R>>,
@@ -554,6 +555,8 @@ async fn replace<R: Runtime>(
 ) -> Result<(), LogError> {
     let (inner, id) = (&installer.inner, installer.shard);
     check(installer, &meta, &hard_state)?;
+    // The format rises first, so that no older release opens runs that it cannot read. A crash here or in the next
+    // step leaves the old shard, and files that no manifest names, which recovery deletes.
     inner.upgrade_format(staged.format_needed).await?;
     let new_meta = write_meta(inner, id, &meta).await?;
     let entries = installer.entries.take();
@@ -566,7 +569,9 @@ async fn replace<R: Runtime>(
         let next = inner.next_position();
         let tail = ReplayRecord {
             hard_state,
+            // The last durable batch. A replay must skip the older hard states up to it, but none after it.
             hard_state_sequence: next.sequence - 1,
+            // The entries that came with the snapshot are already in the log, so a replay starts at the first.
             replay: first_entry.into_iter().fold(next, LogPosition::min),
             settled: Settled::default(),
         };
@@ -599,9 +604,12 @@ async fn replace<R: Runtime>(
         let old = inner.shards.borrow_mut().insert(id, state);
         old.into_iter().for_each(|old| retire_files(inner, id, old));
     };
+    // A crash leaves the old shard or the new one, depending on whether the frame is durable. Memory follows before
+    // the next frame is written, so no later frame describes the old shard. Only then are its files retired.
     let published = inner.publish(changes, then).await;
     keep_on_error(&published, made);
-    published?;
+    let has_published = published?;
+    assert!(has_published, "the frame has the shard's record");
     let waiting = inner.reclaiming.borrow().waiting_for(id);
     inner.settled(id, &waiting);
     inner.statistics.borrow_mut().checkpoints += 1;

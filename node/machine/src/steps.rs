@@ -33,25 +33,7 @@ impl Machine {
                 }
             }
             Step::Finish { transaction, decision } => {
-                let expiry_time_ms = self.expiry_time_of(transaction);
-                let sums = match transaction.escrow {
-                    true => self.finish_in_escrow(transaction, *decision),
-                    false => Vec::new(),
-                };
-                let was_prepared = self.transactions.finish(*transaction, now_ms);
-                self.mix_step(index, transaction, decision.commits());
-                let version = match decision {
-                    Decision::Commit { version: 0 } if was_prepared => self.version(),
-                    Decision::Commit { version } if was_prepared => *version,
-                    Decision::Commit { .. } | Decision::Abort => {
-                        return Applied { sums, ..Outcome::Finished.alone() };
-                    }
-                };
-                Applied {
-                    outcome: Outcome::Finished,
-                    sums,
-                    ..self.change(version, expiry_time_ms, operations, versions)
-                }
+                self.finish(index, transaction, *decision, operations, versions)
             }
             Step::Decide { transaction, others, .. } => {
                 self.decide(index, *transaction, others, command, versions)
@@ -86,13 +68,16 @@ impl Machine {
                 self.refuse(command, Outcome::AddFailed { operation, error }).alone()
             }
             Step::Settle(transaction) => {
+                // The log orders this entry and the decision, and the earlier one wins.
                 if let Some(commit) = self.transactions.commit_of(transaction) {
                     return Outcome::Settled(commit).alone();
                 }
+                // Until its deadline, only a record of the abort stops a later decision from committing.
                 if now_ms <= transaction.deadline_ms && !self.transactions.can_end_another() {
                     return Outcome::NoRoom.alone();
                 }
                 self.transactions.end(*transaction, now_ms);
+                assert!(self.transactions.has_ended(transaction, now_ms), "a reported abort is final");
                 self.mix_step(index, transaction, false);
                 Outcome::Settled(Decision::Abort).alone()
             }
@@ -100,6 +85,37 @@ impl Machine {
                 transactions.iter().for_each(|transaction| self.transactions.forget(transaction));
                 Outcome::Finished.alone()
             }
+        }
+    }
+
+    /// Applies the coordinator's decision on a participant, and releases the locks.
+    fn finish(
+        &mut self,
+        index: u64,
+        transaction: &TransactionId,
+        decision: Decision,
+        operations: &[Operation],
+        versions: &impl KeyVersions,
+    ) -> Applied {
+        // The expiry time and the reservations are found through the locks, so they come first.
+        let expiry_time_ms = self.expiry_time_of(transaction);
+        let sums = if transaction.escrow { self.finish_in_escrow(transaction, decision) } else { Vec::new() };
+        let was_prepared = self.transactions.finish(*transaction, self.log_time_ms);
+        self.mix_step(index, transaction, decision.commits());
+        let version = match decision {
+            // The coordinator's versions are still log indexes, which mean nothing on another shard.
+            Decision::Commit { version: 0 } if was_prepared => self.version(),
+            Decision::Commit { version } if was_prepared => version,
+            // A coordinator commits only after every participant has prepared. So a commit without a prepare repeats
+            // an applied one, and would overwrite later writes.
+            Decision::Commit { .. } | Decision::Abort => {
+                return Applied { sums, ..Outcome::Finished.alone() };
+            }
+        };
+        Applied {
+            outcome: Outcome::Finished,
+            sums,
+            ..self.change(version, expiry_time_ms, operations, versions)
         }
     }
 
