@@ -266,10 +266,12 @@ fn error_object(status: u16, is_head: bool, generator: &mut SchemaGenerator) -> 
         415 => "The request body has an unsupported Content-Type or Content-Encoding.",
         421 => "The request names a different cluster.",
         422 => "The idempotency key was already used for a different request. Nothing was applied.",
-        429 => "The node is overloaded: retry after the time in Retry-After. Nothing was applied.",
+        429 => "The node is overloaded: retry after the time in Retry-After. This attempt was not applied.",
         431 => "The URL and headers are too large. The response has no body.",
-        503 => "The shard has no quorum or no leader, or the node is not ready. Nothing was applied.",
-        504 => "The deadline passed before the request was executed. Nothing was applied.",
+        503 => {
+            "The shard has no quorum or no leader, or the node is not ready. This attempt was not applied."
+        }
+        504 => "The deadline passed before the request was executed. This attempt was not applied.",
         507 => "The disk is full, or sessions or idempotency keys are at their limit. Nothing was applied.",
         520 => {
             "The outcome is unknown: the write may have been applied, or may still be. Resolve it with POST /v1/settle."

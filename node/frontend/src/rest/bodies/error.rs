@@ -33,7 +33,7 @@ pub(crate) struct ErrorDetail {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u32")]
     pub operation: Option<u32>,
-    /// The request failed while it waited for a lock. Nothing was applied.
+    /// The request failed while it waited for a lock. This attempt was not applied.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub contended: bool,
     /// INVALID_ARGUMENT: the idempotency key was already used for a different request. Nothing was applied.
