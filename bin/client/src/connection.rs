@@ -10,8 +10,9 @@ use clap::builder::TypedValueParser;
 use clap::parser::ValueSource;
 use clap::{Arg, Args, Command, ValueHint};
 use krita_proto::trace_context::{InvalidTraceparent, TraceContext};
+use krita_toolkit::chunks::OnTimeout;
 use kritaclient::blocking::Client;
-use kritaclient::{Error, ErrorCode, Options, Profile};
+use kritaclient::{Error, Options, Profile};
 
 use crate::failure::Failure;
 use crate::note;
@@ -315,22 +316,6 @@ impl Target {
     /// Whether the command may continue after a request has timed out.
     pub(crate) fn on_timeout(&self) -> OnTimeout {
         if self.known.timeout.is_some() { OnTimeout::Fail } else { OnTimeout::Retry }
-    }
-}
-
-/// What a bulk command does when a request times out despite the client library's retries.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum OnTimeout {
-    /// The command retries a few times, because starting over is expensive.
-    Retry,
-    /// The command fails, because the user set the timeout explicitly.
-    Fail,
-}
-
-impl OnTimeout {
-    /// Whether the command must stop after `error`, instead of retrying or falling back to another method.
-    pub(crate) fn ends_command(self, error: &Error) -> bool {
-        self == Self::Fail && matches!(error.code(), ErrorCode::Unavailable | ErrorCode::DeadlineExceeded)
     }
 }
 

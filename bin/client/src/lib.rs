@@ -5,8 +5,6 @@
 //! - [`connection`] and [`profile`] resolve the connection options of both programs.
 //! - [`output`] prints text, tables, JSON, YAML and raw bytes. [`print`] and [`health`] format specific results.
 //! - [`note`] writes messages to stderr. [`progress`] and [`confirm`] interact with a terminal.
-//! - `certificates` parses certificates, and `save` writes them and their keys. `kritad init` uses both.
-//! - `pinning` decides on which CPUs the cores of a node run, for `kritad` and `kritactl doctor`.
 //! - [`paths`] rejects URLs in path arguments, and `suggestions` corrects the tips for an unknown command.
 //! - [`documents`] generates completions and man pages. [`parsers`] exposes the file parsers for fuzzing.
 //!
@@ -15,9 +13,6 @@
 #![allow(clippy::disallowed_methods, reason = "command-line tools read files and stdin")]
 #![warn(clippy::print_stderr, reason = "eprintln! panics if stderr is closed: use note::say")]
 
-#[cfg(feature = "control")]
-pub mod certificates;
-mod chunks;
 pub mod confirm;
 pub mod connection;
 #[cfg(feature = "control")]
@@ -31,11 +26,12 @@ pub mod note;
 pub mod output;
 pub mod parsers;
 pub mod paths;
-#[cfg(feature = "control")]
-pub mod pinning;
 pub mod print;
 pub mod profile;
 pub mod progress;
-pub mod save;
 pub mod start;
 mod suggestions;
+
+#[cfg(feature = "control")]
+pub use krita_toolkit::certificates;
+pub use krita_toolkit::{pinning, save};

@@ -5,10 +5,10 @@ use std::io;
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 
-use krita_cli::save;
-pub(crate) use krita_cli::save::Secrecy;
 use krita_net::tls::Defect;
 use krita_node::config::{self, Loaded, Sources};
+use krita_toolkit::save;
+pub(crate) use krita_toolkit::save::Secrecy;
 
 use crate::Failure;
 use crate::arguments::NodeArguments;

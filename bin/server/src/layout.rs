@@ -5,9 +5,9 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use krita_cli::certificates::Certificate;
 use krita_net::certificates;
 use krita_node::auth::{TOKEN_RANDOM_BYTES, Token, TokenDigest};
+use krita_toolkit::certificates::Certificate;
 use kritaclient::node_file::{read_pem, read_token};
 
 use crate::Failure;

@@ -42,13 +42,14 @@ mod temporary;
 mod traces;
 mod wait;
 
+use std::io::{self, Write};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use arguments::{Arguments, Command};
 use clap::CommandFactory;
-use krita_cli::documents;
-use krita_cli::output::{Output, Printer, Style};
 pub use krita_node::Build;
+use krita_toolkit::documents;
 
 /// Why a command failed: a message for the user, with the problem and its remedy.
 #[derive(Debug)]
@@ -81,26 +82,22 @@ pub fn kritad(arguments: &Arguments, build: Build) -> ExitCode {
         Some(Command::Demo(demo)) => demo::run(demo),
         Some(Command::Init(init)) => init::run(init),
         Some(Command::Reload { pid }) => systemd::reload(*pid),
-        Some(Command::Completions { shell }) => {
-            document(|command, print| documents::completions(command, *shell, print))
-        }
+        Some(Command::Completions { shell }) => print(&documents::completions(Arguments::command(), *shell)),
         Some(Command::Manual { directory }) => {
-            document(|command, print| documents::manual(command, directory, print))
+            let print_path = |path: PathBuf| print(format!("{}\n", path.display()).as_bytes());
+            let pages = documents::manual(Arguments::command(), directory).map_err(Failure);
+            pages.and_then(|pages| pages.into_iter().try_for_each(print_path))
         }
     };
     finish("kritad", result)
 }
 
-/// Prints a document that is generated from the command line of `kritad`.
-fn document(
-    make: impl FnOnce(clap::Command, &mut Printer<'_>) -> Result<(), krita_cli::failure::Failure>,
-) -> Result<(), Failure> {
-    let mut out = std::io::stdout();
-    let style = Style::of(&out);
-    let mut print = Printer::new(&mut out, Output::Text, style);
-    let made = make(Arguments::command(), &mut print).and(print.flush().map_err(Into::into));
-    // A failure without a message means that stdout was closed, which is not an error.
-    made.or_else(|failure| failure.message().map_or(Ok(()), |message| Err(Failure::new(message))))
+/// Writes a result to stdout. The reader may have closed it, as `head` does.
+fn print(result: &[u8]) -> Result<(), Failure> {
+    match io::stdout().write_all(result).and_then(|()| io::stdout().flush()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(Failure(error.to_string())),
+        Ok(()) | Err(_) => Ok(()),
+    }
 }
 
 /// Flushes the logs, prints any failure to stderr, and returns the exit code.

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use krita_cli::certificates::check_hosts;
+use krita_toolkit::certificates::check_hosts;
 use kritaclient::node_file::read_pem;
 
 use crate::Failure;

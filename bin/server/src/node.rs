@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
-use krita_cli::pinning::{Machine, NodeSettings};
 use krita_node::config::Config;
 use krita_node::{
     Addresses, Build, CoreMessage, NodeInput, Reload, StopSignal, claim_directory, run_core, run_first_core,
@@ -19,6 +18,7 @@ use krita_runtime::glommio::{
     preflight, set_address_file, signals, start, unpin_thread,
 };
 use krita_runtime::{CoreId, Disk, Runtime, Spawn, TaskClass};
+use krita_toolkit::pinning::{Machine, NodeSettings};
 use kritaclient::Profile;
 
 use crate::Failure;

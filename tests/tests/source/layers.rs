@@ -100,12 +100,13 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 30] = [
         &["client", "cli", "features"],
         "the Python package is the Rust client and its command, in Python's terms",
     ),
+    ("toolkit", &["client", "net", "proto"], "the server, the CLI and backups all depend on it"),
     (
         "bin/client",
-        &["client", "engine", "net", "proto"],
+        &["client", "engine", "net", "proto", "toolkit"],
         "commands over the client library, the codecs of files, and what makes certificates",
     ),
-    ("bin/server", &["cli", "client", "net", "node", "proto", "runtime"], "commands: the work is in node"),
+    ("bin/server", &["client", "net", "node", "proto", "runtime", "toolkit"], "share code through toolkit"),
     ("console", &[], "it only holds files, and changes to them must not recompile the server"),
     ("bin/version", &[], "it changes with each commit, so only programs may depend on it"),
     (
@@ -318,9 +319,12 @@ fn product_code_does_not_call_the_operating_system() {
     let mut findings = Vec::new();
     for file in files(&[".rs"]) {
         let path = &file.path;
-        let excepted =
-            ["bin/", "clients/", "tests/", "xtask/", "benches/", "proto/generator/", "runtime/src/glommio"];
-        if excepted.iter().any(|start| path.starts_with(start)) {
+        let outside_nodes = ["bin/", "clients/", "toolkit/", "tests/", "xtask/", "benches/"];
+        if outside_nodes
+            .iter()
+            .chain(&["proto/generator/", "runtime/src/glommio"])
+            .any(|start| path.starts_with(start))
+        {
             continue;
         }
         for (number, line) in file.product_code() {

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_toolkit::chunks::{OutcomeResolver, with_duplicate_key};
 use kritaclient::json::{Increments, validate_patch};
 use kritaclient::{
     Add, Added, AtomicBatch, BatchOperation, BatchOutcome, Condition, Error, ExpiringPut, Expiry, JobUpdate,
@@ -19,7 +20,7 @@ use super::expiry::parse_ttl;
 use super::forms::{InputKind, JsonLines, as_lines};
 use super::lines::{bytes_of, object};
 use super::warnings::Advice;
-use super::write::{OutcomeResolver, open, settled};
+use super::write::{open, settled};
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;
@@ -157,7 +158,7 @@ pub(super) fn run(
 /// checks.
 fn with_failed_key(error: Error, operations: &[BatchOperation], checks: &[(Bytes, u64)]) -> Error {
     let Error::ConditionFailed { current_version, operation, mut detail } = error else {
-        return crate::chunks::with_duplicate_key(error);
+        return with_duplicate_key(error);
     };
     let changed: BTreeSet<&Bytes> = operations.iter().map(BatchOperation::key).collect();
     let left: BTreeSet<&Bytes> = checks.iter().map(|(key, _)| key).collect();

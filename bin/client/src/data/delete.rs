@@ -4,15 +4,16 @@
 //! if the cluster's release cannot, the command lists the keys and deletes them in batches.
 
 use bytes::Bytes;
+use krita_toolkit::chunks::{self, OnTimeout};
+use krita_toolkit::scan::ResumingScan;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, ErrorCode, RangeDelete, ScanOptions};
 use serde_json::{Map, Value};
 
 use super::arguments::{DeleteArguments, key_bytes};
-use super::keys::{ResumingScan, narrowed, note_if_empty};
-use crate::chunks;
+use super::keys::{narrowed, note_if_empty};
 use crate::confirm::{can_ask, confirm, terminal_required};
-use crate::connection::{OnTimeout, Target};
+use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;
 use crate::output::{Printer, insert_bytes, shown};

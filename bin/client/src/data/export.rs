@@ -11,6 +11,7 @@ use std::io::{self, BufReader, BufWriter, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use krita_toolkit::chunks::OnTimeout;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, ErrorCode};
 use serde_json::json;
@@ -18,10 +19,10 @@ use serde_json::json;
 use super::arguments::AgainArguments;
 use super::destination::Destination;
 use super::import::{cluster_id_of, warn_about_missing_cluster_id};
-use super::keys::{ResumingScan, SnapshotMode};
+use super::keys::{SnapshotMode, scan_at};
 use super::lines::{Header, Line, Lines, end_line, parse, record_line};
 use super::part;
-use crate::connection::{OnTimeout, Target};
+use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;
 use crate::output::Printer;
@@ -115,7 +116,7 @@ fn to_stdout(
     let line = |print: &mut Printer<'_>, line: String| print.bytes((line + "\n").as_bytes());
     let client = target.client()?;
     line(print, header.line())?;
-    for item in ResumingScan::at(mode, target.on_timeout(), client, &header.prefix, None)?.without_leases() {
+    for item in scan_at(mode, target.on_timeout(), client, &header.prefix, None)?.without_leases() {
         let (key, record) = item?;
         line(print, record_line(&key, &record))?;
         keys += 1;
@@ -181,7 +182,7 @@ impl ExportProgress {
         if self.bytes == 0 {
             self.write(&mut out, &header.line())?;
         }
-        let items = match ResumingScan::at(mode, on_timeout, client, &header.prefix, self.last.as_deref()) {
+        let items = match scan_at(mode, on_timeout, client, &header.prefix, self.last.as_deref()) {
             Ok(items) => items,
             Err(error) => return out.flush().map(|()| Err(error)),
         };

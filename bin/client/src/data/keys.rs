@@ -1,13 +1,15 @@
-//! `list-keys` and `scan`: stream keys in order, in bounded memory. Also the resuming scan that `export` uses.
+//! `list-keys` and `scan`: stream keys in order, in bounded memory. Also the scan that `export` uses.
 
 use bytes::Bytes;
-use kritaclient::blocking::{Client, Scan, Snapshot};
+use krita_toolkit::chunks::OnTimeout;
+use krita_toolkit::scan::ResumingScan;
+use kritaclient::blocking::Client;
 use kritaclient::keys::successor;
-use kritaclient::{Error, Record, ScanOptions};
+use kritaclient::{Error, ScanOptions};
 
 use super::arguments::{RangeArguments, key_bytes};
 use super::query;
-use crate::connection::{OnTimeout, Target};
+use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;
 use crate::output::Printer;
@@ -53,7 +55,7 @@ pub(super) fn list(
         let (key, record) = item?;
         print::scanned(print, &key, &record, what.value_form())?;
     }
-    scan.note_consistency();
+    note_consistency(&scan);
     Ok(print.end_list()?)
 }
 
@@ -119,146 +121,44 @@ fn note_inconsistent_read(error: &Error) {
     ));
 }
 
-/// A scan that resumes after its last key if the cluster becomes unavailable. It keeps retrying as long as each attempt
-/// makes progress.
-pub(crate) struct ResumingScan<'c> {
+/// Scans the keys that have a prefix and sort after `after`. Uses a snapshot if `mode` calls for one.
+///
+/// # Errors
+/// The snapshot cannot be taken. With `SnapshotMode::Preferred`, that is an error only if access is denied or
+/// `--timeout` has passed.
+pub(super) fn scan_at<'c>(
+    mode: SnapshotMode,
+    on_timeout: OnTimeout,
     client: &'c Client,
-    /// The snapshot to read; `None` reads the current data.
-    snapshot: Option<Snapshot>,
-    options: ScanOptions,
-    scan: Scan,
-    /// Whether the scan fails when the snapshot expires.
-    requires_snapshot: bool,
-    has_progressed: bool,
-    was_interrupted: bool,
-}
-
-impl<'c> ResumingScan<'c> {
-    pub(crate) fn new(client: &'c Client, options: ScanOptions) -> Self {
-        let scan = client.scan(options.clone());
-        Self {
-            client,
-            snapshot: None,
-            options,
-            scan,
-            requires_snapshot: false,
-            has_progressed: false,
-            was_interrupted: false,
-        }
-    }
-
-    /// Scans the keys that have a prefix and sort after `after`. Uses a snapshot if `mode` calls for one.
-    ///
-    /// # Errors
-    /// The snapshot cannot be taken. With `SnapshotMode::Preferred`, that is an error only if access is denied or
-    /// `--timeout` has passed.
-    pub(super) fn at(
-        mode: SnapshotMode,
-        on_timeout: OnTimeout,
-        client: &'c Client,
-        prefix: &Bytes,
-        after: Option<&[u8]>,
-    ) -> Result<Self, Error> {
-        let patient = Self::of_prefix(client, prefix, after);
-        match mode {
-            SnapshotMode::PerShard => Ok(patient),
-            SnapshotMode::Required | SnapshotMode::Preferred => {
-                match client.complete_snapshot(ScanOptions::prefix(prefix.clone())) {
-                    Ok(snapshot) => {
-                        let scan = snapshot.scan(patient.options.clone());
-                        Ok(Self {
-                            snapshot: Some(snapshot),
-                            scan,
-                            requires_snapshot: mode == SnapshotMode::Required,
-                            ..patient
-                        })
-                    }
-                    Err(error) if mode == SnapshotMode::Required || matches!(error, Error::Denied(_)) => {
-                        Err(error)
-                    }
-                    Err(error) if on_timeout.ends_command(&error) => Err(error),
-                    Err(error) => {
-                        note_inconsistent_read(&error);
-                        Ok(patient)
-                    }
-                }
+    prefix: &Bytes,
+    after: Option<&[u8]>,
+) -> Result<ResumingScan<'c>, Error> {
+    let range = ScanOptions::prefix(prefix.clone());
+    let start = after.map_or_else(|| range.start.clone(), successor);
+    let scan = ResumingScan::new(client, ScanOptions { start, ..range.clone() });
+    match mode {
+        SnapshotMode::PerShard => Ok(scan),
+        SnapshotMode::Required => Ok(scan.in_snapshot(client.complete_snapshot(range)?, None)),
+        SnapshotMode::Preferred => match client.complete_snapshot(range) {
+            Ok(snapshot) => Ok(scan.in_snapshot(snapshot, Some(note_inconsistent_read))),
+            Err(error) if matches!(error, Error::Denied(_)) || on_timeout.ends_command(&error) => Err(error),
+            Err(error) => {
+                note_inconsistent_read(&error);
+                Ok(scan)
             }
-        }
-    }
-
-    fn restart(&mut self) {
-        let options = self.options.clone();
-        self.scan = match &self.snapshot {
-            Some(snapshot) => snapshot.scan(options),
-            None => self.client.scan(options),
-        };
-    }
-
-    /// Prints a note if a shard's keys come from several points in time, or may be stale.
-    fn note_consistency(&self) {
-        let versions = self.scan.versions();
-        let newer = versions.values().filter(|version| version.is_newer).count();
-        let stale = self.scan.stale_shard_count();
-        if newer > 0 || self.was_interrupted {
-            note::say(
-                "note: the scan continued on newer data for some shards, so later keys may reflect more recent writes",
-            );
-        }
-        if stale > 0 {
-            note::say(format_args!(
-                "note: results from {stale} shards may be stale: no quorum confirmed them"
-            ));
-        }
-    }
-
-    /// Scans the keys that have a prefix and sort after `after`.
-    pub(super) fn of_prefix(client: &'c Client, prefix: &Bytes, after: Option<&[u8]>) -> Self {
-        let mut options = ScanOptions::prefix(prefix.clone());
-        if let Some(after) = after {
-            options.start = successor(after);
-        }
-        Self::new(client, options)
-    }
-
-    /// Returns the keys to export. Leases are omitted, because a copied lease would have no holder that knows about it.
-    pub(super) fn without_leases(self) -> impl Iterator<Item = Result<(Bytes, Record), Error>> {
-        let is_lease = |record: &Record| record.deadline.is_some_and(|deadline| deadline.is_lease);
-        self.filter(move |item| !item.as_ref().is_ok_and(|(_, record)| is_lease(record)))
-    }
-
-    /// Scans the keys of a prefix without their values.
-    pub(super) fn keys_of_prefix(client: &'c Client, prefix: &Bytes) -> Self {
-        Self::new(client, ScanOptions::prefix(prefix.clone()).keys_only())
+        },
     }
 }
 
-impl Iterator for ResumingScan<'_> {
-    type Item = Result<(Bytes, Record), Error>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            match self.scan.next_record()? {
-                Ok((key, record)) => {
-                    self.has_progressed = true;
-                    self.options.start = successor(&key);
-                    self.options.limit = self.options.limit.map(|limit| limit.saturating_sub(1));
-                    return Some(Ok((key, record)));
-                }
-                Err(Error::Unavailable(_)) if self.has_progressed => {
-                    self.has_progressed = false;
-                    self.was_interrupted = true;
-                    self.restart();
-                }
-                Err(error @ Error::SnapshotEnded(_))
-                    if self.snapshot.is_some() && !self.requires_snapshot =>
-                {
-                    note_inconsistent_read(&error);
-                    self.snapshot = None;
-                    self.restart();
-                }
-                Err(error) => return Some(Err(error)),
-            }
-        }
+/// Prints a note if a shard's keys come from several points in time, or may be stale.
+fn note_consistency(scan: &ResumingScan<'_>) {
+    if scan.has_read_newer_data() {
+        note::say(
+            "note: the scan continued on newer data for some shards, so later keys may reflect more recent writes",
+        );
+    }
+    if let stale @ 1.. = scan.stale_shard_count() {
+        note::say(format_args!("note: results from {stale} shards may be stale: no quorum confirmed them"));
     }
 }
 

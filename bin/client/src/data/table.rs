@@ -5,11 +5,12 @@ use std::io::{self, BufWriter, Read, Write};
 use std::path::Path;
 
 use bytes::Bytes;
+use krita_toolkit::scan::ResumingScan;
 use serde_json::json;
 
 use super::destination::Destination;
 use super::formula::{guarded_key, guarded_value};
-use super::keys::{ResumingScan, SnapshotMode};
+use super::keys::{SnapshotMode, scan_at};
 use super::lines::DEADLINE;
 use super::part;
 use super::rows::EXPORT_COLUMNS;
@@ -85,8 +86,7 @@ fn write_table(
     let deadline_column = has_deadlines(target, prefix)?.then_some(DEADLINE);
     table.write_record(EXPORT_COLUMNS.into_iter().chain(deadline_column)).map_err(io::Error::from)?;
     let (mut keys, mut deadlines_lost) = (0, 0u64);
-    for item in ResumingScan::at(mode, target.on_timeout(), target.client()?, prefix, None)?.without_leases()
-    {
+    for item in scan_at(mode, target.on_timeout(), target.client()?, prefix, None)?.without_leases() {
         let (raw_key, record) = item?;
         let (Ok(key), Ok(value)) = (std::str::from_utf8(&raw_key), std::str::from_utf8(&record.value)) else {
             return Err(Failure::Refused(format!(
@@ -112,7 +112,8 @@ fn write_table(
 
 /// Whether any key expires. Only then does the table get a column for deadlines.
 fn has_deadlines(target: &Target, prefix: &Bytes) -> Result<bool, Failure> {
-    for item in ResumingScan::keys_of_prefix(target.client()?, prefix).without_leases() {
+    let keys = kritaclient::ScanOptions::prefix(prefix.clone()).keys_only();
+    for item in ResumingScan::new(target.client()?, keys).without_leases() {
         if item?.1.deadline.is_some() {
             return Ok(true);
         }

@@ -1,14 +1,14 @@
 //! `put`, `add` and `delete` of one key.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
 use bytes::Bytes;
 use krita_proto::counter::Addition;
+use krita_toolkit::chunks::OutcomeResolver;
 use kritaclient::blocking::Client;
-use kritaclient::{Add, Added, Condition, Deleted, Entry, Error, ErrorCode, WriteOptions, Written};
+use kritaclient::{Add, Added, Condition, Deleted, Entry, Error, WriteOptions, Written};
 
 use super::arguments::{AddArguments, DeleteArguments, PutArguments, key_bytes};
 use super::condition_failed;
@@ -102,49 +102,7 @@ pub(super) fn delete(
 /// Resolves a write with an unknown outcome. Returns its version, or an error that says it was not applied. The outcome
 /// stays unknown only if no node responds in time.
 pub(super) fn settled(client: &Client, error: Error) -> Result<u64, Failure> {
-    match client.settle(&error) {
-        Ok(Some(version)) => Ok(version),
-        Ok(None) => Err(not_applied().into()),
-        Err(_) => Err(error.into()),
-    }
-}
-
-/// Resolves the unknown outcomes of the writes in one batch, as [`settled`] does for a single write.
-pub(crate) struct OutcomeResolver<'c> {
-    client: &'c Client,
-    /// Caches the results by error message. The operations of one group or chunk are one write, so they share a
-    /// message and a result.
-    known: BTreeMap<String, Option<Option<u64>>>,
-    /// True once resolving an outcome has failed. The remaining outcomes are then skipped, because each would time out
-    /// too.
-    has_failed: bool,
-}
-
-impl<'c> OutcomeResolver<'c> {
-    pub(crate) fn new(client: &'c Client) -> Self {
-        Self { client, known: BTreeMap::new(), has_failed: false }
-    }
-
-    /// Resolves an unknown outcome to the write's version or to an error. Other errors are returned unchanged.
-    pub(crate) fn outcome(&mut self, error: Error) -> Result<u64, Error> {
-        let Error::UnknownOutcome(detail) = &error else { return Err(error) };
-        let Self { client, known, has_failed } = self;
-        let resolve = || {
-            let settled = if *has_failed { None } else { client.settle(&error).ok() };
-            *has_failed |= settled.is_none();
-            settled
-        };
-        match known.entry(detail.message.clone()).or_insert_with(resolve) {
-            Some(Some(version)) => Ok(*version),
-            Some(None) => Err(not_applied()),
-            None => Err(error),
-        }
-    }
-}
-
-fn not_applied() -> Error {
-    let message = "the write timed out; it was not applied and never will be";
-    Error::new(ErrorCode::DeadlineExceeded, message)
+    Ok(OutcomeResolver::new(client).outcome(error)?)
 }
 
 /// Prints what a write would do, or fails if its condition does not hold.

@@ -1,7 +1,4 @@
-//! Represents keys and values in text output: as strings if they are UTF-8, and otherwise as base64 or escapes.
-
-use std::borrow::Cow;
-use std::fmt::Write;
+//! Represents keys and values in text output: as strings if they are UTF-8, and otherwise as base64.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -24,33 +21,6 @@ pub fn base64_decoded(text: &str) -> Result<Vec<u8>, String> {
     BASE64_STANDARD.decode(text).map_err(|error| format!("not base64: {error}"))
 }
 
-/// Makes bytes safe for a terminal: invalid UTF-8 and control characters become escapes such as `\x1b`.
-pub fn shown(bytes: &[u8]) -> Cow<'_, str> {
-    if let Ok(text) = std::str::from_utf8(bytes)
-        && !text.chars().any(char::is_control)
-    {
-        return Cow::Borrowed(text);
-    }
-    let mut shown = String::with_capacity(bytes.len() + 16);
-    for chunk in bytes.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            match letter {
-                '\n' => shown.push_str("\\n"),
-                '\t' => shown.push_str("\\t"),
-                '\r' => shown.push_str("\\r"),
-                letter if letter.is_control() => escape(&mut shown, u32::from(letter)),
-                letter => shown.push(letter),
-            }
-        }
-        chunk.invalid().iter().for_each(|byte| escape(&mut shown, u32::from(*byte)));
-    }
-    Cow::Owned(shown)
-}
-
-fn escape(shown: &mut String, code: u32) {
-    write!(shown, "\\x{code:02x}").expect("writing to a string cannot fail");
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -64,19 +34,6 @@ mod tests {
         assert_eq!(base64_decoded("//79").unwrap(), [0xff, 0xfe, 0xfd]);
         for wrong in ["a", "//7", "//79=", "\u{e9}"] {
             assert!(base64_decoded(wrong).is_err(), "{wrong}");
-        }
-    }
-
-    #[test]
-    fn control_characters_are_escaped() {
-        for (bytes, expected) in [
-            (&b"plain"[..], "plain"),
-            ("gr\u{fc}n".as_bytes(), "gr\u{fc}n"),
-            (b"a\x1b[31m\n", "a\\x1b[31m\\n"),
-            (b"\xff\x00", "\\xff\\x00"),
-            ("\u{9b}".as_bytes(), "\\x9b"),
-        ] {
-            assert_eq!(shown(bytes), expected);
         }
     }
 }

@@ -13,8 +13,9 @@ use std::io::{self, Write};
 use clap::ValueEnum;
 use serde_json::{Map, Value};
 
-pub use bytes::{base64_decoded, insert_bytes, shown};
+pub use bytes::{base64_decoded, insert_bytes};
 pub use document::Document;
+pub use krita_toolkit::shown;
 pub use style::Style;
 use table::Table;
 

@@ -28,6 +28,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use clap::Args;
+use krita_toolkit::chunks::{self, OnTimeout};
 use kritaclient::admin::SETTINGS;
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
@@ -38,8 +39,7 @@ use super::metadata::{Counts, Metadata, Plan};
 use super::part::Record;
 use super::storage::Location;
 use super::{DecryptionOptions, REQUEST_TIMEOUT, open, with_outcome};
-use crate::chunks;
-use crate::connection::{OnTimeout, Target};
+use crate::connection::Target;
 use crate::control::changes;
 use crate::failure::Failure;
 use crate::note;

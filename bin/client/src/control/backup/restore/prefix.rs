@@ -10,6 +10,8 @@ use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use krita_proto::routing::KEY_BYTES_MAX;
+use krita_toolkit::chunks::OnTimeout;
+use krita_toolkit::scan::ResumingScan;
 use kritaclient::blocking::Client;
 use kritaclient::{BatchOperation, Error, ReadOptions, Record as Live, ScanOptions};
 use serde_json::json;
@@ -22,9 +24,7 @@ use super::sorter::{Sorted, Sorter};
 use super::source::Source;
 use super::{Mode, NOTHING_RESTORED, RestoreArguments, note_expired, record};
 use crate::confirm::confirm;
-use crate::connection::OnTimeout;
 use crate::data::arguments::key_bytes;
-use crate::data::keys::ResumingScan;
 use crate::failure::Failure;
 use crate::note;
 use crate::output::{Printer, insert_bytes, shown};

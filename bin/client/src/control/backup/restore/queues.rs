@@ -7,12 +7,11 @@ use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use krita_proto::queue_restore::{pause_key, with_commit_version};
+use krita_toolkit::chunks::{self, CHUNK_KEYS, OnTimeout};
 use kritaclient::blocking::Client;
 use kritaclient::{Error, Expiry};
 
 use super::super::part::Record;
-use crate::chunks::{self, CHUNK_KEYS};
-use crate::connection::OnTimeout;
 
 /// The partitions that one restore pauses.
 pub(super) struct Pauses<'a> {

@@ -7,13 +7,12 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
+use krita_toolkit::chunks::{CHUNK_KEYS, OnTimeout, expiry_at, with_duplicate_key};
 use kritaclient::{BatchOperation, Condition, Error, ExpiringPut, Operation, Record as Live};
 use serde::Serialize;
 
 use super::super::part::Record;
 use super::sorter::Records;
-use crate::chunks::{CHUNK_KEYS, expiry_at, with_duplicate_key};
-use crate::connection::OnTimeout;
 use crate::failure::Failure;
 
 /// The size of a batch, unless it has only one write. It is small, because the cluster is serving other requests.

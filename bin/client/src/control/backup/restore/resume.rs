@@ -6,6 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use krita_toolkit::chunks::{self, OnTimeout};
 use kritaclient::blocking::Client;
 use kritaclient::{Error, Expiry, ScanOptions};
 use serde::{Deserialize, Serialize};
@@ -13,8 +14,6 @@ use serde::{Deserialize, Serialize};
 use super::reconcile::{Cluster, is_equal};
 use super::source::Source;
 use super::state::State;
-use crate::chunks;
-use crate::connection::OnTimeout;
 use crate::failure::Failure;
 use crate::output::shown;
 use crate::progress::Progress;

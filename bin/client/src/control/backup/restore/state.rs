@@ -8,6 +8,7 @@ use std::iter::Peekable;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use krita_toolkit::chunks::{CHUNK_BYTES, CHUNK_KEYS};
 use kritaclient::KeyPlacement;
 use kritaclient::keys::prefix_end;
 
@@ -18,7 +19,6 @@ use super::super::part::Record;
 use super::super::storage::{Folder, in_parallel};
 use super::queues::keep_order;
 use super::sorter::{Records, Sorted, Sorter, merge};
-use crate::chunks::{CHUNK_BYTES, CHUNK_KEYS};
 use crate::failure::Failure;
 
 /// The length of the slice index that precedes a key in a lane's changes.

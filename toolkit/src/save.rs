@@ -23,7 +23,7 @@ pub fn create(path: &Path, text: &str, secrecy: Secrecy) -> io::Result<()> {
 }
 
 /// As [`create`], for any content.
-pub(crate) fn create_binary(path: &Path, content: &[u8], secrecy: Secrecy) -> io::Result<()> {
+pub fn create_binary(path: &Path, content: &[u8], secrecy: Secrecy) -> io::Result<()> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true);
     set_mode(&mut options, secrecy);
@@ -92,17 +92,12 @@ fn keep_owner(_old: &Path, _new: &Path) -> io::Result<()> {
 }
 
 /// Syncs the directory that contains `path`, which makes a new or renamed file survive a crash.
-#[cfg(unix)]
-pub(crate) fn flush_folder(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), |folder| {
+pub fn flush_folder(path: &Path) -> io::Result<()> {
+    // Other systems cannot open a directory as a file.
+    path.parent().filter(|_| cfg!(unix)).map_or(Ok(()), |folder| {
         let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
         File::open(folder)?.sync_all()
     })
-}
-
-#[cfg(not(unix))]
-pub(crate) fn flush_folder(_path: &Path) -> io::Result<()> {
-    Ok(())
 }
 
 #[cfg(all(test, unix))]

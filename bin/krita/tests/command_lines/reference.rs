@@ -10,7 +10,7 @@ use clap::{Arg, Command, CommandFactory};
 use krita_cli::connection::PROFILE_HELP;
 use krita_cli::failure::EXIT_CODES;
 
-const REGENERATE: &str = "KRITA_BLESS=1 cargo test -p krita-server --test command_lines";
+const REGENERATE: &str = "KRITA_BLESS=1 cargo test -p krita --test command_lines";
 
 /// A Markdown page that shows each paragraph of help text only once.
 #[derive(Default)]

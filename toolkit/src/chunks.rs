@@ -1,25 +1,77 @@
 //! Writes many keys in chunks, and retries each chunk if a node fails.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use krita_proto::feature::Feature;
 use kritaclient::blocking::Client;
-use kritaclient::{Error, Expiry, Operation, OperationOutcome};
+use kritaclient::{Error, ErrorCode, Expiry, Operation, OperationOutcome};
 
-use crate::connection::OnTimeout;
-use crate::data::write::OutcomeResolver;
-use crate::output::shown;
+use crate::shown;
 
-/// A chunk has at most `CHUNK_KEYS` keys, and exceeds `CHUNK_BYTES` by at most one pair.
-pub(crate) const CHUNK_KEYS: usize = 4_096;
-pub(crate) const CHUNK_BYTES: usize = 8 * 1024 * 1024;
+/// The most keys in a chunk.
+pub const CHUNK_KEYS: usize = 4_096;
+/// A chunk exceeds this size by at most one pair.
+pub const CHUNK_BYTES: usize = 8 * 1024 * 1024;
 
 /// How many times a chunk is tried. Each attempt gets the full timeout.
 const ATTEMPTS: usize = 5;
 
+const NOT_APPLIED: &str = "the write timed out; it was not applied and never will be";
+
+/// What a bulk command does when a request times out despite the client library's retries.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OnTimeout {
+    /// The command retries a few times, because starting over is expensive.
+    Retry,
+    /// The command fails, because the user set the timeout explicitly.
+    Fail,
+}
+
+impl OnTimeout {
+    /// Whether the command must stop after `error`, instead of retrying or falling back to another method.
+    pub fn ends_command(self, error: &Error) -> bool {
+        self == Self::Fail && matches!(error.code(), ErrorCode::Unavailable | ErrorCode::DeadlineExceeded)
+    }
+}
+
+/// Resolves the unknown outcomes of the writes in one batch.
+pub struct OutcomeResolver<'c> {
+    client: &'c Client,
+    /// Caches the results by error message. The operations of one group or chunk are one write, so they share a
+    /// message and a result.
+    known: BTreeMap<String, Option<Option<u64>>>,
+    /// True once resolving an outcome has failed. The remaining outcomes are then skipped, because each would time out
+    /// too.
+    has_failed: bool,
+}
+
+impl<'c> OutcomeResolver<'c> {
+    /// Creates a resolver for one batch.
+    pub fn new(client: &'c Client) -> Self {
+        Self { client, known: BTreeMap::new(), has_failed: false }
+    }
+
+    /// Resolves an unknown outcome to the write's version or to an error. Other errors are returned unchanged.
+    pub fn outcome(&mut self, error: Error) -> Result<u64, Error> {
+        let Error::UnknownOutcome(detail) = &error else { return Err(error) };
+        let Self { client, known, has_failed } = self;
+        let resolve = || {
+            let settled = if *has_failed { None } else { client.settle(&error).ok() };
+            *has_failed |= settled.is_none();
+            settled
+        };
+        match known.entry(detail.message.clone()).or_insert_with(resolve) {
+            Some(Some(version)) => Ok(*version),
+            Some(None) => Err(Error::new(ErrorCode::DeadlineExceeded, NOT_APPLIED)),
+            None => Err(error),
+        }
+    }
+}
+
 /// Converts a deadline from a file, in milliseconds since 1970, to an expiry. 0 means that the key does not expire.
-pub(crate) fn expiry_at(deadline_ms: u64) -> Expiry {
+pub fn expiry_at(deadline_ms: u64) -> Expiry {
     match deadline_ms {
         0 => Expiry::Never,
         _ => Expiry::At(UNIX_EPOCH + Duration::from_millis(deadline_ms)),
@@ -27,11 +79,7 @@ pub(crate) fn expiry_at(deadline_ms: u64) -> Expiry {
 }
 
 /// Writes every pair, or returns the error that remains after all retries.
-pub(crate) fn put(
-    client: &Client,
-    pairs: Vec<(Bytes, Bytes, Expiry)>,
-    on_timeout: OnTimeout,
-) -> Result<(), Error> {
+pub fn put(client: &Client, pairs: Vec<(Bytes, Bytes, Expiry)>, on_timeout: OnTimeout) -> Result<(), Error> {
     let send =
         |pairs| client.put_many_expiring(pairs).into_iter().map(|result| result.map(|_| true)).collect();
     write(pairs, on_timeout, send, |errors| settle(client, errors), || settles(client))
@@ -40,7 +88,7 @@ pub(crate) fn put(
 }
 
 /// Adds the rejected key to the message of a unique violation, for a command that writes many keys.
-pub(crate) fn with_duplicate_key(mut error: Error) -> Error {
+pub fn with_duplicate_key(mut error: Error) -> Error {
     if let Error::UniqueViolation { key, detail, .. } = &mut error {
         detail.message = format!("{}: {}", shown(key), detail.message);
     }
@@ -49,7 +97,7 @@ pub(crate) fn with_duplicate_key(mut error: Error) -> Error {
 
 /// Deletes the keys, and counts those that existed. If a delete's outcome is unknown at first and later resolves to
 /// applied, its key counts as having existed.
-pub(crate) fn delete(client: &Client, keys: Vec<Bytes>, on_timeout: OnTimeout) -> ChunkResult {
+pub fn delete(client: &Client, keys: Vec<Bytes>, on_timeout: OnTimeout) -> ChunkResult {
     let existed = |outcome| matches!(outcome, OperationOutcome::Deleted { existed: true });
     let send = |keys: Vec<Bytes>| {
         let results = client.batch(keys.into_iter().map(Operation::delete).collect());
@@ -71,11 +119,11 @@ fn settles(client: &Client) -> bool {
 
 /// The result of writing a chunk.
 #[derive(PartialEq, Eq, Debug)]
-pub(crate) struct ChunkResult {
+pub struct ChunkResult {
     /// The number of keys that were written, or that existed and were deleted.
-    pub(crate) keys: u64,
+    pub keys: u64,
     /// The error, if any write failed.
-    pub(crate) left: Option<Error>,
+    pub left: Option<Error>,
 }
 
 /// Applies each write in `parts` once. For each write, `send` returns whether it counts towards `keys`. `settle` takes
@@ -143,8 +191,6 @@ fn write<P: Clone>(
 #[cfg(test)]
 mod tests {
     use std::cell::{Cell, RefCell};
-
-    use kritaclient::ErrorCode;
 
     use super::*;
 
