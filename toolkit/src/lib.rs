@@ -15,6 +15,12 @@ pub mod scan;
 
 use std::borrow::Cow;
 use std::fmt::Write;
+use std::time::{Duration, UNIX_EPOCH};
+
+/// The time since 1970 on this machine's clock; zero if the clock is set before that.
+pub fn unix_time() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
+}
 
 /// Makes bytes safe for a terminal: invalid UTF-8 and control characters become escapes such as `\x1b`.
 pub fn shown(bytes: &[u8]) -> Cow<'_, str> {

@@ -5,7 +5,7 @@ use crate::data::forms::Columns;
 use crate::data::source::ImportReader;
 
 #[cfg(feature = "control")]
-pub use crate::control::backup::{reads_manifest, reads_part};
+pub use krita_backup::{reads_manifest, reads_part};
 
 /// Whether `import` would accept this file.
 pub fn reads_import(file: &[u8]) -> bool {

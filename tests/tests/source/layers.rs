@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use krita_tests::source::{SourceFile, assert_none, files, names};
 
 /// Each crate, the workspace crates that it may depend on, and the reason for excluding the others.
-const MAY_DEPEND_ON: [(&str, &[&str], &str); 30] = [
+const MAY_DEPEND_ON: [(&str, &[&str], &str); 31] = [
     ("proto", &[], "every client and server depends on it"),
     ("json", &["proto"], "nodes and clients must agree on what a filter and a patch mean"),
     ("runtime", &[], "it abstracts the operating system, and knows nothing about Krita"),
@@ -101,9 +101,10 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 30] = [
         "the Python package is the Rust client and its command, in Python's terms",
     ),
     ("toolkit", &["client", "net", "proto"], "the server, the CLI and backups all depend on it"),
+    ("backup", &["client", "proto", "toolkit"], "backups are a library, and only a client of the cluster"),
     (
         "bin/client",
-        &["client", "engine", "net", "proto", "toolkit"],
+        &["backup", "client", "engine", "net", "proto", "toolkit"],
         "commands over the client library, the codecs of files, and what makes certificates",
     ),
     ("bin/server", &["client", "net", "node", "proto", "runtime", "toolkit"], "share code through toolkit"),
@@ -220,6 +221,15 @@ fn raft_depends_on_nothing() {
 }
 
 #[test]
+fn backups_know_no_command_line_or_terminal() {
+    let manifest = &manifests()["backup"].text;
+    // The toolkit's feature `documents` brings in clap.
+    for name in ["clap", "indicatif", "documents"] {
+        assert!(!manifest.contains(name), "backup/Cargo.toml names {name}: parse and print in bin/client");
+    }
+}
+
+#[test]
 fn only_the_runtime_depends_on_an_executor() {
     let mut findings = Vec::new();
     for (folder, manifest) in manifests() {
@@ -319,7 +329,7 @@ fn product_code_does_not_call_the_operating_system() {
     let mut findings = Vec::new();
     for file in files(&[".rs"]) {
         let path = &file.path;
-        let outside_nodes = ["bin/", "clients/", "toolkit/", "tests/", "xtask/", "benches/"];
+        let outside_nodes = ["backup/", "bin/", "clients/", "toolkit/", "tests/", "xtask/", "benches/"];
         if outside_nodes
             .iter()
             .chain(&["proto/generator/", "runtime/src/glommio"])

@@ -17,8 +17,8 @@ const TABLE_WIDTH_MAX: usize = 150;
 
 /// Files that may call `sleep`, each with its reason.
 const MAY_SLEEP: [(&str, &str); 18] = [
-    ("bin/client/src/control/backup/archive/source.rs", "the archiver paces its reads and its retries"),
-    ("bin/client/src/control/backup/archive/prune.rs", "a command that waits for a running backup to end"),
+    ("backup/src/archive/source.rs", "the archiver paces its reads and its retries"),
+    ("backup/src/archive/prune.rs", "a command that waits for a running backup to end"),
     ("bin/client/src/control/compact.rs", "a command that polls a node until its compaction has ended"),
     ("bin/client/src/control/events.rs", "a command that polls for new events"),
     ("bin/client/src/control/jobs.rs", "a command that polls a job until it has ended"),
@@ -27,8 +27,8 @@ const MAY_SLEEP: [(&str, &str); 18] = [
         "a command that polls the members until the surplus ones are removed",
     ),
     ("bin/client/src/control/may_stop.rs", "a command that waits up to a second for replicas to catch up"),
-    ("bin/client/src/control/backup/feature.rs", "it polls a new cluster's feature version, within a bound"),
-    ("bin/client/src/control/backup/storage/lock.rs", "it polls another process's lease, within a bound"),
+    ("backup/src/feature.rs", "it polls a new cluster's feature version, within a bound"),
+    ("backup/src/storage/lock.rs", "it polls another process's lease, within a bound"),
     ("bin/client/src/control/by_hand.rs", "a command that polls nodes until they serve, within a bound"),
     (
         "bin/client/src/control/recover.rs",

@@ -278,7 +278,7 @@ fn check_value(row: &SettingRow, value: u64) -> Result<(), Error> {
 }
 
 /// Prints a warning about what would be deleted or put at risk if the setting changed to `value`.
-pub(super) fn warn(row: &SettingRow, value: u64, state: &v1::MetaSnapshot) {
+fn warn(row: &SettingRow, value: u64, state: &v1::MetaSnapshot) {
     row.warnings(value, state).iter().for_each(|warning| note::say(format_args!("warning: {warning}")));
 }
 

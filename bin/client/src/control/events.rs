@@ -5,12 +5,12 @@ use std::io::{self, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use krita_backup::parse_time_ms;
 use kritaclient::blocking::Client;
 use kritaclient::events::{EVENTS_MAX, EventFilter, format_duration, format_time, parse_kind};
 use kritaclient::{Error, Events, v1};
 use serde_json::{Value, json};
 
-use super::backup::parse_time_ms;
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::hangup::until_hangup;

@@ -1,74 +1,24 @@
-//! `kritactl backup`: saves a consistent snapshot of the cluster to a directory or a bucket, and restores it.
-//!
-//! | module | purpose |
-//! |---|---|
-//! | [`storage`] | directories and buckets, locks and encryption |
-//! | [`part`] | a file with some keys of a slice |
-//! | [`merged`] | reads several of them as one |
-//! | [`manifest`] | lists the contents of a backup |
-//! | [`draft`] | a backup while it is being made, and how it becomes complete |
-//! | [`listing`] | finds the backups in a location |
-//! | [`versions`] | relates a snapshot's shards to the slices, by which a backup is organized |
-//! | [`copying`] | copies what has changed in a shard |
-//! | [`change_log`], [`live`] | complete a copy that takes longer than one snapshot lasts |
-//! | [`metadata`] | roles, tokens, settings, feeds, quotas and index definitions |
-//! | [`feature`] | checks that the cluster can take snapshots |
-//! | [`archive`] | continuous backup, and pruning |
-//! | [`create`], [`restore`], [`inspect`] | the commands |
+//! `kritactl backup`: parses the arguments, calls [`krita_backup`], and prints its reports.
 
-mod archive;
-mod change_log;
-mod copying;
-mod create;
-mod draft;
-mod feature;
-mod inspect;
-mod listing;
-mod live;
-mod manifest;
-mod merged;
-mod metadata;
-mod part;
+mod report;
 mod restore;
-mod storage;
-mod versions;
 
-use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, Subcommand};
+use krita_backup::{CreateOptions, Folder, Keys, Location, PruneOptions, Schedule, StorageError};
+use krita_toolkit::unix_time;
+use kritaclient::blocking::Client;
 
 use crate::connection::Target;
 use crate::failure::Failure;
-use crate::note;
 use crate::output::Printer;
-use archive::archiver::Schedule;
-use manifest::Manifest;
-use part::PartReader;
-pub(super) use restore::time::parse_time_ms;
-use storage::{Folder, Keys, Location};
-
-/// The number of shards that are copied or restored concurrently.
-const SHARDS_AT_ONCE: usize = 8;
+use report::Terminal;
 
 /// The timeout for reading a page or writing a chunk, unless `--timeout` is given.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Whether these bytes parse as the manifest of a backup.
-pub fn reads_manifest(file: &[u8]) -> bool {
-    Manifest::parse(file).is_ok_and(|manifest| manifest.builds_on().len() <= manifest.parts().count())
-}
-
-/// Whether these bytes parse as a part file of a backup.
-pub fn reads_part(file: &[u8]) -> bool {
-    let is_read = |wants_values| -> io::Result<()> {
-        let mut part = PartReader::of(file, wants_values)?;
-        while part.next()?.is_some() {}
-        Ok(())
-    };
-    is_read(false).is_ok() && is_read(true).is_ok()
-}
 
 /// Create, list, verify, restore and prune backups.
 #[derive(Subcommand, Debug)]
@@ -88,6 +38,7 @@ Examples:
   kritactl backup create s3://bucket/krita --recipients-file recipients.txt --catalog-key catalog.key")]
     Create {
         /// Where the backups are kept: a directory, which is created if missing, or s3://BUCKET/PATH.
+        #[arg(value_parser = location_parser())]
         location: Location,
         /// Make a full backup that depends on no earlier one.
         #[arg(long)]
@@ -106,7 +57,7 @@ Examples:
   kritactl backup continuous --disable")]
     Continuous {
         /// Where the backups are kept: a directory, which is created if missing, or s3://BUCKET/PATH.
-        #[arg(required_unless_present = "disable")]
+        #[arg(required_unless_present = "disable", value_parser = location_parser())]
         location: Option<Location>,
         /// The interval between base backups.
         #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = parse_interval)]
@@ -130,6 +81,7 @@ Examples:
   kritactl backup prune s3://bucket/krita --keep 30d")]
     Prune {
         /// Where the backups are kept: a directory or s3://BUCKET/PATH.
+        #[arg(value_parser = location_parser())]
         location: Location,
         /// How far back every backup and time stays restorable, such as 30d.
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
@@ -147,6 +99,7 @@ Examples:
   kritactl backup list s3://bucket/krita")]
     List {
         /// Where the backups are kept: a directory or s3://BUCKET/PATH.
+        #[arg(value_parser = location_parser())]
         location: Location,
     },
     /// Verify the checksums of a backup and of the backups that it depends on, or of a whole location and its archive.
@@ -160,6 +113,7 @@ Examples:
   kritactl backup verify s3://bucket/krita --identity key.txt")]
     Verify {
         /// One backup, or where they are all kept: a directory or s3://BUCKET/PATH.
+        #[arg(value_parser = location_parser())]
         location: Location,
         #[command(flatten)]
         decryption: DecryptionOptions,
@@ -201,7 +155,7 @@ pub struct EncryptionOptions {
 }
 
 impl EncryptionOptions {
-    fn keys(&self) -> Result<Keys, storage::Error> {
+    fn keys(&self) -> Result<Keys, StorageError> {
         Keys::for_writing(&self.recipient, &self.recipients_file, self.catalog_key.as_deref())
     }
 }
@@ -215,7 +169,7 @@ pub struct DecryptionOptions {
 }
 
 impl DecryptionOptions {
-    fn keys(&self) -> Result<Keys, storage::Error> {
+    fn keys(&self) -> Result<Keys, StorageError> {
         Keys::for_reading(&self.identity)
     }
 }
@@ -226,25 +180,37 @@ pub(super) fn run(
     target: impl Fn() -> Result<Target, Failure>,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
+    let open = |location, keys| Folder::open(location, keys, Terminal);
     match command {
         Backup::Create { location, full, encryption } => {
-            let target = target()?;
-            create::create(&open(location, encryption.keys()?)?, *full, &target, print)
+            let (target, folder) = (target()?, open(location, encryption.keys()?)?);
+            let options = CreateOptions { is_full: *full };
+            Ok(report::created(&krita_backup::create(&folder, options, &client(&target)?)?, print)?)
         }
-        Backup::Continuous { location: None, .. } => archive::archiver::disable(&target()?, print),
+        Backup::Continuous { location: None, .. } => {
+            let changed = krita_backup::disable_archiving(target()?.client()?)?;
+            let state = if changed { "is now" } else { "was already" };
+            Ok(print.result(
+                |out| writeln!(out, "continuous backup {state} disabled"),
+                || serde_json::json!({ "continuous_backup": false, "changed": changed }),
+            )?)
+        }
         Backup::Continuous { location: Some(location), base_every, max_outage, encryption, disable: _ } => {
-            let (schedule, target) =
-                (Schedule { base_interval: *base_every, outage_max: *max_outage }, target()?);
-            archive::archiver::run(&open(location, encryption.keys()?)?, schedule, &target)
+            let (target, folder) = (target()?, open(location, encryption.keys()?)?);
+            let schedule = Schedule { base_interval: *base_every, outage_max: *max_outage };
+            Ok(krita_backup::archive_continuously(&folder, schedule, client(&target)?)?)
         }
         Backup::Prune { location, keep, dry_run } => {
-            archive::prune::run(&open(location, Keys::default())?, *keep, *dry_run, print)
+            let since_ms = unix_time().saturating_sub(*keep).as_millis() as u64;
+            let options = PruneOptions { since_ms, dry_run: *dry_run };
+            let pruned = krita_backup::prune(&open(location, Keys::default())?, options)?;
+            Ok(report::pruned(&pruned, options, print)?)
         }
-        Backup::List { location } => inspect::list(&open(location, Keys::default())?, print),
+        Backup::List { location } => report::list(&open(location, Keys::default())?, print),
         Backup::Verify { location, decryption } => {
-            inspect::verify(&open(location, decryption.keys()?)?, print)
+            report::verify(&open(location, decryption.keys()?)?, print)
         }
-        Backup::Restore(arguments) => restore::restore(arguments, &target()?, print),
+        Backup::Restore(arguments) => restore::run(arguments, &target()?, print),
     }
 }
 
@@ -254,24 +220,10 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
     interval.ok_or_else(|| "it must be a duration of at least a second, such as 30m, 6h or 1d".to_owned())
 }
 
-fn open(location: &Location, keys: Keys) -> Result<Folder, storage::Error> {
-    if let Some(path) = location.mistaken_directory() {
-        let path = path.display();
-        note::say(format_args!(
-            "note: an earlier release took this URL for the local directory {path}; pass that path to use its backups"
-        ));
-    }
-    Folder::open(location, keys)
+fn location_parser() -> impl TypedValueParser<Value = Location> {
+    OsStringValueParser::new().try_map(Location::parse)
 }
 
-/// Extends a failure with what the command has done, and how to continue. The exit code stays the same.
-fn with_outcome(failure: Failure, done: &str) -> Failure {
-    match (failure.message(), failure) {
-        (_, Failure::Krita(error)) => Failure::Interrupted { error, done: done.to_owned() },
-        (Some(reason), Failure::Exit { code, .. }) => {
-            Failure::Exit { code, message: Some(format!("{reason}; {done}")) }
-        }
-        (Some(reason), _) => Failure::Refused(format!("{reason}; {done}")),
-        (None, other) => other,
-    }
+fn client(target: &Target) -> Result<Client, Failure> {
+    Ok(target.client()?.with_timeout(target.explicit_timeout().unwrap_or(REQUEST_TIMEOUT)))
 }

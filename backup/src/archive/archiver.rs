@@ -1,0 +1,455 @@
+//! `backup continuous`: follows the cluster's changes, stores them every few seconds, and takes the base backups.
+//!
+//! The location is the archiver's only state, so it can be killed at any time. It continues the newest timeline while
+//! the cluster still has the changes after that timeline's end. Otherwise it reports a gap, and starts a new timeline.
+
+use std::time::Duration;
+
+use kritaclient::blocking::Client;
+use kritaclient::{Error, v1};
+
+use super::recorder::Recorder;
+use super::recovery::is_far_ahead;
+use super::source::{Cluster, Source};
+use super::timeline::{Base, DESCRIPTION, Description, Timeline};
+use super::{Archive, FOLDER, Point, VERSIONS_PER_MS};
+use crate::BackupError;
+use crate::change_log::Change;
+use crate::listing::{backups_in, require_location};
+use crate::manifest::Manifest;
+use crate::metadata::Metadata;
+use crate::storage::{self, ErrorKind, Folder, Lock};
+
+/// How often the timeline is extended while keys change, and while none does.
+const BUSY_INTERVAL_MS: u64 = 2_000;
+const IDLE_INTERVAL_MS: u64 = 3_500;
+
+/// The pause after a page that has fewer than `FULL_PAGE_BYTES`. Larger pages cost the cluster less for each change.
+const PAGE_PAUSE: Duration = Duration::from_millis(100);
+const FULL_PAGE_BYTES: usize = 256 << 10;
+
+/// A chunk is stored early once its changes take this much memory.
+const CHUNK_BYTES: usize = 8 << 20;
+
+/// A chunk has whole versions. One version only exceeds this size if it touches many large values.
+const VERSION_BYTES_MAX: usize = 512 << 20;
+
+/// While continuous backup is on, a write's version is less than this far ahead of its time.
+const AHEAD_MS_MAX: u64 = 1_000;
+
+/// How often the archiver checks that its timeline still exists.
+const FIND_INTERVAL_MS: u64 = 10_000;
+
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const BASE_RETRY_MS: u64 = 30_000;
+
+/// A problem that persists is reported this often.
+const WARNING_INTERVAL_MS: u64 = 60_000;
+
+/// The options of [`archive_continuously`].
+#[derive(Clone, Copy, Debug)]
+pub struct Schedule {
+    /// The time between base backups.
+    pub base_interval: Duration,
+    /// How long the nodes retain changes while no archiver runs.
+    pub outage_max: Duration,
+}
+
+/// Archives until an error occurs that a retry cannot fix.
+pub fn archive_continuously(
+    location: &Folder,
+    schedule: Schedule,
+    client: Client,
+) -> Result<(), BackupError> {
+    let lock = lock(location)?;
+    let cluster = Cluster::enable(client, schedule.outage_max)?;
+    let mut archiver = Archiver::new(location.clone(), lock, cluster, schedule.base_interval);
+    location.observer().note(&format!("archiving to {location}"));
+    loop {
+        archiver.step()?;
+    }
+}
+
+/// Makes the cluster stop retaining changes for an archiver, and stop reporting a recovery point.
+/// Returns false if it was already disabled.
+pub fn disable_archiving(client: &Client) -> Result<bool, BackupError> {
+    Ok(client.change_cluster(v1::cluster_change::Change::SetArchive(0))?.changed)
+}
+
+/// Checks that the location can take an archive, and excludes other archivers.
+pub(super) fn lock(location: &Folder) -> Result<Lock, BackupError> {
+    require_location(location)?;
+    location.create()?;
+    // A job that has lost its flags must not publish the data.
+    if !location.keys().encrypts() && is_encrypted(location)? {
+        let advice = "pass --recipient or --recipients-file, or use another location";
+        return Err(BackupError::Refused(format!("the backups in {location} are encrypted; {advice}")));
+    }
+    let folder = location.child(FOLDER);
+    folder.create()?;
+    Ok(folder.lock(".lock", "continuous backup")?)
+}
+
+/// Whether the last timeline or the last backup of a location is encrypted.
+fn is_encrypted(location: &Folder) -> Result<bool, storage::Error> {
+    let last = backups_in(location)?.complete.pop();
+    let last = last.map(|backup| storage::Error::unless_unusable(Manifest::read(&backup))).transpose()?;
+    Ok(last.flatten().is_some_and(|manifest| manifest.is_encrypted())
+        || Archive::open(location)?.timelines.last().is_some_and(Timeline::is_encrypted))
+}
+
+pub(super) struct Archiver<S> {
+    location: Folder,
+    lock: Lock,
+    source: S,
+    base_interval_ms: u64,
+    /// `None` before the first step, and after a gap.
+    run: Option<Run>,
+    /// Why the last timeline has ended, until the next one has started.
+    gap: Option<String>,
+    /// Whether a backup is running. It may belong to a timeline that has ended.
+    is_backing_up: bool,
+    /// When the current problem was last reported.
+    warned_ms: Option<u64>,
+}
+
+/// The archiver's progress on one timeline.
+struct Run {
+    recorder: Recorder,
+    is_following: bool,
+    is_paused: bool,
+    /// The point to which the timeline is extended next, once the stream has reached it.
+    goal: Option<Point>,
+    /// When a goal was last chosen.
+    chosen_ms: u64,
+    /// When the timeline was last found in the location.
+    found_ms: u64,
+    base: NextBase,
+    /// The stored metadata, and the state from which a change to it can be detected.
+    metadata: Option<(Metadata, v1::MetaSnapshot)>,
+    metadata_index: u64,
+}
+
+enum NextBase {
+    Due {
+        at_ms: u64,
+    },
+    /// The backup has every change up to version `after`.
+    Running {
+        after: u64,
+    },
+    /// The backup has ended. It is usable from the first goal that is chosen from now on.
+    Ended {
+        backup: String,
+        after: u64,
+    },
+    /// The base is recorded once the timeline has reached it, which proves that there was no gap during the backup.
+    Waiting(Base),
+}
+
+/// Why a step did not complete.
+enum Problem {
+    /// The changes after the timeline's end are lost.
+    Gap(String),
+    Transient(String),
+    Fatal(BackupError),
+}
+
+impl<S: Source> Archiver<S> {
+    pub(super) fn new(location: Folder, lock: Lock, source: S, base_interval: Duration) -> Self {
+        let base_interval_ms = u64::try_from(base_interval.as_millis()).unwrap_or(u64::MAX);
+        Self {
+            location,
+            lock,
+            source,
+            base_interval_ms,
+            run: None,
+            gap: None,
+            is_backing_up: false,
+            warned_ms: None,
+        }
+    }
+
+    /// Reads one page of changes, and does what is due.
+    pub(super) fn step(&mut self) -> Result<(), BackupError> {
+        let run = self.run.take().map_or_else(|| self.start(), Ok);
+        match run.and_then(|mut run| (self.advance(&mut run), self.run = Some(run)).0) {
+            Ok(()) => {}
+            Err(Problem::Fatal(failure)) => return Err(failure),
+            Err(Problem::Transient(reason)) => {
+                self.warn(&reason);
+                self.source.sleep(RETRY_PAUSE);
+            }
+            Err(Problem::Gap(reason)) => {
+                let end = self.run.take().map(|run| format!(" after {}", run.recorder.end()));
+                self.location.observer().warn(&format!(
+                    "the archive has a gap{}: {reason}; starting a new timeline with a new base backup",
+                    end.unwrap_or_default()
+                ));
+                self.gap = Some(reason);
+                self.source.sleep(RETRY_PAUSE);
+            }
+        }
+        Ok(())
+    }
+
+    /// Continues the newest timeline if possible, and otherwise starts one.
+    fn start(&mut self) -> Result<Run, Problem> {
+        let (state, mut archive) = (self.source.state()?, Archive::open(&self.location)?);
+        let (cluster_id, recipients) = (hex::encode(&state.cluster_id), self.location.keys().fingerprints());
+        let last = archive.timelines.pop();
+        let is_newest = |name: &String| last.as_ref().is_none_or(|last| *name > last.folder.name());
+        if let Some((_, error)) =
+            archive.unreadable.last().filter(|(name, _)| self.gap.is_none() && is_newest(name))
+        {
+            return Err(Problem::Gap(format!("the last timeline is unreadable ({error})")));
+        }
+        let is_continued = |last: &Timeline| {
+            last.description.cluster_id == cluster_id && last.description.recipients == recipients
+        };
+        let (timeline, is_following) = match last.filter(|last| self.gap.is_none() && is_continued(last)) {
+            Some(last) => (last, false),
+            None => {
+                self.source.follow(None)?;
+                let start =
+                    Point { version: self.source.next_page()?.resolved, time_ms: self.source.now_ms() };
+                let description = Description::new(state.cluster_name, cluster_id, start, self.gap.clone());
+                (Timeline::create(&self.location, description)?, true)
+            }
+        };
+        self.gap = None;
+        let last_base_ms = timeline.bases.last().map(|base| base.usable_from.time_ms);
+        Ok(Run {
+            base: NextBase::Due {
+                at_ms: last_base_ms.map_or(0, |at| at.saturating_add(self.base_interval_ms)),
+            },
+            metadata_index: timeline.head.metadata_index,
+            recorder: Recorder::new(timeline),
+            is_following,
+            is_paused: false,
+            goal: None,
+            chosen_ms: 0,
+            found_ms: 0,
+            metadata: None,
+        })
+    }
+
+    fn advance(&mut self, run: &mut Run) -> Result<(), Problem> {
+        self.lock.check()?;
+        if self.source.now_ms().abs_diff(run.found_ms) >= FIND_INTERVAL_MS {
+            if !run.recorder.timeline().folder.has(DESCRIPTION)? {
+                return Err(Problem::Gap("its files have been deleted".to_owned()));
+            }
+            run.found_ms = self.source.now_ms();
+        }
+        if !run.is_following {
+            // A cluster that was rolled back would accept the version, and skip the changes that it has lost.
+            run.observe(&self.source.state()?)?;
+            run.recorder.rewind();
+            self.source.follow(Some(run.recorder.end().version))?;
+            run.is_following = true;
+        }
+        self.tend_base(run);
+        // Storing comes before reading, so that changes do not pile up in memory while the location fails.
+        self.store(run)?;
+        let (now_ms, is_idle) = (self.source.now_ms(), run.recorder.pending_bytes() == 0);
+        let is_idle = is_idle && !matches!(run.base, NextBase::Ended { .. });
+        let is_due =
+            now_ms.abs_diff(run.chosen_ms) >= if is_idle { IDLE_INTERVAL_MS } else { BUSY_INTERVAL_MS };
+        if is_due && run.goal.is_none() && !run.is_paused {
+            run.chosen_ms = now_ms;
+            // A failed attempt may have taken the whole interval. The stream must be read before the next one.
+            self.choose_goal(run).inspect_err(|_| run.chosen_ms = self.source.now_ms())?;
+            self.store(run)?;
+        }
+        self.read(run)
+    }
+
+    fn read(&mut self, run: &mut Run) -> Result<(), Problem> {
+        let page = match self.source.next_page() {
+            Ok(page) => page,
+            Err(error) => {
+                // Store what has been received. After a forced recovery, the cluster itself may have lost it.
+                (run.is_following, run.is_paused) = (false, true);
+                return self.store(run).and(Err(error.into()));
+            }
+        };
+        let records = page.changes.into_iter().map(|change| match change {
+            Change::Complete(record) => Ok(record),
+            Change::ValueOmitted { version, .. } => {
+                Err(Problem::Gap(format!("the cluster has no copy of a large value of version {version}")))
+            }
+        });
+        let before = run.recorder.pending_bytes();
+        run.recorder.add(records.collect::<Result<_, _>>()?, page.resolved);
+        run.is_paused = page.pause.is_some();
+        if run.recorder.pending_bytes() > VERSION_BYTES_MAX {
+            return Err(Problem::Gap("one transaction has touched more than 512 MiB of values".to_owned()));
+        }
+        if let Some(reason) = page.pause {
+            self.warn(&reason);
+        } else if run.goal.is_none() && run.recorder.pending_bytes() - before < FULL_PAGE_BYTES {
+            self.source.sleep(PAGE_PAUSE);
+        }
+        Ok(())
+    }
+
+    /// Chooses the present as the next goal, and stores the metadata if it has changed.
+    fn choose_goal(&mut self, run: &mut Run) -> Result<(), Problem> {
+        let goal = self.source.current_point()?;
+        match self.store_metadata(run, goal.time_ms) {
+            // Changes to keys are archived even while shard 0 is unavailable.
+            Err(Problem::Transient(reason)) if run.metadata.is_some() => self.warn(&reason),
+            stored => stored?,
+        }
+        if let NextBase::Ended { backup, after } = &run.base {
+            run.base = NextBase::Waiting(Base { backup: backup.clone(), after: *after, usable_from: goal });
+        }
+        run.goal = Some(goal);
+        Ok(())
+    }
+
+    fn store_metadata(&mut self, run: &mut Run, time_ms: u64) -> Result<(), Problem> {
+        let state = self.source.state()?;
+        run.observe(&state)?;
+        let v1::MetaSnapshot { roles, tokens, settings, feeds, indexes, mut quotas, .. } = state;
+        quotas.iter_mut().for_each(|quota| quota.used_bytes = 0);
+        let state =
+            v1::MetaSnapshot { roles, tokens, settings, feeds, indexes, quotas, ..Default::default() };
+        if run.metadata.as_ref().is_none_or(|(_, known)| *known != state) {
+            let metadata = self.source.metadata()?;
+            if run.metadata.as_ref().is_none_or(|(stored, _)| *stored != metadata) {
+                run.recorder.timeline().add_metadata(time_ms, &metadata)?;
+            }
+            run.metadata = Some((metadata, state));
+        }
+        Ok(())
+    }
+
+    /// Extends the timeline to the goal if the stream has reached it, or else as far as possible if that is urgent.
+    fn store(&mut self, run: &mut Run) -> Result<(), Problem> {
+        let (recorder, now_ms) = (&mut run.recorder, self.source.now_ms());
+        let (resolved, is_urgent) =
+            (recorder.resolved(), run.is_paused || recorder.pending_bytes() >= CHUNK_BYTES);
+        let reached = run.goal.filter(|goal| goal.version <= resolved);
+        let point = match reached {
+            Some(goal) => goal,
+            None if is_urgent && resolved > recorder.end().version => {
+                let latest = run.goal.unwrap_or(Point { version: resolved, time_ms: now_ms });
+                let time_ms = (resolved / VERSIONS_PER_MS).saturating_sub(AHEAD_MS_MAX).min(latest.time_ms);
+                // A time of 0 keeps that of the previous chunk.
+                Point { version: resolved, time_ms: if is_far_ahead(latest) { 0 } else { time_ms } }
+            }
+            None => return Ok(()),
+        };
+        recorder.store_through(point, run.metadata_index)?;
+        if reached.is_none() {
+            return Ok(());
+        }
+        if let NextBase::Waiting(base) = &run.base {
+            recorder.timeline_mut().add_base(base.clone())?;
+            let Base { backup, usable_from, .. } = base;
+            match recorder.timeline().bases.len() {
+                1 => self.location.observer().note(&format!("the recovery window starts at {usable_from}")),
+                _ => self.location.observer().note(&format!("took the base backup {backup}")),
+            }
+            run.base = NextBase::Due { at_ms: usable_from.time_ms.saturating_add(self.base_interval_ms) };
+        }
+        run.goal = None;
+        self.report(recorder.timeline())
+    }
+
+    fn report(&mut self, timeline: &Timeline) -> Result<(), Problem> {
+        let Description { start, gap, .. } = &timeline.description;
+        let progress = v1::MetaArchiveProgress {
+            recovery_point_ms: timeline.window().map_or(0, |window| window.to.time_ms),
+            last_gap_ms: gap.as_ref().map_or(0, |_| start.time_ms),
+        };
+        match self.source.report(progress).map_err(Problem::from) {
+            Err(Problem::Transient(reason)) => {
+                self.warn(&format!("cannot report the recovery point: {reason}"))
+            }
+            Ok(()) if self.warned_ms.take().is_some() => {
+                self.location
+                    .observer()
+                    .note(&format!("the archive is complete up to {}", timeline.head.end));
+            }
+            reported => reported?,
+        }
+        Ok(())
+    }
+
+    /// Starts a base backup if one is due, and collects one that has ended.
+    fn tend_base(&mut self, run: &mut Run) {
+        let (now_ms, observer) = (self.source.now_ms(), self.location.observer());
+        if let Some(ended) = self.source.ended_backup() {
+            self.is_backing_up = false;
+            if let NextBase::Running { after } = run.base {
+                run.base = ended.map(|backup| NextBase::Ended { backup, after }).unwrap_or_else(|reason| {
+                    observer.warn(&format!("the base backup has failed, and will be retried: {reason}"));
+                    NextBase::Due { at_ms: now_ms + BASE_RETRY_MS.min(self.base_interval_ms) }
+                });
+            }
+        }
+        if matches!(run.base, NextBase::Due { at_ms } if now_ms >= at_ms) && !self.is_backing_up {
+            self.source.start_backup(&self.location);
+            (self.is_backing_up, run.base) = (true, NextBase::Running { after: run.recorder.resolved() });
+        }
+    }
+
+    fn warn(&mut self, reason: &str) {
+        let now_ms = self.source.now_ms();
+        if self.warned_ms.is_none_or(|warned_ms| now_ms >= warned_ms + WARNING_INTERVAL_MS) {
+            self.location.observer().warn(&format!("archiving is delayed, and will be retried: {reason}"));
+            self.warned_ms = Some(now_ms);
+        }
+    }
+}
+
+impl Run {
+    /// Checks that the cluster has not returned to an earlier state.
+    fn observe(&mut self, state: &v1::MetaSnapshot) -> Result<(), Problem> {
+        if hex::encode(&state.cluster_id) != self.recorder.timeline().description.cluster_id {
+            return Err(Problem::Gap("the cluster has been replaced by another".to_owned()));
+        }
+        if state.applied_index < self.metadata_index {
+            return Err(Problem::Gap("the cluster has been rolled back".to_owned()));
+        }
+        if state.archive.is_none() {
+            let reason = "continuous backup has been disabled; run the command again to enable it";
+            return Err(Problem::Fatal(BackupError::Refused(reason.to_owned())));
+        }
+        self.metadata_index = state.applied_index;
+        Ok(())
+    }
+}
+
+impl From<Error> for Problem {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::HistoryGone(_) => Self::Gap(format!(
+                "the cluster no longer has the changes, as after a restore, a forced recovery, a long outage or a \
+                 lack of disk space ({error})"
+            )),
+            Error::Denied(_) | Error::InvalidRequest(_) => Self::Fatal(error.into()),
+            _ => Self::Transient(error.to_string()),
+        }
+    }
+}
+
+impl From<storage::Error> for Problem {
+    fn from(error: storage::Error) -> Self {
+        use ErrorKind::{Corrupt, Denied, Disk, Invalid, Key, Locked, NotFound, Unavailable};
+        match error.kind() {
+            // `backup prune` may have removed an empty folder.
+            Disk | Unavailable | NotFound => Self::Transient(error.to_string()),
+            Corrupt | Denied | Invalid | Key | Locked => Self::Fatal(error.into()),
+        }
+    }
+}
+
+impl From<BackupError> for Problem {
+    fn from(failure: BackupError) -> Self {
+        if let BackupError::Cluster(error) = failure { error.into() } else { Self::Fatal(failure) }
+    }
+}

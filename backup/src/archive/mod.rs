@@ -1,0 +1,159 @@
+//! Continuous backup: an archive of every change, which turns the backups of a location into windows of time that can
+//! be restored. `docs/internals/continuous_backup.md` describes the design and the format.
+//!
+//! A **timeline** is an unbroken history of one cluster. It has **chunks** of changes, and **bases**: ordinary backups
+//! that were taken while it ran. Its **window** reaches from its first base to its last archived change.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`chunk`] | the files of changes |
+//! | [`timeline`] | the other files of a timeline |
+//! | [`recovery`] | reads the state at one point |
+//! | [`recorder`] | appends to a timeline |
+//! | [`source`] | the cluster, as the archiver sees it |
+//! | [`archiver`] | `backup continuous` |
+//! | [`inspect`], [`prune`] | the archive's part of `backup list` and `backup verify`, and `backup prune` |
+
+pub(super) mod archiver;
+mod chunk;
+pub(super) mod inspect;
+pub(super) mod prune;
+mod recorder;
+mod recovery;
+mod source;
+#[cfg(test)]
+pub(super) mod tests;
+mod timeline;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+
+use crate::storage::{Error, Folder};
+pub(super) use recovery::Recovery;
+use timeline::Timeline;
+
+/// The subfolder of a location that has the timelines.
+pub(super) const FOLDER: &str = "continuous";
+
+/// A version is a time in microseconds, unless its shard's clock is ahead.
+const VERSIONS_PER_MS: u64 = 1_000;
+
+/// The last time that RFC 3339 can express.
+const TIME_MS_MAX: u64 = 253_402_300_799_999;
+
+/// A state of the cluster: all changes up to a version, at a time.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct Point {
+    /// The last version that the state contains.
+    pub version: u64,
+    /// The cluster's time, in milliseconds since 1970.
+    pub time_ms: u64,
+}
+
+/// The points of one timeline that can be restored, including both ends.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Window {
+    /// The timeline's name.
+    pub timeline: String,
+    /// The cluster that it follows.
+    pub cluster_name: String,
+    /// The earliest point.
+    pub from: Point,
+    /// The latest point.
+    pub to: Point,
+    /// Whether a restore needs a private key.
+    pub is_encrypted: bool,
+}
+
+/// The restorable points that are nearest to a point outside every window.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Outside {
+    pub(super) before: Option<Point>,
+    pub(super) after: Option<Point>,
+}
+
+/// The timelines of a location, as they were when it was opened.
+#[derive(Default)]
+pub(super) struct Archive {
+    /// Oldest first.
+    timelines: Vec<Timeline>,
+    /// The timelines that cannot be used, each with its name.
+    unreadable: Vec<(String, Error)>,
+}
+
+impl Archive {
+    /// Needs no key. A location without continuous backup has an empty archive.
+    pub(super) fn open(location: &Folder) -> Result<Self, Error> {
+        let mut archive = Self::default();
+        let backups: BTreeSet<String> = names_in(location)?.into_iter().collect();
+        if !backups.contains(FOLDER) {
+            return Ok(archive);
+        }
+        for (_, name) in timeline::names(location)? {
+            match Timeline::read(location, &name, &backups) {
+                Ok(timeline) => archive.timelines.extend(timeline),
+                Err(error) if error.is_about_file() => archive.unreadable.push((name, error)),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(archive)
+    }
+
+    /// The windows, oldest first.
+    pub(super) fn windows(&self) -> Vec<Window> {
+        self.timelines.iter().filter_map(Timeline::window).collect()
+    }
+
+    /// The state at a time, in milliseconds since 1970. It has every write that was acknowledged a second earlier.
+    pub(super) fn at_time(&self, time_ms: u64) -> Result<Result<Recovery, Outside>, Error> {
+        let mut windows = self.timelines.iter().rev().filter_map(|it| Some((it, it.window()?)));
+        if let Some((timeline, window)) =
+            windows.find(|(_, it)| (it.from.time_ms..=it.to.time_ms).contains(&time_ms))
+        {
+            return Recovery::at_time(timeline, &window, time_ms).map(Ok);
+        }
+        let ends = || self.windows().into_iter().flat_map(|window| [window.from, window.to]);
+        Ok(Err(Outside {
+            before: ends().filter(|end| end.time_ms < time_ms).max_by_key(|end| end.time_ms),
+            after: ends().filter(|end| end.time_ms > time_ms).min_by_key(|end| end.time_ms),
+        }))
+    }
+
+    /// The state at the end of the newest window. Fails if that timeline or a newer one is corrupt, because the caller
+    /// would otherwise restore older data than the user expects.
+    pub(super) fn latest(&self) -> Result<Option<Recovery>, Error> {
+        let last = self.timelines.iter().rev().find_map(|it| Some((it, it.window()?)));
+        let matters = |name: &String| last.as_ref().is_none_or(|(_, window)| *name >= window.timeline);
+        if let Some((_, error)) = self.problems().find(|(name, _)| matters(name)) {
+            let advice = "pass --at with a time that `kritactl backup list` shows, or the path of a backup";
+            return Err(Error::new(error.kind(), format!("{error}; {advice}")));
+        }
+        Ok(last.map(|(timeline, window)| Recovery::new(timeline, window.to)))
+    }
+
+    /// The corruption that may have shortened or hidden a window, with the name of its timeline.
+    pub(super) fn problems(&self) -> impl Iterator<Item = (String, &Error)> {
+        let shortened = self.timelines.iter().filter_map(|it| Some((it.folder.name(), it.problems.first()?)));
+        self.unreadable.iter().map(|(name, error)| (name.clone(), error)).chain(shortened)
+    }
+}
+
+impl fmt::Display for Point {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        format_time(self.time_ms).fmt(out)
+    }
+}
+
+/// Formats milliseconds since 1970 as in RFC 3339, in UTC.
+pub fn format_time(time_ms: u64) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(time_ms.min(TIME_MS_MAX))).to_string()
+}
+
+/// The names in a folder, which need not exist, in order.
+fn names_in(folder: &Folder) -> Result<Vec<String>, Error> {
+    let entries = Error::unless_missing(folder.list())?.unwrap_or_default();
+    Ok(entries.into_iter().map(|entry| entry.name).collect())
+}

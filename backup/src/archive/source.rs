@@ -1,0 +1,172 @@
+//! The cluster as the archiver sees it: a stream of all changes, the current point, the metadata and base backups.
+
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use krita_proto::feature::Feature;
+use kritaclient::blocking::{Client, Watch};
+use kritaclient::v1::cluster_change::Change as ClusterChange;
+use kritaclient::{Error, ErrorCode, WatchFrom, WatchOptions, v1};
+
+use super::Point;
+use crate::BackupError;
+use crate::change_log::Change;
+use crate::create::create;
+use crate::live;
+use crate::metadata::Metadata;
+use crate::storage::Folder;
+
+/// How long a request for changes waits if there are none.
+const POLL_WAIT: Duration = Duration::from_secs(1);
+const PAGE_CHANGES: u32 = 10_000;
+
+/// The timeout of the requests that would otherwise hold up the stream of changes.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the difference between the cluster's clock and the local one is reused.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The next changes.
+pub(super) struct Page {
+    pub(super) changes: Vec<Change>,
+    /// Every change up to this version has been returned.
+    pub(super) resolved: u64,
+    /// Why no further changes can be returned for now.
+    pub(super) pause: Option<String>,
+}
+
+/// What the archiver needs of a cluster.
+pub(super) trait Source {
+    /// The cluster's time, in milliseconds since 1970.
+    fn now_ms(&self) -> u64;
+
+    fn sleep(&mut self, duration: Duration);
+
+    /// Starts the stream of changes after a version, or else at the present.
+    fn follow(&mut self, after: Option<u64>) -> Result<(), Error>;
+
+    /// Returns the next page of the stream. Waits briefly if there are no changes.
+    fn next_page(&mut self) -> Result<Page, Error>;
+
+    /// Returns a point that has every write acknowledged before its time, and makes the stream reach it.
+    fn current_point(&mut self) -> Result<Point, Error>;
+
+    /// The cluster's state, without its shards and the digests of its tokens.
+    fn state(&mut self) -> Result<v1::MetaSnapshot, Error>;
+
+    fn metadata(&mut self) -> Result<Metadata, BackupError>;
+
+    fn report(&mut self, progress: v1::MetaArchiveProgress) -> Result<(), Error>;
+
+    /// Starts a backup in the background. At most one runs at a time.
+    fn start_backup(&mut self, location: &Folder);
+
+    /// Returns the name of the backup, once it has ended.
+    fn ended_backup(&mut self) -> Option<Result<String, BackupError>>;
+}
+
+pub(super) struct Cluster {
+    /// Has the timeout of a backup.
+    patient: Client,
+    client: Client,
+    watch: Option<Watch>,
+    /// The cluster's time at an instant.
+    clock: (u64, Instant),
+    backup: Option<JoinHandle<Result<String, BackupError>>>,
+}
+
+impl Cluster {
+    /// Makes the cluster retain all changes, with their values, until they are archived or `outage_max` has passed.
+    pub(super) fn enable(client: Client, outage_max: Duration) -> Result<Self, BackupError> {
+        let (before, needed) = (client.read_cluster(true)?, Feature::ContinuousBackup.version());
+        let retain_ms = u64::try_from(outage_max.as_millis()).unwrap_or(u64::MAX).max(1);
+        match client.change_cluster(ClusterChange::SetArchive(retain_ms)) {
+            Err(Error::InvalidRequest(_)) if before.feature < needed => {
+                return Err(BackupError::Refused(format!(
+                    "cannot start continuous backup: it requires feature version {needed}, and the cluster is at {}; \
+                     upgrade every node and remove feature_version_max",
+                    before.feature
+                )));
+            }
+            changed => drop(changed?),
+        }
+        if before.archive.is_none() {
+            // Give the leaders time to start copying large values.
+            thread::sleep(Duration::from_millis(500));
+        }
+        let clock = (client.cluster_status()?.log_time_ms, Instant::now());
+        Ok(Self { client: client.with_timeout(TIMEOUT), patient: client, watch: None, clock, backup: None })
+    }
+
+    fn watch(&mut self) -> &mut Watch {
+        self.watch.as_mut().expect("the archiver follows the cluster first")
+    }
+}
+
+impl Source for Cluster {
+    fn now_ms(&self) -> u64 {
+        self.clock.0 + self.clock.1.elapsed().as_millis() as u64
+    }
+
+    fn sleep(&mut self, duration: Duration) {
+        thread::sleep(duration);
+    }
+
+    fn follow(&mut self, after: Option<u64>) -> Result<(), Error> {
+        let mut options = WatchOptions::prefix(Bytes::new());
+        options.from = after.map_or(WatchFrom::Now, WatchFrom::AfterVersion);
+        (options.progress_interval, options.page_changes) = (POLL_WAIT, PAGE_CHANGES);
+        options.timeout = Some(4 * TIMEOUT);
+        self.watch = Some(self.client.watch(options).map_err(|error| match error {
+            // The version is the only argument that can be wrong: the cluster has not reached it.
+            Error::InvalidRequest(_) if after.is_some() => {
+                Error::new(ErrorCode::HistoryGone, error.to_string())
+            }
+            error => error,
+        })?);
+        Ok(())
+    }
+
+    fn next_page(&mut self) -> Result<Page, Error> {
+        let page = self.watch().next_page()?;
+        let (changes, pause) = (page.changes.iter().map(live::change), page.pause.map(|it| it.to_string()));
+        Ok(Page { changes: changes.collect(), resolved: page.resolved_version, pause })
+    }
+
+    fn current_point(&mut self) -> Result<Point, Error> {
+        if self.clock.1.elapsed() > CLOCK_INTERVAL
+            && let Ok(status) = self.client.cluster_status()
+        {
+            self.clock = (status.log_time_ms, Instant::now());
+        }
+        let time_ms = self.now_ms();
+        Ok(Point { version: self.watch().current_version(TIMEOUT)?, time_ms })
+    }
+
+    fn state(&mut self) -> Result<v1::MetaSnapshot, Error> {
+        self.client.read_cluster(true)
+    }
+
+    fn metadata(&mut self) -> Result<Metadata, BackupError> {
+        Metadata::read(&self.client)?.map_err(|inaccessible| {
+            BackupError::Denied(format!(
+                "cannot archive roles, tokens and settings: {}",
+                inaccessible.reason()
+            ))
+        })
+    }
+
+    fn report(&mut self, progress: v1::MetaArchiveProgress) -> Result<(), Error> {
+        self.client.change_cluster(ClusterChange::ReportArchive(progress)).map(drop)
+    }
+
+    fn start_backup(&mut self, location: &Folder) {
+        let (location, client) = (location.clone(), self.patient.clone());
+        self.backup = Some(thread::spawn(move || Ok(create(&location, Default::default(), &client)?.name)));
+    }
+
+    fn ended_backup(&mut self) -> Option<Result<String, BackupError>> {
+        Some(self.backup.take_if(|backup| backup.is_finished())?.join().expect("a backup does not panic"))
+    }
+}

@@ -1,0 +1,211 @@
+//! A timeline's folder: its description, its head, its bases and its copies of the metadata.
+//!
+//! Every file states a fact that stays true, whichever process writes it and however late. Only the head is ever
+//! replaced, and an outdated head merely shortens the window.
+
+use std::collections::BTreeSet;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::{FOLDER, Point, Window, chunk, names_in};
+use crate::manifest::corrupt;
+use crate::metadata::Metadata;
+use crate::storage::{Error, Folder, StoredFile, sha256_of, unique_id};
+
+/// The format version that this release writes.
+const FORMAT: u32 = 1;
+
+pub(super) const DESCRIPTION: &str = "timeline.json";
+const HEAD: &str = "head.json";
+const BASE: &str = "base-";
+const METADATA: &str = "metadata-";
+
+/// The contents of `timeline.json`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Description {
+    krita_timeline: u32,
+    pub(super) cluster_name: String,
+    pub(super) cluster_id: String,
+    /// The first chunk starts after this version.
+    pub(super) start: Point,
+    /// The fingerprints of the recipients; empty if the timeline is not encrypted.
+    pub(super) recipients: BTreeSet<String>,
+    /// Why the previous timeline could not be continued, if it lost changes. It names no key.
+    pub(super) gap: Option<String>,
+}
+
+/// The contents of `head.json`: no key changed after version `after` until `end`. It stands for an empty chunk, so that
+/// an idle cluster adds no files.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Head {
+    pub(super) after: u64,
+    pub(super) end: Point,
+    /// An index that shard 0 has applied. A cluster that is behind it has been rolled back.
+    pub(super) metadata_index: u64,
+}
+
+/// A backup that contains every change up to version `after`, and none beyond `usable_from`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Base {
+    /// The backup's name in the location.
+    pub(super) backup: String,
+    pub(super) after: u64,
+    pub(super) usable_from: Point,
+}
+
+#[derive(Clone)]
+pub(super) struct Timeline {
+    pub(super) folder: Folder,
+    pub(super) description: Description,
+    /// The end of the timeline. `after` is the end of the last chunk.
+    pub(super) head: Head,
+    /// The bases whose backups exist, oldest first.
+    pub(super) bases: Vec<Base>,
+    /// The copies of the metadata, oldest first, each with the time from which it applies.
+    pub(super) metadata: Vec<(u64, StoredFile)>,
+    /// The damage that only shortens the window.
+    pub(super) problems: Vec<Error>,
+}
+
+impl Description {
+    pub(super) fn new(cluster_name: String, cluster_id: String, start: Point, gap: Option<String>) -> Self {
+        Self { krita_timeline: FORMAT, cluster_name, cluster_id, start, recipients: BTreeSet::new(), gap }
+    }
+}
+
+impl Base {
+    pub(super) fn file(&self) -> String {
+        format!("{BASE}{:016}-{}.json", self.usable_from.version, self.usable_from.time_ms)
+    }
+}
+
+impl Timeline {
+    /// Starts a timeline after all others of the location, encrypted to the location's recipients.
+    pub(super) fn create(location: &Folder, description: Description) -> Result<Self, Error> {
+        let number = names(location)?.last().map_or(1, |(number, _)| number.saturating_add(1));
+        let folder = location.child(FOLDER).child(&format!("{number:06}-{}", unique_id()));
+        let description = Description { recipients: location.keys().fingerprints(), ..description };
+        folder.create()?;
+        write_checked(&folder, DESCRIPTION, &description)?;
+        Ok(Self::empty(folder, description))
+    }
+
+    /// Reads a timeline. `backups` are the names in the location. Returns `None` if the folder has nothing to restore
+    /// from and no description, as after an interrupted creation or removal.
+    pub(super) fn read(
+        location: &Folder,
+        name: &str,
+        backups: &BTreeSet<String>,
+    ) -> Result<Option<Self>, Error> {
+        let folder = location.child(FOLDER).child(name);
+        // The bases are listed before the end is read, so that every base is inside the window.
+        let entries = Error::unless_missing(folder.list())?.unwrap_or_default();
+        let is_base = |name: &str| name.starts_with(BASE) && name.ends_with(".json");
+        if !entries.iter().any(|entry| entry.name == DESCRIPTION || is_base(&entry.name)) {
+            return Ok(None);
+        }
+        let description: Description = read_checked(&folder, DESCRIPTION)?;
+        if description.krita_timeline > FORMAT {
+            return Err(corrupt(&folder, "the timeline has a newer format; use a newer release"));
+        }
+        let mut timeline = Self::empty(folder, description);
+        for entry in entries {
+            if is_base(&entry.name) {
+                let base = timeline.read_optional::<Base>(&entry.name)?;
+                timeline.bases.extend(base.filter(|base| backups.contains(&base.backup)));
+            } else if let Some((label, stored)) = chunk::parse_named(entry)
+                && let Some(time_ms) = label.strip_prefix(METADATA).and_then(|time| time.parse().ok())
+            {
+                timeline.metadata.push((time_ms, stored));
+            }
+        }
+        timeline.head = timeline.read_optional(HEAD)?.unwrap_or(timeline.head);
+        if let Some(last) = chunk::last_before(&timeline.folder, u64::MAX)?
+            && last.end.version > timeline.head.end.version
+        {
+            (timeline.head.after, timeline.head.end) = (last.end.version, last.end);
+        }
+        Ok(Some(timeline))
+    }
+
+    /// `None` until the timeline has a base.
+    pub(super) fn window(&self) -> Option<Window> {
+        let (from, to) = (self.bases.first()?.usable_from, self.head.end);
+        (from.version <= to.version).then(|| Window {
+            timeline: self.folder.name(),
+            cluster_name: self.description.cluster_name.clone(),
+            from,
+            to: Point { time_ms: to.time_ms.max(from.time_ms), ..to },
+            is_encrypted: self.is_encrypted(),
+        })
+    }
+
+    pub(super) fn is_encrypted(&self) -> bool {
+        !self.description.recipients.is_empty()
+    }
+
+    /// The folder of a base's backup.
+    pub(super) fn backup_of(&self, base: &Base) -> Folder {
+        self.folder.parent().parent().child(&base.backup)
+    }
+
+    pub(super) fn write_head(&mut self, head: Head) -> Result<(), Error> {
+        write_checked(&self.folder, HEAD, &head)?;
+        self.head = head;
+        Ok(())
+    }
+
+    /// Records a base. The timeline must have reached `base.usable_from`.
+    pub(super) fn add_base(&mut self, base: Base) -> Result<(), Error> {
+        write_checked(&self.folder, &base.file(), &base)?;
+        self.bases.push(base);
+        Ok(())
+    }
+
+    /// Stores the metadata that applies from a time on.
+    pub(super) fn add_metadata(&self, time_ms: u64, metadata: &Metadata) -> Result<(), Error> {
+        let text = serde_json::to_vec(metadata).expect("its keys are text");
+        chunk::write_named(&self.folder, &format!("{METADATA}{time_ms:015}"), &text)
+    }
+
+    fn empty(folder: Folder, description: Description) -> Self {
+        let head = Head { after: description.start.version, end: description.start, metadata_index: 0 };
+        Self { folder, description, head, bases: Vec::new(), metadata: Vec::new(), problems: Vec::new() }
+    }
+
+    /// Reads a file without which the rest of the timeline is still usable.
+    fn read_optional<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, Error> {
+        match Error::unless_missing(read_checked(&self.folder, name)) {
+            Err(error) if error.is_about_file() => {
+                self.problems.push(error);
+                Ok(None)
+            }
+            read => read,
+        }
+    }
+}
+
+/// The numbers and names of a location's timelines, oldest first.
+pub(super) fn names(location: &Folder) -> Result<Vec<(u32, String)>, Error> {
+    let numbered = |name: String| Some((name.split_once('-')?.0.parse().ok()?, name));
+    Ok(names_in(&location.child(FOLDER))?.into_iter().filter_map(numbered).collect())
+}
+
+/// Writes two lines of JSON: the value, and the SHA-256 of the first line without its line break.
+fn write_checked(folder: &Folder, name: &str, value: &impl Serialize) -> Result<(), Error> {
+    folder.replace(name, with_checksum(&serde_json::to_vec(value).expect("its keys are text")).into())
+}
+
+fn read_checked<T: DeserializeOwned>(folder: &Folder, name: &str) -> Result<T, Error> {
+    let (text, file) = (folder.read(name)?, folder.child(name));
+    let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    if with_checksum(line) != text {
+        return Err(corrupt(&file, "it is corrupt: it does not match its checksum"));
+    }
+    serde_json::from_slice(line).map_err(|error| corrupt(&file, &error.to_string()))
+}
+
+fn with_checksum(line: &[u8]) -> Vec<u8> {
+    [line, format!("\n\"{}\"\n", sha256_of(line)).as_bytes()].concat()
+}

@@ -1,0 +1,200 @@
+//! Chooses the backup and the archived changes that give the requested time, and verifies them.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use kritaclient::blocking::Client;
+
+use super::state::{State, Times};
+use super::time::parse_time_ms;
+use super::{RestoreOptions, Restored, nothing_restored};
+use crate::archive::{Archive, Outside, Recovery, format_time};
+use crate::inspect::verified_for_restore;
+use crate::listing::{backup_to_restore, backups_in, is_backup, resolve_links};
+use crate::manifest::Manifest;
+use crate::metadata::Metadata;
+use crate::storage::{Error, Folder};
+use crate::{BackupError, Observer, Total};
+
+/// What a restore reads. All its files have been verified.
+pub(super) struct Source {
+    backup: Folder,
+    pub(super) manifest: Manifest,
+    /// The changes after the backup; `None` if the backup is restored as it is.
+    recovery: Option<Recovery>,
+    /// Roles, tokens and settings at the time to restore.
+    pub(super) metadata: Option<Metadata>,
+}
+
+impl Source {
+    /// Verifies the chosen files, which reads all of them.
+    pub(super) fn open(
+        Choice(backup, recovery): Choice,
+        options: RestoreOptions,
+    ) -> Result<Self, BackupError> {
+        let mut manifest = verified_for_restore(&backup)?;
+        let archived = match &recovery {
+            Some(recovery) => recovery.verify().and_then(|()| recovery.metadata())?,
+            None => None,
+        };
+        let metadata = archived.or(manifest.metadata.take());
+        if let Some(recovery) = recovery.as_ref().filter(|_| !options.dry_run) {
+            backup.observer().note(&format!("restoring to {}", recovery.point()));
+        }
+        Ok(Self { backup, manifest, recovery, metadata })
+    }
+
+    pub(super) fn observer(&self) -> &dyn Observer {
+        self.backup.observer()
+    }
+
+    pub(super) fn restored<C>(&self, keys: u64, counts: C) -> Restored<C> {
+        Restored { backup: self.backup.to_string(), taken_at: self.time(), keys, counts }
+    }
+
+    pub(super) fn has_changes(&self) -> bool {
+        self.recovery.is_some()
+    }
+
+    /// The time of the state, in a form that `--at` accepts.
+    pub(super) fn time(&self) -> String {
+        self.recovery
+            .as_ref()
+            .map_or_else(|| self.manifest.taken_at.clone(), |it| format_time(it.point().time_ms))
+    }
+
+    /// Describes the start of a restore of all keys, for the cluster's events.
+    pub(super) fn report(&self) -> kritaclient::v1::ClusterRestore {
+        let as_of_ms = super::time::parse_time_ms(&self.time()).unwrap_or(0);
+        kritaclient::v1::ClusterRestore { as_of_ms, of_prefix: false, keys: None }
+    }
+
+    /// An upper bound on the versions of all keys in the state, including deleted ones.
+    pub(super) fn version_max(&self) -> u64 {
+        self.manifest.version_max().max(self.recovery.as_ref().map_or(0, |it| it.point().version))
+    }
+
+    /// Returns the times by which keys have expired if they are restored into this cluster.
+    pub(super) fn times(&self, client: &Client) -> Result<Times, BackupError> {
+        let state_ms = self.recovery.as_ref().map_or(0, |it| it.point().time_ms);
+        Ok(Times { state_ms, now_ms: client.cluster_status()?.log_time_ms })
+    }
+
+    /// Reads the changes, and returns the state of the keys with a prefix.
+    pub(super) fn state(&self, prefix: Bytes) -> Result<State<'_>, BackupError> {
+        let mut changes = self.recovery.as_ref().map(Recovery::changes).transpose()?;
+        let progress = self.observer().begin("reading changes", Total::PerMille);
+        let mut count = 0_u64;
+        let changes = std::iter::from_fn(|| {
+            let changes = changes.as_mut()?;
+            if count.is_multiple_of(4096) {
+                progress(changes.per_mille());
+            }
+            count += 1;
+            changes.next().map_err(BackupError::from).transpose()
+        });
+        State::new(&self.backup, &self.manifest.shards, prefix, changes)
+    }
+}
+
+/// A backup, and the changes to apply to it.
+pub struct Choice(Folder, Option<Recovery>);
+
+/// Finds the state at a time in milliseconds since 1970, or else the latest state. Reads no keys.
+pub fn choose(location: &Folder, time_ms: Option<u64>) -> Result<Choice, BackupError> {
+    time_ms.map_or_else(|| choose_latest(location), |at| choose_at(location, at)).map_err(nothing_restored)
+}
+
+fn choose_latest(location: &Folder) -> Result<Choice, BackupError> {
+    let recovery = if is_backup(location)? { None } else { Archive::open(location)?.latest()? };
+    let Some(recovery) = recovery else { return Ok(Choice(backup_to_restore(location)?, None)) };
+    // Every window starts at a backup, so the backups name all clusters. The newest state may be that of an empty
+    // replacement, whose backup job started before the restore.
+    let mut backups = dated_backups(location)?;
+    if backups.iter().map(|it| &it.cluster_id).collect::<BTreeSet<_>>().len() > 1 {
+        return Err(BackupError::Refused(format!(
+            "cannot restore {location}: it holds backups of several clusters; name one that `kritactl backup list` \
+             shows, or pass --at with a time in one of its windows"
+        )));
+    }
+    // Backups may have continued after the continuous backup was stopped.
+    match backups.pop().filter(|it| it.time_ms > recovery.point().time_ms) {
+        Some(DatedBackup { backup, .. }) => {
+            location.observer().note(&format!("the backup {backup} is newer than the continuous backup"));
+            Ok(Choice(backup, None))
+        }
+        None => Ok(Choice(recovery.base(), Some(recovery))),
+    }
+}
+
+fn choose_at(location: &Folder, time_ms: u64) -> Result<Choice, BackupError> {
+    let archive = Archive::open(location)?;
+    let Outside { before, after } = match archive.at_time(time_ms)? {
+        Ok(recovery) => return Ok(Choice(recovery.base(), Some(recovery))),
+        Err(outside) => outside,
+    };
+    let backups = dated_backups(location)?;
+    if let Some(exact) = backups.iter().rfind(|it| it.time_ms == time_ms) {
+        return Ok(Choice(resolve_links(&exact.backup)?, None));
+    }
+    let of_windows = before.into_iter().chain(after).map(|point| point.time_ms);
+    let possible: Vec<u64> = backups.iter().map(|it| it.time_ms).chain(of_windows).collect();
+    let refusal = refusal(time_ms, &possible);
+    Err(BackupError::Refused(match archive.problems().next() {
+        Some((_, error)) => format!("{refusal}; a window may be missing: {error}"),
+        None => refusal,
+    }))
+}
+
+struct DatedBackup {
+    time_ms: u64,
+    cluster_id: String,
+    backup: Folder,
+}
+
+/// Returns the readable backups at `location`, oldest first.
+fn dated_backups(location: &Folder) -> Result<Vec<DatedBackup>, Error> {
+    let backups = if is_backup(location)? { vec![location.clone()] } else { backups_in(location)?.complete };
+    let mut dated = Vec::new();
+    for backup in backups {
+        let Some(manifest) = Error::unless_unusable(Manifest::read(&backup))? else { continue };
+        if let Ok(time_ms) = parse_time_ms(&manifest.taken_at) {
+            dated.push(DatedBackup { time_ms, cluster_id: manifest.cluster_id, backup });
+        }
+    }
+    dated.sort_by_key(|it| it.time_ms);
+    Ok(dated)
+}
+
+/// Explains that a time cannot be restored, given some times that can.
+fn refusal(time_ms: u64, possible: &[u64]) -> String {
+    let before = possible.iter().filter(|it| **it < time_ms).max().copied().map(format_time);
+    let after = possible.iter().filter(|it| **it > time_ms).min().copied().map(format_time);
+    let nearest = match (before, after) {
+        (Some(before), Some(after)) => format!("the nearest possible times are {before} and {after}"),
+        (Some(before), None) => format!("the latest possible time is {before}"),
+        (None, Some(after)) => format!("the earliest possible time is {after}"),
+        (None, None) => "the location holds no complete backup".to_owned(),
+    };
+    format!("cannot restore to {}: it is outside every recovery window; {nearest}", format_time(time_ms))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_names_the_nearest_times_in_a_form_that_can_be_passed_back() {
+        let named = |time_ms| -> Vec<u64> {
+            let message = refusal(time_ms, &[9_000, 1_000, 7_001, 2_500]);
+            message
+                .split_once(';')
+                .unwrap()
+                .1
+                .split(' ')
+                .filter_map(|word| parse_time_ms(word).ok())
+                .collect()
+        };
+        assert_eq!([named(5), named(5_000), named(9_001)], [vec![1_000], vec![2_500, 7_001], vec![9_000]]);
+    }
+}

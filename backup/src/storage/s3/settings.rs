@@ -1,0 +1,218 @@
+//! The AWS settings: environment variables, which take precedence, and a profile in the shared `config` and
+//! `credentials` files. An empty variable counts as unset.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use reqwest::Url;
+
+use super::super::read_text;
+
+/// The settings of one section. A nested setting has a name such as `s3.endpoint_url`.
+pub(super) type Section = BTreeMap<String, String>;
+
+#[derive(Clone)]
+pub(super) struct Settings {
+    variables: BTreeMap<String, String>,
+    /// The sections of both files, named as in the `config` file, such as `profile default`.
+    sections: BTreeMap<String, Section>,
+}
+
+impl Settings {
+    pub(super) fn of_process() -> Result<Self, String> {
+        let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
+        };
+        // A service has no HOME variable, but its user has a home directory.
+        let home = std::env::home_dir().map(|home| ("HOME".into(), home.into()));
+        Self::load(std::env::vars_os().chain(home).filter_map(text))
+    }
+
+    /// Reads the files that these variables name.
+    pub(super) fn load(variables: impl IntoIterator<Item = (String, String)>) -> Result<Self, String> {
+        let trimmed = variables.into_iter().map(|(name, value)| (name, value.trim().to_owned()));
+        let variables = trimmed.filter(|(_, value)| !value.is_empty()).collect();
+        let mut settings = Self { variables, sections: BTreeMap::new() };
+        for (variable, default) in
+            [("AWS_CONFIG_FILE", "~/.aws/config"), ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")]
+        {
+            let path = settings.path(settings.variable(variable).unwrap_or(default));
+            match read_text(&path) {
+                Ok(text) => settings.add_file(&text),
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
+                // A sandboxed service cannot enter its home directory.
+                Err(_) if settings.variable(variable).is_none() && !path.exists() => {}
+                Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
+            }
+        }
+        match settings.explicit_profile() {
+            Some(name) if name != "default" && settings.profile(name).is_none() => {
+                Err(format!("the AWS profile {name} is in neither the config nor the credentials file"))
+            }
+            Some(_) | None => Ok(settings),
+        }
+    }
+
+    /// Reads the files again.
+    pub(super) fn reload(&self) -> Result<Self, String> {
+        Self::load(self.variables.clone())
+    }
+
+    fn add_file(&mut self, text: &str) {
+        let (mut section, mut parent) = (String::new(), None::<String>);
+        for line in text.lines() {
+            let (is_indented, line) = (line.starts_with([' ', '\t']), line.trim());
+            if let Some((header, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+                let words: Vec<&str> = header.split_whitespace().map(|word| word.trim_matches('"')).collect();
+                let has_kind = words.len() > 1 && ["profile", "services", "sso-session"].contains(&words[0]);
+                section = format!("{}{}", if has_kind { "" } else { "profile " }, words.join(" "));
+                parent = None;
+                self.sections.entry(section.clone()).or_default();
+            } else if let Some((name, value)) = line.split_once('=').filter(|_| !line.starts_with(['#', ';']))
+            {
+                let name = name.trim().to_ascii_lowercase();
+                let comment = [" #", " ;", "\t#", "\t;"].iter().filter_map(|start| value.find(start)).min();
+                let value = value[..comment.unwrap_or(value.len())].trim();
+                parent = parent.filter(|_| is_indented);
+                let name = parent.as_ref().map_or(name.clone(), |parent| format!("{parent}.{name}"));
+                if !value.is_empty() {
+                    self.sections.entry(section.clone()).or_default().insert(name, value.to_owned());
+                } else if !is_indented {
+                    parent = Some(name);
+                }
+            }
+        }
+    }
+
+    pub(super) fn variable(&self, name: &str) -> Option<&str> {
+        self.variables.get(name).map(String::as_str)
+    }
+
+    fn explicit_profile(&self) -> Option<&str> {
+        self.variable("AWS_PROFILE").or(self.variable("AWS_DEFAULT_PROFILE"))
+    }
+
+    pub(super) fn profile_name(&self) -> &str {
+        self.explicit_profile().unwrap_or("default")
+    }
+
+    pub(super) fn profile(&self, name: &str) -> Option<&Section> {
+        self.sections.get(&format!("profile {name}"))
+    }
+
+    /// A setting of the selected profile.
+    pub(super) fn of_profile(&self, name: &str) -> Option<&str> {
+        self.profile(self.profile_name())?.get(name).map(String::as_str)
+    }
+
+    /// A variable, or else a setting of the selected profile.
+    pub(super) fn get(&self, variable: &str, setting: &str) -> Option<&str> {
+        self.variable(variable).or(self.of_profile(setting))
+    }
+
+    /// Expands a leading `~`.
+    pub(super) fn path(&self, text: &str) -> PathBuf {
+        match (text.strip_prefix("~/"), self.variable("HOME")) {
+            (Some(rest), Some(home)) => PathBuf::from(home).join(rest),
+            _ => text.into(),
+        }
+    }
+
+    pub(super) fn region(&self) -> Result<String, String> {
+        match self.variable("AWS_REGION").or(self.get("AWS_DEFAULT_REGION", "region")).unwrap_or("us-east-1")
+        {
+            region if Self::is_region(region) => Ok(region.to_owned()),
+            other => Err(format!("the AWS region must be a name such as eu-west-1, not {other:?}")),
+        }
+    }
+
+    /// Whether the text can be part of a host name and of a signature.
+    pub(super) fn is_region(text: &str) -> bool {
+        !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+    }
+
+    pub(super) fn attempts_max(&self) -> Result<Option<u32>, String> {
+        let parse = |text: &str| text.parse().ok().filter(|count| *count > 0);
+        let invalid = || "AWS_MAX_ATTEMPTS must be a positive number".to_owned();
+        self.get("AWS_MAX_ATTEMPTS", "max_attempts").map(|text| parse(text).ok_or_else(invalid)).transpose()
+    }
+
+    /// Returns the URL of a service, `s3` or `sts`, and whether that is Amazon's own.
+    pub(super) fn endpoint(&self, service: &str, region: &str) -> Result<(Url, bool), String> {
+        let nested = format!("{service}.endpoint_url");
+        let services =
+            self.of_profile("services").and_then(|name| self.sections.get(&format!("services {name}")));
+        let configured = self
+            .variable(&format!("AWS_ENDPOINT_URL_{}", service.to_ascii_uppercase()))
+            .or(self.variable("AWS_ENDPOINT_URL"))
+            .or(services.and_then(|services| services.get(&nested)).map(String::as_str))
+            .or(self.of_profile(&nested))
+            .or(self.of_profile("endpoint_url"));
+        let country = if region.starts_with("cn-") { ".cn" } else { "" };
+        let amazon = format!("https://{service}.{region}.amazonaws.com{country}");
+        let url = parse_url(configured.unwrap_or(&amazon), "the AWS endpoint")?;
+        let is_amazon = url.as_str().trim_end_matches('/') == amazon;
+        Ok((url, is_amazon))
+    }
+}
+
+/// Parses the URL of a server. `name` names the setting in the error.
+pub(super) fn parse_url(text: &str, name: &str) -> Result<Url, String> {
+    let is_valid = |url: &Url| {
+        let has_user = !url.username().is_empty() || url.password().is_some();
+        ["http", "https"].contains(&url.scheme()) && !has_user
+    };
+    let invalid =
+        || format!("{name} must be a URL that starts with https:// or http://, without a user name");
+    Url::parse(text).ok().filter(is_valid).ok_or_else(invalid)
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::storage::tests::Scratch;
+
+    /// Loads settings from these files and variables alone.
+    pub(crate) fn settings(
+        config: &str,
+        credentials: &str,
+        variables: &[(&str, &str)],
+    ) -> Result<Settings, String> {
+        let home = Scratch::new();
+        std::fs::create_dir(home.join(".aws")).unwrap();
+        home.file(".aws/config", config);
+        home.file(".aws/credentials", credentials);
+        let variables = variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        Settings::load(variables.chain([("HOME".to_owned(), home.join("").display().to_string())]))
+    }
+
+    const CONFIG: &str = "\u{feff}[default]\r\nregion = eu-west-1 # Ireland\r\n\r\n\
+                          [profile own]\n; endpoint_url = no\nservices = own\ns3 =\n  addressing_style = virtual\n\
+                          Region=garage\n[services own]\ns3 =\n  endpoint_url = http://store.test:3900\n";
+
+    #[test]
+    fn variables_override_the_profile_unless_they_are_empty() {
+        let place = |variables: &[(&str, &str)]| {
+            let settings = settings(CONFIG, "", variables)?;
+            let region = settings.region()?;
+            Ok::<_, String>(format!("{region} {}", settings.endpoint("s3", &region)?.0))
+        };
+        assert_eq!(place(&[("AWS_REGION", " ")]).unwrap(), "eu-west-1 https://s3.eu-west-1.amazonaws.com/");
+        assert_eq!(place(&[("AWS_PROFILE", "own")]).unwrap(), "garage http://store.test:3900/");
+        let overridden =
+            [("AWS_PROFILE", "own"), ("AWS_REGION", "a"), ("AWS_ENDPOINT_URL", "https://b.test")];
+        assert_eq!(place(&overridden).unwrap(), "a https://b.test/");
+        for wrong in [("AWS_PROFILE", "other"), ("AWS_REGION", "a/b"), ("AWS_ENDPOINT_URL", "localhost:9000")]
+        {
+            assert!(place(&[wrong]).is_err(), "{wrong:?}");
+        }
+    }
+
+    #[test]
+    fn credentials_file_overrides_the_config_file() {
+        let settings = settings(CONFIG, "[own]\nregion = later\n", &[("AWS_PROFILE", "own")]).unwrap();
+        assert_eq!(settings.region().unwrap(), "later");
+        assert_eq!(settings.of_profile("s3.addressing_style"), Some("virtual"));
+    }
+}
