@@ -213,7 +213,7 @@ impl<'f, S: ChangeStream> ChangeLog<'f, S> {
 }
 
 fn buffered_bytes(record: &Record) -> usize {
-    RECORD_OVERHEAD_BYTES + record.key.len() + record.value.as_ref().map_or(0, Bytes::len)
+    RECORD_OVERHEAD_BYTES + record.bytes()
 }
 
 #[cfg(test)]

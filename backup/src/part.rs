@@ -65,6 +65,11 @@ impl Record {
         Self { checksum: value_checksum(&key, &value), key, version, deadline_ms: 0, value: Some(value) }
     }
 
+    /// The length of the key and the value.
+    pub(super) fn bytes(&self) -> usize {
+        self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+
     /// A tombstone: the key no longer exists.
     pub(super) fn removed(key: Bytes, version: u64) -> Self {
         Self { key, version, checksum: 0, deadline_ms: 0, value: None }

@@ -87,5 +87,5 @@ impl Recorder {
 }
 
 fn memory_bytes(record: &Record) -> usize {
-    RECORD_OVERHEAD_BYTES + record.key.len() + record.value.as_ref().map_or(0, |value| value.len())
+    RECORD_OVERHEAD_BYTES + record.bytes()
 }

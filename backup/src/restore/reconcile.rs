@@ -108,11 +108,11 @@ impl Postponed {
             let steps = std::mem::take(&mut self).steps;
             let (count, mut batch, mut batch_bytes) = (steps.len(), Vec::new(), 0);
             for step in steps {
-                if batch.len() == CHUNK_KEYS || batch_bytes + step.bytes() > BATCH_BYTES_MAX {
+                if batch.len() == CHUNK_KEYS || batch_bytes + step.wanted.bytes() > BATCH_BYTES_MAX {
                     apply(cluster, std::mem::take(&mut batch), on_timeout, counts, &mut self)?;
                     batch_bytes = 0;
                 }
-                batch_bytes += step.bytes();
+                batch_bytes += step.wanted.bytes();
                 batch.push(step);
             }
             apply(cluster, batch, on_timeout, counts, &mut self)?;
@@ -124,7 +124,7 @@ impl Postponed {
     }
 
     fn add(&mut self, step: Step, error: Error) -> Result<(), Error> {
-        self.bytes += size_of::<Step>() + step.bytes();
+        self.bytes += size_of::<Step>() + step.wanted.bytes();
         if self.bytes > POSTPONED_BYTES_MAX {
             return Err(with_duplicate_key(error));
         }
@@ -157,7 +157,7 @@ pub(super) fn compare(
         // The key is copied, because it would otherwise keep a whole page of the scan in memory.
         let record =
             record.unwrap_or_else(|| Record::removed(Bytes::copy_from_slice(&key.unwrap_or_default()), 0));
-        let bytes = record.key.len() + record.value.as_ref().map_or(0, Bytes::len);
+        let bytes = record.bytes();
         if compared == CHUNK_KEYS || batch_bytes + bytes > BATCH_BYTES_MAX {
             write(std::mem::take(&mut batch), counts)?;
             (batch_bytes, compared) = (0, 0);
@@ -232,10 +232,6 @@ pub(super) fn apply(
 }
 
 impl Step {
-    fn bytes(&self) -> usize {
-        self.wanted.key.len() + self.wanted.value.as_ref().map_or(0, Bytes::len)
-    }
-
     fn is_duplicate(&self, error: &Error) -> bool {
         matches!(error, Error::UniqueViolation { key, .. } if *key == self.wanted.key)
     }

@@ -62,8 +62,7 @@ impl Sorter {
 
     /// Adds a record, which overrides the earlier ones of its key.
     pub(super) fn push(&mut self, record: Record) -> Result<(), BackupError> {
-        self.buffered_bytes +=
-            RECORD_OVERHEAD_BYTES + record.key.len() + record.value.as_ref().map_or(0, Bytes::len);
+        self.buffered_bytes += RECORD_OVERHEAD_BYTES + record.bytes();
         self.buffer.push(record);
         if self.buffered_bytes >= self.buffer_bytes_max {
             self.spill()?;

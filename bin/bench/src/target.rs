@@ -148,15 +148,19 @@ impl Problem {
     }
 }
 
-/// One thread's connections to the database, and their executor.
+/// One thread's connections to the database, and their executor, which is tokio by default.
 pub trait Target: 'static {
     /// Performs one request. `worker` identifies the caller within the thread, counting from 0. Each worker has one
     /// request in flight, and a driver may give it its own connection.
     fn perform(&self, worker: u32, request: Request) -> impl Future<Output = Result<Reply, Problem>>;
 
     /// Sleeps on this executor.
-    fn sleep(&self, duration: Duration) -> impl Future<Output = ()>;
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()> {
+        tokio::time::sleep(duration)
+    }
 
     /// Starts a task on this thread.
-    fn spawn(&self, task: impl Future<Output = ()> + 'static);
+    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        tokio::task::spawn_local(task);
+    }
 }

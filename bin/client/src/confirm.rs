@@ -1,6 +1,6 @@
 //! Asks for confirmation before an irreversible action. This needs a terminal; scripts pass `--yes`.
 
-use std::io::{self, BufRead, IsTerminal, Write};
+use std::io::{self, IsTerminal, Write};
 
 use crate::failure::Failure;
 
@@ -28,16 +28,7 @@ pub fn confirm_by_name(what: &str, name: &str) -> Result<(), Failure> {
         let reason = format!("{what}: cannot ask for confirmation without a terminal; confirm with --name");
         return Err(Failure::Usage(reason));
     }
-    let mut stderr = io::stderr();
-    write!(stderr, "{what}. Type its name to confirm: ")?;
-    stderr.flush()?;
-    let mut answer = String::new();
-    io::stdin().lock().read_line(&mut answer)?;
-    if answer.trim() == name {
-        Ok(())
-    } else {
-        Err(Failure::Refused("cancelled; nothing was changed".to_owned()))
-    }
+    ask(&format!("{what}. Type its name to confirm: "), |answer| answer == name)
 }
 
 /// Asks the user to confirm `what` with yes or no.
@@ -48,13 +39,12 @@ pub fn confirm(what: &str) -> Result<(), Failure> {
     if !can_ask() {
         return Err(terminal_required(what));
     }
-    let mut stderr = io::stderr();
-    write!(stderr, "{what}? [y/N] ")?;
-    stderr.flush()?;
+    ask(&format!("{what}? [y/N] "), |answer| matches!(&*answer.to_lowercase(), "y" | "yes"))
+}
+
+fn ask(question: &str, confirms: impl Fn(&str) -> bool) -> Result<(), Failure> {
+    io::stderr().write_all(question.as_bytes())?;
     let mut answer = String::new();
-    io::stdin().lock().read_line(&mut answer)?;
-    match answer.trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(Failure::Refused("cancelled; nothing was changed".to_owned())),
-    }
+    io::stdin().read_line(&mut answer)?;
+    confirms(answer.trim()).then_some(()).ok_or(Failure::Refused("cancelled; nothing was changed".to_owned()))
 }

@@ -75,15 +75,7 @@ impl Failure {
     pub(crate) fn is_broken_pipe(&self) -> bool {
         matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::BrokenPipe)
     }
-}
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Self {
-        Self::Krita(error)
-    }
-}
-
-impl Failure {
     /// Converts an error that occurred before any request was sent. Such an error concerns files or flags, and already
     /// includes advice.
     pub(crate) fn of_setup(error: Error) -> Self {
@@ -92,15 +84,7 @@ impl Failure {
             other => Self::Krita(other),
         }
     }
-}
 
-impl From<io::Error> for Failure {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
-}
-
-impl Failure {
     /// The exit code.
     pub fn exit_code(&self) -> u8 {
         match self {
@@ -134,6 +118,18 @@ impl Failure {
             Self::Io(error) if error.kind() == io::ErrorKind::BrokenPipe => None,
             Self::Io(error) => Some(error.to_string()),
         }
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self::Krita(error)
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
     }
 }
 

@@ -11,7 +11,6 @@
 
 use std::mem::discriminant;
 use std::path::PathBuf;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use krita_net::tls::{
     CA_CERTIFICATE_FILE, Defect, Holder, NODE_CERTIFICATE_FILE, NODE_KEY_FILE, PemFiles, Verification,
@@ -157,7 +156,7 @@ pub(crate) fn has_peers(config: &Config) -> bool {
 
 /// The current time, in seconds since 1970.
 pub(crate) fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+    krita_toolkit::unix_time().as_secs()
 }
 
 #[cfg(test)]

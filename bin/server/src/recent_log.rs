@@ -9,7 +9,6 @@
 use std::fmt::{self, Debug, Write as _};
 use std::ops::Range;
 use std::sync::LazyLock;
-use std::time::SystemTime;
 
 use krita_node::base::recent_log::{RecentLog, Record};
 use kritaclient::v1;
@@ -79,7 +78,7 @@ impl<S: Subscriber> Layer<S> for RecentLogLayer {
         }
         let module = metadata.module_path().unwrap_or_default();
         let record = v1::LogRecord {
-            time_ms: SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64),
+            time_ms: krita_toolkit::unix_time().as_millis() as u64,
             level: metadata.level().to_string(),
             source: format!("{module}:{}", metadata.line().unwrap_or(0)),
             ..Default::default()

@@ -3,9 +3,6 @@
 
 mod coordination;
 
-use std::future::Future;
-use std::time::Duration;
-
 use bytes::Bytes;
 use http::uri::PathAndQuery;
 use tokio::sync::OnceCell;
@@ -286,13 +283,5 @@ fn operation(request: RequestOpKind) -> RequestOp {
 impl Target for Etcd {
     async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
         with_timeout(self.perform_unbounded(worker, request)).await
-    }
-
-    async fn sleep(&self, duration: Duration) {
-        tokio::time::sleep(duration).await;
-    }
-
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        tokio::task::spawn_local(task);
     }
 }

@@ -2,8 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::future::Future;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http::uri::PathAndQuery;
@@ -311,13 +309,5 @@ impl Target for KritaGrpc {
     async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
         let route = self.hints.route(worker, &request);
         with_timeout(self.perform_unbounded(route, request)).await.inspect_err(|_| self.hints.forget(route))
-    }
-
-    async fn sleep(&self, duration: Duration) {
-        tokio::time::sleep(duration).await;
-    }
-
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        tokio::task::spawn_local(task);
     }
 }

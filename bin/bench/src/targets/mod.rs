@@ -43,17 +43,13 @@ impl ClientSettings {
     /// Takes the settings from the options of a Krita client.
     pub fn of(options: &Options) -> Self {
         Self {
-            nodes: options.nodes.clone(),
-            unreachable: Vec::new(),
             cluster_name: options.cluster_name.clone(),
-            log_time: (0, Instant::now()),
-            has_idempotency_keys: false,
-            follows_hints: false,
             token: options.token.clone(),
             ca_pem: match &options.security {
                 Security::Tls { ca_pem } => Some(ca_pem.clone()),
                 Security::Insecure => None,
             },
+            ..Self::of_endpoints(&options.nodes)
         }
     }
 

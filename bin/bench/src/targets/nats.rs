@@ -1,9 +1,6 @@
 //! The driver for NATS JetStream. It uses a stream with three replicas that retains the last message of each subject,
 //! which is how NATS stores keys. Reads go to the stream's leader, which is the strongest consistency that NATS offers.
 
-use std::future::Future;
-use std::time::Duration;
-
 use async_nats::ConnectOptions;
 use async_nats::jetstream::context::{PublishError, PublishErrorKind};
 use async_nats::jetstream::message::PublishMessage;
@@ -133,13 +130,5 @@ fn problem(error: PublishError) -> Problem {
 impl Target for Nats {
     async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
         with_timeout(self.perform_unbounded(worker, request)).await
-    }
-
-    async fn sleep(&self, duration: Duration) {
-        tokio::time::sleep(duration).await;
-    }
-
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        tokio::task::spawn_local(task);
     }
 }

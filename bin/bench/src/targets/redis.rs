@@ -1,8 +1,5 @@
 //! The driver for a single Redis node, over RESP. The client library pipelines the requests of each connection.
 
-use std::future::Future;
-use std::time::Duration;
-
 use ::redis::aio::MultiplexedConnection;
 use ::redis::{AsyncConnectionConfig, Client, RedisError, Script, ToRedisArgs, Value, cmd, pipe};
 use bytes::Bytes;
@@ -105,13 +102,5 @@ impl Target for Redis {
                 Ok(if swapped == 1 { Reply::Done } else { Reply::NotSwapped })
             }
         }
-    }
-
-    async fn sleep(&self, duration: Duration) {
-        tokio::time::sleep(duration).await;
-    }
-
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        tokio::task::spawn_local(task);
     }
 }

@@ -3,9 +3,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -362,13 +360,5 @@ impl Target for KritaRest {
     async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
         let route = self.hints.route(worker, &request);
         with_timeout(self.perform_unbounded(route, request)).await.inspect_err(|_| self.hints.forget(route))
-    }
-
-    async fn sleep(&self, duration: Duration) {
-        tokio::time::sleep(duration).await;
-    }
-
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        tokio::task::spawn_local(task);
     }
 }

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use krita_engine::inspect::{
-    BatchInfo, Directory, Findings, LogContext, RecordInfo, SegmentItem, inspect_checkpoint, inspect_log,
+    BatchInfo, Directory, LogContext, RecordInfo, SegmentItem, inspect_checkpoint, inspect_log,
     inspect_manifest, inspect_run, inspect_segment,
 };
 
@@ -171,14 +171,9 @@ fn segment(files: &FileArguments, which: Which, print: &mut Printer<'_>) -> Resu
             text::segment(out, &report.summary)?;
             text::findings(out, &report.findings)
         },
-        || verdict(json::segment(&report.summary), &report.findings),
+        || json::verdict(json::segment(&report.summary), &report.findings),
     )?;
     Ok(report.findings.has_corruption())
-}
-
-fn verdict(mut value: serde_json::Value, findings: &Findings) -> serde_json::Value {
-    json::verdict(&mut value, findings);
-    value
 }
 
 fn run_file(files: &FileArguments, keys: bool, print: &mut Printer<'_>) -> Result<bool, Failure> {
@@ -189,7 +184,7 @@ fn run_file(files: &FileArguments, keys: bool, print: &mut Printer<'_>) -> Resul
         false => Ok(()),
         true => print.item(|out| text::run_item(out, &item), || json::run_item(&item)),
     })?;
-    print.item(|out| text::run(out, &report), || verdict(json::run(&report), &report.findings))?;
+    print.item(|out| text::run(out, &report), || json::verdict(json::run(&report), &report.findings))?;
     Ok(report.findings.has_corruption())
 }
 
@@ -199,7 +194,7 @@ fn checkpoint(files: &FileArguments, print: &mut Printer<'_>) -> Result<bool, Fa
     let report = inspect_checkpoint(&OpenFile::open(&files.path)?, &name, context)?;
     print.item(
         |out| text::checkpoint(out, &report),
-        || verdict(json::checkpoint(&report), &report.findings),
+        || json::verdict(json::checkpoint(&report), &report.findings),
     )?;
     Ok(report.findings.has_corruption())
 }
@@ -216,7 +211,7 @@ fn manifest(files: &FileArguments, frames: bool, print: &mut Printer<'_>) -> Res
             text::manifest(out, &report)?;
             text::findings(out, &report.findings)
         },
-        || verdict(json::manifest(&report), &report.findings),
+        || json::verdict(json::manifest(&report), &report.findings),
     )?;
     Ok(report.findings.has_corruption())
 }

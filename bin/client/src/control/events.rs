@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::io::{self, Write};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use clap::Args;
 use krita_backup::parse_time_ms;
@@ -68,8 +68,7 @@ fn parse_time(text: &str) -> Result<u64, String> {
             "expected an age such as 30m or 2h, or a time with an offset, such as 2026-12-26T13:03:00Z";
         return parse_time_ms(text).map_err(|_| forms.to_owned());
     };
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Ok(now.saturating_sub(age).as_millis() as u64)
+    Ok(krita_toolkit::unix_time().saturating_sub(age).as_millis() as u64)
 }
 
 pub(super) fn run(

@@ -15,12 +15,11 @@ fn hex(number: u64) -> String {
 }
 
 /// Adds the findings to a report, with a flag that is true if no corruption was found.
-pub(super) fn verdict(report: &mut Value, findings: &Findings) {
-    let Value::Object(object) = report else { return };
-    object.insert("sound".to_owned(), (!findings.has_corruption()).into());
-    object.insert("damages".to_owned(), findings.count(Severity::Corruption).into());
-    object.insert("notices".to_owned(), findings.count(Severity::Notice).into());
-    let all: Vec<Value> = findings
+pub(super) fn verdict(mut report: Value, findings: &Findings) -> Value {
+    report["sound"] = (!findings.has_corruption()).into();
+    report["damages"] = findings.count(Severity::Corruption).into();
+    report["notices"] = findings.count(Severity::Notice).into();
+    report["findings"] = findings
         .iter()
         .map(|finding| {
             let severity = match finding.severity {
@@ -36,7 +35,7 @@ pub(super) fn verdict(report: &mut Value, findings: &Findings) {
             })
         })
         .collect();
-    object.insert("findings".to_owned(), all.into());
+    report
 }
 
 /// Formats the report on a log's directory.
@@ -55,7 +54,7 @@ pub(super) fn log(path: &str, report: &LogReport) -> Value {
             "sealed": chain.sealed,
         })
     });
-    let mut value = json!({
+    let value = json!({
         "path": path,
         "manifest": report.manifest.as_ref().map(manifest),
         "segments": report.segments.iter().map(segment).collect::<Vec<_>>(),
@@ -65,8 +64,7 @@ pub(super) fn log(path: &str, report: &LogReport) -> Value {
         "records": counts(&report.records),
         "shards": shards.collect::<Vec<_>>(),
     });
-    verdict(&mut value, &report.findings);
-    value
+    verdict(value, &report.findings)
 }
 
 fn counts(counts: &RecordCounts) -> Value {

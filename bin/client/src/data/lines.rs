@@ -12,6 +12,7 @@ use std::io::{self, BufRead, Read};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use krita_proto::routing::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use kritaclient::Record;
 use serde_json::{Map, Value, json};
 
@@ -30,10 +31,6 @@ const DEADLINES_MS: std::ops::Range<u64> = 1_000_000_000_000..10_000_000_000_000
 
 /// The longest line: the largest value with every byte escaped, and its key.
 pub(super) const LINE_BYTES_MAX: u64 = 112 * 1024 * 1024;
-
-/// A node's limits on the size of keys and values. A file that exceeds them is rejected before anything is written.
-const KEY_BYTES_MAX: usize = 4 * 1024;
-pub(super) const VALUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 const INCOMPLETE: &str = "invalid JSON: the object does not end on this line; the file is truncated or \
                           pretty-printed (write one object per line, as jq -c does)";

@@ -6,13 +6,13 @@ use std::path::Path;
 
 use bytes::Bytes;
 use krita_proto::counter::Addition;
+use krita_proto::routing::VALUE_BYTES_MAX;
 use krita_toolkit::chunks::OutcomeResolver;
 use kritaclient::blocking::Client;
 use kritaclient::{Add, Added, Condition, Deleted, Entry, Error, WriteOptions, Written};
 
 use super::arguments::{AddArguments, DeleteArguments, PutArguments, key_bytes};
 use super::condition_failed;
-use super::lines::VALUE_BYTES_MAX;
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;

@@ -8,7 +8,7 @@ mod otlp;
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use krita_node::config::{Config, Traces};
 use krita_node::spans::{SpanQueue, SpanRecord};
@@ -161,5 +161,5 @@ impl Exporter {
 /// The time since 1970 at which the clock of the cores started. It follows changes of the wall clock.
 fn boot_time() -> Duration {
     let since_boot = Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default();
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(since_boot)
+    krita_toolkit::unix_time().saturating_sub(since_boot)
 }

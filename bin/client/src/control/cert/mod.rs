@@ -206,7 +206,7 @@ pub(super) fn run(
 
 /// The current time, in seconds since 1970.
 pub(super) fn now() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
+    krita_toolkit::unix_time().as_secs()
 }
 
 /// Formats seconds since 1970 as a date: YYYY-MM-DD.

@@ -1,8 +1,6 @@
 //! Checks the clock, the free disk space, and the requirements that a node checks at startup
 //! (`runtime/src/glommio/preflight.rs`).
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use super::{Check, Subject};
 use crate::control::cert::timestamp;
 
@@ -16,7 +14,7 @@ pub(super) fn checks(subject: &Subject) -> Vec<Check> {
 }
 
 fn clock() -> Check {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+    let now = krita_toolkit::unix_time().as_secs();
     let shown = timestamp(now);
     if now < CLOCK_MIN {
         return Check::bad(

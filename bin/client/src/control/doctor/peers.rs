@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::sync::mpsc::channel;
 use std::thread;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use kritaclient::blocking::Client;
 use kritaclient::{Error, Profile};
@@ -137,8 +137,7 @@ fn clock_offset_ms(address: &str, known: &Profile) -> Result<i64, Error> {
 }
 
 fn now_ms() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
+    i64::try_from(krita_toolkit::unix_time().as_millis()).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]

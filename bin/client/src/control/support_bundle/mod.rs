@@ -7,7 +7,6 @@ mod contents;
 
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use clap::Args;
 use flate2::Compression;
@@ -57,7 +56,7 @@ pub(super) fn run(
     arguments: &SupportBundleArguments,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
-    let seconds = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());
+    let seconds = krita_toolkit::unix_time().as_secs();
     let folder = format!("krita-support-{}", timestamp(seconds).replace(['-', ':'], ""));
     let path = arguments.file.clone().unwrap_or_else(|| format!("{folder}.tar.gz").into());
     let is_stdout = path == Path::new("-");
