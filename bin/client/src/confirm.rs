@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal, Write};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 
 /// Whether stdin and stderr are terminals, so that the user can be prompted.
 pub fn can_ask() -> bool {
@@ -23,7 +23,7 @@ pub use self::terminal_required as nobody_to_ask;
 ///
 /// # Errors
 /// The user typed another name, or there is no terminal.
-pub fn confirm_by_name(what: &str, name: &str) -> Result<(), Failure> {
+pub fn confirm_by_name(what: &str, name: &str) -> Result {
     if !can_ask() {
         let reason = format!("{what}: cannot ask for confirmation without a terminal; confirm with --name");
         return Err(Failure::Usage(reason));
@@ -35,14 +35,14 @@ pub fn confirm_by_name(what: &str, name: &str) -> Result<(), Failure> {
 ///
 /// # Errors
 /// The user declined, or there is no terminal.
-pub fn confirm(what: &str) -> Result<(), Failure> {
+pub fn confirm(what: &str) -> Result {
     if !can_ask() {
         return Err(terminal_required(what));
     }
     ask(&format!("{what}? [y/N] "), |answer| matches!(&*answer.to_lowercase(), "y" | "yes"))
 }
 
-fn ask(question: &str, confirms: impl Fn(&str) -> bool) -> Result<(), Failure> {
+fn ask(question: &str, confirms: impl Fn(&str) -> bool) -> Result {
     io::stderr().write_all(question.as_bytes())?;
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;

@@ -14,7 +14,7 @@ use krita_toolkit::chunks::OnTimeout;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, Options, Profile};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::profile;
 
@@ -106,7 +106,7 @@ impl TypedValueParser for PortParser {
 }
 
 /// Parses `HOST` or `HOST:PORT`.
-fn host_and_port(text: &str) -> Result<(String, Option<u16>), Failure> {
+fn host_and_port(text: &str) -> Result<(String, Option<u16>)> {
     let is_name = |host: &str| {
         !host.is_empty() && !host.contains([':', '/', '@']) && !host.contains(char::is_whitespace)
     };
@@ -151,7 +151,7 @@ impl ConnectionArguments {
     ///
     /// # Errors
     /// The named profile does not exist, or one of its files is unreadable.
-    pub fn known(&self, here: &Path) -> Result<Profile, Failure> {
+    pub fn known(&self, here: &Path) -> Result<Profile> {
         let (host, port) = self.host_and_port(|name| std::env::var(name).ok())?;
         let typed = Profile {
             nodes: Vec::new(),
@@ -180,7 +180,7 @@ impl ConnectionArguments {
     fn host_and_port(
         &self,
         variable: impl Fn(&str) -> Option<String>,
-    ) -> Result<(Option<String>, Option<u16>), Failure> {
+    ) -> Result<(Option<String>, Option<u16>)> {
         let is_from = |name: &str, text: &str| variable(name).is_some_and(|value| value.trim() == text);
         let (host, port_of_host) = match &self.host {
             Some(host) => host_and_port(host).map(|(host, port)| (Some(host), port))?,
@@ -210,7 +210,7 @@ impl ConnectionArguments {
     ///
     /// # Errors
     /// The named profile does not exist, or one of its files is unreadable.
-    pub fn target(&self) -> Result<Target, Failure> {
+    pub fn target(&self) -> Result<Target> {
         if let Ok(link) = std::env::var("KRITA_PORT")
             && link.contains("://")
             && self.port.is_none()
@@ -257,7 +257,7 @@ impl Target {
     ///
     /// # Errors
     /// The CA certificate is missing or unreadable.
-    pub fn options(&self) -> Result<Options, Failure> {
+    pub fn options(&self) -> Result<Options> {
         if !self.known.insecure && self.known.certificates.is_none() {
             return Err(Failure::Refused(
                 "no TLS certificates found: run this command where `kritad init` or the demo was run, or pass that \
@@ -283,7 +283,7 @@ impl Target {
     ///
     /// # Errors
     /// No node is reachable, or the options do not match the cluster.
-    pub fn client(&self) -> Result<&Client, Failure> {
+    pub fn client(&self) -> Result<&Client> {
         if let Some(client) = self.client.get() {
             return Ok(client);
         }
@@ -294,7 +294,7 @@ impl Target {
     /// Returns the client for a long-waiting command, without connecting first. An outage therefore counts against the
     /// command's own time limit, if it has one. If no node is reachable, a note is printed, because the address may be
     /// wrong.
-    pub(crate) fn waiting_client(&self) -> Result<&Client, Failure> {
+    pub(crate) fn waiting_client(&self) -> Result<&Client> {
         if let Some(client) = self.client.get() {
             return Ok(client);
         }

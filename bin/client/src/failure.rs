@@ -24,6 +24,9 @@ Results go to stdout, messages to stderr. Exit codes:
       compared, doctor found a problem, or a certificate has expired or soon will
   11  data is corrupt or replicas differ; the output says what and where";
 
+/// The result of a command, or of one of its steps.
+pub type Result<T = (), E = Failure> = std::result::Result<T, E>;
+
 /// Why a command failed. The table of error codes defines the exit codes of the client library's errors.
 #[derive(Debug)]
 pub enum Failure {
@@ -134,7 +137,7 @@ impl From<io::Error> for Failure {
 }
 
 /// Prints the failure, if any, and exits with its exit code.
-pub fn finish(command: &str, result: Result<(), Failure>) -> ! {
+pub fn finish(command: &str, result: Result) -> ! {
     let code = match result {
         Ok(()) => 0,
         Err(failure) => {

@@ -3,7 +3,7 @@
 use kritaclient::{Error, MemberHealth, condition};
 
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::output::Printer;
 use crate::print;
 
@@ -11,7 +11,7 @@ use crate::print;
 ///
 /// # Errors
 /// A member is unhealthy, or rejected the request.
-pub fn check(target: &Target, all: bool, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub fn check(target: &Target, all: bool, print: &mut Printer<'_>) -> Result {
     let members = fetch_health(target, all)?;
     print::health(print, &members)?;
     require_healthy(&members)
@@ -21,7 +21,7 @@ pub fn check(target: &Target, all: bool, print: &mut Printer<'_>) -> Result<(), 
 ///
 /// # Errors
 /// A member is unhealthy, or rejected the request.
-pub fn require_healthy(members: &[MemberHealth]) -> Result<(), Failure> {
+pub fn require_healthy(members: &[MemberHealth]) -> Result {
     check_access(members)?;
     let all_healthy = !members.is_empty() && members.iter().all(print::is_healthy);
     if all_healthy { Ok(()) } else { Err(Failure::Unhealthy) }
@@ -31,13 +31,13 @@ pub fn require_healthy(members: &[MemberHealth]) -> Result<(), Failure> {
 pub use self::require_healthy as judge;
 
 /// Fails if a member rejected the token or the client's configuration. Returns the first such error.
-pub(crate) fn check_access(members: &[MemberHealth]) -> Result<(), Failure> {
+pub(crate) fn check_access(members: &[MemberHealth]) -> Result {
     let mut errors = members.iter().filter_map(|member| member.status.as_ref().err());
     errors.find(|error| print::is_refusal(error)).map_or(Ok(()), |error| Err(error.clone().into()))
 }
 
 /// The health of the node at `--host`, or of all members, including unreachable ones.
-pub(crate) fn fetch_health(target: &Target, all: bool) -> Result<Vec<MemberHealth>, Failure> {
+pub(crate) fn fetch_health(target: &Target, all: bool) -> Result<Vec<MemberHealth>> {
     let mut members = fetch_statuses(target, all)?;
     // If only one node is checked, keep the problems that it reports about its peers: they are the only sign that
     // another node is down.
@@ -60,7 +60,7 @@ fn drop_problems_about(member: &mut MemberHealth, lost: &[MemberHealth]) {
         condition::own_problems(status, |number| lost.iter().any(|it| it.node_number == number));
 }
 
-fn fetch_statuses(target: &Target, all: bool) -> Result<Vec<MemberHealth>, Failure> {
+fn fetch_statuses(target: &Target, all: bool) -> Result<Vec<MemberHealth>> {
     let address = target.address();
     match target.client() {
         Ok(client) if all => Ok(client.health()?),
@@ -76,10 +76,7 @@ fn fetch_statuses(target: &Target, all: bool) -> Result<Vec<MemberHealth>, Failu
 
 /// Converts one node's response to its health. An unavailable node is reported as unhealthy; any other error fails the
 /// command.
-fn member(
-    address: &str,
-    status: Result<kritaclient::v1::NodeStatusReply, Error>,
-) -> Result<MemberHealth, Failure> {
+fn member(address: &str, status: Result<kritaclient::v1::NodeStatusReply, Error>) -> Result<MemberHealth> {
     if let Err(error) = &status
         && !matches!(error, Error::Unavailable(_))
     {

@@ -11,13 +11,13 @@ use kritaclient::Profile;
 use kritaclient::node_file::NodeFile;
 use kritaclient::profile::folder_of;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 
 /// Reads the named profile, or the one in `here`.
 ///
 /// # Errors
 /// The profile does not exist, or one of its files is unreadable.
-pub fn find(name: Option<&str>, here: &Path) -> Result<Profile, Failure> {
+pub fn find(name: Option<&str>, here: &Path) -> Result<Profile> {
     let folder = match name {
         None => here.to_owned(),
         Some(name) => folder_of(name, here).map_err(Failure::Usage)?,
@@ -32,7 +32,7 @@ pub fn find(name: Option<&str>, here: &Path) -> Result<Profile, Failure> {
 ///
 /// # Errors
 /// There is no such profile.
-pub fn config(name: Option<&str>, here: &Path) -> Result<Option<PathBuf>, Failure> {
+pub fn config(name: Option<&str>, here: &Path) -> Result<Option<PathBuf>> {
     let folder = match name {
         None => here.to_owned(),
         Some(name) => folder_of(name, here).map_err(Failure::Usage)?,

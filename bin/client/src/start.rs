@@ -8,7 +8,7 @@ use clap::{ArgMatches, Command, Parser};
 use kritaclient::profile::meant;
 use tracing_subscriber::EnvFilter;
 
-use crate::failure::{Failure, finish};
+use crate::failure::{Failure, Result, finish};
 use crate::output::{Output, Printer, Style};
 use crate::{paths, suggestions};
 
@@ -22,7 +22,7 @@ pub fn main<A: Parser>(
     name: &str,
     version: &'static str,
     output: fn(&A) -> Output,
-    run: fn(&A, &mut Printer<'_>) -> Result<(), Failure>,
+    run: fn(&A, &mut Printer<'_>) -> Result,
 ) -> ! {
     finish(name, execute(&parse(version), output, run))
 }
@@ -32,7 +32,7 @@ pub fn main_from<A: Parser>(
     words: impl IntoIterator<Item = OsString>,
     name: &str,
     output: fn(&A) -> Output,
-    run: fn(&A, &mut Printer<'_>) -> Result<(), Failure>,
+    run: fn(&A, &mut Printer<'_>) -> Result,
 ) -> ! {
     finish(name, execute(&parse_from(A::command(), words), output, run))
 }
@@ -40,8 +40,8 @@ pub fn main_from<A: Parser>(
 fn execute<A: Parser>(
     arguments: &A,
     output: fn(&A) -> Output,
-    run: fn(&A, &mut Printer<'_>) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    run: fn(&A, &mut Printer<'_>) -> Result,
+) -> Result {
     log_to_stderr();
     let stdout = io::stdout();
     let style = Style::of(&stdout);

@@ -14,7 +14,7 @@ use super::changes::submit_change;
 use super::rates;
 use crate::confirm;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::{Output, Printer, insert_bytes, shown};
 
@@ -162,7 +162,7 @@ impl RoleArguments {
 }
 
 /// Runs a `kritactl role` command.
-pub(super) fn role(target: &Target, command: &Role, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn role(target: &Target, command: &Role, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     match command {
         Role::Create(role) => submit_change(
@@ -178,7 +178,7 @@ pub(super) fn role(target: &Target, command: &Role, print: &mut Printer<'_>) -> 
             let role = role.to_wire();
             let (name, permissions) = (role.name.clone(), granted(&role.grants));
             let reply = client.change_cluster(Change::Revoke(role))?;
-            print.result(
+            Ok(print.result(
                 |out| match reply.changed {
                     true => writeln!(out, "change role {name}: done"),
                     false => {
@@ -186,8 +186,7 @@ pub(super) fn role(target: &Target, command: &Role, print: &mut Printer<'_>) -> 
                     }
                 },
                 || json!({ "changed": reply.changed, "job": null }),
-            )?;
-            Ok(())
+            )?)
         }
         Role::List => {
             let state = client.read_cluster(true)?;
@@ -210,11 +209,10 @@ pub(super) fn role(target: &Target, command: &Role, print: &mut Printer<'_>) -> 
             let tokens: Vec<&str> =
                 state.tokens.iter().filter(has_it).map(|token| token.name.as_str()).collect();
             let holders = if tokens.is_empty() { "none".to_owned() } else { tokens.join(", ") };
-            print.result(
+            Ok(print.result(
                 |out| writeln!(out, "{name}  {}\ntokens: {holders}", granted(&role.grants)),
                 || json!({ "role": role.name, "grants": grants_value(&role.grants), "tokens": tokens }),
-            )?;
-            Ok(())
+            )?)
         }
         Role::Delete { name, yes } => {
             if !yes {
@@ -226,7 +224,7 @@ pub(super) fn role(target: &Target, command: &Role, print: &mut Printer<'_>) -> 
 }
 
 /// Runs a `kritactl token` command.
-pub(super) fn token(target: &Target, command: &Token, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn token(target: &Target, command: &Token, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     match command {
         Token::Create(TokenArguments { name, roles, read, write, admin, monitor, expires, rate }) => {
@@ -266,7 +264,7 @@ pub(super) fn token(target: &Target, command: &Token, print: &mut Printer<'_>) -
 }
 
 /// Prints only the secret to stdout, so that it can be redirected to a file.
-fn print_secret(name: &str, secret: &str, print: &mut Printer<'_>) -> Result<(), Failure> {
+fn print_secret(name: &str, secret: &str, print: &mut Printer<'_>) -> Result {
     print.result(|out| writeln!(out, "{secret}"), || json!({ "token": name, "secret": secret }))?;
     if print.output() == Output::Text {
         note::say(format_args!("this is the secret of token {name}; it is not shown again"));
@@ -274,12 +272,11 @@ fn print_secret(name: &str, secret: &str, print: &mut Printer<'_>) -> Result<(),
     Ok(())
 }
 
-pub(super) fn end_list(is_empty: bool, none: &str, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn end_list(is_empty: bool, none: &str, print: &mut Printer<'_>) -> Result {
     if is_empty && print.output() == Output::Text {
         print.bytes(format!("{none}\n").as_bytes())?;
     }
-    print.end_list()?;
-    Ok(())
+    Ok(print.end_list()?)
 }
 
 /// Formats grants for text output.

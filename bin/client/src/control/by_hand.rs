@@ -13,7 +13,7 @@ use super::survey::Survey;
 use super::waits::Waits;
 use crate::confirm;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::output::Printer;
 
 /// How long to wait for new nodes to start serving.
@@ -25,7 +25,7 @@ fn addresses(nodes: &[String]) -> v1::NodeAddresses {
 }
 
 /// Forms a cluster from these nodes, and waits until they serve.
-pub(super) fn create(target: &Target, nodes: &[String], print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn create(target: &Target, nodes: &[String], print: &mut Printer<'_>) -> Result {
     let mut options = target.options()?;
     options.nodes = nodes.to_vec();
     let client = Client::connect(options)?;
@@ -38,26 +38,24 @@ pub(super) fn create(target: &Target, nodes: &[String], print: &mut Printer<'_>)
     }
     await_service(&client, nodes)?;
     let (count, listed) = (nodes.len(), nodes.join(", "));
-    print.result(
+    Ok(print.result(
         |out| writeln!(out, "a cluster of {count} nodes serves: {listed}"),
         || json!({ "nodes": nodes, "serving": true }),
-    )?;
-    Ok(())
+    )?)
 }
 
 /// Adds the node at `--host` to a cluster, and waits until it serves.
-pub(super) fn join(target: &Target, members: &[String], print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn join(target: &Target, members: &[String], print: &mut Printer<'_>) -> Result {
     let (client, node) = (target.client()?, target.address());
     client.order_node(&node, Order::Join(addresses(members)))?;
     await_service(client, std::slice::from_ref(&node))?;
-    print.result(
+    Ok(print.result(
         |out| writeln!(out, "{node} is a member and takes its share"),
         || json!({ "node": node, "serving": true }),
-    )?;
-    Ok(())
+    )?)
 }
 
-fn await_service(client: &Client, nodes: &[String]) -> Result<(), Failure> {
+fn await_service(client: &Client, nodes: &[String]) -> Result {
     let began = Instant::now();
     for node in nodes {
         loop {
@@ -78,7 +76,7 @@ fn await_service(client: &Client, nodes: &[String]) -> Result<(), Failure> {
 }
 
 /// Prints a summary of the cluster.
-pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     let map = super::inventory::map(client)?;
     let survey = Survey::take(client)?;
@@ -137,12 +135,7 @@ pub(super) fn member_state(member: &v1::MetaMember) -> &'static str {
 }
 
 /// Tells every member to erase its data.
-pub(super) fn destroy(
-    target: &Target,
-    name: Option<&str>,
-    dry_run: bool,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn destroy(target: &Target, name: Option<&str>, dry_run: bool, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     let map = client.cluster_status()?;
     let own = &map.cluster_name;

@@ -12,7 +12,7 @@ use super::survey::{Survey, listed};
 use super::{NodeArguments, RetireArguments};
 use crate::confirm;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::Printer;
 
@@ -58,7 +58,7 @@ fn is_trial_unsupported(error: &Error) -> bool {
 }
 
 /// Resolves a node ID or number to the member's number.
-fn number_of(state: &v1::MetaSnapshot, named: &str) -> Result<u32, Failure> {
+fn number_of(state: &v1::MetaSnapshot, named: &str) -> Result<u32> {
     find_member(state, named).map(|member| member.node_number).ok_or_else(|| {
         let names: Vec<String> =
             state.members.iter().map(|member| member_name(state, member.node_number)).collect();
@@ -78,18 +78,17 @@ pub(super) fn empty(
     arguments: &NodeArguments,
     how: Emptying,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let client = target.client()?;
     let state = client.read_cluster(false)?;
     let number = number_of(&state, &arguments.node)?;
     let (name, replicas, verb) = (member_name(&state, number), replicas_on(&state, number), how.name());
     if arguments.dry_run {
         dry_run_change(client, how.trial(number))?;
-        print.result(
+        return Ok(print.result(
             |out| writeln!(out, "would {verb} {name} (number {number}), which holds {replicas} replicas"),
             || json!({ "dry_run": true, "would": verb, "node_number": number, "replicas": replicas }),
-        )?;
-        return Ok(());
+        )?);
     }
     if !arguments.yes {
         confirm::confirm(&format!("{verb} {name} (number {number}), which holds {replicas} replicas"))?;
@@ -106,7 +105,7 @@ pub(super) fn retire(
     target: &Target,
     RetireArguments { node: arguments, accept_data_loss }: &RetireArguments,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let client = target.client()?;
     let state = client.read_cluster(false)?;
     let number = number_of(&state, &arguments.node)?;
@@ -127,11 +126,10 @@ pub(super) fn retire(
     }
     if arguments.dry_run {
         dry_run_change(client, Trial::Retire(number))?;
-        print.result(
+        return Ok(print.result(
             |out| writeln!(out, "would retire {name} (number {number}), which held {replicas} replicas"),
             || json!({ "dry_run": true, "would": "retire", "node_number": number, "replicas": replicas }),
-        )?;
-        return Ok(());
+        )?);
     }
     if !arguments.yes {
         let what = format!("permanently remove {name} (number {number}), which held {replicas} replicas");
@@ -141,7 +139,7 @@ pub(super) fn retire(
 }
 
 /// Returns a drained or decommissioning node to service.
-pub(super) fn recommission(target: &Target, node: &str, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn recommission(target: &Target, node: &str, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     let state = client.read_cluster(true)?;
     let number = number_of(&state, node)?;
@@ -160,7 +158,7 @@ pub(super) fn move_replica(
     from: Option<&str>,
     to: Option<&str>,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let client = target.client()?;
     let state = client.read_cluster(true)?;
     let number = |named: Option<&str>| match named {
@@ -173,12 +171,7 @@ pub(super) fn move_replica(
 }
 
 /// Transfers a shard's leadership to a node.
-pub(super) fn transfer_leader(
-    target: &Target,
-    shard: u32,
-    to: &str,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn transfer_leader(target: &Target, shard: u32, to: &str, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     let state = client.read_cluster(true)?;
     let node = number_of(&state, to)?;
@@ -187,14 +180,9 @@ pub(super) fn transfer_leader(
 }
 
 /// Submits a change, and prints its result or its job number.
-pub(super) fn submit_change(
-    client: &Client,
-    change: Change,
-    what: &str,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn submit_change(client: &Client, change: Change, what: &str, print: &mut Printer<'_>) -> Result {
     let reply = await_change(client, &change)?;
-    print.result(
+    Ok(print.result(
         |out| match (reply.changed, reply.job) {
             (false, _) => writeln!(out, "{what}: it is so already"),
             (true, 0) => writeln!(out, "{what}: done"),
@@ -203,12 +191,11 @@ pub(super) fn submit_change(
             }
         },
         || json!({ "changed": reply.changed, "job": (reply.job != 0).then_some(reply.job) }),
-    )?;
-    Ok(())
+    )?)
 }
 
 /// Submits a change, and repeats the request while the change is pending. The node delays each such reply.
-fn await_change(client: &Client, change: &Change) -> Result<v1::ClusterChangeReply, Failure> {
+fn await_change(client: &Client, change: &Change) -> Result<v1::ClusterChangeReply> {
     let mut reported = String::new();
     loop {
         let reply = client.change_cluster(change.clone())?;
@@ -228,10 +215,10 @@ fn await_change(client: &Client, change: &Change) -> Result<v1::ClusterChangeRep
 }
 
 /// Plans a rebalance, and starts it unless this is a dry run.
-pub(super) fn rebalance(target: &Target, dry_run: bool, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn rebalance(target: &Target, dry_run: bool, print: &mut Printer<'_>) -> Result {
     let change = Change::Rebalance(v1::ClusterRebalance { dry_run });
     let reply = target.client()?.change_cluster(change)?;
-    print.result(
+    Ok(print.result(
         |out| {
             let verb = if dry_run { "would begin" } else { "began" };
             reply.steps.iter().try_for_each(|step| writeln!(out, "{verb}: {step}"))?;
@@ -242,12 +229,11 @@ pub(super) fn rebalance(target: &Target, dry_run: bool, print: &mut Printer<'_>)
             }
         },
         || json!({ "dry_run": dry_run, "steps": reply.steps, "findings": reply.findings, "job": reply.job }),
-    )?;
-    Ok(())
+    )?)
 }
 
 /// Lists the cluster's settings.
-pub(super) fn settings(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn settings(target: &Target, print: &mut Printer<'_>) -> Result {
     let state = target.client()?.read_cluster(true)?;
     for row in &SETTINGS {
         let SettingRow { name, least, default, most, .. } = *row;
@@ -257,8 +243,7 @@ pub(super) fn settings(target: &Target, print: &mut Printer<'_>) -> Result<(), F
             || json!({ "name": name, "value": value, "default": default, "least": least, "most": most }),
         )?;
     }
-    print.end_list()?;
-    Ok(())
+    Ok(print.end_list()?)
 }
 
 /// Validates a setting's value as the cluster does. An even number of voters is rejected, because it tolerates no more
@@ -289,7 +274,7 @@ pub(super) fn set(
     value: &str,
     dry_run: bool,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let Some(row) = SettingRow::named(name) else {
         let names: Vec<&str> = SETTINGS.iter().map(|row| row.name).collect();
         return Err(Failure::Refused(format!(
@@ -304,11 +289,10 @@ pub(super) fn set(
         let present = row.value_in(&state);
         check_value(row, value)?;
         warn(row, value, &state);
-        print.result(
+        return Ok(print.result(
             |out| writeln!(out, "would set {name} to {value}; it is {present}"),
             || json!({ "dry_run": true, "name": name, "value": present, "would_be": value }),
-        )?;
-        return Ok(());
+        )?);
     }
     match client.read_cluster(true) {
         // Submit the change anyway. It will be denied too, and the audit log must record that attempt.

@@ -9,13 +9,13 @@ use serde_json::{Value, json};
 use super::advisories::Advisories;
 use super::index_checks::IndexChecks;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::health::{fetch_health, require_healthy};
 use crate::output::{Printer, Style};
 use crate::print::{self, free_bytes};
 
 /// Prints each member's health and storage status.
-pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
     let members = fetch_health(target, true)?;
     let advisories = Advisories::of(&members);
     // A node learns the setting a moment after the cluster has changed it, and it never changes back.
@@ -84,7 +84,7 @@ fn verdict(reply: &v1::VerifyReply) -> Verdict {
 }
 
 /// Compares the replicas of one shard, or of all, and checks their indexes.
-pub(super) fn verify(target: &Target, shard: Option<u32>, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn verify(target: &Target, shard: Option<u32>, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     let status = client.cluster_status()?;
     let names: BTreeMap<u32, &str> =
@@ -183,12 +183,7 @@ fn verified_value(shard: u32, reply: &Result<v1::VerifyReply, Error>) -> Value {
 }
 
 /// Starts a scrub on the node at `--host`, or on every member.
-pub(super) fn scrub(
-    target: &Target,
-    all: bool,
-    dry_run: bool,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn scrub(target: &Target, all: bool, dry_run: bool, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     let addresses = match all {
         true => client.cluster_status()?.members.into_iter().map(|member| member.address).collect(),

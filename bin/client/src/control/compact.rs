@@ -10,7 +10,7 @@ use kritaclient::{Error, v1};
 use serde_json::{Value, json};
 
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::output::Printer;
 use crate::progress::Progress;
 
@@ -46,11 +46,7 @@ pub struct CompactArguments {
 }
 
 /// Compacts the chosen nodes. A failure on one node does not stop the others, but fails the command.
-pub(super) fn run(
-    target: &Target,
-    arguments: &CompactArguments,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn run(target: &Target, arguments: &CompactArguments, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     let mut failed = None;
     for member in choose(&client.cluster_status()?, arguments)? {
@@ -72,10 +68,7 @@ pub(super) fn run(
 }
 
 /// Returns the members that the arguments select. Fails if they select none.
-fn choose(
-    cluster: &v1::ClusterStatusReply,
-    arguments: &CompactArguments,
-) -> Result<Vec<v1::Member>, Failure> {
+fn choose(cluster: &v1::ClusterStatusReply, arguments: &CompactArguments) -> Result<Vec<v1::Member>> {
     let mut members = cluster.members.clone();
     if let Some(named) = &arguments.node {
         let by_name =
@@ -98,7 +91,7 @@ fn choose(
 }
 
 /// Compacts one node, and waits until it has finished.
-fn compact(client: &Client, address: &str, shard: Option<u32>) -> Result<v1::CompactionStatus, Failure> {
+fn compact(client: &Client, address: &str, shard: Option<u32>) -> Result<v1::CompactionStatus> {
     let mut status = client.start_compaction(address, shard).map_err(failure_of)?;
     let progress = Progress::of_shards("compacting", status.shards_total.into());
     let mut failures = 0;
@@ -130,7 +123,7 @@ fn failure_of(error: Error) -> Failure {
 /// The result for one node.
 struct Report<'a> {
     node: &'a str,
-    outcome: &'a Result<v1::CompactionStatus, Failure>,
+    outcome: &'a Result<v1::CompactionStatus>,
     dry_run: bool,
 }
 

@@ -6,14 +6,14 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::output::Printer;
 
 /// The server's executable.
 const NODE: &str = "kritad";
 
 /// Checks only the file. `KRITA_*` variables are removed, because this shell's environment is not the node's.
-pub(super) fn check(file: &Path, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn check(file: &Path, print: &mut Printer<'_>) -> Result {
     let program =
         std::env::current_exe().ok().map(|own| own.with_file_name(NODE)).filter(|path| path.is_file());
     let mut command = Command::new(program.unwrap_or_else(|| PathBuf::from(NODE)));

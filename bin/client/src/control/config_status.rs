@@ -4,12 +4,12 @@ use kritaclient::{MemberHealth, v1};
 use serde_json::{Value, json};
 
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::health::{fetch_health, require_healthy};
 use crate::output::Printer;
 
 /// Prints the configuration status of every member.
-pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
     let members = fetch_health(target, true)?;
     for member in &members {
         print.item(|out| writeln!(out, "{}  {}", member.node_id, text(member)), || value(member))?;

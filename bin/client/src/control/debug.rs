@@ -10,14 +10,14 @@ use krita_engine::inspect::{
 
 use crate::control::files::{Folder, OpenFile, logs, named};
 use crate::control::{Debug, FileArguments, json, lock, text};
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::output::Printer;
 
 /// Runs a `kritactl debug` command.
 ///
 /// # Errors
 /// A file is unreadable, in use by a node, or corrupt.
-pub fn run(command: &Debug, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub fn run(command: &Debug, print: &mut Printer<'_>) -> Result {
     let files = match command {
         Debug::Log { files, .. }
         | Debug::Segment { files, .. }
@@ -56,7 +56,7 @@ fn warn(what: &str) {
     let _closed = writeln!(io::stderr(), "kritactl: {what}");
 }
 
-fn refuse_if_in_use(files: &FileArguments) -> Result<(), Failure> {
+fn refuse_if_in_use(files: &FileArguments) -> Result {
     let path = &files.path;
     if !lock::is_in_use(path).map_err(|error| named(path, error))? {
         return Ok(());
@@ -110,7 +110,7 @@ impl Lister<'_, '_> {
     }
 }
 
-fn log(files: &FileArguments, records: bool, print: &mut Printer<'_>) -> Result<bool, Failure> {
+fn log(files: &FileArguments, records: bool, print: &mut Printer<'_>) -> Result<bool> {
     let mut damaged = false;
     for path in logs(&files.path)? {
         let which = if records { Which::All } else { Which::None };
@@ -139,7 +139,7 @@ fn split_path(path: &Path) -> (Folder, String) {
 
 /// Returns the log's identity, from the manifest in the same directory as the file. `--nonce` overrides the manifest's
 /// nonce.
-fn context(files: &FileArguments) -> Result<LogContext, Failure> {
+fn context(files: &FileArguments) -> Result<LogContext> {
     let (folder, _) = split_path(&files.path);
     let mut identity = None;
     for name in folder.names()?.iter().filter(|name| name.starts_with("manifest-")) {
@@ -157,7 +157,7 @@ fn context(files: &FileArguments) -> Result<LogContext, Failure> {
     }
 }
 
-fn segment(files: &FileArguments, which: Which, print: &mut Printer<'_>) -> Result<bool, Failure> {
+fn segment(files: &FileArguments, which: Which, print: &mut Printer<'_>) -> Result<bool> {
     let context = context(files)?;
     let (_, name) = split_path(&files.path);
     let file = OpenFile::open(&files.path)?;
@@ -176,7 +176,7 @@ fn segment(files: &FileArguments, which: Which, print: &mut Printer<'_>) -> Resu
     Ok(report.findings.has_corruption())
 }
 
-fn run_file(files: &FileArguments, keys: bool, print: &mut Printer<'_>) -> Result<bool, Failure> {
+fn run_file(files: &FileArguments, keys: bool, print: &mut Printer<'_>) -> Result<bool> {
     let context = context(files)?;
     let (_, name) = split_path(&files.path);
     let file = OpenFile::open(&files.path)?;
@@ -188,7 +188,7 @@ fn run_file(files: &FileArguments, keys: bool, print: &mut Printer<'_>) -> Resul
     Ok(report.findings.has_corruption())
 }
 
-fn checkpoint(files: &FileArguments, print: &mut Printer<'_>) -> Result<bool, Failure> {
+fn checkpoint(files: &FileArguments, print: &mut Printer<'_>) -> Result<bool> {
     let context = context(files)?;
     let (_, name) = split_path(&files.path);
     let report = inspect_checkpoint(&OpenFile::open(&files.path)?, &name, context)?;
@@ -199,7 +199,7 @@ fn checkpoint(files: &FileArguments, print: &mut Printer<'_>) -> Result<bool, Fa
     Ok(report.findings.has_corruption())
 }
 
-fn manifest(files: &FileArguments, frames: bool, print: &mut Printer<'_>) -> Result<bool, Failure> {
+fn manifest(files: &FileArguments, frames: bool, print: &mut Printer<'_>) -> Result<bool> {
     let (_, name) = split_path(&files.path);
     let file = OpenFile::open(&files.path)?;
     let report = inspect_manifest(&file, &name, &mut |frame| match frames {

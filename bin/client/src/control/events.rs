@@ -12,7 +12,7 @@ use kritaclient::{Error, Events, v1};
 use serde_json::{Value, json};
 
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::hangup::until_hangup;
 use crate::note;
 use crate::output::{Output, Printer, Style, insert_bytes, shown};
@@ -71,11 +71,7 @@ fn parse_time(text: &str) -> Result<u64, String> {
     Ok(krita_toolkit::unix_time().saturating_sub(age).as_millis() as u64)
 }
 
-pub(super) fn run(
-    target: &Target,
-    arguments: &EventsArguments,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn run(target: &Target, arguments: &EventsArguments, print: &mut Printer<'_>) -> Result {
     if arguments.since.zip(arguments.until).is_some_and(|(since, until)| since > until) {
         return Err(Failure::Usage("--since must not be later than --until".to_owned()));
     }
@@ -125,7 +121,7 @@ fn follow(
     filter: &EventFilter,
     (mut after, mut was_current): (u64, bool),
     print: &mut Printer<'_>,
-) -> Result<Infallible, Failure> {
+) -> Result<Infallible> {
     let mut was_reachable = true;
     while !client.is_closed() {
         print.flush_items()?;

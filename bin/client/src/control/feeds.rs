@@ -12,7 +12,7 @@ use super::access::end_list;
 use super::changes::submit_change;
 use crate::confirm;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::Result;
 use crate::note;
 use crate::output::{Printer, insert_bytes, shown};
 
@@ -54,7 +54,7 @@ impl FeedArguments {
 }
 
 /// Runs a `kritactl feed` command.
-pub(super) fn run(target: &Target, command: &Feed, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn run(target: &Target, command: &Feed, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     let action = |verb: &str, prefix: &str| format!("{verb} feed {}", label(prefix.as_bytes()));
     match command {

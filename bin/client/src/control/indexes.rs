@@ -12,7 +12,7 @@ use super::access::end_list;
 use super::feeds::label;
 use crate::confirm;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::hangup::until_hangup;
 use crate::output::{Printer, insert_bytes};
 use crate::progress::Progress;
@@ -75,7 +75,7 @@ pub struct CreateArguments {
 }
 
 /// Runs a `kritactl index` command.
-pub(super) fn run(target: &Target, command: &IndexCommand, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn run(target: &Target, command: &IndexCommand, print: &mut Printer<'_>) -> Result {
     match command {
         IndexCommand::Create(arguments) => create(target, arguments, print),
         IndexCommand::List => {
@@ -106,7 +106,7 @@ pub(super) fn run(target: &Target, command: &IndexCommand, print: &mut Printer<'
     }
 }
 
-fn create(target: &Target, arguments: &CreateArguments, print: &mut Printer<'_>) -> Result<(), Failure> {
+fn create(target: &Target, arguments: &CreateArguments, print: &mut Printer<'_>) -> Result {
     let CreateArguments { name, prefix, field, fields, unique, no_wait } = arguments;
     let fields = match (field, fields.as_deref().unwrap_or_default()) {
         (Some(field), _) => {
@@ -126,7 +126,7 @@ fn create(target: &Target, arguments: &CreateArguments, print: &mut Printer<'_>)
     Ok(print.result(|out| write_line(out, &index), || to_json(&index))?)
 }
 
-fn wait(client: &Client, name: &str) -> Result<Index, Failure> {
+fn wait(client: &Client, name: &str) -> Result<Index> {
     let progress = Progress::of_per_mille("building");
     let show = |index: &Index| {
         progress.at(index.progress_per_mille.into());
@@ -142,7 +142,7 @@ fn wait(client: &Client, name: &str) -> Result<Index, Failure> {
     }
 }
 
-fn existing(client: &Client, name: &str) -> Result<Index, Failure> {
+fn existing(client: &Client, name: &str) -> Result<Index> {
     let missing =
         || Failure::Refused(format!("there is no index {name:?}; `kritactl index list` shows them"));
     client.index(name)?.ok_or_else(missing)

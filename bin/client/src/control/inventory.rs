@@ -9,13 +9,13 @@ use serde_json::{Value, json};
 
 use super::shards;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::Result;
 use crate::health::{fetch_health, require_healthy};
 use crate::output::{Printer, Style};
 use crate::print::{self, is_healthy, is_refusal};
 
 /// Lists the members, including unreachable ones.
-pub(super) fn nodes(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn nodes(target: &Target, print: &mut Printer<'_>) -> Result {
     let members = fetch_health(target, true)?;
     let seen = sightings(&members);
     let style = print.style();
@@ -79,7 +79,7 @@ fn sighting_text(sighting: &v1::NodeSighting, style: Style) -> String {
 }
 
 /// Prints one node's health and peer connections.
-pub(super) fn node(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn node(target: &Target, print: &mut Printer<'_>) -> Result {
     let members = fetch_health(target, false)?;
     let style = print.style();
     let peers: Vec<v1::PeerStatus> = members
@@ -169,7 +169,7 @@ pub(super) fn map(client: &Client) -> Result<v1::ClusterStatusReply, Error> {
 }
 
 /// Prints the state of each replica of a shard, as its node reports it.
-pub(super) fn shard(target: &Target, shard: u32, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn shard(target: &Target, shard: u32, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     let status = client.cluster_status()?;
     // Every member has a replica of shard 0.

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::changes::submit_change;
 use super::waits::Waits;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::hangup::until_hangup;
 use crate::note;
 use crate::output::{Output, Printer, Style};
@@ -141,7 +141,7 @@ fn value(state: &v1::MetaSnapshot, job: &v1::MetaJob, transfers: &Transfers) -> 
 }
 
 /// Lists the jobs.
-pub(super) fn list(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn list(target: &Target, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     let state = client.read_cluster(true)?;
     let ((transfers, waits), style) = (reports(client, &state), print.style());
@@ -155,12 +155,11 @@ pub(super) fn list(target: &Target, print: &mut Printer<'_>) -> Result<(), Failu
     if state.jobs.is_empty() && print.output() == Output::Text {
         print.bytes(b"no jobs\n")?;
     }
-    print.end_list()?;
-    Ok(())
+    Ok(print.end_list()?)
 }
 
 /// Shows one job.
-pub(super) fn show(target: &Target, number: u64, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn show(target: &Target, number: u64, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     let state = client.read_cluster(true)?;
     let (job, (transfers, waits)) = (find(&state, number)?, reports(client, &state));
@@ -168,7 +167,7 @@ pub(super) fn show(target: &Target, number: u64, print: &mut Printer<'_>) -> Res
 }
 
 /// Shows a transfer's progress until the job has ended, and then prints the job. Fails unless the job succeeded.
-pub(super) fn wait(client: &Client, number: u64, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn wait(client: &Client, number: u64, print: &mut Printer<'_>) -> Result {
     let state = until_hangup(client, || poll_until_ended(client, number));
     let state =
         state.ok_or_else(|| Failure::Refused(format!("stdout was closed; {}", continues(number))))??;
@@ -184,7 +183,7 @@ pub(super) fn wait(client: &Client, number: u64, print: &mut Printer<'_>) -> Res
 
 /// Polls until the job has ended, and returns the metadata that shows this. Polling continues through outages, because
 /// a job survives them.
-fn poll_until_ended(client: &Client, number: u64) -> Result<v1::MetaSnapshot, Failure> {
+fn poll_until_ended(client: &Client, number: u64) -> Result<v1::MetaSnapshot> {
     let bar = Progress::of_per_mille("transferring");
     let (mut is_outage_reported, mut reported) = (false, BTreeSet::new());
     while !client.is_closed() {
@@ -218,7 +217,7 @@ fn continues(number: u64) -> String {
     format!("job {number} continues; follow it with `kritactl job show {number}`")
 }
 
-fn find(state: &v1::MetaSnapshot, number: u64) -> Result<&v1::MetaJob, Failure> {
+fn find(state: &v1::MetaSnapshot, number: u64) -> Result<&v1::MetaJob> {
     state.jobs.iter().find(|job| job.job == number).ok_or_else(|| {
         Failure::Refused(format!(
             "job {number} not found: it does not exist, or finished too long ago to be listed"
@@ -232,7 +231,7 @@ fn print_job(
     transfers: &Transfers,
     waits: &Waits,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let style = print.style();
     Ok(print.result(
         |out| text(out, state, job, transfers, style).and_then(|()| waits.write_indented(out)),
@@ -241,7 +240,7 @@ fn print_job(
 }
 
 /// Stops a job.
-pub(super) fn cancel(target: &Target, number: u64, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn cancel(target: &Target, number: u64, print: &mut Printer<'_>) -> Result {
     submit_change(target.client()?, Change::CancelJob(number), &format!("cancel job {number}"), print)
 }
 

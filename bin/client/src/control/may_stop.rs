@@ -9,11 +9,11 @@ use serde_json::json;
 
 use super::survey::{Survey, listed};
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::output::Printer;
 
 /// Reports whether every shard would stay available without the node.
-pub(super) fn may_stop(target: &Target, node: &str, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn may_stop(target: &Target, node: &str, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     let survey = Survey::take(client)?;
     let number = survey.number_of(node)?;

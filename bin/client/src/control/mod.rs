@@ -42,7 +42,7 @@ use clap_complete::Shell;
 
 use crate::connection::{ConnectionArguments, PROFILE_HELP};
 use crate::documents;
-use crate::failure::{EXIT_CODES, Failure};
+use crate::failure::{EXIT_CODES, Result};
 use crate::output::{Output, Printer};
 
 const EXAMPLES: &str = "\
@@ -522,7 +522,7 @@ fn parse_nonce(text: &str) -> Result<u64, String> {
 ///
 /// # Errors
 /// The command failed. The failure determines the exit code.
-pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result {
     let target = || arguments.connection.target();
     match &arguments.command {
         Command::Status => cluster::status(&target()?, print),

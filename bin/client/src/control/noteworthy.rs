@@ -7,7 +7,7 @@ use kritaclient::{Error, ErrorCode, MemberHealth, ScanOptions};
 use serde_json::json;
 
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::Result;
 use crate::health::{check_access, fetch_health};
 use crate::note;
 use crate::output::Printer;
@@ -16,7 +16,7 @@ use crate::output::Printer;
 const TOP_MAX: usize = 20;
 
 /// Lists the most recent slow requests, oldest first.
-pub(super) fn slow(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn slow(target: &Target, print: &mut Printer<'_>) -> Result {
     let members = member_statuses(target)?;
     let of_member = |member: &MemberHealth| {
         let requests = member.status.as_ref().map(|status| status.slow_requests.clone()).unwrap_or_default();
@@ -27,8 +27,9 @@ pub(super) fn slow(target: &Target, print: &mut Printer<'_>) -> Result<(), Failu
     requests.sort_by_key(|(_, request)| std::cmp::Reverse(request.ago_ms));
     if requests.is_empty() {
         let nothing = "no recent request took 100 ms or longer";
-        print.result(|out| writeln!(out, "{nothing}"), || json!({ "slow": 0, "reason": nothing }))?;
-        return Ok(());
+        return Ok(
+            print.result(|out| writeln!(out, "{nothing}"), || json!({ "slow": 0, "reason": nothing }))?
+        );
     }
     for (node, request) in &requests {
         let key = request.key.escape_ascii().to_string();
@@ -56,12 +57,11 @@ pub(super) fn slow(target: &Target, print: &mut Printer<'_>) -> Result<(), Failu
             },
         )?;
     }
-    print.end_list()?;
-    Ok(())
+    Ok(print.end_list()?)
 }
 
 /// Lists the most requested keys.
-pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result {
     let shards = target.client()?.shards()?;
     let placement = kritaclient::KeyPlacement::from_wire(target.client()?.cluster_status()?.hash_tags);
     let members = member_statuses(target)?;
@@ -75,8 +75,9 @@ pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result<(), Failur
     if rates.is_empty() {
         check_reads_all_keys(target)?;
         let nothing = "no hot keys: no key stands out in the sample of recent requests";
-        print.result(|out| writeln!(out, "{nothing}"), || json!({ "keys": 0, "reason": nothing }))?;
-        return Ok(());
+        return Ok(
+            print.result(|out| writeln!(out, "{nothing}"), || json!({ "keys": 0, "reason": nothing }))?
+        );
     }
     for (key, per_second) in &rates {
         let owner = shards.iter().find(|shard| shard.hash_range.contains(placement.position(key)));
@@ -87,13 +88,12 @@ pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result<(), Failur
             || json!({ "key": shown, "per_second": per_second, "shard": shard }),
         )?;
     }
-    print.end_list()?;
-    Ok(())
+    Ok(print.end_list()?)
 }
 
 /// Returns the status of all members. Fails if access is denied or no member responds, because an empty list would
 /// suggest that there is nothing to report.
-fn member_statuses(target: &Target) -> Result<Vec<MemberHealth>, Failure> {
+fn member_statuses(target: &Target) -> Result<Vec<MemberHealth>> {
     let members = fetch_health(target, true)?;
     check_access(&members)?;
     let any_responded = members.iter().any(|member| member.status.is_ok());
@@ -111,7 +111,7 @@ fn member_statuses(target: &Target) -> Result<Vec<MemberHealth>, Failure> {
 
 /// Checks that the token may read all keys, because nodes silently omit hot keys otherwise. The test is a scan from the
 /// empty key, which is denied if and only if the token lacks that permission.
-fn check_reads_all_keys(target: &Target) -> Result<(), Failure> {
+fn check_reads_all_keys(target: &Target) -> Result {
     let before_first_key =
         ScanOptions { end: Bytes::from_static(&[0]), keys_only: true, ..Default::default() };
     match target.client()?.scan(before_first_key).next() {

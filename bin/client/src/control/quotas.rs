@@ -11,7 +11,7 @@ use super::changes::submit_change;
 use super::feeds::label;
 use crate::confirm;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::Result;
 use crate::output::{Printer, insert_bytes};
 
 /// Manage storage quotas.
@@ -39,7 +39,7 @@ pub enum Quota {
 }
 
 /// Runs a `kritactl quota` command.
-pub(super) fn run(target: &Target, command: &Quota, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn run(target: &Target, command: &Quota, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     let action = |verb: &str, prefix: &str| format!("{verb} the quota of {}", label(prefix.as_bytes()));
     match command {

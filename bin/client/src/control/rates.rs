@@ -11,7 +11,7 @@ use serde_json::json;
 use super::access::end_list;
 use super::changes::submit_change;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::output::{Printer, shown};
 
 const SET_HELP: &str = "\
@@ -43,7 +43,7 @@ pub enum Rate {
 }
 
 /// Runs a `kritactl rate` command.
-pub(super) fn run(target: &Target, command: &Rate, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn run(target: &Target, command: &Rate, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     let set = |token: &str, rate| Change::SetTokenRate(v1::ClusterTokenRate { name: token.to_owned(), rate });
     match command {
@@ -82,7 +82,7 @@ pub(super) fn parser() -> RangedI64ValueParser<u32> {
 }
 
 /// Fails if a node of the cluster does not know rates. It would create a token without its rate.
-pub(super) fn require_feature(client: &Client) -> Result<(), Failure> {
+pub(super) fn require_feature(client: &Client) -> Result {
     let (state, needed) = (client.read_cluster(true)?, Feature::TokenRates.version());
     match state.feature >= needed {
         true => Ok(()),

@@ -17,7 +17,7 @@ use super::RecoverArguments;
 use super::survey::Survey;
 use super::transactions::warn_of_half_applied;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::Printer;
 
@@ -41,11 +41,7 @@ struct Survivor {
 type Survivors = BTreeMap<u32, Vec<Survivor>>;
 
 /// Recovers the shards that have no quorum without the lost nodes. Without `--accept-data-loss`, only prints the plan.
-pub(super) fn recover(
-    target: &Target,
-    arguments: &RecoverArguments,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn recover(target: &Target, arguments: &RecoverArguments, print: &mut Printer<'_>) -> Result {
     let (client, execute) = (target.client()?, arguments.accept_data_loss);
     let mut status = client.cluster_status()?;
     if let Some(shard) =
@@ -104,8 +100,8 @@ pub(super) fn recover(
                 true => "nothing is to be recovered: the nodes that are left are a majority of each shard",
                 false => "nothing is to be recovered: the nodes that are left are a majority of this shard",
             };
-            print.result(|out| writeln!(out, "{reason}"), || json!({ "done": false, "reason": reason }))?;
-            Ok(())
+            Ok(print
+                .result(|out| writeln!(out, "{reason}"), || json!({ "done": false, "reason": reason }))?)
         }
         Tally { unrecoverable: 0, .. } => {
             print.end_list()?;
@@ -138,28 +134,26 @@ fn recover_shard(
     execute: bool,
     tally: &mut Tally,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     tally.shards += 1;
     let Some(best) = best(left) else {
         tally.unrecoverable += 1;
-        print.item(
+        return Ok(print.item(
             |out| writeln!(out, "shard {shard}: no replica is left to recover from"),
             || json!({ "shard": shard, "node_id": null, "last_index": 0, "done": false }),
-        )?;
-        return Ok(());
+        )?);
     };
     if execute {
         force_recovery(client, shard, &best, lost)?;
     }
     let (last, verb) = (best.replica.last_index, if execute { "goes on" } else { "would go on" });
-    print.item(
+    Ok(print.item(
         |out| {
             let node = &best.node;
             writeln!(out, "shard {shard} {verb} from {node}: any log entries after {last} are lost")
         },
         || json!({ "shard": shard, "node_id": best.node, "last_index": last, "done": execute }),
-    )?;
-    Ok(())
+    )?)
 }
 
 /// Resolves the `--lost` arguments to node numbers.
@@ -172,7 +166,7 @@ fn lost_numbers(
     known: &[v1::MetaMember],
     named: &[String],
     responds: impl Fn(&v1::Member) -> bool,
-) -> Result<BTreeSet<u32>, Failure> {
+) -> Result<BTreeSet<u32>> {
     let mut lost = BTreeSet::new();
     for name in named {
         let is_retired = |member: &&v1::MetaMember| {
@@ -195,7 +189,7 @@ fn lost_numbers(
 }
 
 /// Fails if a node that the user declared lost responds. Its data is not lost, and it would keep acknowledging writes.
-fn refuse_if_running(survey: &Survey, lost: &BTreeSet<u32>) -> Result<(), Failure> {
+fn refuse_if_running(survey: &Survey, lost: &BTreeSet<u32>) -> Result {
     let running = lost.iter().find(|number| survey.responds(**number)).map(|number| survey.name_of(*number));
     running.map_or(Ok(()), |name| {
         Err(Failure::Refused(format!(
@@ -205,11 +199,7 @@ fn refuse_if_running(survey: &Survey, lost: &BTreeSet<u32>) -> Result<(), Failur
 }
 
 /// Collects the replica states from every node that is not lost.
-fn survivors(
-    client: &Client,
-    status: &v1::ClusterStatusReply,
-    lost: &BTreeSet<u32>,
-) -> Result<Survivors, Failure> {
+fn survivors(client: &Client, status: &v1::ClusterStatusReply, lost: &BTreeSet<u32>) -> Result<Survivors> {
     let mut shards: Survivors = status.places().map(|place| (place.shard, Vec::new())).collect();
     shards.insert(0, Vec::new());
     for member in status.members.iter().filter(|member| !lost.contains(&member.node_number)) {
@@ -248,7 +238,7 @@ fn best(left: &[Survivor]) -> Option<Survivor> {
 }
 
 /// Records the lost nodes in shard 0. This is idempotent.
-fn retire(client: &Client, lost: &BTreeSet<u32>) -> Result<(), Failure> {
+fn retire(client: &Client, lost: &BTreeSet<u32>) -> Result {
     for number in lost {
         retry(|| client.change_cluster(Change::Retire(*number)).map(drop))?;
     }
@@ -256,7 +246,7 @@ fn retire(client: &Client, lost: &BTreeSet<u32>) -> Result<(), Failure> {
 }
 
 /// Retries during transient failures, such as an election or metadata that has not reached a node yet.
-fn retry(mut attempt: impl FnMut() -> Result<(), Error>) -> Result<(), Failure> {
+fn retry(mut attempt: impl FnMut() -> Result<(), Error>) -> Result {
     let began = Instant::now();
     loop {
         match attempt() {
@@ -270,7 +260,7 @@ fn retry(mut attempt: impl FnMut() -> Result<(), Error>) -> Result<(), Failure> 
 
 /// Makes a survivor the shard's only voter. Retries until the survivor's node has learned of the lost nodes and its log
 /// has stopped growing.
-fn force_recovery(client: &Client, shard: u32, left: &Survivor, lost: &BTreeSet<u32>) -> Result<(), Failure> {
+fn force_recovery(client: &Client, shard: u32, left: &Survivor, lost: &BTreeSet<u32>) -> Result {
     let replica_id = left.replica.replica_id;
     retry(|| {
         let replicas = client.node_status(&left.address)?.shards;

@@ -14,7 +14,7 @@ use super::changes::submit_change;
 use super::inventory::{map, name, names};
 use super::jobs;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::output::Printer;
 
 const SPLIT_HELP: &str = "\
@@ -88,7 +88,7 @@ impl Usage {
 }
 
 /// Lists the shards in the order of the ring. Size and load are omitted if no replica reports them.
-pub(super) fn list(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn list(target: &Target, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     let status = map(client)?;
     let (names, ranges, usages) = (names(&status), status.hash_ranges(), usages(&client.health()?));
@@ -118,22 +118,14 @@ pub(super) fn list(target: &Target, print: &mut Printer<'_>) -> Result<(), Failu
 }
 
 /// Splits a shard.
-pub(super) fn split(
-    target: &Target,
-    arguments: &SplitArguments,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn split(target: &Target, arguments: &SplitArguments, print: &mut Printer<'_>) -> Result {
     let split = v1::ClusterSplit { shard: arguments.shard, position: arguments.at };
     let what = format!("split shard {}", arguments.shard);
     run(target, (Change::Split(split), Trial::Split(split)), &what, &arguments.job, print)
 }
 
 /// Merges a shard into an adjacent one.
-pub(super) fn merge(
-    target: &Target,
-    arguments: &MergeArguments,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn merge(target: &Target, arguments: &MergeArguments, print: &mut Printer<'_>) -> Result {
     let merge = v1::ClusterMerge { shard: arguments.shard, neighbour: arguments.into.unwrap_or(0) };
     let what = format!("merge shard {}", arguments.shard);
     run(target, (Change::Merge(merge), Trial::Merge(merge)), &what, &arguments.job, print)
@@ -150,7 +142,7 @@ fn run(
     what: &str,
     arguments: &JobArguments,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let client = target.client()?;
     if arguments.dry_run {
         let steps = client.change_cluster(Change::Trial(v1::ClusterTrial { change: Some(trial) }))?.steps;

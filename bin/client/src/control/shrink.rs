@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::waits::Waits;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::output::Printer;
 use crate::{confirm, note};
 
@@ -46,7 +46,7 @@ pub(super) fn shrink(
     target: &Target,
     ShrinkArguments { keep, yes, dry_run }: &ShrinkArguments,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let client = target.client()?;
     let state = match client.read_cluster(true) {
         // Having nothing to remove must not need a quorum, or this command would block the upgrade that restores one.
@@ -65,15 +65,14 @@ pub(super) fn shrink(
             names = remove_surplus(client, keep)?;
         }
     }
-    print.result(
+    Ok(print.result(
         |out| match (names.is_empty(), *dry_run) {
             (true, _) => writeln!(out, "the cluster has no other nodes"),
             (false, true) => writeln!(out, "would remove {}", names.join(", ")),
             (false, false) => writeln!(out, "removed {}", names.join(", ")),
         },
         || json!({ "dry_run": dry_run, "nodes": names }),
-    )?;
-    Ok(())
+    )?)
 }
 
 /// Whether a node responds, and knows of no members but these.
@@ -92,7 +91,7 @@ fn surplus<'a>(state: &'a v1::MetaSnapshot, keep: &'a [String]) -> impl Iterator
 
 /// Fails if an entry of `keep` was evidently meant to keep a node that would be removed. Warns about other unknown
 /// names, which may be typing errors or future members.
-fn check_names(state: &v1::MetaSnapshot, keep: &[String]) -> Result<(), Failure> {
+fn check_names(state: &v1::MetaSnapshot, keep: &[String]) -> Result {
     for (position, name) in keep.iter().enumerate() {
         let problem = match find_member(state, name.trim()) {
             _ if name.trim().is_empty() => "one name is empty".to_owned(),
@@ -113,7 +112,7 @@ fn check_names(state: &v1::MetaSnapshot, keep: &[String]) -> Result<(), Failure>
 
 /// Fails if the remaining nodes cannot hold the replicas. The cluster checks this only for one node at a time, and so
 /// would remove some nodes before it refuses the next.
-fn check_remaining(state: &v1::MetaSnapshot, keep: &[String]) -> Result<(), Failure> {
+fn check_remaining(state: &v1::MetaSnapshot, keep: &[String]) -> Result {
     let setting = |name| SettingRow::named(name).expect("the setting exists").value_in(state);
     let needed = match (setting("replication_factor_min"), setting("replication_factor")) {
         (0, factor) => factor,
@@ -131,7 +130,7 @@ fn check_remaining(state: &v1::MetaSnapshot, keep: &[String]) -> Result<(), Fail
 
 /// Decommissions the surplus members, and waits through outages until none is left. That includes a node that restarts
 /// and joins again meanwhile. Returns their names.
-fn remove_surplus(client: &Client, keep: &[String]) -> Result<Vec<String>, Failure> {
+fn remove_surplus(client: &Client, keep: &[String]) -> Result<Vec<String>> {
     let (mut started, mut reported) = (BTreeMap::new(), BTreeSet::new());
     loop {
         match advance(client, keep, &mut started) {
@@ -145,7 +144,7 @@ fn remove_surplus(client: &Client, keep: &[String]) -> Result<Vec<String>, Failu
 }
 
 /// Starts to decommission the surplus members that are not in `started`. Returns how many surplus members there are.
-fn advance(client: &Client, keep: &[String], started: &mut BTreeMap<u32, String>) -> Result<usize, Failure> {
+fn advance(client: &Client, keep: &[String], started: &mut BTreeMap<u32, String>) -> Result<usize> {
     let state = client.read_cluster(true)?;
     for member in surplus(&state, keep) {
         let (number, name) = (member.node_number, member_name(&state, member.node_number));

@@ -9,7 +9,7 @@ use kritaclient::admin::node_of_replica;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, v1};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 
 /// The most shard numbers that a message lists. For the rest, it gives only a count.
 const NAMED_MAX: usize = 8;
@@ -53,7 +53,7 @@ impl Survey {
     }
 
     /// Resolves a node ID or number to the member's number.
-    pub(super) fn number_of(&self, named: &str) -> Result<u32, Failure> {
+    pub(super) fn number_of(&self, named: &str) -> Result<u32> {
         let members = &self.map.members;
         let by_name = members.iter().find(|member| member.node_id == named);
         let by_number = || members.iter().find(|member| named.parse() == Ok(member.node_number));

@@ -6,7 +6,7 @@ use kritaclient::v1::{ListLocksReply, LockInfo, LockKind};
 use serde_json::{Map, Value, json};
 
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::{Printer, insert_bytes, shown};
 
@@ -33,11 +33,7 @@ pub struct LocksArguments {
 }
 
 /// Lists locks, oldest first.
-pub(super) fn locks(
-    target: &Target,
-    arguments: &LocksArguments,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn locks(target: &Target, arguments: &LocksArguments, print: &mut Printer<'_>) -> Result {
     let ListLocksReply { locks, unreachable_shards, truncated } =
         target.client()?.list_locks(arguments.limit, None)?;
     if locks.is_empty() && unreachable_shards.is_empty() {

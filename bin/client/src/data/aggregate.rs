@@ -8,7 +8,7 @@ use kritaclient::json::Function;
 use kritaclient::{Aggregation, Explanation, Group, Path, Query};
 use serde_json::{Map, Value};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::{Document, Output, Printer, shown};
 
@@ -38,7 +38,7 @@ pub(super) struct AggregateArguments {
 
 impl AggregateArguments {
     /// Returns the aggregation, or `None` if no flag is set.
-    pub(super) fn to_aggregation(&self) -> Result<Option<Aggregation>, Failure> {
+    pub(super) fn to_aggregation(&self) -> Result<Option<Aggregation>> {
         let group_fields = fields("--group-by", &self.group_by)?;
         let mut aggregation = group_fields.into_iter().fold(Aggregation::default(), Aggregation::group_by);
         for (function, flag, lists) in [
@@ -62,7 +62,7 @@ pub(super) fn run(
     query: Query,
     aggregation: &Aggregation,
     print: &mut Printer<'_>,
-) -> Result<Explanation, Failure> {
+) -> Result<Explanation> {
     let result = client.aggregate(query, aggregation)?;
     print_groups(aggregation, &result.groups.iter().map(texts).collect::<Vec<_>>(), print)?;
     if result.groups.iter().flat_map(|group| &group.values).any(|value| value.is_rounded) {
@@ -90,7 +90,7 @@ fn may_lack_numbers<'r>(function: Function, results: impl Iterator<Item = &'r st
     results.peek().is_some() && results.all(|result| result == empty)
 }
 
-fn fields(flag: &str, lists: &[String]) -> Result<Vec<Path>, Failure> {
+fn fields(flag: &str, lists: &[String]) -> Result<Vec<Path>> {
     let mut fields = Vec::new();
     for list in lists {
         fields.extend(Path::parse_list(list).map_err(|error| Failure::syntax(flag, list, &error))?);

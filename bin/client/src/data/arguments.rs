@@ -17,7 +17,7 @@ use super::query::{QUERY_HELP, QueryArguments};
 use super::queue::{QUEUE_HELP, QueueCommand};
 use super::watch::{WAIT_HELP, WATCH_HELP, WaitArguments, WatchArguments};
 use crate::connection::{ConnectionArguments, PROFILE_HELP};
-use crate::failure::{EXIT_CODES, Failure};
+use crate::failure::{EXIT_CODES, Failure, Result};
 use crate::output::{Output, base64_decoded};
 
 const EXAMPLES: &str = "\
@@ -534,7 +534,7 @@ impl ConditionArguments {
 ///
 /// # Errors
 /// `base64` is set, and the text is not valid base64.
-pub fn key_bytes(text: &str, base64: bool) -> Result<Bytes, Failure> {
+pub fn key_bytes(text: &str, base64: bool) -> Result<Bytes> {
     if !base64 {
         return Ok(text.to_owned().into());
     }

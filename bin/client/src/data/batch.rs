@@ -22,7 +22,7 @@ use super::lines::{bytes_of, object};
 use super::warnings::Advice;
 use super::write::{open, settled};
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::{Output, Printer, insert_bytes, shown};
 use crate::print::insert_deadline;
@@ -57,7 +57,7 @@ pub(super) fn run(
     dry_run: bool,
     target: &Target,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let ParsedBatch { contents, warnings } = if file == Path::new("-") {
         read(io::stdin().lock(), "stdin")?
     } else {
@@ -102,11 +102,10 @@ pub(super) fn run(
         if atomicity == Atomicity::Transaction && gets > 0 {
             return Err(Failure::Refused(NO_GETS.to_owned()));
         }
-        print.result(
+        return Ok(print.result(
             |out| writeln!(out, "would do {writes} writes and {gets} gets"),
             || json!({ "dry_run": true, "writes": writes, "gets": gets }),
-        )?;
-        return Ok(());
+        )?);
     }
     match atomicity {
         Atomicity::PerSlice => {}
@@ -117,11 +116,10 @@ pub(super) fn run(
                 Err(error @ Error::UnknownOutcome(_)) => drop(settled(client, error)?),
                 ended => ended.map_err(|error| with_failed_key(error, operations, checks))?,
             }
-            print.result(
+            return Ok(print.result(
                 |out| writeln!(out, "OK applied {changed} operations at one moment"),
                 || json!({ "applied": changed, "checked": checked }),
-            )?;
-            return Ok(());
+            )?);
         }
         Atomicity::Transaction => return Err(Failure::Refused(NO_GETS.to_owned())),
     }
@@ -171,7 +169,7 @@ fn with_failed_key(error: Error, operations: &[BatchOperation], checks: &[(Bytes
 const NO_GETS: &str =
     "--atomic does not allow gets: read the keys first, then check their versions; nothing was applied";
 
-pub(crate) fn read(from: impl BufRead, name: &str) -> Result<ParsedBatch, Failure> {
+pub(crate) fn read(from: impl BufRead, name: &str) -> Result<ParsedBatch> {
     let from = as_lines(from, InputKind::Operations);
     let from = from.map_err(|error| Failure::Refused(format!("{name}: {error}; nothing was applied")))?;
     let JsonLines { mut lines, is_table, warnings } = from;

@@ -14,7 +14,7 @@ use super::arguments::{DeleteArguments, key_bytes};
 use super::keys::{narrowed, note_if_empty};
 use crate::confirm::{can_ask, confirm, terminal_required};
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::{Printer, insert_bytes, shown};
 use crate::progress::Progress;
@@ -26,11 +26,7 @@ const BATCH_KEYS: usize = 1_000;
 const ATTEMPTS: u32 = 5;
 
 /// Deletes the keys, or counts them.
-pub(super) fn range(
-    delete: &DeleteArguments,
-    target: &Target,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn range(delete: &DeleteArguments, target: &Target, print: &mut Printer<'_>) -> Result {
     let selection = Selection::new(delete)?;
     let which = selection.description();
     if !delete.dry_run && !delete.yes && !can_ask() {
@@ -55,7 +51,7 @@ pub(super) fn range(
         };
         ("deleted", remove(client, &selection.range, target.on_timeout(), &progress)?)
     };
-    print.result(
+    Ok(print.result(
         |out| writeln!(out, "{verb} {keys} keys"),
         || {
             let mut object = Map::new();
@@ -64,8 +60,7 @@ pub(super) fn range(
             object.insert("dry_run".to_owned(), delete.dry_run.into());
             Value::Object(object)
         },
-    )?;
-    Ok(())
+    )?)
 }
 
 /// The keys to delete.
@@ -76,7 +71,7 @@ struct Selection {
 }
 
 impl Selection {
-    fn new(delete: &DeleteArguments) -> Result<Self, Failure> {
+    fn new(delete: &DeleteArguments) -> Result<Self> {
         // An unset variable would turn a range within a prefix into one across the whole cluster.
         if delete.prefix.as_deref() == Some("") && (delete.start.is_some() || delete.end.is_some()) {
             let reason =
@@ -111,7 +106,7 @@ fn needs_upgrade(error: &Error) -> bool {
     error.code() == ErrorCode::NotReady
 }
 
-fn count(client: &Client, range: &ScanOptions) -> Result<u64, Failure> {
+fn count(client: &Client, range: &ScanOptions) -> Result<u64> {
     match client.count(range.clone()) {
         Err(error) if needs_upgrade(&error) => {
             Ok(ResumingScan::new(client, range.clone()).try_fold(0, |keys, item| item.map(|_| keys + 1))?)
@@ -121,12 +116,7 @@ fn count(client: &Client, range: &ScanOptions) -> Result<u64, Failure> {
 }
 
 /// Deletes the selected keys, and returns how many were deleted.
-fn remove(
-    client: &Client,
-    range: &ScanOptions,
-    on_timeout: OnTimeout,
-    progress: &Progress,
-) -> Result<u64, Failure> {
+fn remove(client: &Client, range: &ScanOptions, on_timeout: OnTimeout, progress: &Progress) -> Result<u64> {
     let mut delete = match range.start.is_empty() && range.end.is_empty() {
         true => RangeDelete::all(),
         false => RangeDelete::range(range.start.clone(), range.end.clone()),
@@ -155,7 +145,7 @@ fn remove_by_key(
     mut removed: u64,
     on_timeout: OnTimeout,
     progress: &Progress,
-) -> Result<u64, Failure> {
+) -> Result<u64> {
     let mut items = ResumingScan::new(client, range.clone());
     loop {
         let batch: Result<Vec<Bytes>, Error> =

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::export::beside;
 use super::part;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::save::flush_folder;
 
 /// A file that an export may write.
@@ -24,7 +24,7 @@ impl Destination {
     ///
     /// # Errors
     /// The path is inaccessible, a broken symbolic link, or not a regular file.
-    pub(super) fn of(typed: &Path) -> Result<Self, Failure> {
+    pub(super) fn of(typed: &Path) -> Result<Self> {
         let refused = |reason: &str| Err(Failure::Refused(format!("{} {reason}", typed.display())));
         let named = |error| Failure::Refused(format!("cannot write {}: {error}", typed.display()));
         let (file, replaced) = match fs::metadata(typed) {
@@ -51,7 +51,7 @@ impl Destination {
     ///
     /// # Errors
     /// The file cannot be written, or another export has started meanwhile.
-    pub(super) fn emptied(&self, begun: Option<File>) -> Result<File, Failure> {
+    pub(super) fn emptied(&self, begun: Option<File>) -> Result<File> {
         let readers = if self.is_taken() { part::Readers::Owner } else { part::Readers::Usual };
         part::emptied(begun, &self.part, readers)
     }

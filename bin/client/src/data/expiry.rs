@@ -9,7 +9,7 @@ use kritaclient::{Error, Expiry, Touch, Written};
 use super::arguments::{ConditionArguments, key_bytes};
 use super::write::{settled, would};
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::output::Printer;
 use crate::print;
 
@@ -60,11 +60,7 @@ pub struct TouchArguments {
 }
 
 /// Changes a key's deadline.
-pub(super) fn touch(
-    arguments: &TouchArguments,
-    target: &Target,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn touch(arguments: &TouchArguments, target: &Target, print: &mut Printer<'_>) -> Result {
     let key = key_bytes(&arguments.key, arguments.base64)?;
     let mut touch = Touch::persist(key).condition(arguments.condition.condition(false));
     touch.ttl = arguments.ttl;

@@ -23,7 +23,7 @@ use super::keys::{SnapshotMode, scan_at};
 use super::lines::{Header, Line, Lines, end_line, parse, record_line};
 use super::part;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::Printer;
 use crate::progress::Progress;
@@ -42,7 +42,7 @@ pub(super) fn run(
     mode: SnapshotMode,
     target: &Target,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let is_stdout = file == Path::new("-");
     if is_stdout && again.resume {
         return Err(Failure::Usage(
@@ -99,19 +99,13 @@ pub(super) fn run(
     drop(progress);
     destination.complete(&out).map_err(named)?;
     let name = file.display().to_string();
-    print.result(
+    Ok(print.result(
         |out| writeln!(out, "exported {} keys to {name} ({} bytes)", done.keys, done.bytes),
         || json!({ "file": name, "keys": done.keys, "bytes": done.bytes }),
-    )?;
-    Ok(())
+    )?)
 }
 
-fn to_stdout(
-    header: &Header,
-    mode: SnapshotMode,
-    target: &Target,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+fn to_stdout(header: &Header, mode: SnapshotMode, target: &Target, print: &mut Printer<'_>) -> Result {
     let mut keys = 0;
     let line = |print: &mut Printer<'_>, line: String| print.bytes((line + "\n").as_bytes());
     let client = target.client()?;
@@ -137,7 +131,7 @@ fn check_existing_files(
     destination: &Destination,
     has_begun: bool,
     again: AgainArguments,
-) -> Result<(), Failure> {
+) -> Result {
     let (name, part_name) = (file.display(), destination.part.display());
     match (again.restart, again.resume, destination.is_taken(), has_begun) {
         (true, _, _, _) | (false, false, false, false) | (false, true, _, true) => Ok(()),
@@ -207,7 +201,7 @@ impl ExportProgress {
     }
 
     /// Reads the progress of an interrupted export, up to the first line that is incomplete or out of order.
-    fn of(part: impl io::BufRead, header: &Header) -> Result<Self, Failure> {
+    fn of(part: impl io::BufRead, header: &Header) -> Result<Self> {
         let mut done = Self::default();
         let mut lines = Lines::new(part, 0);
         let mut is_first = true;
@@ -239,7 +233,7 @@ impl ExportProgress {
 }
 
 /// Truncates an interrupted export after its last complete line, and positions the file there.
-fn resumed(mut file: File, part: &Path, header: &Header) -> Result<(File, ExportProgress), Failure> {
+fn resumed(mut file: File, part: &Path, header: &Header) -> Result<(File, ExportProgress)> {
     let named =
         |error: io::Error| Failure::Refused(format!("cannot resume from {}: {error}", part.display()));
     let done = match ExportProgress::of(BufReader::new(&file), header) {

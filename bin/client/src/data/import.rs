@@ -33,7 +33,7 @@ use super::source::ImportReader;
 use super::spaces::Spaces;
 use super::write::open;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::{Printer, shown};
 use crate::progress::Progress;
@@ -42,7 +42,7 @@ use crate::progress::Progress;
 const INFERRED_STDIN_BYTES_MAX: u64 = 256 << 20;
 
 /// Validates a file and counts its keys, for `--dry-run`.
-pub(super) fn check(file: &Path, columns: &Columns, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn check(file: &Path, columns: &Columns, print: &mut Printer<'_>) -> Result {
     let found = if file == Path::new("-") {
         check_and_warn(open_stdin(columns)?, None)?
     } else {
@@ -62,7 +62,7 @@ pub(super) fn run(
     again: AgainArguments,
     target: &Target,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     if file == Path::new("-") {
         if again.resume {
             return Err(Failure::Usage("--resume needs a file: stdin cannot be read twice".to_owned()));
@@ -116,7 +116,7 @@ pub(super) fn run(
 }
 
 /// Opens stdin. To infer types, it reads all of it first, because the last row can change the type of a column.
-fn open_stdin(columns: &Columns) -> Result<ImportReader<'static>, Failure> {
+fn open_stdin(columns: &Columns) -> Result<ImportReader<'static>> {
     if !columns.types.infer_types {
         return ImportReader::open(io::stdin().lock(), columns, "stdin");
     }
@@ -145,7 +145,7 @@ fn with_inferred_types(from: impl BufRead, columns: &Columns, name: &str) -> Col
 }
 
 /// Checks that the last imported key still exists. The user may have deleted the imported keys in order to start over.
-fn check_last_key_exists(client: &Client, begun: &State, name: &str) -> Result<(), Failure> {
+fn check_last_key_exists(client: &Client, begun: &State, name: &str) -> Result {
     let Some(last) = &begun.last_key else { return Ok(()) };
     match client.get(last.clone()) {
         // A write-only token cannot read the key, so the check is skipped.
@@ -164,7 +164,7 @@ fn changed(name: &str) -> Failure {
     ))
 }
 
-fn report(print: &mut Printer<'_>, file: &Path, found: &SequenceCheck, dry_run: bool) -> Result<(), Failure> {
+fn report(print: &mut Printer<'_>, file: &Path, found: &SequenceCheck, dry_run: bool) -> Result {
     let (name, keys) = (file.display().to_string(), found.keys());
     match found.duplicate_keys() {
         0 => {}
@@ -174,14 +174,13 @@ fn report(print: &mut Printer<'_>, file: &Path, found: &SequenceCheck, dry_run: 
         )),
     }
     let verb = if dry_run { "would import" } else { "imported" };
-    print.result(
+    Ok(print.result(
         |out| writeln!(out, "{verb} {keys} keys from {name}"),
         || json!({ "file": name, "keys": keys, "dry_run": dry_run }),
-    )?;
-    Ok(())
+    )?)
 }
 
-fn length(file: &Path) -> Result<u64, Failure> {
+fn length(file: &Path) -> Result<u64> {
     match open(file)?.metadata() {
         Ok(found) if found.is_file() => Ok(found.len()),
         Ok(found) if found.is_dir() => {
@@ -196,7 +195,7 @@ fn length(file: &Path) -> Result<u64, Failure> {
 }
 
 /// Returns the state of an interrupted import if `--resume` is given. With `--restart`, removes that state.
-fn begun(state_file: &Path, again: AgainArguments) -> Result<Option<State>, Failure> {
+fn begun(state_file: &Path, again: AgainArguments) -> Result<Option<State>> {
     let name = state_file.display();
     match (again.resume, again.restart, state_file.exists()) {
         (true, _, true) => State::read(state_file).map(Some),
@@ -212,7 +211,7 @@ fn begun(state_file: &Path, again: AgainArguments) -> Result<Option<State>, Fail
 }
 
 /// The cluster's ID, which distinguishes clusters with the same name. Any token may read it.
-pub(super) fn cluster_id_of(target: &Target) -> Result<String, Failure> {
+pub(super) fn cluster_id_of(target: &Target) -> Result<String> {
     Ok(hex::encode(&target.client()?.cluster_id()?))
 }
 
@@ -225,7 +224,7 @@ pub(super) fn warn_about_missing_cluster_id(begun: &Path) {
     ));
 }
 
-fn remove(state_file: &Path) -> Result<(), Failure> {
+fn remove(state_file: &Path) -> Result {
     match fs::remove_file(state_file) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -234,10 +233,7 @@ fn remove(state_file: &Path) -> Result<(), Failure> {
 }
 
 /// Validates a whole file and prints its warnings, before anything is written.
-fn check_and_warn(
-    mut source: ImportReader<'_>,
-    progress: Option<Progress>,
-) -> Result<SequenceCheck, Failure> {
+fn check_and_warn(mut source: ImportReader<'_>, progress: Option<Progress>) -> Result<SequenceCheck> {
     let found = source.check(|offset| progress.iter().for_each(|progress| progress.at(offset)))?;
     drop(progress);
     source.print_warnings();
@@ -291,12 +287,7 @@ impl<'c> Import<'c> {
     }
 
     /// Skips the lines that an earlier attempt has imported.
-    fn skip_imported(
-        &mut self,
-        state: &State,
-        source: &mut ImportReader<'_>,
-        name: &str,
-    ) -> Result<(), Failure> {
+    fn skip_imported(&mut self, state: &State, source: &mut ImportReader<'_>, name: &str) -> Result {
         self.keys = state.keys;
         while source.offset() < state.offset && source.next(0)?.is_some() {
             self.digest.update(source.last());
@@ -314,7 +305,7 @@ impl<'c> Import<'c> {
         mut state: State,
         state_file: &Path,
         name: &str,
-    ) -> Result<(), Failure> {
+    ) -> Result {
         let unwritable = |error: io::Error, then: String| {
             Failure::Refused(format!("cannot write {}: {error}; {then}", state_file.display()))
         };
@@ -348,8 +339,8 @@ impl<'c> Import<'c> {
         source: &mut ImportReader<'_>,
         order: &mut SequenceCheck,
         name: &str,
-        mut on_progress: impl FnMut(ImportProgress) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
+        mut on_progress: impl FnMut(ImportProgress) -> Result,
+    ) -> Result {
         let offset = source.offset();
         loop {
             let before = source.offset();
@@ -383,7 +374,7 @@ impl<'c> Import<'c> {
         Err(Failure::Refused(format!("{name} is truncated; the {} keys in it were imported", self.keys)))
     }
 
-    fn put_chunk(&mut self) -> Result<(), Failure> {
+    fn put_chunk(&mut self) -> Result {
         let chunk = std::mem::take(&mut self.chunk);
         let puts = chunk
             .pairs
@@ -428,7 +419,7 @@ impl State {
             && (&self.cluster_name, &self.columns, self.bytes) == (&new.cluster_name, &new.columns, new.bytes)
     }
 
-    fn read(path: &Path) -> Result<Self, Failure> {
+    fn read(path: &Path) -> Result<Self> {
         let unreadable = |reason: String| {
             Failure::Refused(format!("cannot read {}: {reason}; start over with --restart", path.display()))
         };

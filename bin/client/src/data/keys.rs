@@ -10,7 +10,7 @@ use kritaclient::{Error, ScanOptions};
 use super::arguments::{RangeArguments, key_bytes};
 use super::query;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::Result;
 use crate::note;
 use crate::output::Printer;
 use crate::print::{self, ValueForm};
@@ -40,7 +40,7 @@ pub(super) fn list(
     what: Listing,
     target: &Target,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let mut options = options(range)?;
     note_if_empty(&options);
     options.keys_only = what == Listing::Keys;
@@ -60,7 +60,7 @@ pub(super) fn list(
 }
 
 /// The range that the arguments select: the prefix, narrowed by the bounds.
-fn options(range: &RangeArguments) -> Result<ScanOptions, Failure> {
+fn options(range: &RangeArguments) -> Result<ScanOptions> {
     let decode = |text: &str| key_bytes(text, range.base64);
     let mut options = narrowed(&range.prefix, [&range.start, &range.end], decode)?;
     if let Some(after) = &range.start_after {
@@ -79,8 +79,8 @@ fn options(range: &RangeArguments) -> Result<ScanOptions, Failure> {
 pub(super) fn narrowed(
     prefix: &str,
     [start, end]: [&Option<String>; 2],
-    decode: impl Fn(&str) -> Result<Bytes, Failure>,
-) -> Result<ScanOptions, Failure> {
+    decode: impl Fn(&str) -> Result<Bytes>,
+) -> Result<ScanOptions> {
     let mut options = ScanOptions::prefix(decode(prefix)?);
     options.start = options.start.max(decode(start.as_deref().unwrap_or_default())?);
     let end = decode(end.as_deref().unwrap_or_default())?;

@@ -39,7 +39,7 @@ use kritaclient::{Detail, Error, ErrorCode, ReadOptions, RecordRead};
 
 use crate::connection::Target;
 use crate::documents;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::health;
 use crate::note;
 use crate::output::Printer;
@@ -52,7 +52,7 @@ use arguments::{GetArguments, key_bytes};
 ///
 /// # Errors
 /// The command failed. The failure determines the exit code.
-pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result {
     match &arguments.command {
         Command::Completions { shell } => documents::completions(Arguments::command(), *shell, print),
         Command::Manual { directory } => documents::manual(Arguments::command(), directory, print),
@@ -64,7 +64,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure
 }
 
 /// Runs one command. The shell calls this repeatedly, and reuses the connection in `target`.
-fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Result {
     match command {
         Command::Put(put) => write::put(put, target, print),
         Command::Add(add) => write::add(add, target, print),
@@ -105,7 +105,7 @@ fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Resul
     }
 }
 
-fn get(wanted: &GetArguments, target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+fn get(wanted: &GetArguments, target: &Target, print: &mut Printer<'_>) -> Result {
     let key = key_bytes(&wanted.key, wanted.base64)?;
     let options = ReadOptions { consistency: wanted.consistency.consistency(), timeout: None };
     let RecordRead { record, stale_at } = target.client()?.read_record_with(key, options)?;

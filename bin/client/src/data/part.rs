@@ -5,14 +5,14 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Seek};
 use std::path::Path;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 
 /// Opens and locks the file that an earlier export left, without changing it. Returns `None` if there is none.
 ///
 /// # Errors
 /// The file is not writable, or another export has locked it.
-pub(super) fn open_existing(part: &Path) -> Result<Option<File>, Failure> {
+pub(super) fn open_existing(part: &Path) -> Result<Option<File>> {
     match OpenOptions::new().read(true).write(true).open(part) {
         Ok(file) => lock(file, part).map(Some),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -33,7 +33,7 @@ pub(super) enum Readers {
 ///
 /// # Errors
 /// The file cannot be written, or another export has started meanwhile.
-pub(super) fn emptied(begun: Option<File>, part: &Path, readers: Readers) -> Result<File, Failure> {
+pub(super) fn emptied(begun: Option<File>, part: &Path, readers: Readers) -> Result<File> {
     if let Some(file) = begun {
         let emptied = file.set_len(0).and_then(|()| (&file).rewind()).and_then(|()| restrict(&file, readers));
         return emptied.map(|()| file).map_err(|error| unwritable(part, &error));
@@ -75,7 +75,7 @@ fn restrict(_file: &File, _readers: Readers) -> io::Result<()> {
 }
 
 /// Locks the file until it is closed.
-fn lock(file: File, part: &Path) -> Result<File, Failure> {
+fn lock(file: File, part: &Path) -> Result<File> {
     match file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => return Err(taken(part)),
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn concurrent_exports_cannot_write_the_same_file() {
         let part = std::env::temp_dir().join(format!("krita-export-{}.part", std::process::id()));
-        let is_taken = |result: Result<(), Failure>| {
+        let is_taken = |result: Result| {
             let reason = result.expect_err("the file is locked").message().unwrap();
             reason.contains("another export is writing")
         };

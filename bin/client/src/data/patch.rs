@@ -11,7 +11,7 @@ use super::arguments::{ConditionArguments, key_bytes};
 use super::expiry::parse_ttl;
 use super::write::{input_bytes, settled, would};
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::Printer;
 use crate::print;
@@ -70,11 +70,7 @@ impl PatchArguments {
 }
 
 /// Runs `kritaclient patch`.
-pub(super) fn run(
-    arguments: &PatchArguments,
-    target: &Target,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn run(arguments: &PatchArguments, target: &Target, print: &mut Printer<'_>) -> Result {
     let key = key_bytes(&arguments.key, arguments.base64)?;
     let patch = input_bytes(arguments.input())?;
     validate_patch(&patch)

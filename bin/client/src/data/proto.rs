@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::output::Printer;
 
 macro_rules! embedded {
@@ -29,7 +29,7 @@ const FILES: &[(&str, &str)] = embedded![
 ];
 
 /// Writes each file under its import path in `directory`, and prints the paths.
-pub(super) fn write(directory: &Path, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn write(directory: &Path, print: &mut Printer<'_>) -> Result {
     // Print the paths only after all files are written, so that a closed pipe cannot end the command early.
     for (name, text) in FILES {
         let path = directory.join(name);

@@ -12,7 +12,7 @@ use super::aggregate::{self, AggregateArguments};
 use super::arguments::{Freshness, key_bytes};
 use super::keys::{Listing, narrowed, note_if_empty};
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::{Document, Output, Printer, insert_bytes};
 use crate::print::{self, ValueForm};
@@ -90,7 +90,7 @@ pub struct QueryArguments {
 }
 
 impl QueryArguments {
-    fn to_query(&self) -> Result<Query, Failure> {
+    fn to_query(&self) -> Result<Query> {
         let decode = |text: &str| key_bytes(text, self.base64);
         let range = narrowed(&self.prefix, [&self.start, &self.end], decode)?;
         note_if_empty(&range);
@@ -109,11 +109,7 @@ impl QueryArguments {
 }
 
 /// Runs `kritaclient query`.
-pub(super) fn run(
-    arguments: &QueryArguments,
-    target: &Target,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn run(arguments: &QueryArguments, target: &Target, print: &mut Printer<'_>) -> Result {
     let (query, aggregation) = (arguments.to_query()?, arguments.aggregates.to_aggregation()?);
     let client = target.client()?;
     let explanation = match aggregation {
@@ -133,7 +129,7 @@ pub(super) fn run(
 }
 
 /// Prints the number of matches.
-pub(super) fn count(client: &Client, query: Query, print: &mut Printer<'_>) -> Result<Explanation, Failure> {
+pub(super) fn count(client: &Client, query: Query, print: &mut Printer<'_>) -> Result<Explanation> {
     let (count, explanation) = client.count_explained(query)?;
     print.result(|out| writeln!(out, "{count}"), || json!({ "count": count }))?;
     warn_if_stale(&explanation);
@@ -141,12 +137,7 @@ pub(super) fn count(client: &Client, query: Query, print: &mut Printer<'_>) -> R
 }
 
 /// Prints a range in descending order, in the same output format as a forward scan.
-pub(super) fn scan_reverse(
-    client: &Client,
-    query: Query,
-    what: Listing,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn scan_reverse(client: &Client, query: Query, what: Listing, print: &mut Printer<'_>) -> Result {
     let mut results = client.query(query.reverse());
     while let Some((key, record)) = results.next_record().transpose()? {
         print::scanned(print, &key, &record, what.value_form())?;
@@ -155,7 +146,7 @@ pub(super) fn scan_reverse(
     Ok(print.end_list()?)
 }
 
-fn list(client: &Client, query: Query, print: &mut Printer<'_>) -> Result<Explanation, Failure> {
+fn list(client: &Client, query: Query, print: &mut Printer<'_>) -> Result<Explanation> {
     let columns = Columns::new(&query.select);
     let form = (!query.keys_only).then_some(ValueForm::Json);
     let has_columns = !query.select.is_empty() && !matches!(print.output(), Output::Json | Output::Yaml);
@@ -237,7 +228,7 @@ fn parsed<T>(
     flag: &str,
     text: &Option<String>,
     parse: fn(&str) -> Result<T, kritaclient::json::Error>,
-) -> Result<Option<T>, Failure> {
+) -> Result<Option<T>> {
     text.as_deref().map(|text| parse(text).map_err(|error| Failure::syntax(flag, text, &error))).transpose()
 }
 
@@ -266,7 +257,7 @@ mod tests {
     use crate::data::{Arguments, Command};
     use crate::output::Style;
 
-    fn query(words: &[&str]) -> Result<Query, Failure> {
+    fn query(words: &[&str]) -> Result<Query> {
         let arguments = Arguments::parse_from([&["kritaclient", "query"], words].concat());
         let Command::Query(arguments) = arguments.command else { panic!("{words:?}") };
         arguments.to_query()

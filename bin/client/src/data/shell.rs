@@ -16,7 +16,7 @@ use rustyline::{Config, Context, Editor, Helper};
 use super::decode::{NOT_UTF8, Text};
 use super::{Command, execute};
 use crate::connection::Target;
-use crate::failure::{Failure, tell};
+use crate::failure::{Failure, Result, tell};
 use crate::note;
 use crate::output::{Output, Printer};
 use crate::start::try_matches;
@@ -62,7 +62,7 @@ enum Next {
 }
 
 /// Runs the shell.
-pub(super) fn run(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn run(target: &Target, print: &mut Printer<'_>) -> Result {
     let output = print.output();
     if io::stdin().is_terminal() && io::stdout().is_terminal() {
         return at_a_prompt(target, output, print);
@@ -99,7 +99,7 @@ fn has_command(line: &str) -> bool {
     !line.is_empty() && !line.starts_with('#') && !["exit", "quit"].contains(&line)
 }
 
-fn at_a_prompt(target: &Target, output: Output, print: &mut Printer<'_>) -> Result<(), Failure> {
+fn at_a_prompt(target: &Target, output: Output, print: &mut Printer<'_>) -> Result {
     let unusable = |error: ReadlineError| Failure::Refused(format!("cannot use the terminal: {error}"));
     let config = Config::builder()
         .max_history_size(HISTORY_MAX)
@@ -142,7 +142,7 @@ fn at_a_prompt(target: &Target, output: Output, print: &mut Printer<'_>) -> Resu
     Ok(())
 }
 
-fn run_line(line: &str, target: &Target, output: Output, print: &mut Printer<'_>) -> Result<Next, Failure> {
+fn run_line(line: &str, target: &Target, output: Output, print: &mut Printer<'_>) -> Result<Next> {
     let line = line.trim();
     if line.is_empty() || line.starts_with('#') {
         return Ok(Next::More);

@@ -7,7 +7,7 @@ use super::lines::{Line, ignored_fields, object, parse_object, prefixed};
 use super::sequence::SequenceCheck;
 use super::spaces::Spaces;
 use super::warnings::Advice;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 
 const ADVICE: Advice = Advice { keep: "use --spaces keep", trim: "import with --spaces trim" };
 
@@ -23,7 +23,7 @@ impl<'r> ImportReader<'r> {
     ///
     /// # Errors
     /// The file cannot be read or is not text.
-    pub(crate) fn open(from: impl BufRead + 'r, columns: &Columns, name: &str) -> Result<Self, Failure> {
+    pub(crate) fn open(from: impl BufRead + 'r, columns: &Columns, name: &str) -> Result<Self> {
         let formed = as_lines(from, InputKind::Pairs(columns.clone()))
             .map_err(|error| Failure::Refused(format!("{name}: {error}; nothing was imported")))?;
         Ok(Self { formed, columns: columns.clone(), name: name.to_owned() })
@@ -33,7 +33,7 @@ impl<'r> ImportReader<'r> {
     ///
     /// # Errors
     /// The first problem in the file.
-    pub(crate) fn check(&mut self, progress: impl Fn(u64)) -> Result<SequenceCheck, Failure> {
+    pub(crate) fn check(&mut self, progress: impl Fn(u64)) -> Result<SequenceCheck> {
         let mut order = self.order();
         while let Some(line) = self.next(0)? {
             self.check_order(&mut order, &line, 0)?;
@@ -51,17 +51,12 @@ impl<'r> ImportReader<'r> {
 
     /// Returns the next line, or `None` at the end. `imported` is the number of keys already written, for error
     /// messages.
-    pub(super) fn next(&mut self, imported: u64) -> Result<Option<Line>, Failure> {
+    pub(super) fn next(&mut self, imported: u64) -> Result<Option<Line>> {
         self.parse_next().map_err(|reason| self.invalid(&reason, imported))
     }
 
     /// Checks that the line that was read last may appear here.
-    pub(super) fn check_order(
-        &self,
-        order: &mut SequenceCheck,
-        line: &Line,
-        imported: u64,
-    ) -> Result<(), Failure> {
+    pub(super) fn check_order(&self, order: &mut SequenceCheck, line: &Line, imported: u64) -> Result {
         order.take(line, self.formed.lines.number).map_err(|reason| self.invalid(&reason, imported))
     }
 

@@ -15,7 +15,7 @@ use super::lines::DEADLINE;
 use super::part;
 use super::rows::EXPORT_COLUMNS;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::Printer;
 
@@ -30,7 +30,7 @@ pub(super) fn export(
     mode: SnapshotMode,
     target: &Target,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let prefix = Bytes::from(prefix.to_owned());
     if file == Path::new("-") {
         write_table(io::stdout().lock(), &prefix, mode, target)?;
@@ -62,11 +62,10 @@ pub(super) fn export(
         }
     };
     destination.complete(&out).map_err(named)?;
-    print.result(
+    Ok(print.result(
         |out| writeln!(out, "exported {keys} keys to {name}"),
         || json!({ "file": name, "keys": keys }),
-    )?;
-    Ok(())
+    )?)
 }
 
 /// Whether an interrupted export can be resumed. A JSON Lines export can be, but a table cannot.
@@ -75,12 +74,7 @@ fn is_resumable(mut begun: &File) -> bool {
     begun.read_exact(&mut first).is_ok() && first == *b"{"
 }
 
-fn write_table(
-    mut out: impl Write,
-    prefix: &Bytes,
-    mode: SnapshotMode,
-    target: &Target,
-) -> Result<u64, Failure> {
+fn write_table(mut out: impl Write, prefix: &Bytes, mode: SnapshotMode, target: &Target) -> Result<u64> {
     out.write_all(BYTE_ORDER_MARK)?;
     let mut table = csv::WriterBuilder::new().terminator(csv::Terminator::CRLF).from_writer(out);
     let deadline_column = has_deadlines(target, prefix)?.then_some(DEADLINE);
@@ -111,7 +105,7 @@ fn write_table(
 }
 
 /// Whether any key expires. Only then does the table get a column for deadlines.
-fn has_deadlines(target: &Target, prefix: &Bytes) -> Result<bool, Failure> {
+fn has_deadlines(target: &Target, prefix: &Bytes) -> Result<bool> {
     let keys = kritaclient::ScanOptions::prefix(prefix.clone()).keys_only();
     for item in ResumingScan::new(target.client()?, keys).without_leases() {
         if item?.1.deadline.is_some() {

@@ -12,7 +12,7 @@ use super::arguments::key_bytes;
 use super::expiry::parse_duration;
 use super::keys;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::hangup::until_hangup;
 use crate::note;
 use crate::output::{Output, Printer, insert_bytes};
@@ -105,7 +105,7 @@ pub struct WaitArguments {
 }
 
 impl WatchArguments {
-    fn options(&self) -> Result<WatchOptions, Failure> {
+    fn options(&self) -> Result<WatchOptions> {
         let mut options = match &self.key {
             Some(key) => WatchOptions::key(key_bytes(key, self.base64)?),
             None => {
@@ -130,11 +130,7 @@ impl WatchArguments {
 }
 
 /// Prints changes until the limit is reached or the watch fails.
-pub(super) fn watch(
-    arguments: &WatchArguments,
-    target: &Target,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn watch(arguments: &WatchArguments, target: &Target, print: &mut Printer<'_>) -> Result {
     let mut options = arguments.options()?;
     options.timeout = target.explicit_timeout();
     let client = target.waiting_client()?;
@@ -142,11 +138,7 @@ pub(super) fn watch(
     until_hangup(client, follow).ok_or_else(broken_pipe)?
 }
 
-fn print_changes(
-    mut watch: Watch,
-    arguments: &WatchArguments,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+fn print_changes(mut watch: Watch, arguments: &WatchArguments, print: &mut Printer<'_>) -> Result {
     if io::stderr().is_terminal() && arguments.limit.is_none() {
         note::say("note: watching; press Ctrl-C to stop");
     }
@@ -173,11 +165,7 @@ fn print_changes(
 }
 
 /// Prints a key once its version has changed.
-pub(super) fn wait(
-    arguments: &WaitArguments,
-    target: &Target,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn wait(arguments: &WaitArguments, target: &Target, print: &mut Printer<'_>) -> Result {
     let key = key_bytes(&arguments.key, arguments.base64)?;
     let timeout = if arguments.forever { Duration::MAX } else { target.options()?.timeout };
     let client = target.waiting_client()?;

@@ -14,13 +14,13 @@ use kritaclient::{Add, Added, Condition, Deleted, Entry, Error, WriteOptions, Wr
 use super::arguments::{AddArguments, DeleteArguments, PutArguments, key_bytes};
 use super::condition_failed;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::Printer;
 use crate::print;
 
 /// Sets a key.
-pub(super) fn put(put: &PutArguments, target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn put(put: &PutArguments, target: &Target, print: &mut Printer<'_>) -> Result {
     let key = key_bytes(&put.key, put.base64)?;
     let value = input_bytes(put.input())?;
     let options = WriteOptions { condition: put.condition.condition(put.if_absent), timeout: None };
@@ -47,7 +47,7 @@ fn looks_like_a_flag(value: &str) -> bool {
 }
 
 /// Adds to an integer.
-pub(super) fn add(arguments: &AddArguments, target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn add(arguments: &AddArguments, target: &Target, print: &mut Printer<'_>) -> Result {
     let AddArguments { delta, at_least, at_most, .. } = *arguments;
     let key = key_bytes(&arguments.key, arguments.base64)?;
     if at_least.zip(at_most).is_some_and(|(at_least, at_most)| at_least > at_most) {
@@ -77,11 +77,7 @@ pub(super) fn add(arguments: &AddArguments, target: &Target, print: &mut Printer
 }
 
 /// Removes a key.
-pub(super) fn delete(
-    delete: &DeleteArguments,
-    target: &Target,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn delete(delete: &DeleteArguments, target: &Target, print: &mut Printer<'_>) -> Result {
     let name = delete.key.as_deref().unwrap_or_default();
     let key = key_bytes(name, delete.base64)?;
     let options = WriteOptions { condition: delete.condition.condition(false), timeout: None };
@@ -101,7 +97,7 @@ pub(super) fn delete(
 
 /// Resolves a write with an unknown outcome. Returns its version, or an error that says it was not applied. The outcome
 /// stays unknown only if no node responds in time.
-pub(super) fn settled(client: &Client, error: Error) -> Result<u64, Failure> {
+pub(super) fn settled(client: &Client, error: Error) -> Result<u64> {
     Ok(OutcomeResolver::new(client).outcome(error)?)
 }
 
@@ -112,7 +108,7 @@ pub(super) fn would(
     condition: &Condition,
     target: &Target,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let current = target.client()?.get(key)?;
     let version = current.as_ref().map_or(0, |entry| entry.version);
     if !holds(condition, current.as_ref()) {
@@ -131,7 +127,7 @@ fn holds(condition: &Condition, current: Option<&Entry>) -> bool {
 }
 
 /// Returns the value from the argument, or else the contents of the file or of stdin.
-pub(super) fn input_bytes((file, value): (Option<&Path>, Option<&str>)) -> Result<Bytes, Failure> {
+pub(super) fn input_bytes((file, value): (Option<&Path>, Option<&str>)) -> Result<Bytes> {
     match (file, value.unwrap_or_default()) {
         (Some(path), _) => Ok(read_bounded(open(path)?)?),
         (None, "-") => Ok(read_bounded(io::stdin().lock())?),
@@ -147,7 +143,7 @@ fn read_bounded(from: impl Read) -> io::Result<Bytes> {
 }
 
 /// Opens a file that was named on the command line.
-pub(super) fn open(path: &Path) -> Result<File, Failure> {
+pub(super) fn open(path: &Path) -> Result<File> {
     File::open(path).map_err(|error| Failure::Refused(format!("cannot read {}: {error}", path.display())))
 }
 

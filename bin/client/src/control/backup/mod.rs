@@ -13,7 +13,7 @@ use krita_toolkit::unix_time;
 use kritaclient::blocking::Client;
 
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::Result;
 use crate::output::Printer;
 use report::Terminal;
 
@@ -175,11 +175,7 @@ impl DecryptionOptions {
 }
 
 /// Runs a `backup` subcommand.
-pub(super) fn run(
-    command: &Backup,
-    target: impl Fn() -> Result<Target, Failure>,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn run(command: &Backup, target: impl Fn() -> Result<Target>, print: &mut Printer<'_>) -> Result {
     let open = |location, keys| Folder::open(location, keys, Terminal);
     match command {
         Backup::Create { location, full, encryption } => {
@@ -224,6 +220,6 @@ fn location_parser() -> impl TypedValueParser<Value = Location> {
     OsStringValueParser::new().try_map(Location::parse)
 }
 
-fn client(target: &Target) -> Result<Client, Failure> {
+fn client(target: &Target) -> Result<Client> {
     Ok(target.client()?.with_timeout(target.explicit_timeout().unwrap_or(REQUEST_TIMEOUT)))
 }

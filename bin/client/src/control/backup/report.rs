@@ -9,7 +9,7 @@ use krita_backup::{
 use serde_json::{Value, json};
 
 use crate::control::access::end_list;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::Printer;
 use crate::progress::Progress;
@@ -84,7 +84,7 @@ pub(super) fn pruned(pruned: &Pruned, options: PruneOptions, print: &mut Printer
     )
 }
 
-pub(super) fn list(location: &Folder, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn list(location: &Folder, print: &mut Printer<'_>) -> Result {
     let mut items = krita_backup::list(location)?.peekable();
     let is_empty = items.peek().is_none();
     for item in items {
@@ -127,7 +127,7 @@ fn describe(item: &Listed) -> (String, Value) {
     }
 }
 
-pub(super) fn verify(location: &Folder, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn verify(location: &Folder, print: &mut Printer<'_>) -> Result {
     let mut printed = Ok(());
     let verdict = krita_backup::verify(location, |name, problems| {
         let problems: Vec<String> = problems.iter().map(StorageError::to_string).collect();

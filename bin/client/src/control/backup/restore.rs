@@ -8,7 +8,7 @@ use super::{DecryptionOptions, Terminal, client, location_parser};
 use crate::confirm::confirm;
 use crate::connection::Target;
 use crate::data::arguments::key_bytes;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::{Printer, insert_bytes, shown};
 
@@ -48,7 +48,7 @@ pub struct RestoreArguments {
     decryption: DecryptionOptions,
 }
 
-pub(super) fn run(given: &RestoreArguments, target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn run(given: &RestoreArguments, target: &Target, print: &mut Printer<'_>) -> Result {
     let RestoreArguments { at, base64, mix, resume, dry_run, yes, .. } = *given;
     if resume && matches!(at, At::Ago(_)) {
         let reason = "--resume needs the exact time in --at; the interrupted restore has printed it";

@@ -14,7 +14,7 @@ use super::folder::{
 use super::steps::Steps;
 use super::{AuthorityArguments, Confirmation, day};
 use crate::certificates::Certificate;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::{Output, Printer};
 use crate::save::Secrecy;
@@ -23,11 +23,7 @@ use crate::save::Secrecy;
 const OLD_KEY_FILE: &str = "ca.key.old";
 
 /// Creates the first CA in a directory.
-pub(super) fn make(
-    folder: &Path,
-    arguments: &AuthorityArguments,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn make(folder: &Path, arguments: &AuthorityArguments, print: &mut Printer<'_>) -> Result {
     let path = folder.join(CA_CERTIFICATE_FILE);
     if path.exists() {
         return Err(Failure::Refused(format!(
@@ -43,11 +39,7 @@ pub(super) fn make(
 }
 
 /// Adds a new CA next to the old one. The new one signs from now on.
-pub(super) fn add(
-    folder: &Path,
-    arguments: &AuthorityArguments,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn add(folder: &Path, arguments: &AuthorityArguments, print: &mut Printer<'_>) -> Result {
     let all = authorities(folder)?;
     let (key, old_key) = (folder.join(AUTHORITY_KEY_FILE), folder.join(OLD_KEY_FILE));
     // The new key is written last. So if the current and old key files are equal, an earlier `--add` was interrupted
@@ -94,11 +86,7 @@ pub(super) fn add(
 }
 
 /// Removes all CAs except the signing one from `ca.crt`.
-pub(super) fn drop_old(
-    folder: &Path,
-    confirmation: Confirmation,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn drop_old(folder: &Path, confirmation: Confirmation, print: &mut Printer<'_>) -> Result {
     let Signer { authorities, own, .. } = Signer::of(folder)?;
     let old_key = folder.join(OLD_KEY_FILE);
     let copies = with_copies(folder, &authorities);
@@ -132,7 +120,7 @@ pub(super) fn drop_old(
     Ok(())
 }
 
-fn new_authority(name: &str, arguments: &AuthorityArguments) -> Result<certificates::CertifiedKey, Failure> {
+fn new_authority(name: &str, arguments: &AuthorityArguments) -> Result<certificates::CertifiedKey> {
     certificates::authority(name, validity(arguments.expires))
         .map_err(|error| Failure::Refused(format!("cannot create a CA: {error}")))
 }

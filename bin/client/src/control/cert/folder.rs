@@ -13,7 +13,7 @@ use kritaclient::profile::folder_of as folder_of_profile;
 use super::{day, now};
 use crate::certificates::{Certificate, Role};
 use crate::connection::ConnectionArguments;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::profile;
 
 /// The CA's private key.
@@ -29,7 +29,7 @@ const BACKDATE: Duration = Duration::from_secs(60 * 60);
 pub(super) const ANY_NODE: Holder = Holder::Node { cores: 1 };
 
 /// Returns the certificate directory: the given one, or else the one from `--tls-cert-path` or the profile.
-pub(super) fn folder_of(typed: Option<&Path>, connection: &ConnectionArguments) -> Result<PathBuf, Failure> {
+pub(super) fn folder_of(typed: Option<&Path>, connection: &ConnectionArguments) -> Result<PathBuf> {
     if let Some(folder) = typed {
         return Ok(folder.to_owned());
     }
@@ -52,17 +52,17 @@ pub(super) fn folder_of(typed: Option<&Path>, connection: &ConnectionArguments) 
     }
 }
 
-pub(super) fn read(path: &Path) -> Result<Vec<u8>, Failure> {
+pub(super) fn read(path: &Path) -> Result<Vec<u8>> {
     read_pem(path).map_err(|error| Failure::Refused(format!("cannot read {}: {error}", path.display())))
 }
 
 /// The certificates of a file.
-pub(super) fn certificates_of(path: &Path) -> Result<Vec<Certificate>, Failure> {
+pub(super) fn certificates_of(path: &Path) -> Result<Vec<Certificate>> {
     Certificate::all(&read(path)?).map_err(|reason| Failure::Refused(format!("{} {reason}", path.display())))
 }
 
 /// The CAs in a directory's `ca.crt`.
-pub(super) fn authorities(folder: &Path) -> Result<Vec<Certificate>, Failure> {
+pub(super) fn authorities(folder: &Path) -> Result<Vec<Certificate>> {
     let path = folder.join(CA_CERTIFICATE_FILE);
     if !path.exists() {
         return Err(Failure::Refused(format!(
@@ -86,10 +86,7 @@ pub(super) struct CertificatePair {
 
 /// Returns a directory's certificates that have a key file, sorted by name. It includes only node certificates and
 /// certificates that one of `authorities` has signed.
-pub(super) fn certificate_pairs(
-    folder: &Path,
-    authorities: &[Certificate],
-) -> Result<Vec<CertificatePair>, Failure> {
+pub(super) fn certificate_pairs(folder: &Path, authorities: &[Certificate]) -> Result<Vec<CertificatePair>> {
     let mut found = Vec::new();
     for path in certificate_files(folder)? {
         let key_path = path.with_extension("key");
@@ -118,7 +115,7 @@ pub(super) fn is_for_node(path: &Path, certificate: &Certificate) -> bool {
 }
 
 /// The `.crt` files in a directory: `ca.crt` first, then the others by name.
-pub(super) fn certificate_files(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
+pub(super) fn certificate_files(folder: &Path) -> Result<Vec<PathBuf>> {
     let failed = |error| Failure::Refused(format!("cannot read {}: {error}", folder.display()));
     let mut files = Vec::new();
     for entry in fs::read_dir(folder).map_err(failed)? {
@@ -159,7 +156,7 @@ pub(super) struct Signer {
 
 impl Signer {
     /// Loads the CA whose key is in `folder`.
-    pub(super) fn of(folder: &Path) -> Result<Self, Failure> {
+    pub(super) fn of(folder: &Path) -> Result<Self> {
         let authorities = authorities(folder)?;
         let path = folder.join(AUTHORITY_KEY_FILE);
         if !path.exists() {
@@ -197,7 +194,7 @@ impl Signer {
 
     /// Fails if peers or clients would reject a certificate that this CA has just signed, for example because of the
     /// CA's name constraints. The validity dates are not checked, because the user chose them.
-    pub(super) fn verify(&self, made: &CertifiedKey, holder: Holder) -> Result<(), Failure> {
+    pub(super) fn verify(&self, made: &CertifiedKey, holder: Holder) -> Result {
         let (certificate, key) = (made.certificate.as_bytes(), Some(made.key.as_bytes()));
         let reason = match verify(PemFiles { ca: self.own.pem.as_bytes(), certificate, key }, holder, now()) {
             Ok(verified) => match verified.defects.iter().find(|defect| !defect.is_about_time()) {

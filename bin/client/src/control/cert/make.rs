@@ -10,7 +10,7 @@ use super::folder::{ANY_NODE, Signer, authorities};
 use super::steps::Steps;
 use super::{ClientArguments, Confirmation, NodeArguments, SigningArguments, day};
 use crate::certificates::check_hosts;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::output::Printer;
 use crate::save::Secrecy;
 
@@ -22,7 +22,7 @@ pub(super) fn node(
     authority: &Path,
     arguments: &NodeArguments,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let hosts = &arguments.hosts;
     check_hosts("--host", hosts, "without a port").map_err(Failure::Usage)?;
     let signer = Signer::of(authority)?;
@@ -42,7 +42,7 @@ pub(super) fn client(
     authority: &Path,
     arguments: &ClientArguments,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let name = &arguments.name;
     let letter = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     let is_name = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(letter);
@@ -75,7 +75,7 @@ fn put(
     about: &str,
     signed: &SigningArguments,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let mut steps = Steps::default();
     let ca = folder.join(CA_CERTIFICATE_FILE);
     if !ca.exists() {

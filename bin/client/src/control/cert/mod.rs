@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 use clap::{Args, Subcommand};
 
 use crate::connection::ConnectionArguments;
-use crate::failure::Failure;
+use crate::failure::Result;
 use crate::output::Printer;
 use folder::folder_of;
 
@@ -176,11 +176,7 @@ pub struct Confirmation {
 }
 
 /// Runs a `kritactl cert` command.
-pub(super) fn run(
-    command: &Cert,
-    connection: &ConnectionArguments,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn run(command: &Cert, connection: &ConnectionArguments, print: &mut Printer<'_>) -> Result {
     let folder = |typed: &Option<PathBuf>| folder_of(typed.as_deref(), connection);
     match command {
         Cert::Authority(arguments) if arguments.add => {

@@ -13,16 +13,12 @@ use super::folder::{
 use super::steps::Steps;
 use super::{RenewArguments, day};
 use crate::certificates::{Certificate, check_hosts};
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::{Output, Printer};
 use crate::save::Secrecy;
 
-pub(super) fn renew(
-    folder: &Path,
-    arguments: &RenewArguments,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn renew(folder: &Path, arguments: &RenewArguments, print: &mut Printer<'_>) -> Result {
     check_hosts("--add-host", &arguments.add_host, "without a port").map_err(Failure::Usage)?;
     let signer = Signer::of(folder)?;
     let folders = with_copies(folder, &signer.authorities);
@@ -60,7 +56,7 @@ fn plan(
     copies: &[&CertificatePair],
     arguments: &RenewArguments,
     steps: &mut Steps,
-) -> Result<(), Failure> {
+) -> Result {
     let issuers = [signer.authorities.clone(), Certificate::all(text).unwrap_or_default()].concat();
     let validity = signer.validity(arguments.expires.or_else(|| length_of(certificate, &issuers)));
     let key = String::from_utf8_lossy(key);

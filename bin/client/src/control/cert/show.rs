@@ -11,7 +11,7 @@ use serde_json::json;
 use super::folder::{ANY_NODE, certificate_files, certificates_of, is_for_node};
 use super::{DAY_S, day, now, timestamp};
 use crate::certificates::{Certificate, Role};
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::output::{Printer, shown};
 
 /// Where the current time falls relative to a certificate's validity period.
@@ -54,7 +54,7 @@ impl State {
 }
 
 /// Shows each certificate in these files and directories.
-pub(super) fn show(paths: &[PathBuf], within: Duration, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn show(paths: &[PathBuf], within: Duration, print: &mut Printer<'_>) -> Result {
     let now = now();
     let mut is_healthy = true;
     for path in paths {

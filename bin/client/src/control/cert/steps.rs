@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::Confirmation;
 use crate::confirm;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::output::Printer;
 use crate::save::{self, Secrecy};
 
@@ -54,7 +54,7 @@ impl Steps {
 
     /// Applies and prints each change. Asks for confirmation first if a file is replaced or removed. Returns false in a
     /// dry run.
-    pub(super) fn apply(self, confirmation: Confirmation, print: &mut Printer<'_>) -> Result<bool, Failure> {
+    pub(super) fn apply(self, confirmation: Confirmation, print: &mut Printer<'_>) -> Result<bool> {
         let is_made = |step: &&Step| matches!(step.change, Change::Make(..));
         if let Some(step) = self.0.iter().filter(is_made).find(|step| step.path.exists()) {
             return Err(Failure::Refused(format!(
@@ -85,7 +85,7 @@ impl Steps {
 }
 
 impl Step {
-    fn apply(&self) -> Result<(), Failure> {
+    fn apply(&self) -> Result {
         if let (Change::Make(..), Some(folder)) = (&self.change, self.path.parent()) {
             fs::create_dir_all(folder).map_err(|error| {
                 Failure::Refused(format!("cannot create the directory {}: {error}", folder.display()))

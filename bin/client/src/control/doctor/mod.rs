@@ -22,7 +22,7 @@ use kritaclient::node_file::NodeFile;
 use serde_json::json;
 
 use crate::connection::ConnectionArguments;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::output::{Printer, Style};
 use crate::pinning::{Machine, NodeSettings};
 use crate::profile;
@@ -172,7 +172,7 @@ pub(super) fn run(
     data_directory: Option<&Path>,
     connection: &ConnectionArguments,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let found = match config {
         Some(path) => Some(path.to_owned()),
         None => profile::config(connection.profile.as_deref(), Path::new(""))?,

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use self::contents::{Keys, MetricsRedactor};
 use super::cert::timestamp;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::health::{check_access, fetch_health};
 use crate::note;
 use crate::output::Printer;
@@ -51,11 +51,7 @@ struct Bundle {
     missing: Vec<String>,
 }
 
-pub(super) fn run(
-    target: &Target,
-    arguments: &SupportBundleArguments,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(super) fn run(target: &Target, arguments: &SupportBundleArguments, print: &mut Printer<'_>) -> Result {
     let seconds = krita_toolkit::unix_time().as_secs();
     let folder = format!("krita-support-{}", timestamp(seconds).replace(['-', ':'], ""));
     let path = arguments.file.clone().unwrap_or_else(|| format!("{folder}.tar.gz").into());
@@ -100,7 +96,7 @@ pub(super) fn run(
     )?)
 }
 
-fn collect(target: &Target, members: &[MemberHealth], keys: Keys) -> Result<Bundle, Failure> {
+fn collect(target: &Target, members: &[MemberHealth], keys: Keys) -> Result<Bundle> {
     let client = target.client()?;
     let (mut bundle, mut redactor) = (Bundle::default(), MetricsRedactor::new(keys));
     let members: Vec<MemberHealth> = members.iter().map(|member| contents::redacted(member, keys)).collect();

@@ -12,16 +12,12 @@ use super::guard::Guard;
 use super::upstream::Upstream;
 use super::{UiArguments, proxy};
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::Printer;
 
 /// Serves until the process is interrupted.
-pub(in crate::control) fn run(
-    target: &Target,
-    arguments: &UiArguments,
-    print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+pub(in crate::control) fn run(target: &Target, arguments: &UiArguments, print: &mut Printer<'_>) -> Result {
     let mut options = target.options()?;
     // Fetching the status needs no quorum. It also reports a wrong token or certificate here instead of in the browser.
     for member in target.client()?.cluster_status()?.members {

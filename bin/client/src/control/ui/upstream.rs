@@ -25,7 +25,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 
 /// During a request, the proxy pings a node that has been silent for `PING_INTERVAL`. It drops the connection if there
 /// is no reply within `PING_TIMEOUT`.
@@ -87,7 +87,7 @@ struct Current {
 impl Upstream {
     /// Creates the upstream without connecting. The first request connects to the first node in `options.nodes` that
     /// accepts the connection.
-    pub(super) fn new(options: &Options) -> Result<Self, Failure> {
+    pub(super) fn new(options: &Options) -> Result<Self> {
         assert!(!options.nodes.is_empty(), "a profile names at least one node");
         let tls = match &options.security {
             Security::Insecure => None,

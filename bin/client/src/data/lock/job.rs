@@ -15,7 +15,7 @@ use nix::sys::signal::{SigSet, Signal, killpg};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, getpgid, getpgrp, tcgetpgrp, tcsetpgrp};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 
 /// The watchdog script. It reports that it is ready, reads the command's process id, and kills both groups when its
 /// input closes. The input closes when this process ends, even by SIGKILL.
@@ -45,7 +45,7 @@ enum Terminal {
 
 impl Job {
     /// Starts the command.
-    pub(in crate::data) fn start(mut command: Command) -> Result<Self, Failure> {
+    pub(in crate::data) fn start(mut command: Command) -> Result<Self> {
         let unsupervised = |error: io::Error| {
             Failure::Refused(format!("cannot supervise the command with /bin/sh: {error}"))
         };

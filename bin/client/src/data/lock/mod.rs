@@ -15,7 +15,7 @@ use kritaclient::LockOptions;
 use super::arguments::key_bytes;
 use super::expiry::{parse_duration, parse_lease_ttl};
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 
 pub(super) const LOCK_HELP: &str = "\
@@ -61,7 +61,7 @@ pub struct LockArguments {
 }
 
 /// Runs the command under the lock.
-pub(super) fn run(arguments: &LockArguments, target: &Target) -> Result<(), Failure> {
+pub(super) fn run(arguments: &LockArguments, target: &Target) -> Result {
     let key = key_bytes(&arguments.name, arguments.base64)?;
     let mut options = LockOptions::new(arguments.ttl).value(arguments.value.clone());
     options.wait = arguments.wait;
@@ -110,7 +110,7 @@ fn lost(message: String) -> Failure {
 mod supervisor {
     use super::{Command, Duration, Failure, Outcome};
 
-    pub(super) fn run(_: Command, _: &kritaclient::Fence, _: Duration) -> Result<Outcome, Failure> {
+    pub(super) fn run(_: Command, _: &kritaclient::Fence, _: Duration) -> Result<Outcome> {
         Err(Failure::Refused("cannot run a command under a lock: it requires a Unix system".to_owned()))
     }
 }

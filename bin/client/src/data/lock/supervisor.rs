@@ -11,7 +11,7 @@ use tokio::signal::unix::{self, SignalKind};
 
 use super::Outcome;
 use super::job::Job;
-use crate::failure::Failure;
+use crate::failure::Result;
 
 /// The command gets SIGTERM when the lock's remaining time falls to TTL / `TERMINATE_DIVISOR`, and SIGKILL at TTL /
 /// `KILL_DIVISOR`.
@@ -29,12 +29,12 @@ const HANDLED: [Signal; 6] =
 const HANDLED_AFTER_START: [Signal; 3] = [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT];
 
 /// Runs the command to its end. When this returns, its process group has been killed.
-pub(super) fn run(command: Command, fence: &Fence, ttl: Duration) -> Result<Outcome, Failure> {
+pub(super) fn run(command: Command, fence: &Fence, ttl: Duration) -> Result<Outcome> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(supervise(command, fence, ttl))
 }
 
-async fn supervise(command: Command, fence: &Fence, ttl: Duration) -> Result<Outcome, Failure> {
+async fn supervise(command: Command, fence: &Fence, ttl: Duration) -> Result<Outcome> {
     let listen = |signal| unix::signal(SignalKind::from_raw(signal as i32)).map(|stream| (signal, stream));
     let mut signals = HANDLED.into_iter().map(listen).collect::<Result<Vec<_>, _>>()?;
     if let Some(loss) = fence.loss() {

@@ -20,7 +20,7 @@ use self::arguments::{Confirmation, ReceiveArguments, SendArguments};
 pub(super) use self::arguments::{QUEUE_HELP, QueueCommand};
 use crate::confirm::confirm;
 use crate::connection::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::hangup::until_hangup;
 use crate::output::Printer;
 
@@ -30,7 +30,7 @@ const LINES_BYTES_MAX: usize = 256 * 1024;
 /// The exit code of a `receive` that got no job, as for a key that does not exist.
 const EXIT_NO_JOB: u8 = 3;
 
-pub(super) fn run(command: &QueueCommand, target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn run(command: &QueueCommand, target: &Target, print: &mut Printer<'_>) -> Result {
     let queue = |name: &String| target.client().map(|client| client.queue(name));
     match command {
         QueueCommand::Send(arguments) => send(arguments, &queue(&arguments.name)?, print),
@@ -80,7 +80,7 @@ pub(super) fn run(command: &QueueCommand, target: &Target, print: &mut Printer<'
     }
 }
 
-fn send(arguments: &SendArguments, queue: &Queue, print: &mut Printer<'_>) -> Result<(), Failure> {
+fn send(arguments: &SendArguments, queue: &Queue, print: &mut Printer<'_>) -> Result {
     let new_job = |body: Vec<u8>| {
         NewJob::new(body)
             .delay(arguments.delay.unwrap_or_default())
@@ -117,7 +117,7 @@ fn send(arguments: &SendArguments, queue: &Queue, print: &mut Printer<'_>) -> Re
 }
 
 /// Reads the next lines that are not empty, or none at the end. It does not wait for more lines once it has one.
-fn next_lines(source: &mut BufReader<impl Read>, sent: u64) -> Result<Vec<Vec<u8>>, Failure> {
+fn next_lines(source: &mut BufReader<impl Read>, sent: u64) -> Result<Vec<Vec<u8>>> {
     let (mut lines, mut bytes) = (Vec::new(), 0);
     while lines.is_empty()
         || (lines.len() < JOBS_MAX && bytes < LINES_BYTES_MAX && source.buffer().contains(&b'\n'))
@@ -136,7 +136,7 @@ fn next_lines(source: &mut BufReader<impl Read>, sent: u64) -> Result<Vec<Vec<u8
     Ok(lines)
 }
 
-fn check_size(body: &[u8], what: &str) -> Result<(), Failure> {
+fn check_size(body: &[u8], what: &str) -> Result {
     match body.len() <= JOB_BYTES_MAX {
         true => Ok(()),
         false => Err(Failure::Refused(format!(
@@ -145,7 +145,7 @@ fn check_size(body: &[u8], what: &str) -> Result<(), Failure> {
     }
 }
 
-fn receive(arguments: &ReceiveArguments, client: &Client, print: &mut Printer<'_>) -> Result<(), Failure> {
+fn receive(arguments: &ReceiveArguments, client: &Client, print: &mut Printer<'_>) -> Result {
     let queue = client.queue(&arguments.name);
     let mut receiver = queue.receive(ReceiveOptions::default().visibility(arguments.visibility));
     let (wait, is_worker) = (arguments.wait.unwrap_or(Duration::MAX), !arguments.command.is_empty());
@@ -185,7 +185,7 @@ fn purge(
     scope: v1::PurgeScope,
     confirmation: &Confirmation,
     print: &mut Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     if confirmation.dry_run || !confirmation.yes {
         let counts = queue.info()?.counts.unwrap_or_default();
         let (jobs, what) = match scope {
@@ -206,7 +206,7 @@ fn purge(
 mod worker {
     use super::{Failure, Nack, Queue, ReceiveArguments};
 
-    pub(super) fn run(queue: &Queue, job: &kritaclient::Job, _: &ReceiveArguments) -> Result<(), Failure> {
+    pub(super) fn run(queue: &Queue, job: &kritaclient::Job, _: &ReceiveArguments) -> Result {
         queue.nack(&job.receipt, Nack::release())?;
         Err(Failure::Refused("cannot run a command for each job: it requires a Unix system".to_owned()))
     }

@@ -10,14 +10,14 @@ use kritaclient::{Error, Job, Nack};
 use super::arguments::ReceiveArguments;
 use super::interruption;
 use crate::data::lock::job::Job as Process;
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::note;
 
 /// The longest pause between two checks of the command.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
 /// Processes a job. A failed command, a lost job and an outage only print a note, so that the worker continues.
-pub(super) fn run(queue: &Queue, job: &Job, arguments: &ReceiveArguments) -> Result<(), Failure> {
+pub(super) fn run(queue: &Queue, job: &Job, arguments: &ReceiveArguments) -> Result {
     interruption::defer();
     let result = supervise(queue, job, arguments);
     match interruption::end() {
@@ -26,7 +26,7 @@ pub(super) fn run(queue: &Queue, job: &Job, arguments: &ReceiveArguments) -> Res
     }
 }
 
-fn supervise(queue: &Queue, job: &Job, arguments: &ReceiveArguments) -> Result<(), Failure> {
+fn supervise(queue: &Queue, job: &Job, arguments: &ReceiveArguments) -> Result {
     let mut process = start(queue, job, arguments).inspect_err(|_| {
         // The job is not at fault. If the release fails, the job returns after its visibility timeout.
         let _released = queue.nack(&job.receipt, Nack::release());
@@ -68,7 +68,7 @@ fn supervise(queue: &Queue, job: &Job, arguments: &ReceiveArguments) -> Result<(
     }
 }
 
-fn start(queue: &Queue, job: &Job, arguments: &ReceiveArguments) -> Result<Process, Failure> {
+fn start(queue: &Queue, job: &Job, arguments: &ReceiveArguments) -> Result<Process> {
     let (program, words) = arguments.command.split_first().expect("a worker has a command");
     let (input, mut writer) = io::pipe()?;
     let mut command = Command::new(program);
