@@ -272,11 +272,7 @@ pub fn health_text(out: &mut dyn Write, member: &MemberHealth, style: Style) -> 
 }
 
 fn member_value(member: &MemberHealth) -> Value {
-    let mut object = Map::new();
-    object.insert("node_id".to_owned(), member.node_id.clone().into());
-    object.insert("node_number".to_owned(), member.node_number.into());
-    object.insert("address".to_owned(), member.address.clone().into());
-    let rest = match &member.status {
+    let mut value = match &member.status {
         Ok(status) => json!({
             "healthy": is_healthy(member),
             "state": status.state,
@@ -294,10 +290,10 @@ fn member_value(member: &MemberHealth) -> Value {
         }
         Err(error) => json!({ "healthy": false, "state": "unreachable", "problems": [error.to_string()] }),
     };
-    if let Value::Object(rest) = rest {
-        object.extend(rest);
-    }
-    Value::Object(object)
+    value["node_id"] = member.node_id.clone().into();
+    value["node_number"] = member.node_number.into();
+    value["address"] = member.address.clone().into();
+    value
 }
 
 fn storage_value(storage: &v1::StorageStatus) -> Value {

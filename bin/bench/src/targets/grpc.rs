@@ -239,29 +239,24 @@ impl KritaGrpc {
             Request::Swap { key, found, value } => {
                 let condition = Some(unchanged(found.as_ref()));
                 let put = v1::Put { key, value, condition, ..Default::default() };
-                let reply: Result<v1::WriteReply, Status> =
-                    self.call(route, "/krita.v1.Krita/Put", put).await;
-                match reply {
-                    Ok(_) => Ok(Reply::Done),
-                    // This is CONDITION_FAILED. WRONG_CLUSTER has the same gRPC code, but this driver sends no cluster
-                    // name.
-                    Err(status) if status.code() == Code::FailedPrecondition => Ok(Reply::NotSwapped),
-                    Err(status) => Err(problem(&status)),
-                }
+                swapped::<v1::WriteReply>(self.call(route, "/krita.v1.Krita/Put", put).await)
             }
             Request::SwapTogether(changes) => {
                 let operation = |change| v1::Operation { operation: Some(put_if_unchanged(change)) };
                 let operations = changes.into_iter().map(operation).collect();
                 let batch = v1::KeyBatch { operations, atomic: true, ..Default::default() };
-                let reply: Result<v1::KeyBatchReply, Status> =
-                    self.call(route, "/krita.v1.Krita/Batch", batch).await;
-                match reply {
-                    Ok(_) => Ok(Reply::Done),
-                    Err(status) if status.code() == Code::FailedPrecondition => Ok(Reply::NotSwapped),
-                    Err(status) => Err(problem(&status)),
-                }
+                swapped::<v1::KeyBatchReply>(self.call(route, "/krita.v1.Krita/Batch", batch).await)
             }
         }
+    }
+}
+
+fn swapped<R>(reply: Result<R, Status>) -> Result<Reply, Problem> {
+    match reply {
+        Ok(_) => Ok(Reply::Done),
+        // This is CONDITION_FAILED. WRONG_CLUSTER has the same gRPC code, but this driver sends no cluster name.
+        Err(status) if status.code() == Code::FailedPrecondition => Ok(Reply::NotSwapped),
+        Err(status) => Err(problem(&status)),
     }
 }
 

@@ -109,10 +109,7 @@ pub(super) fn run(target: &Target, arguments: &EventsArguments, print: &mut Prin
             None => Ok(()),
         };
     }
-    if matches.is_empty() && print.output() == Output::Text {
-        print.bytes(b"no events\n")?;
-    }
-    Ok(print.end_list()?)
+    super::access::end_list(matches.is_empty(), "no events", print)
 }
 
 /// Prints each new event once, until an error that a retry cannot fix. It continues through outages.

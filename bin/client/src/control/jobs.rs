@@ -17,7 +17,7 @@ use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::hangup::until_hangup;
 use crate::note;
-use crate::output::{Output, Printer, Style};
+use crate::output::{Printer, Style};
 use crate::progress::Progress;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -152,10 +152,7 @@ pub(super) fn list(target: &Target, print: &mut Printer<'_>) -> Result {
             || waits.added_to(value(&state, job, &transfers)),
         )?;
     }
-    if state.jobs.is_empty() && print.output() == Output::Text {
-        print.bytes(b"no jobs\n")?;
-    }
-    Ok(print.end_list()?)
+    super::access::end_list(state.jobs.is_empty(), "no jobs", print)
 }
 
 /// Shows one job.

@@ -9,7 +9,7 @@ use krita_net::tls::{CA_CERTIFICATE_FILE, Holder, NODE_CERTIFICATE_FILE, NODE_KE
 use super::folder::{ANY_NODE, Signer, authorities};
 use super::steps::Steps;
 use super::{ClientArguments, Confirmation, NodeArguments, SigningArguments, day};
-use crate::certificates::check_hosts;
+use crate::certificates::{Certificate, check_hosts};
 use crate::failure::{Failure, Result};
 use crate::output::Printer;
 use crate::save::Secrecy;
@@ -79,8 +79,7 @@ fn put(
     let mut steps = Steps::default();
     let ca = folder.join(CA_CERTIFICATE_FILE);
     if !ca.exists() {
-        let all: String = signer.authorities.iter().map(|authority| authority.pem.as_str()).collect();
-        steps.make(&ca, &all, Secrecy::Public, "");
+        steps.make(&ca, &Certificate::pem_of(&signer.authorities), Secrecy::Public, "");
     } else if !authorities(folder)?.contains(&signer.own) {
         return Err(Failure::Refused(format!(
             "{} does not contain the signing CA: choose another directory",
