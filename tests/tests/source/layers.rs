@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use krita_tests::source::{SourceFile, assert_none, files, names};
 
 /// Each crate, the workspace crates that it may depend on, and the reason for excluding the others.
-const MAY_DEPEND_ON: [(&str, &[&str], &str); 31] = [
+const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
     ("proto", &[], "every client and server depends on it"),
     ("json", &["proto"], "nodes and clients must agree on what a filter and a patch mean"),
     ("runtime", &[], "it abstracts the operating system, and knows nothing about Krita"),
