@@ -57,12 +57,12 @@ impl Failure {
         Self::new(ErrorCode::InvalidArgument, message)
     }
 
-    /// No quorum or leader can be reached; nothing was applied.
+    /// No quorum or leader can be reached; this attempt was not applied.
     pub fn unavailable(message: impl Into<String>) -> Self {
         Self { retry_after_ms: 50, ..Self::new(ErrorCode::Unavailable, message) }
     }
 
-    /// The node is overloaded; nothing was applied.
+    /// The node is overloaded; this attempt was not applied.
     pub fn overloaded(message: impl Into<String>) -> Self {
         Self { retry_after_ms: 10, ..Self::new(ErrorCode::Overloaded, message) }
     }
@@ -85,20 +85,20 @@ impl Failure {
         ))
     }
 
-    /// The shard does not own, or does not own yet, a key or a slice of the request; nothing was applied.
+    /// The shard does not own, or does not own yet, a key or a slice of the request; this attempt was not applied.
     pub fn not_owner() -> Self {
         let message = "the hash range is moving to another shard; this attempt was not applied: retry";
         Self { retry_after_ms: 10, ..Self::new(ErrorCode::NotLeader, message) }
     }
 
-    /// No single shard owns a hash range that the request names; nothing was applied.
+    /// No single shard owns a hash range that the request names; this attempt was not applied.
     pub fn range_moved(range: HashRange) -> Self {
         let message =
             format!("hash range {range} is moving, or belongs to several shards: reload the shard map");
         Self { retry_after_ms: 10, ..Self::new(ErrorCode::RangeMoved, message) }
     }
 
-    /// The sender has placed a key with a hash tag differently than the receiver; nothing was applied.
+    /// The sender has placed a key with a hash tag differently than the receiver; this attempt was not applied.
     pub fn other_placement() -> Self {
         let message =
             "the sender and the node disagree about hash tags: reload the shard map, or upgrade the client";

@@ -177,6 +177,15 @@ impl Sessions {
         self.table(slice).is_some_and(|table| table.knows(session))
     }
 
+    /// Whether the request may have had an outcome that was dropped, because the client acknowledged it or its session
+    /// was evicted. A session that can still register is too young for an eviction.
+    pub(crate) fn may_have_forgotten(&self, slice: SliceNumber, request: RequestId, now_ms: u64) -> bool {
+        match self.table(slice).and_then(|table| table.watermark(request.session)) {
+            Some(watermark) => request.sequence < watermark,
+            None => request.session != 0 && request.register_until_ms < now_ms,
+        }
+    }
+
     /// Whether the shard remembers no session.
     pub fn is_empty(&self) -> bool {
         self.tables.is_empty()

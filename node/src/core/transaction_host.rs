@@ -179,14 +179,16 @@ impl<R: Runtime> Host for TransactionHost<R> {
     }
 
     fn register(&self, shard: ShardNumber, transaction: &Transaction) -> Option<Registration> {
-        self.stages.deduplicator.register(shard, transaction.request.identity())
+        self.stages.deduplicator.register(shard, transaction.request.identity(transaction.position))
     }
 
     async fn outcome(
         &self,
         shard: ShardNumber,
         transaction: &Transaction,
+        deadline: Instant,
     ) -> Result<Option<Outcome>, Failure> {
+        self.replicas.await_current(shard, self.runtime.now(), deadline).await?;
         self.stages.deduplicator.outcome(shard, transaction.request, transaction.position).await
     }
 

@@ -336,7 +336,7 @@ impl<R: Runtime> Core<R> {
             }
             ShardOperation::Claim(receipts) => {
                 let claim = async move {
-                    responder.result(core.stages.records.serve_claims(shard, &receipts, deadline).await);
+                    responder.result(core.stages.deduplicator.claim(shard, &receipts, deadline).await);
                 };
                 self.runtime.spawn(TaskClass::Foreground, "claim", claim);
             }

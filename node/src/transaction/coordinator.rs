@@ -110,7 +110,7 @@ impl<H: Host> Coordinator<H> {
         let request = &Request { shard, transaction, deadline, contended, lost_races, stages };
         // Each attempt looks up the session. An idempotency record may be on disk, so it is read only once.
         let recorded = match request.transaction.request.receipt {
-            Some(_) => self.host.outcome(shard, &request.transaction).await,
+            Some(_) => self.host.outcome(shard, &request.transaction, deadline).await,
             None => Ok(None),
         };
         let result = match recorded {

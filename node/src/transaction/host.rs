@@ -128,6 +128,7 @@ pub(crate) trait Host: Clone + 'static {
         &self,
         shard: ShardNumber,
         transaction: &Transaction,
+        deadline: Instant,
     ) -> Result<Option<Outcome>, Failure>;
 
     /// Returns the outcome of another copy of the transaction, once no copy is in flight. If there is none, returns

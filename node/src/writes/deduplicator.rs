@@ -20,15 +20,17 @@ use std::time::Duration;
 use krita_node_api::request::{ClientRequest, Identity};
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
+use krita_node_machine::command::receipt::Receipt;
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::replica::{Replica, raft_time};
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
 use crate::writes::closed;
-use crate::writes::idempotency::IdempotencyRecords;
+use crate::writes::idempotency::{IdempotencyRecords, not_recorded};
 
 /// How often a refused request checks whether its other copies have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -95,9 +97,11 @@ impl<R: Runtime> Deduplicator<R> {
         failure: Failure,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
-        let Some(identity) = request.identity() else { return Err(failure) };
+        let Some(identity) = request.identity(anchor) else { return Err(failure) };
         // A copy moves from a task to the log, and from there to its session. Looking in that order cannot miss it.
-        let settled = self.await_copies(shard, identity, deadline).await;
+        // An error such as overload must stay cheap, and is retried anyway, so it does not wait.
+        let until = if failure.describes_only_attempt() { self.runtime.now() } else { deadline };
+        let settled = self.await_copies(shard, identity, until).await;
         let confirmed = match settled {
             Ok(()) if !failure.describes_only_attempt() => self.confirm_leadership(shard, deadline).await,
             other => other,
@@ -111,16 +115,37 @@ impl<R: Runtime> Deduplicator<R> {
         }
         // The absence of an outcome proves something only if this shard would still have it.
         let verdict = self.replicas.inspect(shard, |replica| {
-            let (machine, id) = (replica.machine().data().ok_or_else(closed)?, request.id);
+            let machine = replica.machine().data().ok_or_else(closed)?;
             if !replica.source().owned.owns(HashRange::at(anchor)) {
                 return Err(Failure::not_owner());
             }
-            let may_be_evicted = id.session != 0
-                && id.register_until_ms < machine.log_time_ms()
-                && !machine.knows_session(anchor, id.session);
-            if may_be_evicted { Ok(Outcome::SessionUnknown) } else { Err(failure) }
+            if machine.may_have_forgotten(anchor, request.id) {
+                Ok(Outcome::SessionUnknown)
+            } else {
+                Err(failure)
+            }
         });
         verdict.ok_or_else(closed)?
+    }
+
+    /// Serves a request that claims idempotency keys. A claim is not refused for lack of space while an earlier copy
+    /// of it is in flight, because that copy's write would follow.
+    pub(crate) async fn claim(
+        &self,
+        shard: ShardNumber,
+        receipts: &[Receipt],
+        deadline: Instant,
+    ) -> Result<v1::BatchReply, Failure> {
+        match (self.records.serve_claims(shard, receipts, deadline).await, receipts) {
+            (Err(failure), [receipt]) if failure.code == ErrorCode::ResourceExhausted => {
+                let request = ClientRequest { receipt: Some(*receipt), ..ClientRequest::default() };
+                let earlier =
+                    Box::pin(self.refuse(shard, request, receipt.claim_position(), failure, deadline));
+                earlier.await.map_err(not_recorded)?;
+                self.records.serve_claims(shard, receipts, deadline).await
+            }
+            (result, _) => result,
+        }
     }
 
     async fn await_copies(
@@ -132,14 +157,13 @@ impl<R: Runtime> Deduplicator<R> {
         while self.tasks.borrow().contains_key(&(shard, identity))
             || self.replicas.inspect(shard, |replica| replica.holds_copy(identity)) == Some(true)
         {
-            // A deposed leader may never learn the outcome, so the client had better ask its successor.
-            if self.runtime.now() + POLL_INTERVAL >= deadline
-                || self.replicas.inspect(shard, Replica::is_leader) != Some(true)
-            {
-                return Err(Failure::new(
-                    ErrorCode::UnknownOutcome,
-                    "another attempt of the write is still in progress",
-                ));
+            // A deposed leader may never learn the outcome, so it sends the client to its successor.
+            let deposed = |replica: &Replica<R>| (!replica.is_leader()).then(|| replica.group().not_leader());
+            if let Some(redirect) = self.replicas.inspect(shard, deposed).ok_or_else(closed)? {
+                return Err(redirect);
+            }
+            if self.runtime.now() + POLL_INTERVAL >= deadline {
+                return Err(Failure::unknown_outcome("another attempt of the write is still in progress"));
             }
             self.runtime.sleep(POLL_INTERVAL).await;
         }

@@ -8,9 +8,9 @@
 //! | 4. Admit | Checks feature version, ownership, disk space, quotas and other limits | [`Admitted`] |
 //! | 5. Propose | Appends the entry. The replica responds when it applies it. | |
 //!
-//! Each stage takes the value of the one before, so none can be skipped. A stage never responds: it returns a [`Stop`],
-//! and [`Pipeline::respond`] is the only exit besides the log. One loop owns the retries, as in CockroachDB's
-//! `executeBatchWithConcurrencyRetries`.
+//! Each stage takes the value of the one before. The only shortcut is [`Pipeline::is_ready`], which finds that the
+//! first three have nothing to do. The first four never respond: they return a [`Stop`] for [`Pipeline::respond`]. One
+//! loop owns the retries, as in CockroachDB's `executeBatchWithConcurrencyRetries`.
 //!
 //! The state machine checks sessions, locks, versions and unique values again when it applies the entry. An entry that
 //! was resolved from stale state has no effect there, and is attempted again.
@@ -53,6 +53,9 @@ const RETRY_MARGIN: Duration = Duration::from_millis(50);
 
 /// After this many attempts, a write that loses a race releases its keys and pauses.
 const IMMEDIATE_RETRIES_MAX: u32 = 16;
+
+const CONFLICT: &str =
+    "conflict with other writes of the same keys or unique values; this attempt was not applied";
 
 pub(crate) struct Pipeline<R: Runtime, H: Host> {
     runtime: R,
@@ -136,19 +139,20 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
             replica.proposer().propose(admitted, self.leader.stamp(), write, claim, deadline, responder);
             return self.replicas.mark_dirty(replica);
         }
-        self.spawn(self.enter(replica.shard(), write, claim, deadline), responder);
+        self.spawn(self.enter(replica, write, claim, deadline), responder);
     }
 
     pub(super) fn enter(
         &self,
-        shard: ShardNumber,
+        replica: &Replica<R>,
         write: Write,
         claim: KeyClaim,
         deadline: Instant,
     ) -> Request {
         assert!(write.changes_data(), "a batch of gets is a read");
         assert!(claim == KeyClaim::Done || write.receipt.is_some(), "only an idempotency key is claimed");
-        let registration = self.stages.deduplicator.register(shard, write.identity());
+        let (shard, identity) = (replica.shard(), write.identity(replica.machine().placement()));
+        let registration = self.stages.deduplicator.register(shard, identity);
         Request { shard, write, claim, deadline, registration }
     }
 
@@ -164,11 +168,12 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
             attempts += 1;
             let proposal = match self.prepare(&mut request, held.take()).await {
                 Ok((resolved, admitted)) => Ok(self.propose(&request, resolved, admitted, responder)),
-                Err(stop) => Err((stop, responder)),
+                Err(Stop::Retry(failure)) => Err((failure, responder)),
+                Err(stop) => break stop,
             };
-            let stop;
-            (stop, responder) = match proposal {
-                Err(stopped) => stopped,
+            let conflict;
+            (conflict, responder) = match proposal {
+                Err(setback) => setback,
                 Ok(None) => return,
                 Ok(Some((locked, retry))) => {
                     // The replica returns the responder only if the entry had no effect.
@@ -176,23 +181,21 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
                     if request.write.has_patches() {
                         count(&self.host.metrics().patch_retries);
                     }
-                    // A patch can lose only to an entry that was proposed before it got its keys, or to expiry, so it
-                    // keeps its turn. Any other conflict is with a request that may be waiting for these keys.
-                    let is_unique = self.inspect(&request, |replica| needs_check(replica, &request.write));
-                    if matches!((&retry, is_unique), (Retry::LostRace(_), Ok(false)))
-                        && attempts < IMMEDIATE_RETRIES_MAX
-                    {
-                        held = Some(locked);
-                    }
-                    let (Retry::LostRace(responder) | Retry::Locked(responder)) = retry;
-                    let message = "conflict with other writes of the same keys or unique values; this attempt was not \
-                                   applied";
-                    (Stop::Retry(Failure::overloaded(message)), responder)
+                    // Only the lock manager may wait for a transaction, because it prevents deadlocks.
+                    held = matches!(retry, Retry::LostRace(_)).then_some(locked);
+                    let (Retry::LostRace(returned) | Retry::Locked(returned)) = retry;
+                    (Failure::overloaded(CONFLICT), returned)
                 }
             };
-            match stop {
-                Stop::Retry(_) if held.is_some() || self.back_off(attempts, request.deadline).await => {}
-                Stop::Retry(_) | Stop::Repeat(_) | Stop::Refuse(_) => break stop,
+            // A patch loses only to an entry that was proposed before it got its keys, or to expiry, so it keeps its
+            // turn. A conflict over unique values is with a write that may be waiting for these keys.
+            let is_unique =
+                self.inspect(&request, |replica| needs_check(replica, &request.write)).unwrap_or(false);
+            if is_unique || attempts >= IMMEDIATE_RETRIES_MAX {
+                held = None;
+                if !self.back_off(attempts, request.deadline).await {
+                    break Stop::Refuse(conflict);
+                }
             }
         };
         assert!(held.is_none(), "another copy may be waiting for the keys");
@@ -245,6 +248,8 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
                 && records.may_claim_with_write(shard, receipt).await
                 && self.inspect(request, |replica| !self.needs_lock(replica, write))?;
             if !carries_claim {
+                // A token without capacity here must not fill other shards with claims.
+                self.inspect(request, |it| self.stages.admission.check_capacity(it, Origin::Write(write)))??;
                 records.claim_anywhere(&self.host, *receipt, deadline).await?;
                 request.claim = KeyClaim::Done;
             }
@@ -273,7 +278,7 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
     ) -> Result<(), Stop> {
         let operations = &mut locked.write.operations;
         if operations.iter().any(KeyOperation::has_unresolved_condition) {
-            let mismatch = if request.write.identity().is_some() { Mismatch::Record } else { Mismatch::Fail };
+            let mismatch = if request.registration.is_some() { Mismatch::Record } else { Mismatch::Fail };
             Box::pin(conditions::resolve(
                 &self.replicas,
                 request.shard,
@@ -291,11 +296,11 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
     pub(super) async fn resolve(
         &self,
         request: &Request,
-        mut locked: Locked<H>,
+        locked: Locked<H>,
         memory: &mut Option<Share>,
     ) -> Result<Resolved<H>, Stop> {
-        self.resolve_conditions(request, &mut locked).await?;
         let (Request { shard, deadline, .. }, write) = (request, &locked.write);
+        assert!(!write.operations.iter().any(KeyOperation::has_unresolved_condition), "they come first");
         let is_unique = self.inspect(request, |replica| needs_check(replica, write))?;
         if !is_unique && !write.has_patches() {
             return Ok(Resolved { locked, attempt: None });
@@ -388,7 +393,11 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
     /// A small write leaves its session to the state machine, because a lookup here would checksum its values twice.
     #[inline]
     fn is_ready(&self, replica: &Replica<R>, write: &Write) -> bool {
-        write.receipt.is_none() && !write.is_large() && !self.needs_lock(replica, write)
+        let is_retry = || {
+            let placement = replica.machine().placement();
+            replica.state().remembered(write.anchor(placement), write.request(placement)).is_some()
+        };
+        write.receipt.is_none() && !(write.is_large() && is_retry()) && !self.needs_lock(replica, write)
     }
 
     #[inline]
@@ -436,7 +445,7 @@ impl<H: Host> Resolved<H> {
         replica: &Replica<R>,
     ) -> (ResolvedPart, Option<Guard<H>>) {
         let Locked { write, guard } = self.locked;
-        (ResolvedPart::new(admitted, &write, replica.machine().placement(), self.attempt), guard)
+        (ResolvedPart::new(admitted, write, replica.machine().placement(), self.attempt), guard)
     }
 }
 

@@ -145,7 +145,7 @@ impl Leader {
             }
             ShardOperation::Claim(receipts) => {
                 self.claims_sent.borrow_mut().push(receipts.len());
-                responder.result(self.stages.records.serve_claims(SHARD, &receipts, deadline).await);
+                responder.result(self.stages.deduplicator.claim(SHARD, &receipts, deadline).await);
             }
             ShardOperation::UniqueClaims(claims) => {
                 let hold = async |write: &Write, until| locks.acquire_for_write(SHARD, write, until).await;

@@ -134,17 +134,38 @@ fn write_is_admitted_again_after_its_wait() {
 }
 
 #[test]
-fn refusal_is_unknown_if_the_session_may_have_been_evicted() {
+fn refusal_is_unknown_if_the_outcome_may_have_been_dropped() {
     run(async |leader| {
-        let (request_id, put) = (leader.id(1), operation("k", Action::Put("1".into())));
-        leader.shard.pass(60_000).await;
-        leader.shard.write(put.clone()).await;
+        let (acknowledged, put) = (leader.id(1), || vec![operation("k", Action::Put("1".into()))]);
+        let next = v1::RequestId { lowest_unacknowledged: 2, ..leader.id(2) };
+        leader.shard.send_write(next, put()).result::<v1::BatchReply>().await.unwrap();
         impose(&leader, Refusal::DiskFull);
-        let reply = leader.submit(Write { request_id, ..batch_of(vec![put]) }, KeyClaim::Done);
-        assert_eq!(
-            reply.result::<v1::BatchReply>().await.unwrap_err().error_code(),
-            ErrorCode::UnknownOutcome
-        );
+        let evicted = v1::RequestId { session: 8, register_until_ms: 1, ..acknowledged };
+        for request_id in [acknowledged, evicted] {
+            let reply = leader.submit(Write { request_id, ..batch_of(put()) }, KeyClaim::Done);
+            assert_eq!(
+                reply.result::<v1::BatchReply>().await.unwrap_err().error_code(),
+                ErrorCode::UnknownOutcome
+            );
+        }
+    });
+}
+
+#[test]
+fn refusal_waits_neither_for_another_part_nor_for_another_claim() {
+    run(async |leader| {
+        let send = |key: &'static str, number, claim| {
+            let receipt = Some(Box::new(receipt(number, 1, 60_000)));
+            leader.submit(Write { receipt, ..batch_of(vec![operation(key, Action::Put("1".into()))]) }, claim)
+        };
+        leader.shard.log.set(Log::Stalled);
+        let mut stalled = send("a", 1, KeyClaim::Done);
+        leader.shard.pass(100).await;
+        let code = impose(&leader, Refusal::DiskFull);
+        for refused in [send("b", 1, KeyClaim::Done), send("c", 2, KeyClaim::Pending)] {
+            assert_eq!(refused.result::<v1::BatchReply>().await.unwrap_err().error_code(), code);
+        }
+        assert!(stalled.is_waiting());
     });
 }
 
@@ -268,7 +289,12 @@ impl Case {
             }
         });
         let (session, receipt) = (leader.id(number as u64), receipt(number, 1, 3_600_000));
-        let identity = Identity::of((id != Id::Session).then_some(&receipt), request_id(&session)).unwrap();
+        // A transaction's anchor is the start of its slice.
+        let placement = leader.shard.context.replicas.placement(SHARD);
+        let anchor =
+            if envelope == Envelope::Transaction { 0 } else { placement.position(&key_in(1, number)) };
+        let identity =
+            Identity::of((id != Id::Session).then_some(&receipt), request_id(&session), anchor).unwrap();
         let (operations, request_id) =
             (vec![v1::Operation { operation }], (id == Id::Session).then_some(session));
         let body = match envelope {

@@ -140,20 +140,21 @@ pub struct Write {
     pub receipt: Option<Box<Receipt>>,
 }
 
-/// A hash of a request's ID or idempotency key, which all its copies share. The parts of one batch may share it too.
+/// A hash that all copies of a request share. It includes the anchor, because the parts of one batch can have the same
+/// ID or idempotency key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Identity(NonZeroU64);
 
 impl Identity {
     /// `None` for a request whose copies cannot be recognized.
     #[inline]
-    pub fn of(receipt: Option<&Receipt>, id: command::RequestId) -> Option<Self> {
+    pub fn of(receipt: Option<&Receipt>, id: command::RequestId, anchor: u64) -> Option<Self> {
         let hash = match receipt {
             Some(receipt) => u128::from_le_bytes(receipt.id.0) as u64,
             None if id.session == 0 => return None,
             None => id.session ^ id.sequence.rotate_left(32),
         };
-        Some(Self(NonZeroU64::new(hash).unwrap_or(NonZeroU64::MAX)))
+        Some(Self(NonZeroU64::new(hash.wrapping_add(anchor.rotate_left(17))).unwrap_or(NonZeroU64::MAX)))
     }
 }
 
@@ -170,8 +171,8 @@ impl Write {
     }
 
     #[inline]
-    pub fn identity(&self) -> Option<Identity> {
-        Identity::of(self.receipt.as_deref(), request_id(&self.request_id))
+    pub fn identity(&self, placement: KeyPlacement) -> Option<Identity> {
+        Identity::of(self.receipt.as_deref(), request_id(&self.request_id), self.anchor(placement))
     }
 
     /// Whether the leader must read a key before it can propose the write.
@@ -241,8 +242,8 @@ impl ClientRequest {
         self.id.session != 0 || self.receipt.is_some()
     }
 
-    pub fn identity(&self) -> Option<Identity> {
-        Identity::of(self.receipt.as_ref(), self.id)
+    pub fn identity(&self, anchor: u64) -> Option<Identity> {
+        Identity::of(self.receipt.as_ref(), self.id, anchor)
     }
 
     pub fn within(self, scope: HashRange) -> Self {

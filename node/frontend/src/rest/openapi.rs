@@ -272,7 +272,9 @@ fn error_object(status: u16, is_head: bool, generator: &mut SchemaGenerator) -> 
             "The shard has no quorum or no leader, or the node is not ready. This attempt was not applied."
         }
         504 => "The deadline passed before the request was executed. This attempt was not applied.",
-        507 => "The disk is full, or sessions or idempotency keys are at their limit. Nothing was applied.",
+        507 => {
+            "The disk is full, or sessions or idempotency keys are at their limit. This attempt was not applied."
+        }
         520 => {
             "The outcome is unknown: the write may have been applied, or may still be. Resolve it with POST /v1/settle."
         }

@@ -29,6 +29,12 @@ impl Machine {
         self.sessions.remembered(self.slice_of_owned(anchor)?, request, digest)
     }
 
+    /// Whether a request may have been applied although [`Self::remembered`] finds nothing.
+    pub fn may_have_forgotten(&self, anchor: u64, request: RequestId) -> bool {
+        let slice = self.slice_of_owned(anchor);
+        slice.is_none_or(|slice| self.sessions.may_have_forgotten(slice, request, self.log_time_ms))
+    }
+
     /// Whether the shard owns the anchor, and knows this session in the anchor's slice.
     pub fn knows_session(&self, anchor: u64, session: u64) -> bool {
         self.slice_of_owned(anchor).is_some_and(|slice| self.sessions.knows(slice, session))

@@ -62,6 +62,11 @@ impl Table {
         self.by_id.contains_key(&session)
     }
 
+    /// The sequence below which a known session has dropped its outcomes.
+    pub(super) fn watermark(&self, session: u64) -> Option<u64> {
+        Some(self.by_id.get(&session)?.watermark)
+    }
+
     /// The bytes of all encoded sessions.
     pub(super) fn bytes(&self) -> usize {
         self.by_id.len() * SESSION_BYTES + self.result_bytes

@@ -123,7 +123,7 @@ impl<R: Runtime> Admission<R> {
 
     /// Fails if the request has an idempotency key, and its token may not store another outcome.
     #[inline]
-    fn check_capacity(&self, replica: &Replica<R>, origin: Origin<'_>) -> Result<(), Failure> {
+    pub fn check_capacity(&self, replica: &Replica<R>, origin: Origin<'_>) -> Result<(), Failure> {
         let receipt = match origin {
             Origin::Write(write) => write.receipt.as_deref(),
             Origin::Coordinator(transaction) => transaction.request.receipt.as_ref(),

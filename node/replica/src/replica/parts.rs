@@ -40,9 +40,10 @@ pub struct PartsWaiter {
 
 impl ResolvedPart {
     /// Converts a write whose conditions are all on versions. `attempt` has the results of its patches, if it has any.
-    pub fn new(admitted: Admitted, write: &Write, placement: KeyPlacement, attempt: Option<Attempt>) -> Self {
+    pub fn new(admitted: Admitted, write: Write, placement: KeyPlacement, attempt: Option<Attempt>) -> Self {
+        let (anchor, shape) = (write.anchor(placement), ReplyShape::of(&write));
         let (operations, patches) = match attempt {
-            None => (admitted.convert(write.operations.iter().cloned()), None),
+            None => (admitted.convert(write.operations), None),
             // The digest covers the patches and not their results, which differ between attempts.
             Some(Attempt { operations, step: Step::Patch(step), clearance: None }) => {
                 (admitted.convert(operations), Some((write.request(placement).digest, step)))
@@ -51,12 +52,12 @@ impl ResolvedPart {
         };
         let part = Part {
             operations: u16::try_from(operations.len()).expect("a batch has fewer operations"),
-            anchor: write.anchor(placement),
+            anchor,
             request: request_id(&write.request_id),
             receipt: write.receipt.as_deref().copied(),
             patches,
         };
-        Self { operations, part, shape: ReplyShape::of(write) }
+        Self { operations, part, shape }
     }
 }
 
@@ -80,7 +81,7 @@ impl Proposer<'_> {
         }
         let (unapplied, receiver) = oneshot::channel();
         let identities =
-            parts.iter().filter_map(|it| Identity::of(it.receipt.as_ref(), it.request)).collect();
+            parts.iter().filter_map(|it| Identity::of(it.receipt.as_ref(), it.request, it.anchor)).collect();
         let waiter = Waiter::Parts(Box::new(PartsWaiter { parts: waiting, identities, replies, unapplied }));
         let step = Step::Parts(Parts(parts));
         self.propose_step_for(waiter, stamp, ClientRequest::default(), all_operations, step, deadline);

@@ -50,7 +50,7 @@ impl Proposer<'_> {
         responder: Responder,
     ) -> oneshot::Receiver<Retry> {
         let (retry, receiver) = oneshot::channel();
-        let (shape, identity) = (ReplyShape::of(write), write.identity());
+        let (shape, identity) = (ReplyShape::of(write), write.identity(self.machine.placement()));
         let waiter = Waiter::Patch(Box::new(PatchWaiter { responder, identity, shape, retry }));
         // The digest covers the patches and not their results, which differ between attempts. The scope names
         // the anchor, because a rejection has only the key of the failed patch, which may be in another slice.

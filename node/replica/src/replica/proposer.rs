@@ -81,7 +81,7 @@ impl Proposer<'_> {
         if let Some(failure) = self.lifecycle.stopped_failure() {
             return responder.fail(&failure);
         }
-        let (now, identity) = (stamp.now, write.identity());
+        let (now, identity) = (stamp.now, write.identity(self.machine.placement()));
         let log_time_ms = self.next_log_time_ms(stamp);
         let gets = write.operations.iter().filter(|operation| matches!(operation.action, Action::Get));
         gets.for_each(|get| self.load.count_key(&get.key));
@@ -111,8 +111,7 @@ impl Proposer<'_> {
         deadline: Instant,
     ) -> PendingOutcome {
         let (sender, receiver) = oneshot::channel();
-        // The claim of an idempotency key applies nothing, so it is not a copy of its request.
-        let identity = request.identity().filter(|_| !matches!(step, Step::Receipt(_)));
+        let identity = request.scope.and_then(|scope| request.identity(scope.first()));
         self.propose_step_for(Waiter::Step(sender, identity), stamp, request, operations, step, deadline);
         receiver
     }

@@ -384,7 +384,7 @@ impl Host for FakeHost {
 
     fn register(&self, _: ShardNumber, _: &Transaction) {}
 
-    async fn outcome(&self, _: ShardNumber, _: &Transaction) -> Result<Option<Outcome>, Failure> {
+    async fn outcome(&self, _: ShardNumber, _: &Transaction, _: Instant) -> Result<Option<Outcome>, Failure> {
         Ok(None)
     }
 

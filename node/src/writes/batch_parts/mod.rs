@@ -138,8 +138,14 @@ impl<R: Runtime, H: Host> PartExecutor<R, H> {
         deadline: Instant,
         responder: Responder,
     ) {
-        if let Err(failure) = self.replicas.await_current(shard, self.runtime.now(), deadline).await {
-            return responder.fail(&failure);
+        if self.replicas.inspect(shard, Replica::is_current) != Some(true) {
+            // A new leader knows neither its hash range nor all locks until it has applied its predecessors' entries.
+            let (deduplicator, placement) = (&self.stages.deduplicator, self.replicas.placement(shard));
+            let _waiting: Vec<_> =
+                writes.iter().map(|write| deduplicator.register(shard, write.identity(placement))).collect();
+            if let Err(failure) = self.replicas.barrier(shard, self.runtime.now(), deadline).await {
+                return responder.fail(&failure);
+            }
         }
         let split = self.replicas.inspect(shard, |replica| self.split(replica, writes, responder));
         let Some((replies, writes)) = split else { return };
@@ -150,16 +156,18 @@ impl<R: Runtime, H: Host> PartExecutor<R, H> {
                 self.spawn(shard, write, None, deadline, responder);
                 continue;
             }
-            let part =
-                Part { request: self.pipeline.enter(shard, write, KeyClaim::Done, deadline), responder };
-            match self
-                .replicas
-                .inspect(shard, |replica| self.pipeline.shortcut(replica, &part.request))
-                .flatten()
-            {
-                Some(resolved) => self.add(&mut shared, part, resolved),
-                None => unresolved.push(part),
-            }
+            self.replicas.inspect(shard, |replica| {
+                let part = Part {
+                    request: self.pipeline.enter(replica, write, KeyClaim::Done, deadline),
+                    responder,
+                };
+                match self.pipeline.shortcut(replica, &part.request) {
+                    // A large write gains nothing from sharing an entry.
+                    _ if part.request.write().is_large() => self.execute_alone(part),
+                    Some(resolved) => self.add(&mut shared, part, resolved),
+                    None => unresolved.push(part),
+                }
+            });
         }
         let memory = self.resolve(shard, unresolved, &mut shared, deadline).await;
 
@@ -265,12 +273,8 @@ impl<R: Runtime, H: Host> PartExecutor<R, H> {
         memory
     }
 
-    /// Returns `None` if the part meets an obstacle, or would make the others wait. A large write gains nothing from
-    /// sharing an entry.
+    /// Returns `None` if the part meets an obstacle, or would make the others wait.
     async fn lock(&self, shard: ShardNumber, request: &mut Request) -> Option<Locked<H>> {
-        if request.write().is_large() {
-            return None;
-        }
         let (new, write) = (self.pipeline.deduplicate(request).await.ok()?, request.write());
         if self
             .replicas

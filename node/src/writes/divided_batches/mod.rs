@@ -82,6 +82,8 @@ impl<R: Runtime> DividedBatches<R> {
         deadline: Instant,
     ) -> Result<Option<Outcome>, Failure> {
         let shard = request.shard;
+        let registration =
+            self.stages.deduplicator.register(shard, write.identity(self.replicas.placement(shard)));
         self.replicas.barrier(shard, self.runtime.now(), deadline).await?;
         let placement = self.replicas.placement(shard);
         if !self.owns(shard, HashRange::at(write.anchor(placement))) {
@@ -98,6 +100,8 @@ impl<R: Runtime> DividedBatches<R> {
             return Ok(None);
         }
         if can_transact(write) {
+            // The transaction is another copy, whose refusal must not wait for this one.
+            drop(registration);
             return self.transact(router, request, write, deadline).await.map(Some);
         }
         // Do not record the failure of a batch with gets: its sender retries without the gets, and the writes may then

@@ -122,8 +122,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
         if self.meta.feature() < Feature::Sharding.version() {
             return Err(Failure::needs_upgrade("idempotency keys"));
         }
-        // A retry must not be mistaken for a new key, and refused for lack of disk space. Its claim may be among the
-        // entries of an earlier leader, or among those in flight.
+        // A new leader could otherwise mistake a retry for a new key.
         self.replicas.await_current(shard, self.runtime.now(), deadline).await?;
         let (outcome, success) = match self.outcome(shard, &receipt, receipt.claim_position()).await? {
             Some(outcome) => (outcome, Claim::Repeated),
@@ -198,12 +197,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
         let admitted = self.replicas.inspect(shard, |replica| self.check_disk_space(replica, receipt.token));
-        if let Err(failure) = admitted.ok_or_else(closed)? {
-            self.replicas.barrier(shard, self.runtime.now(), deadline).await?;
-            self.replicas.await_proposals(shard, deadline).await?;
-            let earlier = self.outcome(shard, &receipt, receipt.claim_position()).await?;
-            return earlier.ok_or(failure).inspect_err(|_| self.metrics.idempotency.count_claim(Claim::Full));
-        }
+        admitted.ok_or_else(closed)?.inspect_err(|_| self.metrics.idempotency.count_claim(Claim::Full))?;
         let request = ClientRequest { receipt: Some(receipt), ..ClientRequest::default() };
         let request = request.within(HashRange::at(receipt.claim_position()));
         let step = ReceiptStep::Claim { records_max: self.meta.setting(Setting::IdempotencyRecordsMax) };
@@ -234,7 +228,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
 
 /// Converts the failure of this step into a "not applied" error: the client's write has not been proposed yet, whatever
 /// the step's outcome is.
-fn not_recorded(failure: Failure) -> Failure {
+pub(super) fn not_recorded(failure: Failure) -> Failure {
     match failure.code == ErrorCode::UnknownOutcome {
         true => Failure::unavailable("cannot record the idempotency key now: retry"),
         false => failure,

@@ -123,7 +123,7 @@ impl<R: Runtime> RangeDeleter<R> {
             // A shard has split since the batches were formed. The client's retry forms them again.
             Some(failure) if failure.code == ErrorCode::RangeMoved => {
                 return Err(Failure::unavailable(
-                    "cannot delete the keys: their hash range is moving; nothing was applied",
+                    "cannot delete the keys: their hash range is moving; this attempt was not applied",
                 ));
             }
             // The position within a batch means nothing to the client.
@@ -256,5 +256,7 @@ fn into_batches(items: Vec<v1::ScanItem>, ring: &ShardRing, feature: u32) -> Vec
 /// The error for a stale listing, which could lack keys that must be deleted. With the setting `read_fallback`, any
 /// read can be stale.
 fn stale_listing() -> Failure {
-    Failure::unavailable("cannot list the keys to delete: a shard has no quorum; nothing was applied")
+    Failure::unavailable(
+        "cannot list the keys to delete: a shard has no quorum; this attempt was not applied",
+    )
 }
