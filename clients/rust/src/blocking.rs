@@ -1,5 +1,28 @@
 //! The synchronous client. It has the same methods as the async client.
 
+/// Defines public methods of `Type` that call the methods of the same name on the async value in its `field`.
+///
+/// The first word says whether those are `async`, and so must run on the field `runtime`, or `sync`. Each method's
+/// documentation starts with a link to the original.
+macro_rules! forward {
+    ($mode:ident $type:ident.$field:ident: $(
+        $(#[$attribute:meta])*
+        pub fn $name:ident(&$($receiver:ident)+ $(, $argument:ident: $input:ty)*) $(-> $output:ty)?;
+    )*) => {
+        impl $type {$(
+            #[doc = concat!("See [`crate::", stringify!($type), "::", stringify!($name), "`].")]
+            $(#[$attribute])*
+            pub fn $name(&$($receiver)+ $(, $argument: $input)*) $(-> $output)? {
+                forward!(@$mode $($receiver)+.$field.$name($($argument),*))
+            }
+        )*}
+    };
+    // Hygiene requires the body to use the caller's `self` token, which may follow a `mut`.
+    (@$mode:ident mut $($call:tt)*) => { forward!(@$mode $($call)*) };
+    (@async $this:ident $($call:tt)*) => { $this.runtime.block_on($this $($call)*) };
+    (@sync $call:expr) => { $call };
+}
+
 mod expiry;
 mod query;
 mod queue;
@@ -76,16 +99,9 @@ pub struct Scan {
     runtime: Arc<Threads>,
 }
 
-impl Scan {
-    /// See [`crate::Scan::stale_shard_count`].
-    pub fn stale_shard_count(&self) -> usize {
-        self.scan.stale_shard_count()
-    }
-
-    /// See [`crate::Scan::versions`].
-    pub fn versions(&self) -> &BTreeMap<u32, ShardVersion> {
-        self.scan.versions()
-    }
+forward! { sync Scan.scan:
+    pub fn stale_shard_count(&self) -> usize;
+    pub fn versions(&self) -> &BTreeMap<u32, ShardVersion>;
 }
 
 impl Iterator for Scan {
@@ -104,70 +120,32 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// See [`crate::Snapshot::lifetime`].
-    pub fn lifetime(&self) -> Duration {
-        self.snapshot.lifetime()
-    }
-
     /// An alias of [`Snapshot::lifetime`].
     pub fn life(&self) -> Duration {
         self.lifetime()
-    }
-
-    /// See [`crate::Snapshot::version`].
-    pub fn version(&self) -> Option<u64> {
-        self.snapshot.version()
-    }
-
-    /// See [`crate::Snapshot::missing_shards`].
-    pub fn missing_shards(&self) -> Vec<u32> {
-        self.snapshot.missing_shards()
-    }
-
-    /// See [`crate::Snapshot::get`].
-    pub fn get(&self, key: impl Into<Bytes>) -> Result<Option<Entry>> {
-        self.runtime.block_on(self.snapshot.get(key))
-    }
-
-    /// See [`crate::Snapshot::get_many`].
-    pub fn get_many(&self, keys: Vec<Bytes>) -> Vec<Result<Option<Entry>>> {
-        self.runtime.block_on(self.snapshot.get_many(keys))
     }
 
     /// See [`crate::Snapshot::scan`].
     pub fn scan(&self, options: ScanOptions) -> Scan {
         Scan { scan: self.snapshot.scan(options), runtime: self.runtime.clone() }
     }
+}
 
-    /// See [`crate::Snapshot::placement`].
-    pub fn placement(&self) -> crate::KeyPlacement {
-        self.snapshot.placement()
-    }
+forward! { async Snapshot.snapshot:
+    pub fn get(&self, key: impl Into<Bytes>) -> Result<Option<Entry>>;
+    pub fn get_many(&self, keys: Vec<Bytes>) -> Vec<Result<Option<Entry>>>;
+    pub fn page_in(&self, range: crate::HashRange, start: Bytes, values_since: u64) -> Result<SnapshotPage>;
+    pub fn page(&self, shard: u32, start: Bytes, values_since: u64) -> Result<SnapshotPage>;
+}
 
-    /// See [`crate::Snapshot::shard_count`].
-    pub fn shard_count(&self) -> u32 {
-        self.snapshot.shard_count()
-    }
-
-    /// See [`crate::Snapshot::parts`].
-    pub fn parts(&self) -> &[crate::SnapshotPart] {
-        self.snapshot.parts()
-    }
-
-    /// See [`crate::Snapshot::page_in`].
-    pub fn page_in(&self, range: crate::HashRange, start: Bytes, values_since: u64) -> Result<SnapshotPage> {
-        self.runtime.block_on(self.snapshot.page_in(range, start, values_since))
-    }
-
-    /// See [`crate::Snapshot::applied_index`].
-    pub fn applied_index(&self, shard: u32) -> u64 {
-        self.snapshot.applied_index(shard)
-    }
-
-    /// See [`crate::Snapshot::page`].
-    pub fn page(&self, shard: u32, start: Bytes, values_since: u64) -> Result<SnapshotPage> {
-        self.runtime.block_on(self.snapshot.page(shard, start, values_since))
-    }
+forward! { sync Snapshot.snapshot:
+    pub fn lifetime(&self) -> Duration;
+    pub fn version(&self) -> Option<u64>;
+    pub fn missing_shards(&self) -> Vec<u32>;
+    pub fn placement(&self) -> crate::KeyPlacement;
+    pub fn shard_count(&self) -> u32;
+    pub fn parts(&self) -> &[crate::SnapshotPart];
+    pub fn applied_index(&self, shard: u32) -> u64;
 }
 
 /// See [`crate::Transaction`].
@@ -177,61 +155,21 @@ pub struct Transaction {
     runtime: Arc<Threads>,
 }
 
-impl Transaction {
-    /// See [`crate::Transaction::get`].
-    pub fn get(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
-        self.runtime.block_on(self.transaction.get(key))
-    }
+forward! { async Transaction.transaction:
+    pub fn get(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>>;
+    pub fn get_many(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>>;
+    pub fn get_for_update(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>>;
+    pub fn get_many_for_update(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>>;
+    pub fn scan(&mut self, options: ScanOptions) -> Result<Vec<(Bytes, Bytes)>>;
+}
 
-    /// See [`crate::Transaction::get_many`].
-    pub fn get_many(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>> {
-        self.runtime.block_on(self.transaction.get_many(keys))
-    }
-
-    /// See [`crate::Transaction::get_for_update`].
-    pub fn get_for_update(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
-        self.runtime.block_on(self.transaction.get_for_update(key))
-    }
-
-    /// See [`crate::Transaction::get_many_for_update`].
-    pub fn get_many_for_update(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>> {
-        self.runtime.block_on(self.transaction.get_many_for_update(keys))
-    }
-
-    /// See [`crate::Transaction::scan`].
-    pub fn scan(&mut self, options: ScanOptions) -> Result<Vec<(Bytes, Bytes)>> {
-        self.runtime.block_on(self.transaction.scan(options))
-    }
-
-    /// See [`crate::Transaction::put`].
-    pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        self.transaction.put(key, value);
-    }
-
-    /// See [`crate::Transaction::put_if`].
-    pub fn put_if(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>, condition: Condition) {
-        self.transaction.put_if(key, value, condition);
-    }
-
-    /// See [`crate::Transaction::delete`].
-    pub fn delete(&mut self, key: impl Into<Bytes>) {
-        self.transaction.delete(key);
-    }
-
-    /// See [`crate::Transaction::delete_if`].
-    pub fn delete_if(&mut self, key: impl Into<Bytes>, condition: Condition) {
-        self.transaction.delete_if(key, condition);
-    }
-
-    /// See [`crate::Transaction::add`].
-    pub fn add(&mut self, key: impl Into<Bytes>, delta: i64) {
-        self.transaction.add(key, delta);
-    }
-
-    /// See [`crate::Transaction::add_with`].
-    pub fn add_with(&mut self, add: Add) {
-        self.transaction.add_with(add);
-    }
+forward! { sync Transaction.transaction:
+    pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>);
+    pub fn put_if(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>, condition: Condition);
+    pub fn delete(&mut self, key: impl Into<Bytes>);
+    pub fn delete_if(&mut self, key: impl Into<Bytes>, condition: Condition);
+    pub fn add(&mut self, key: impl Into<Bytes>, delta: i64);
+    pub fn add_with(&mut self, add: Add);
 }
 
 impl Client {
@@ -255,100 +193,15 @@ impl Client {
         Ok(Self { client, runtime: Arc::new(threads) })
     }
 
-    /// See [`crate::Client::greet`].
-    pub fn greet(&self) -> Result<()> {
-        self.runtime.block_on(self.client.greet())
-    }
-
-    /// See [`crate::Client::close`]. Dropping the last handle waits up to 2 s for release requests in flight.
-    pub fn close(&self) {
-        self.client.close();
-    }
-
-    /// See [`crate::Client::is_closed`].
-    pub fn is_closed(&self) -> bool {
-        self.client.is_closed()
-    }
-
     /// See [`crate::Client::with_timeout`].
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { client: self.client.with_timeout(timeout), runtime: self.runtime.clone() }
     }
 
-    /// See [`crate::Client::put`].
-    pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<Written> {
-        self.runtime.block_on(self.client.put(key, value))
-    }
-
-    /// See [`crate::Client::put_with`].
-    pub fn put_with(
-        &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        options: WriteOptions,
-    ) -> Result<Written> {
-        self.runtime.block_on(self.client.put_with(key, value, options))
-    }
-
-    /// See [`crate::Client::get`].
-    pub fn get(&self, key: impl Into<Bytes>) -> Result<Option<Entry>> {
-        self.runtime.block_on(self.client.get(key))
-    }
-
-    /// See [`crate::Client::get_with`].
-    pub fn get_with(&self, key: impl Into<Bytes>, options: ReadOptions) -> Result<Option<Entry>> {
-        self.runtime.block_on(self.client.get_with(key, options))
-    }
-
-    /// See [`crate::Client::read_with`].
-    pub fn read_with(&self, key: impl Into<Bytes>, options: ReadOptions) -> Result<Read> {
-        self.runtime.block_on(self.client.read_with(key, options))
-    }
-
-    /// See [`crate::Client::get_many_with`].
-    pub fn get_many_with(&self, keys: Vec<Bytes>, options: ReadOptions) -> Vec<Result<Option<Entry>>> {
-        self.runtime.block_on(self.client.get_many_with(keys, options))
-    }
-
-    /// See [`crate::Client::delete`].
-    pub fn delete(&self, key: impl Into<Bytes>) -> Result<Deleted> {
-        self.runtime.block_on(self.client.delete(key))
-    }
-
-    /// See [`crate::Client::delete_with`].
-    pub fn delete_with(&self, key: impl Into<Bytes>, options: WriteOptions) -> Result<Deleted> {
-        self.runtime.block_on(self.client.delete_with(key, options))
-    }
-
-    /// See [`crate::Client::add`].
-    pub fn add(&self, key: impl Into<Bytes>, delta: i64) -> Result<i64> {
-        self.runtime.block_on(self.client.add(key, delta))
-    }
-
-    /// See [`crate::Client::add_with`].
-    pub fn add_with(&self, add: Add) -> Result<Added> {
-        self.runtime.block_on(self.client.add_with(add))
-    }
-
-    /// See [`crate::Client::resolve_write`].
-    pub fn resolve_write(&self, id: crate::WriteId) -> Result<Option<u64>> {
-        self.runtime.block_on(self.client.resolve_write(id))
-    }
-
     /// An alias of [`Client::resolve_write`].
     pub fn settle_write(&self, id: crate::WriteId) -> Result<Option<u64>> {
         self.resolve_write(id)
-    }
-
-    /// See [`crate::Client::batch`].
-    pub fn batch(&self, operations: Vec<Operation>) -> Vec<Result<OperationOutcome>> {
-        self.runtime.block_on(self.client.batch(operations))
-    }
-
-    /// See [`crate::Client::run_batch`].
-    pub fn run_batch(&self, operations: Vec<BatchOperation>) -> Vec<Result<BatchOutcome>> {
-        self.runtime.block_on(self.client.run_batch(operations))
     }
 
     /// See [`crate::Client::transact`].
@@ -373,64 +226,9 @@ impl Client {
         }
     }
 
-    /// See [`crate::Client::get_together`].
-    pub fn get_together(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Entry>>> {
-        self.runtime.block_on(self.client.get_together(keys))
-    }
-
-    /// See [`crate::Client::commit`].
-    pub fn commit(&self, checks: Vec<(Bytes, u64)>, operations: Vec<Operation>) -> Result<()> {
-        self.runtime.block_on(self.client.commit(checks, operations))
-    }
-
-    /// See [`crate::Client::commit_scanned`].
-    pub fn commit_scanned(
-        &self,
-        checks: Vec<(Bytes, u64)>,
-        ranges: Vec<ScannedRange>,
-        operations: Vec<Operation>,
-    ) -> Result<()> {
-        self.runtime.block_on(self.client.commit_scanned(checks, ranges, operations))
-    }
-
-    /// See [`crate::Client::commit_batch`].
-    pub fn commit_batch(
-        &self,
-        checks: Vec<(Bytes, u64)>,
-        ranges: Vec<ScannedRange>,
-        operations: Vec<BatchOperation>,
-    ) -> Result<()> {
-        self.runtime.block_on(self.client.commit_batch(checks, ranges, operations))
-    }
-
-    /// See [`crate::Client::commit_atomic`].
-    pub fn commit_atomic(&self, batch: crate::AtomicBatch) -> Result<()> {
-        self.runtime.block_on(self.client.commit_atomic(batch))
-    }
-
-    /// See [`crate::Client::resolve`].
-    pub fn resolve(&self, error: &Error) -> Result<Option<u64>> {
-        self.runtime.block_on(self.client.resolve(error))
-    }
-
     /// An alias of [`Client::resolve`].
     pub fn settle(&self, error: &Error) -> Result<Option<u64>> {
         self.resolve(error)
-    }
-
-    /// See [`crate::Client::put_many`].
-    pub fn put_many(&self, pairs: Vec<(Bytes, Bytes)>) -> Vec<Result<Written>> {
-        self.runtime.block_on(self.client.put_many(pairs))
-    }
-
-    /// See [`crate::Client::read_many_with`].
-    pub fn read_many_with(&self, keys: Vec<Bytes>, options: ReadOptions) -> Vec<Result<Read>> {
-        self.runtime.block_on(self.client.read_many_with(keys, options))
-    }
-
-    /// See [`crate::Client::get_many`].
-    pub fn get_many(&self, keys: Vec<Bytes>) -> Vec<Result<Option<Entry>>> {
-        self.runtime.block_on(self.client.get_many(keys))
     }
 
     /// See [`crate::Client::scan`].
@@ -461,164 +259,77 @@ impl Client {
         self.scan(ScanOptions::prefix(prefix).keys_only())
     }
 
-    /// See [`crate::Client::cluster_status`].
-    pub fn cluster_status(&self) -> Result<v1::ClusterStatusReply> {
-        self.runtime.block_on(self.client.cluster_status())
-    }
-
-    /// See [`crate::Client::shards`].
-    pub fn shards(&self) -> Result<Vec<crate::Shard>> {
-        self.runtime.block_on(self.client.shards())
-    }
-
-    /// See [`crate::Client::split_shard`].
-    pub fn split_shard(&self, shard: u32, position: Option<u64>) -> Result<u64> {
-        self.runtime.block_on(self.client.split_shard(shard, position))
-    }
-
-    /// See [`crate::Client::merge_shard`].
-    pub fn merge_shard(&self, shard: u32, neighbour: Option<u32>) -> Result<u64> {
-        self.runtime.block_on(self.client.merge_shard(shard, neighbour))
-    }
-
-    /// See [`crate::Client::cluster_id`].
-    pub fn cluster_id(&self) -> Result<Bytes> {
-        self.runtime.block_on(self.client.cluster_id())
-    }
-
-    /// See [`crate::Client::node_status`].
-    pub fn node_status(&self, address: &str) -> Result<v1::NodeStatusReply> {
-        self.runtime.block_on(self.client.node_status(address))
-    }
-
-    /// See [`crate::Client::node_diagnostics`].
-    pub fn node_diagnostics(
-        &self,
-        address: &str,
-        request: v1::DiagnosticsRequest,
-    ) -> Result<v1::NodeStatusReply> {
-        self.runtime.block_on(self.client.node_diagnostics(address, request))
-    }
-
-    /// See [`crate::Client::member_status`].
-    pub fn member_status(&self, member: &v1::Member, cluster_id: &Bytes) -> Result<v1::NodeStatusReply> {
-        self.runtime.block_on(self.client.member_status(member, cluster_id))
-    }
-
-    /// See [`crate::Client::send_shard_command`].
-    pub fn send_shard_command(&self, command: v1::ShardCommand) -> Result<v1::ShardView> {
-        self.runtime.block_on(self.client.send_shard_command(command))
-    }
-
     /// An alias of [`Client::send_shard_command`].
     pub fn order_shard(&self, command: v1::ShardCommand) -> Result<v1::ShardView> {
         self.send_shard_command(command)
-    }
-
-    /// See [`crate::Client::recover_shard`].
-    pub fn recover_shard(
-        &self,
-        address: &str,
-        shard: u32,
-        recovery: v1::ShardRecovery,
-    ) -> Result<v1::ShardView> {
-        self.runtime.block_on(self.client.recover_shard(address, shard, recovery))
-    }
-
-    /// See [`crate::Client::verify`].
-    pub fn verify(&self, shard: u32) -> Result<v1::VerifyReply> {
-        self.runtime.block_on(self.client.verify(shard))
-    }
-
-    /// See [`crate::Client::verify_all`].
-    pub fn verify_all(&self, shards: Vec<u32>) -> Vec<(u32, Result<v1::VerifyReply>)> {
-        self.runtime.block_on(self.client.verify_all(shards))
-    }
-
-    /// See [`crate::Client::read_cluster`].
-    pub fn read_cluster(&self, without_shards: bool) -> Result<v1::MetaSnapshot> {
-        self.runtime.block_on(self.client.read_cluster(without_shards))
-    }
-
-    /// See [`crate::Client::events`].
-    pub fn events(&self, after: u64) -> Result<crate::Events> {
-        self.runtime.block_on(self.client.events(after))
-    }
-
-    /// See [`crate::Client::export_cluster`].
-    pub fn export_cluster(&self) -> Result<v1::MetaSnapshot> {
-        self.runtime.block_on(self.client.export_cluster())
-    }
-
-    /// See [`crate::Client::storage_quotas`].
-    pub fn storage_quotas(&self) -> Result<Vec<v1::MetaQuota>> {
-        self.runtime.block_on(self.client.storage_quotas())
-    }
-
-    /// See [`crate::Client::list_locks`].
-    pub fn list_locks(&self, limit: u32, involving_shard: Option<u32>) -> Result<v1::ListLocksReply> {
-        self.runtime.block_on(self.client.list_locks(limit, involving_shard))
-    }
-
-    /// See [`crate::Client::change_cluster`].
-    pub fn change_cluster(&self, change: v1::cluster_change::Change) -> Result<v1::ClusterChangeReply> {
-        self.runtime.block_on(self.client.change_cluster(change))
-    }
-
-    /// See [`crate::Client::create_token`].
-    pub fn create_token(&self, name: &str, permissions: TokenPermissions) -> Result<String> {
-        self.runtime.block_on(self.client.create_token(name, permissions))
-    }
-
-    /// See [`crate::Client::rotate_token`].
-    pub fn rotate_token(&self, name: &str, keep: Duration) -> Result<String> {
-        self.runtime.block_on(self.client.rotate_token(name, keep))
-    }
-
-    /// See [`crate::Client::set_token_rate`].
-    pub fn set_token_rate(&self, name: &str, rate: Option<std::num::NonZeroU32>) -> Result<()> {
-        self.runtime.block_on(self.client.set_token_rate(name, rate))
-    }
-
-    /// See [`crate::Client::token_rates`].
-    pub fn token_rates(&self) -> Result<Vec<v1::RateUsage>> {
-        self.runtime.block_on(self.client.token_rates())
-    }
-
-    /// See [`crate::Client::revoke_token`].
-    pub fn revoke_token(&self, name: &str) -> Result<()> {
-        self.runtime.block_on(self.client.revoke_token(name))
-    }
-
-    /// See [`crate::Client::scrub`].
-    pub fn scrub(&self, address: &str) -> Result<()> {
-        self.runtime.block_on(self.client.scrub(address))
-    }
-
-    /// See [`crate::Client::start_compaction`].
-    pub fn start_compaction(&self, address: &str, shard: Option<u32>) -> Result<v1::CompactionStatus> {
-        self.runtime.block_on(self.client.start_compaction(address, shard))
-    }
-
-    /// See [`crate::Client::compaction_status`].
-    pub fn compaction_status(&self, address: &str) -> Result<v1::CompactionStatus> {
-        self.runtime.block_on(self.client.compaction_status(address))
-    }
-
-    /// See [`crate::Client::send_node_command`].
-    pub fn send_node_command(&self, address: &str, command: v1::AdminCommand) -> Result<()> {
-        self.runtime.block_on(self.client.send_node_command(address, command))
     }
 
     /// An alias of [`Client::send_node_command`].
     pub fn order_node(&self, address: &str, command: v1::AdminCommand) -> Result<()> {
         self.send_node_command(address, command)
     }
+}
 
-    /// See [`crate::Client::health`].
-    pub fn health(&self) -> Result<Vec<MemberHealth>> {
-        self.runtime.block_on(self.client.health())
-    }
+forward! { async Client.client:
+    pub fn greet(&self) -> Result<()>;
+    pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<Written>;
+    pub fn put_with(&self, key: impl Into<Bytes>, value: impl Into<Bytes>, options: WriteOptions) -> Result<Written>;
+    pub fn get(&self, key: impl Into<Bytes>) -> Result<Option<Entry>>;
+    pub fn get_with(&self, key: impl Into<Bytes>, options: ReadOptions) -> Result<Option<Entry>>;
+    pub fn read_with(&self, key: impl Into<Bytes>, options: ReadOptions) -> Result<Read>;
+    pub fn get_many_with(&self, keys: Vec<Bytes>, options: ReadOptions) -> Vec<Result<Option<Entry>>>;
+    pub fn delete(&self, key: impl Into<Bytes>) -> Result<Deleted>;
+    pub fn delete_with(&self, key: impl Into<Bytes>, options: WriteOptions) -> Result<Deleted>;
+    pub fn add(&self, key: impl Into<Bytes>, delta: i64) -> Result<i64>;
+    pub fn add_with(&self, add: Add) -> Result<Added>;
+    pub fn resolve_write(&self, id: crate::WriteId) -> Result<Option<u64>>;
+    pub fn batch(&self, operations: Vec<Operation>) -> Vec<Result<OperationOutcome>>;
+    pub fn run_batch(&self, operations: Vec<BatchOperation>) -> Vec<Result<BatchOutcome>>;
+    pub fn get_together(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Entry>>>;
+    pub fn commit(&self, checks: Vec<(Bytes, u64)>, operations: Vec<Operation>) -> Result<()>;
+    pub fn commit_scanned(&self, checks: Vec<(Bytes, u64)>, ranges: Vec<ScannedRange>, operations: Vec<Operation>)
+        -> Result<()>;
+    pub fn commit_batch(&self, checks: Vec<(Bytes, u64)>, ranges: Vec<ScannedRange>, operations: Vec<BatchOperation>)
+        -> Result<()>;
+    pub fn commit_atomic(&self, batch: crate::AtomicBatch) -> Result<()>;
+    pub fn resolve(&self, error: &Error) -> Result<Option<u64>>;
+    pub fn put_many(&self, pairs: Vec<(Bytes, Bytes)>) -> Vec<Result<Written>>;
+    pub fn read_many_with(&self, keys: Vec<Bytes>, options: ReadOptions) -> Vec<Result<Read>>;
+    pub fn get_many(&self, keys: Vec<Bytes>) -> Vec<Result<Option<Entry>>>;
+    pub fn cluster_status(&self) -> Result<v1::ClusterStatusReply>;
+    pub fn shards(&self) -> Result<Vec<crate::Shard>>;
+    pub fn split_shard(&self, shard: u32, position: Option<u64>) -> Result<u64>;
+    pub fn merge_shard(&self, shard: u32, neighbour: Option<u32>) -> Result<u64>;
+    pub fn cluster_id(&self) -> Result<Bytes>;
+    pub fn node_status(&self, address: &str) -> Result<v1::NodeStatusReply>;
+    pub fn node_diagnostics(&self, address: &str, request: v1::DiagnosticsRequest) -> Result<v1::NodeStatusReply>;
+    pub fn member_status(&self, member: &v1::Member, cluster_id: &Bytes) -> Result<v1::NodeStatusReply>;
+    pub fn send_shard_command(&self, command: v1::ShardCommand) -> Result<v1::ShardView>;
+    pub fn recover_shard(&self, address: &str, shard: u32, recovery: v1::ShardRecovery) -> Result<v1::ShardView>;
+    pub fn verify(&self, shard: u32) -> Result<v1::VerifyReply>;
+    pub fn verify_all(&self, shards: Vec<u32>) -> Vec<(u32, Result<v1::VerifyReply>)>;
+    pub fn read_cluster(&self, without_shards: bool) -> Result<v1::MetaSnapshot>;
+    pub fn events(&self, after: u64) -> Result<crate::Events>;
+    pub fn export_cluster(&self) -> Result<v1::MetaSnapshot>;
+    pub fn storage_quotas(&self) -> Result<Vec<v1::MetaQuota>>;
+    pub fn list_locks(&self, limit: u32, involving_shard: Option<u32>) -> Result<v1::ListLocksReply>;
+    pub fn change_cluster(&self, change: v1::cluster_change::Change) -> Result<v1::ClusterChangeReply>;
+    pub fn create_token(&self, name: &str, permissions: TokenPermissions) -> Result<String>;
+    pub fn rotate_token(&self, name: &str, keep: Duration) -> Result<String>;
+    pub fn set_token_rate(&self, name: &str, rate: Option<std::num::NonZeroU32>) -> Result<()>;
+    pub fn token_rates(&self) -> Result<Vec<v1::RateUsage>>;
+    pub fn revoke_token(&self, name: &str) -> Result<()>;
+    pub fn scrub(&self, address: &str) -> Result<()>;
+    pub fn start_compaction(&self, address: &str, shard: Option<u32>) -> Result<v1::CompactionStatus>;
+    pub fn compaction_status(&self, address: &str) -> Result<v1::CompactionStatus>;
+    pub fn send_node_command(&self, address: &str, command: v1::AdminCommand) -> Result<()>;
+    pub fn health(&self) -> Result<Vec<MemberHealth>>;
+}
+
+forward! { sync Client.client:
+    /// Dropping the last handle waits up to 2 s for release requests in flight.
+    pub fn close(&self);
+    pub fn is_closed(&self) -> bool;
 }
 
 #[cfg(test)]

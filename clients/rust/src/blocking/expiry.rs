@@ -60,67 +60,6 @@ impl Drop for Lock {
 }
 
 impl Client {
-    /// See [`crate::Client::put_expiring`].
-    pub fn put_expiring(
-        &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        expiry: impl Into<Expiry>,
-    ) -> Result<Written> {
-        self.runtime.block_on(self.client.put_expiring(key, value, expiry))
-    }
-
-    /// See [`crate::Client::put_expiring_with`].
-    pub fn put_expiring_with(
-        &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        expiry: impl Into<Expiry>,
-        options: WriteOptions,
-    ) -> Result<Written> {
-        self.runtime.block_on(self.client.put_expiring_with(key, value, expiry, options))
-    }
-
-    /// See [`crate::Client::put_many_expiring`].
-    pub fn put_many_expiring(&self, puts: Vec<(Bytes, Bytes, Expiry)>) -> Vec<Result<Written>> {
-        self.runtime.block_on(self.client.put_many_expiring(puts))
-    }
-
-    /// See [`crate::Client::touch`].
-    pub fn touch(&self, key: impl Into<Bytes>, ttl: Duration) -> Result<bool> {
-        self.runtime.block_on(self.client.touch(key, ttl))
-    }
-
-    /// See [`crate::Client::persist`].
-    pub fn persist(&self, key: impl Into<Bytes>) -> Result<bool> {
-        self.runtime.block_on(self.client.persist(key))
-    }
-
-    /// See [`crate::Client::touch_with`].
-    pub fn touch_with(&self, touch: Touch) -> Result<Option<Written>> {
-        self.runtime.block_on(self.client.touch_with(touch))
-    }
-
-    /// See [`crate::Client::get_record`].
-    pub fn get_record(&self, key: impl Into<Bytes>) -> Result<Option<Record>> {
-        self.runtime.block_on(self.client.get_record(key))
-    }
-
-    /// See [`crate::Client::read_record_with`].
-    pub fn read_record_with(&self, key: impl Into<Bytes>, options: ReadOptions) -> Result<RecordRead> {
-        self.runtime.block_on(self.client.read_record_with(key, options))
-    }
-
-    /// See [`crate::Client::read_records_with`].
-    pub fn read_records_with(&self, keys: Vec<Bytes>, options: ReadOptions) -> Vec<Result<RecordRead>> {
-        self.runtime.block_on(self.client.read_records_with(keys, options))
-    }
-
-    /// See [`crate::Client::get_records_together`].
-    pub fn get_records_together(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Record>>> {
-        self.runtime.block_on(self.client.get_records_together(keys))
-    }
-
     /// See [`crate::Client::lock`].
     pub fn lock(&self, key: impl Into<Bytes>, ttl: Duration) -> Result<Lock> {
         self.runtime.block_on(self.client.lock(key, ttl)).map(|lock| self.wrap(lock))
@@ -150,59 +89,40 @@ impl Client {
     }
 }
 
-impl Scan {
-    /// See [`crate::Scan::next_record`].
-    pub fn next_record(&mut self) -> Option<Result<(Bytes, Record)>> {
-        self.runtime.block_on(self.scan.next_record())
-    }
+forward! { async Client.client:
+    pub fn put_expiring(&self, key: impl Into<Bytes>, value: impl Into<Bytes>, expiry: impl Into<Expiry>)
+        -> Result<Written>;
+    pub fn put_expiring_with(
+        &self, key: impl Into<Bytes>, value: impl Into<Bytes>, expiry: impl Into<Expiry>, options: WriteOptions
+    ) -> Result<Written>;
+    pub fn put_many_expiring(&self, puts: Vec<(Bytes, Bytes, Expiry)>) -> Vec<Result<Written>>;
+    pub fn touch(&self, key: impl Into<Bytes>, ttl: Duration) -> Result<bool>;
+    pub fn persist(&self, key: impl Into<Bytes>) -> Result<bool>;
+    pub fn touch_with(&self, touch: Touch) -> Result<Option<Written>>;
+    pub fn get_record(&self, key: impl Into<Bytes>) -> Result<Option<Record>>;
+    pub fn read_record_with(&self, key: impl Into<Bytes>, options: ReadOptions) -> Result<RecordRead>;
+    pub fn read_records_with(&self, keys: Vec<Bytes>, options: ReadOptions) -> Vec<Result<RecordRead>>;
+    pub fn get_records_together(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Record>>>;
 }
 
-impl Snapshot {
-    /// See [`crate::Snapshot::get_record`].
-    pub fn get_record(&self, key: impl Into<Bytes>) -> Result<Option<Record>> {
-        self.runtime.block_on(self.snapshot.get_record(key))
-    }
-
-    /// See [`crate::Snapshot::get_records`].
-    pub fn get_records(&self, keys: Vec<Bytes>) -> Vec<Result<Option<Record>>> {
-        self.runtime.block_on(self.snapshot.get_records(keys))
-    }
+forward! { async Scan.scan:
+    pub fn next_record(&mut self) -> Option<Result<(Bytes, Record)>>;
 }
 
-impl Transaction {
-    /// See [`crate::Transaction::get_record`].
-    pub fn get_record(&mut self, key: impl Into<Bytes>) -> Result<Option<Record>> {
-        self.runtime.block_on(self.transaction.get_record(key))
-    }
+forward! { async Snapshot.snapshot:
+    pub fn get_record(&self, key: impl Into<Bytes>) -> Result<Option<Record>>;
+    pub fn get_records(&self, keys: Vec<Bytes>) -> Vec<Result<Option<Record>>>;
+}
 
-    /// See [`crate::Transaction::put_expiring`].
-    pub fn put_expiring(
-        &mut self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        expiry: impl Into<Expiry>,
-    ) {
-        self.transaction.put_expiring(key, value, expiry);
-    }
+forward! { async Transaction.transaction:
+    pub fn get_record(&mut self, key: impl Into<Bytes>) -> Result<Option<Record>>;
+    pub fn touch(&mut self, key: impl Into<Bytes>, ttl: Duration) -> Result<bool>;
+    pub fn persist(&mut self, key: impl Into<Bytes>) -> Result<bool>;
+}
 
-    /// See [`crate::Transaction::put_expiring_if`].
+forward! { sync Transaction.transaction:
+    pub fn put_expiring(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>, expiry: impl Into<Expiry>);
     pub fn put_expiring_if(
-        &mut self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        expiry: impl Into<Expiry>,
-        condition: Condition,
-    ) {
-        self.transaction.put_expiring_if(key, value, expiry, condition);
-    }
-
-    /// See [`crate::Transaction::touch`].
-    pub fn touch(&mut self, key: impl Into<Bytes>, ttl: Duration) -> Result<bool> {
-        self.runtime.block_on(self.transaction.touch(key, ttl))
-    }
-
-    /// See [`crate::Transaction::persist`].
-    pub fn persist(&mut self, key: impl Into<Bytes>) -> Result<bool> {
-        self.runtime.block_on(self.transaction.persist(key))
-    }
+        &mut self, key: impl Into<Bytes>, value: impl Into<Bytes>, expiry: impl Into<Expiry>, condition: Condition
+    );
 }

@@ -17,27 +17,16 @@ pub struct Watch {
     runtime: Arc<Threads>,
 }
 
-impl Watch {
-    /// See [`crate::Watch::next_page`]. An idle watch returns a page every [`WatchOptions::progress_interval`].
-    pub fn next_page(&mut self) -> Result<WatchPage> {
-        self.runtime.block_on(self.watch.next_page())
-    }
-
-    /// See [`crate::Watch::cursor`].
-    pub fn cursor(&self) -> Option<&str> {
-        self.watch.cursor()
-    }
-
-    /// See [`crate::Watch::current_version`].
+forward! { async Watch.watch:
+    /// An idle watch returns a page every [`WatchOptions::progress_interval`].
+    pub fn next_page(&mut self) -> Result<WatchPage>;
     #[doc(hidden)]
-    pub fn current_version(&mut self, timeout: Duration) -> Result<u64> {
-        self.runtime.block_on(self.watch.current_version(timeout))
-    }
+    pub fn current_version(&mut self, timeout: Duration) -> Result<u64>;
+}
 
-    /// See [`crate::Watch::pause`].
-    pub fn pause(&self) -> Option<&Pause> {
-        self.watch.pause()
-    }
+forward! { sync Watch.watch:
+    pub fn cursor(&self) -> Option<&str>;
+    pub fn pause(&self) -> Option<&Pause>;
 }
 
 impl Iterator for Watch {
@@ -54,14 +43,8 @@ impl Client {
         let watch = self.runtime.block_on(self.client.watch(options))?;
         Ok(Watch { watch, runtime: self.runtime.clone() })
     }
+}
 
-    /// See [`crate::Client::wait`].
-    pub fn wait(
-        &self,
-        key: impl Into<Bytes>,
-        after_version: u64,
-        timeout: Duration,
-    ) -> Result<Option<Record>> {
-        self.runtime.block_on(self.client.wait(key, after_version, timeout))
-    }
+forward! { async Client.client:
+    pub fn wait(&self, key: impl Into<Bytes>, after_version: u64, timeout: Duration) -> Result<Option<Record>>;
 }
