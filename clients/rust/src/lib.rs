@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::disallowed_methods, reason = "clients use the real clock and file system")]
 
+pub mod admin;
 mod aggregate;
 mod codec;
 pub mod core;
@@ -95,8 +96,6 @@ pub use expiry::{Deadline, ExpiringPut, Expiry, Record, RecordRead, Touch};
 /// Filters, paths and merge patches, as the nodes evaluate them.
 pub use krita_json as json;
 pub use krita_json::{Aggregation, Field, Filter, Increment, Path, Scalar};
-/// Names and descriptions for cluster metadata.
-pub use krita_proto::admin;
 /// The status strings that nodes report.
 pub use krita_proto::condition;
 pub use krita_proto::error::ErrorCode;

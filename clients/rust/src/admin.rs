@@ -1,0 +1,14 @@
+//! Names and descriptions for cluster metadata.
+
+pub use krita_proto::admin::{
+    HASH_TAGS, JobAim, RIGHTS, SettingRow, TransferAim, find_member, is_active, job_state, member_name,
+    node_of_replica, right_named, rights_names,
+};
+
+/// The first 20 cluster settings. The length is part of the type, so later settings are only in [`all_settings`].
+pub const SETTINGS: [SettingRow; 20] = *all_settings().first_chunk().expect("settings are never removed");
+
+/// Returns every cluster setting that this release knows, ordered by number.
+pub const fn all_settings() -> &'static [SettingRow] {
+    &krita_proto::admin::SETTINGS
+}
