@@ -28,6 +28,7 @@ mod external_ca;
 mod foreign_directories;
 mod formats;
 mod front_page;
+mod frozen;
 mod gossip;
 mod growth;
 mod grpc;
