@@ -4,6 +4,7 @@
 //! The tasks need cargo and a C compiler; `planted` also needs git. This crate uses the database's crates only through
 //! their directories and commands, so it builds without compiling them.
 
+mod api;
 mod background;
 mod backup;
 mod changed;
@@ -43,6 +44,8 @@ struct Arguments {
 enum Command {
     /// Run all checks that a change must pass: formatting, clippy and all tests.
     Test(test::Options),
+    /// Check that the Rust client keeps its released API.
+    Api,
     /// Regenerate the types of `krita-proto` from its .proto files.
     Proto,
     /// Benchmark Krita, etcd, NATS, Redis, MongoDB and PostgreSQL in turn on this machine, and print the results.
@@ -97,6 +100,7 @@ enum Command {
 fn main() -> ExitCode {
     let good = match Arguments::parse().command {
         Command::Test(options) => test::run(&root(), &options),
+        Command::Api => api::run(&root()),
         Command::Proto => proto(&root()),
         Command::Compare(options) => compare::run(&root(), &options),
         Command::Curves(options) => curves::run(&root(), &options),

@@ -70,6 +70,7 @@ fn everything(root: &Path, steps: &mut Steps) -> Vec<Test> {
     steps.run("compiler", Command::new("cc").arg("--version").current_dir(root));
     let clippy = ["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"];
     steps.run("clippy", &mut cargo(root, &clippy));
+    crate::api::step(root, steps);
     // One command builds the tests and the programs that they start, so that no core is idle between two builds.
     if !steps.run("build", cargo(root, &["build", "--bins", "--tests"]).args(OPTIMIZED_TESTS)) {
         steps.not_run("tests", "the programs or the tests do not build");
