@@ -1,16 +1,14 @@
-//! Development tasks: `cargo xtask test`, `simulate`, `counts`, `planted`, `proto`, `compare`, `curves`, `background`,
-//! `backup`, `fuzz`, `production` and `package`.
+//! Development tasks: `cargo xtask test`, `simulate`, `counts`, `planted`, `proto`, `compare`, `backup`, `fuzz`,
+//! `production` and `package`.
 //!
 //! The tasks need cargo and a C compiler; `planted` also needs git. This crate uses the database's crates only through
 //! their directories and commands, so it builds without compiling them.
 
 mod api;
-mod background;
 mod backup;
 mod changed;
 mod compare;
 mod counts;
-mod curves;
 mod fuzz;
 mod long;
 mod minimum_rust;
@@ -50,12 +48,8 @@ enum Command {
     Proto,
     /// Benchmark Krita, etcd, NATS, Redis, MongoDB and PostgreSQL in turn on this machine, and print the results.
     Compare(Box<compare::Options>),
-    /// Measure how Krita scales with clients, value size, shards, data and nodes, and write charts to docs/images/.
-    Curves(curves::Options),
     /// Count requests, log entries, sockets and idle messages on simulated clusters, and print a Markdown table.
     Counts(counts::Options),
-    /// Measure reads with and without concurrent compaction and replica moves.
-    Background(background::Options),
     /// Measure the continuous backup's lag and cost, the time of a restore, and the memory of kritactl.
     Backup(backup::Options),
     /// Fuzz the parsers: `cargo xtask fuzz`, or `cargo xtask fuzz rest --minutes 60`.
@@ -103,9 +97,7 @@ fn main() -> ExitCode {
         Command::Api => api::run(&root()),
         Command::Proto => proto(&root()),
         Command::Compare(options) => compare::run(&root(), &options),
-        Command::Curves(options) => curves::run(&root(), &options),
         Command::Counts(options) => counts::run(&root(), &options),
-        Command::Background(options) => background::run(&root(), &options),
         Command::Backup(options) => backup::run(&root(), &options),
         Command::Fuzz(options) => fuzz::run(&root(), &options),
         Command::Production(options) => production::run(&root(), &options),

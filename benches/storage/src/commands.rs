@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::{fmt::Write, fs};
 
-use krita_plot::Amplification;
 use serde_json::json;
 
 use crate::phase::{ColdReads, Opened, Outcome, ReadCost, Resident, Task, Written};
@@ -42,8 +41,6 @@ pub struct Overwriting {
     pub samples_per_round: u64,
     /// The file for the samples.
     pub csv: Option<PathBuf>,
-    /// The file for the chart.
-    pub png: Option<PathBuf>,
 }
 
 fn overwrite(
@@ -93,7 +90,6 @@ pub fn amplification(
     report.notes.push("space: bytes allocated by the file system / live bytes".to_owned());
     let mut csv = String::from("store,keys,value_bytes,overwrites,seconds,disk_bytes,live_bytes\n");
     for work in works {
-        let mut lines = Vec::new();
         for store in &bench.stores {
             let (loaded, written) = overwrite(bench, *store, *work, budget, overwriting)?;
             let live = work.live_bytes();
@@ -129,33 +125,13 @@ pub fn amplification(
                 let (name, keys, value) = (store.name(), work.keys, work.value_bytes);
                 writeln!(csv, "{name},{keys},{value},{puts},{seconds:.2},{disk},{live}")?;
             }
-            let point = |puts: u64, disk: u64| (puts as f64 / work.keys as f64, disk as f64 / live as f64);
-            let points = written.samples.iter().map(|sample| point(sample.puts, sample.disk_bytes)).collect();
-            lines.push(Amplification { name: store.name().to_owned(), points });
             report.data.push(json!({ "store": store, "work": work, "load": loaded, "overwrite": written }));
-        }
-        if let Some(png) = &overwriting.png {
-            let title = format!(
-                "Space amplification under uniform overwrite, {} keys with values of {} bytes",
-                number(work.keys),
-                work.value_bytes
-            );
-            fs::write(png_of(png, works, work), krita_plot::space_amplification(&title, &lines)?)?;
         }
     }
     if let Some(path) = &overwriting.csv {
         fs::write(path, csv)?;
     }
     Ok(report)
-}
-
-/// Returns the path of a chart. With several workloads, the file name includes the value size.
-fn png_of(png: &std::path::Path, works: &[Work], work: &Work) -> PathBuf {
-    if works.len() == 1 {
-        return png.to_owned();
-    }
-    let stem = png.file_stem().unwrap_or_default().to_string_lossy();
-    png.with_file_name(format!("{stem}-{}.png", work.value_bytes))
 }
 
 /// Measures the time to open a store after a clean shutdown, and after a kill under load.
@@ -281,10 +257,7 @@ pub fn cold_reads(bench: &Bench, works: &[Work], budget: Budget, gets: u64) -> R
          for each get that the whole device completed (/sys), other processes included"
             .to_owned(),
     );
-    report.notes.push(
-        "krita and rocksdb read with O_DIRECT; fjall and redb through the page cache, which warms up as they read"
-            .to_owned(),
-    );
+    report.notes.push("krita and rocksdb read with O_DIRECT".to_owned());
     for work in works {
         for store in &bench.stores {
             bench.load(*store, *work, budget)?;

@@ -1,7 +1,7 @@
-//! Compares Krita's engine with fjall, redb and RocksDB under the same workloads.
+//! Compares Krita's engine with RocksDB under the same workloads.
 //!
 //! ```text
-//! cargo run --release -- amplification --csv space.csv --png space.png   # write and space amplification
+//! cargo run --release -- amplification --csv space.csv   # write and space amplification
 //! cargo run --release -- recovery --keys 1000000,10000000
 //! cargo run --release -- memory --keys 1000000,10000000
 //! cargo run --release -- cold-reads --keys 10000000
@@ -33,11 +33,11 @@ use run::Bench;
 use stores::{Budget, Failure, StoreKind};
 use work::Work;
 
-// The same allocator as in `kritad`. fjall and redb use it too; RocksDB's C++ code uses the system allocator.
+// The same allocator as in `kritad`. RocksDB's C++ code uses the system allocator.
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// Compare Krita's engine with fjall, redb and RocksDB under the same workloads.
+/// Compare Krita's engine with RocksDB under the same workloads.
 #[derive(Parser, Debug)]
 #[command(version)]
 struct Arguments {
@@ -57,9 +57,6 @@ enum Command {
         /// Write the size on disk over time to this file.
         #[arg(long)]
         csv: Option<PathBuf>,
-        /// Write a chart of it to this file, or one chart per value size.
-        #[arg(long)]
-        png: Option<PathBuf>,
     },
     /// Measure the time until the first read, after a clean shutdown and after a kill.
     Recovery {
@@ -136,9 +133,9 @@ struct Common {
 }
 
 #[cfg(feature = "rocksdb")]
-const DEFAULT_STORES: [&str; 4] = ["krita", "fjall", "redb", "rocksdb"];
+const DEFAULT_STORES: [&str; 2] = ["krita", "rocksdb"];
 #[cfg(not(feature = "rocksdb"))]
-const DEFAULT_STORES: [&str; 3] = ["krita", "fjall", "redb"];
+const DEFAULT_STORES: [&str; 1] = ["krita"];
 
 impl Common {
     fn bench(&self) -> Bench {
@@ -161,8 +158,8 @@ impl Common {
 
 fn run_command(command: Command) -> Result<(), Failure> {
     match command {
-        Command::Amplification { common, rounds, csv, png } => {
-            let overwriting = Overwriting { rounds, samples_per_round: 50, csv, png };
+        Command::Amplification { common, rounds, csv } => {
+            let overwriting = Overwriting { rounds, samples_per_round: 50, csv };
             let report =
                 commands::amplification(&common.bench(), &common.works(), common.budget(), &overwriting)?;
             report.publish(common.json.as_deref())

@@ -8,9 +8,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use krita_runtime::glommio::{NodeOptions, block_on};
 
 use crate::phase::{self, Outcome, Phase, Task, Written};
-use crate::stores::fjall::OpenFjall;
 use crate::stores::krita::OpenKrita;
-use crate::stores::redb::OpenRedb;
 #[cfg(feature = "rocksdb")]
 use crate::stores::rocksdb::OpenRocksdb;
 use crate::stores::{Budget, Failure, StoreKind};
@@ -137,11 +135,6 @@ pub fn run_here(phase: &Phase) -> Result<(), Failure> {
             let main = |runtime| async move { phase::run(&OpenKrita { runtime }, phase).await };
             block_on(NodeOptions::default(), main)?
         }
-        StoreKind::Fjall | StoreKind::FjallBlobs => {
-            let blobs = phase.store == StoreKind::FjallBlobs;
-            pollster::block_on(phase::run(&OpenFjall { blobs }, phase))
-        }
-        StoreKind::Redb => pollster::block_on(phase::run(&OpenRedb, phase)),
         #[cfg(feature = "rocksdb")]
         StoreKind::Rocksdb | StoreKind::RocksdbBlobs => {
             let blobs = phase.store == StoreKind::RocksdbBlobs;
@@ -157,9 +150,6 @@ pub fn run_here(phase: &Phase) -> Result<(), Failure> {
 pub fn settings(store: StoreKind, budget: Budget) -> Result<String, Failure> {
     Ok(match store {
         StoreKind::Krita => OpenKrita::settings(budget),
-        StoreKind::Fjall => OpenFjall { blobs: false }.settings(budget),
-        StoreKind::FjallBlobs => OpenFjall { blobs: true }.settings(budget),
-        StoreKind::Redb => OpenRedb.settings(budget),
         #[cfg(feature = "rocksdb")]
         StoreKind::Rocksdb => OpenRocksdb { blobs: false }.settings(budget),
         #[cfg(feature = "rocksdb")]

@@ -151,7 +151,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
     ),
     ("fuzz", &["fuzz"], "it only passes the fuzz targets to libFuzzer"),
     ("proto/generator", &[], "it generates code for the other crates"),
-    ("xtask", &["plot"], "it builds the rest, so it cannot need it"),
+    ("xtask", &[], "it builds the rest, so it cannot need it"),
 ];
 
 /// The directories whose crates must not depend on tokio.

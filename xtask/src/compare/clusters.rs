@@ -68,7 +68,6 @@ pub(super) fn start(
             Target::Etcd => Database::Servers(start_etcd(&folder, &options.etcd, port)?),
             Target::Nats => Database::Servers(start_nats(&folder, &options.nats, port)?),
             Target::Redis => Database::Servers(start_redis(&folder, &options.redis, port)?),
-            Target::Floor => Database::Servers(start_floor(&folder, &options.floor, port)?),
             Target::Mongodb | Target::Postgresql => {
                 Database::Peer(Peer::start(root, target, &options.peer_options, directory, port)?)
             }
@@ -135,22 +134,5 @@ fn start_redis(folder: &Path, program: &Path, port: u16) -> Result<Servers, Stri
     let package = "; it is Debian's package redis-server, or name it with --redis";
     let processes = vec![spawn(&mut command, folder, package)?];
     wait_for(port, b"PING\r\n", "+PONG")?;
-    Ok(Servers::new(vec!["--endpoints".to_owned(), format!("127.0.0.1:{port}")], processes))
-}
-
-fn start_floor(folder: &Path, program: &Path, port: u16) -> Result<Servers, String> {
-    let program = program.canonicalize().map_err(|error| {
-        format!("no {}: {error}; `cargo build --release` in benches/floor makes it", program.display())
-    })?;
-    let mut processes = Vec::new();
-    for number in 0..3 {
-        let mut command = Command::new(&program);
-        command.args(["--log", "log", "--port", &(port + number).to_string()]);
-        if number == 0 {
-            command.args(["--followers", &format!("{},{}", port + 1, port + 2)]);
-        }
-        processes.push(spawn(&mut command, &folder.join(format!("n{number}")), "")?);
-    }
-    wait_for(port, b"*1\r\n$4\r\nPING\r\n", "+OK")?;
     Ok(Servers::new(vec!["--endpoints".to_owned(), format!("127.0.0.1:{port}")], processes))
 }

@@ -13,20 +13,17 @@ mod peers;
 mod report;
 mod rows;
 mod scenarios;
-mod steady;
 
 use std::path::{Path, PathBuf};
 
 use clap::builder::ArgPredicate;
 use clap::{Args, ValueEnum};
-use krita_plot::color::{self, Color};
 use serde_json::Value;
 
 use crate::servers::{Bench, Load, ServerOptions};
 use clusters::{Cluster, Database};
 use peers::PeerOptions;
 use rows::{Case, Row};
-use steady::{INTERVAL_SECONDS, Interval, Steady};
 
 /// The number of fixed shards that automatic sharding is compared with, unless `--shards` is set.
 const SHARDS_BESIDE_AUTO: u64 = 64;
@@ -56,29 +53,19 @@ pub(crate) struct Options {
     #[arg(long, default_value_t = 3, default_value_if("report", "true", "5"),
         value_parser = clap::value_parser!(u32).range(1..=99))]
     rounds: u32,
-    /// Instead, load each system for this many minutes and report its sustained throughput.
-    #[arg(long, value_name = "MINUTES", conflicts_with_all = ["rounds", "seconds"],
-        value_parser = clap::value_parser!(u32).range(1..=1440))]
-    steady: Option<u32>,
     /// Instead, measure payments to one merchant and other contended workloads for up to five minutes, and print their
     /// ratios.
-    #[arg(long, conflicts_with_all = ["steady", "rounds", "seconds", "clients", "operations", "keys"])]
+    #[arg(long, conflicts_with_all = ["rounds", "seconds", "clients", "operations", "keys"])]
     hot_keys: bool,
     /// Instead, measure these features on Krita and etcd or NATS, with the same settings in every round.
     #[arg(long, value_enum, value_delimiter = ',',
-        conflicts_with_all = ["steady", "hot_keys", "seconds", "clients", "operations", "keys"])]
+        conflicts_with_all = ["hot_keys", "seconds", "clients", "operations", "keys"])]
     features: Vec<scenarios::Feature>,
     /// Instead, measure the main tables of the performance page in under ten minutes, and print them as Markdown.
     #[arg(long, conflicts_with_all = [
-        "steady", "hot_keys", "features", "clients", "operations", "pipeline", "connections", "also_shared"
+        "hot_keys", "features", "clients", "operations", "pipeline", "connections", "also_shared"
     ])]
     report: bool,
-    /// With --steady: write one row per ten seconds to this file.
-    #[arg(long, value_name = "FILE", requires = "steady")]
-    csv: Option<PathBuf>,
-    /// With --steady: write a chart to this PNG file.
-    #[arg(long, value_name = "FILE", requires = "steady")]
-    picture: Option<PathBuf>,
     /// The systems to compare.
     #[arg(
         long,
@@ -103,7 +90,7 @@ pub(crate) struct Options {
     connections: Option<u32>,
     /// Repeat each run that has more clients than this over this many shared connections, as a row of its own. REST,
     /// MongoDB and PostgreSQL are left out: they need a connection for each request in flight.
-    #[arg(long, value_name = "CONNECTIONS", conflicts_with_all = ["connections", "steady", "hot_keys", "features"],
+    #[arg(long, value_name = "CONNECTIONS", conflicts_with_all = ["connections", "hot_keys", "features"],
         value_parser = clap::value_parser!(u32).range(1..=4096))]
     also_shared: Option<u32>,
     /// The number of keys.
@@ -126,9 +113,6 @@ pub(crate) struct Options {
     /// The path of redis-server.
     #[arg(long, default_value = "redis-server", value_name = "PATH")]
     redis: PathBuf,
-    /// The path of the program in `benches/floor`.
-    #[arg(long, default_value = "benches/floor/target/release/krita-floor", value_name = "PATH")]
-    floor: PathBuf,
     #[command(flatten)]
     peer_options: PeerOptions,
 }
@@ -179,8 +163,6 @@ pub(crate) enum Target {
     Nats,
     /// One node, `appendfsync always`.
     Redis,
-    /// Three nodes that do only the minimum work of a durable put (`benches/floor`).
-    Floor,
     /// A replica set of three members, with journaled majority commits. Payment workloads only.
     Mongodb,
     /// A primary and two standbys, with serializable transactions and quorum commit. Payment workloads only.
@@ -199,29 +181,14 @@ impl Target {
             Self::Etcd => "etcd",
             Self::Nats => "nats",
             Self::Redis => "redis",
-            Self::Floor => "floor",
             Self::Mongodb => "mongodb",
             Self::Postgresql => "postgresql",
-        }
-    }
-
-    fn color(self) -> Color {
-        match self {
-            Self::Krita => color::VERMILION,
-            Self::KritaGrpc | Self::KritaGrpcHints => color::ORANGE,
-            Self::KritaRest | Self::KritaRestHints => color::PURPLE,
-            Self::KritaAuto => color::BLACK,
-            Self::Etcd => color::BLUE,
-            Self::Nats | Self::Mongodb => color::GREEN,
-            Self::Redis | Self::Postgresql => color::SKY_BLUE,
-            Self::Floor => color::GRAY,
         }
     }
 
     /// The value of krita-bench's `--target`.
     fn protocol(self) -> &'static str {
         match self {
-            Self::Floor => Self::Redis.name(),
             Self::KritaAuto => Self::Krita.name(),
             Self::KritaGrpc | Self::KritaGrpcHints => Self::KritaGrpc.name(),
             Self::KritaRest | Self::KritaRestHints => Self::KritaRest.name(),
@@ -255,44 +222,28 @@ enum Output {
 
 /// Runs the comparison. On failure, prints the reason and returns false.
 pub(crate) fn run(root: &Path, options: &Options) -> bool {
-    let done = match options.steady {
-        None if options.report => report::measure(root, options).map(|rows| match options.output {
+    let done = if options.report {
+        report::measure(root, options).map(|rows| match options.output {
             Output::Table => println!("{}", report::markdown(&rows)),
             Output::Json => println!("{}", cases::json(&rows, report::ratios())),
-        }),
-        None if options.hot_keys => hot_keys::measure(root, options).map(|rows| match options.output {
+        })
+    } else if options.hot_keys {
+        hot_keys::measure(root, options).map(|rows| match options.output {
             Output::Table => hot_keys::print_table(&rows),
             Output::Json => println!("{}", cases::json(&rows, hot_keys::ratios())),
-        }),
-        None if !options.features.is_empty() => {
-            scenarios::measure(root, options).map(|rows| match options.output {
-                Output::Table => scenarios::print_table(&rows),
-                Output::Json => println!("{}", scenarios::json(&rows)),
-            })
-        }
-        None => compare(root, options).map(|rows| match options.output {
+        })
+    } else if !options.features.is_empty() {
+        scenarios::measure(root, options).map(|rows| match options.output {
+            Output::Table => scenarios::print_table(&rows),
+            Output::Json => println!("{}", scenarios::json(&rows)),
+        })
+    } else {
+        compare(root, options).map(|rows| match options.output {
             Output::Table => rows::print_table(&rows),
             Output::Json => println!("{}", rows::json(&rows)),
-        }),
-        Some(minutes) => compare_sustained(root, options, minutes).map(|all| match options.output {
-            Output::Table => steady::print_table(&all),
-            Output::Json => println!("{}", steady::json(&all)),
-        }),
+        })
     };
     done.map_err(|reason| eprintln!("{reason}")).is_ok()
-}
-
-/// Writes the CSV file and the chart, if requested. It is called after each target, so that an interrupted run keeps
-/// its results.
-fn save_results(options: &Options, all: &[Steady]) -> Result<(), String> {
-    options.csv.as_deref().map_or(Ok(()), |path| steady::write_csv(path, all))?;
-    options.picture.as_deref().map_or(Ok(()), |path| draw(path, options, all))
-}
-
-fn draw(path: &Path, options: &Options, all: &[Steady]) -> Result<(), String> {
-    let Options { keys, value_size, .. } = options;
-    let png = steady::chart(&format!("{keys} keys, values of {value_size} B; all on one machine"), all)?;
-    std::fs::write(path, png).map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 
 /// The running databases, and the load generator.
@@ -383,28 +334,6 @@ fn turns<'a>(options: &Options, clusters: &'a [Cluster], clients: u32) -> Vec<(&
         turns.extend(sharing.map(|cluster| (cluster, Some(shared))));
     }
     turns
-}
-
-fn compare_sustained(root: &Path, options: &Options, minutes: u32) -> Result<Vec<Steady>, String> {
-    let comparison = Comparison::new(root, options)?;
-    let mut all = Vec::new();
-    for operation in &options.operations {
-        for clients in &options.clients {
-            for cluster in &comparison.started {
-                eprintln!("{minutes} min: {} {operation}, {clients} clients", cluster.target.name());
-                let (count, seconds) = (u64::from(*clients), INTERVAL_SECONDS);
-                let load = Load { operation, clients: count, seconds, warm_up: 0, ..load(options, cluster) };
-                let intervals = (0..minutes * 60 / INTERVAL_SECONDS)
-                    .map(|_| Interval::of(&comparison.run(cluster, load)?));
-                let intervals = intervals.collect::<Result<_, String>>()?;
-                let (operation, clients, target) = (operation.clone(), *clients, cluster.target);
-                all.push(Steady { operation, clients, target, intervals });
-                save_results(options, &all)?;
-            }
-        }
-    }
-    comparison.end();
-    Ok(all)
 }
 
 #[cfg(test)]

@@ -4,9 +4,7 @@
 //! no compression (the values are random), and the same cache budget. Each store's `settings` function lists its other
 //! settings, and every report includes them.
 
-pub mod fjall;
 pub mod krita;
-pub mod redb;
 #[cfg(feature = "rocksdb")]
 pub mod rocksdb;
 
@@ -29,12 +27,6 @@ pub type Failure = Box<dyn Error>;
 pub enum StoreKind {
     /// Krita's engine, whose log is also its value store.
     Krita,
-    /// fjall: a log-structured merge tree in Rust.
-    Fjall,
-    /// fjall with key-value separation.
-    FjallBlobs,
-    /// redb: a copy-on-write B-tree in Rust.
-    Redb,
     /// RocksDB: a log-structured merge tree in C++.
     Rocksdb,
     /// RocksDB with key-value separation (BlobDB).
@@ -46,9 +38,6 @@ impl StoreKind {
     pub fn name(self) -> &'static str {
         match self {
             Self::Krita => "krita",
-            Self::Fjall => "fjall",
-            Self::FjallBlobs => "fjall-blobs",
-            Self::Redb => "redb",
             Self::Rocksdb => "rocksdb",
             Self::RocksdbBlobs => "rocksdb-blobs",
         }
