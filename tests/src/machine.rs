@@ -137,6 +137,31 @@ fn take_ports(base: u16, count: u16) -> Option<Vec<Option<File>>> {
     (base..base + count).map(take).collect()
 }
 
+/// Waits until the loopback port of a node that has exited is closed.
+///
+/// A pending io_uring poll keeps its socket open, and the kernel cancels it only some time after the process has been
+/// reaped. So unless the node shut down cleanly, an immediate restart can find the port in use.
+///
+/// # Panics
+/// If the port stays in use.
+pub fn await_closed(port: u16) {
+    await_closed_beside(std::process::id(), port);
+}
+
+/// Like [`await_closed`], in the network namespace of another process.
+///
+/// # Panics
+/// If the port stays in use.
+pub fn await_closed_beside(process: u32, port: u16) {
+    // The local port, no remote address, and the state LISTEN.
+    let listener = format!(":{port:04X} 00000000:0000 0A ");
+    let is_closed = || {
+        let sockets = fs::read_to_string(format!("/proc/{process}/net/tcp")).expect("the process runs");
+        (!sockets.contains(&listener)).then_some(())
+    };
+    wait_until("it is closed", COMMAND_MAX, is_closed).unwrap_or_else(|error| panic!("port {port}: {error}"));
+}
+
 /// The result of running a command.
 #[derive(Clone, Debug)]
 pub struct CommandResult {
@@ -187,6 +212,11 @@ impl CommandResult {
 
 /// Runs a command to completion, with `input` on its stdin. Kills it if it hangs.
 pub fn run(command: &mut Command, input: &[u8]) -> CommandResult {
+    run_within(command, input, COMMAND_MAX)
+}
+
+/// Like [`run`], for a command that computes for minutes.
+pub fn run_within(command: &mut Command, input: &[u8], limit: Duration) -> CommandResult {
     let started = Instant::now();
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
@@ -198,8 +228,9 @@ pub fn run(command: &mut Command, input: &[u8]) -> CommandResult {
         scope.spawn(move || stdin.write_all(input));
         let output = scope.spawn(move || read_all(&mut stdout));
         let errors = scope.spawn(move || read_all(&mut stderr));
-        let ended = wait_until("the command ends", COMMAND_MAX, || child.try_wait().ok().flatten());
-        if ended.is_err() {
+        let ended = wait_until("the command ends", limit, || child.try_wait().ok().flatten());
+        if let Err(error) = &ended {
+            println!("killing {}: {error}", command.get_program().display());
             end(&mut child);
         }
         let code = ended.ok().and_then(|status| status.code());

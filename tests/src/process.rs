@@ -22,7 +22,8 @@ use kritaclient::Options;
 use kritaclient::blocking::Client;
 
 pub use crate::machine::{
-    CommandResult, StopOnDrop, Stopwatch, TestDirectory, command_path, end, free_ports, run, wait_until,
+    CommandResult, StopOnDrop, Stopwatch, TestDirectory, await_closed, await_closed_beside, command_path,
+    end, free_ports, run, run_within, wait_until,
 };
 use crate::network::Network;
 
@@ -316,6 +317,7 @@ impl Cluster {
         let status = child.try_wait().expect("the child's status is readable");
         assert!(status.is_none(), "node {node} had ended by itself: {status:?}");
         end(&mut child);
+        await_closed(self.port(node));
     }
 
     /// Like [`Cluster::kill`], for a node that may already have exited. Returns its exit code if it has.

@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use krita_tests::process::{end, wait_until};
+use krita_tests::process::{await_closed_beside, end, wait_until};
 use krita_tests::python::with_package;
 use krita_tests::source::files;
 
@@ -25,6 +25,9 @@ use crate::grpc::python_packages;
 
 /// How long one command may take on a busy machine.
 const COMMAND_MAX: Duration = Duration::from_secs(120);
+
+/// The port of the first node in the manual.
+const PORT: u16 = 8080;
 
 /// How many times a command is retried after `UNAVAILABLE`.
 const TRIES: usize = 10;
@@ -219,6 +222,7 @@ fn is_health_check(command: &str) -> bool {
 fn take(step: &Step, desk: &Workstation, first: &mut Option<Terminal>, second: &mut Terminal) -> String {
     if let Some(mut before) = first.take_if(|_| needs_ports(&step.command)) {
         before.press_control_c();
+        await_closed_beside(second.shell.id(), PORT);
     }
     let fitting = |printed: String| Some(printed).filter(|printed| output_matches(step, printed));
     if is_server(&step.command) {

@@ -578,9 +578,11 @@ fn admin_routes_change_the_cluster(nodes: &[Rest]) {
         (&job["kind"], &job["node"], &job["state"]),
         (&json!("drain"), &json!("node3"), &json!("running"))
     );
-    assert!(nodes[2].get("/v1/jobs").expect(200).json()["jobs"].as_array().is_some_and(|jobs| {
-        jobs.iter().any(|listed| listed["kind"] == "drain" && listed["node"] == "node3")
-    }));
+    // The job's progress can change between two reads.
+    let is_same = |listed: &Value| ["job", "kind", "node", "state"].iter().all(|it| listed[it] == job[it]);
+    let listed = nodes[2].get("/v1/jobs").expect(200).json();
+    assert_eq!(job["job"], drain["job"]);
+    assert!(listed["jobs"].as_array().is_some_and(|jobs| jobs.iter().any(is_same)), "{listed}");
     nodes[2].call("DELETE", &path, &[], b"").expect(200);
     assert_eq!(post(&nodes[0], "/v1/nodes/3/call-back", "").expect(200).json()["job"], Value::Null);
 

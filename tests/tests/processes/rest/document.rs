@@ -6,8 +6,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
-use krita_tests::process::{Cluster, run};
+use krita_tests::process::{Cluster, run, run_within};
 use krita_tests::rest::Rest;
 use krita_tests::source::target;
 use serde_json::{Value, json};
@@ -16,6 +17,9 @@ use super::base64url;
 
 /// The pinned version of the OpenAPI fuzzer.
 const SCHEMATHESIS: &str = "schemathesis==4.32.5";
+
+/// Generating the requests takes minutes of CPU time, on cores that other tests share. This limit only detects a hang.
+const SCHEMATHESIS_MAX: Duration = Duration::from_secs(25 * 60);
 
 /// The number of random requests for each operation, with `KRITA_LONG=1`.
 const EXAMPLES_LONG: &str = "15";
@@ -226,11 +230,11 @@ fn responses_match_the_document(cluster: &Cluster, checker: &Path, directory: &P
     // several more minutes.
     let phases = if std::env::var_os("KRITA_LONG").is_some() { "coverage,fuzzing" } else { "coverage" };
     command.args(["--phases", phases, "--generation-deterministic", "--no-shrink", "--no-color"]);
-    let mut answer = run(&mut command, b"");
+    let mut answer = run_within(&mut command, b"", SCHEMATHESIS_MAX);
     if answer.code != Some(0) && answer.text().contains("503") {
         // Run again, in case a leader change caused the failure. The second run sends the same requests, so a real
         // failure repeats.
-        answer = run(&mut command, b"");
+        answer = run_within(&mut command, b"", SCHEMATHESIS_MAX);
     }
     // Truncate the lines, because a printed request may contain a key of several kilobytes.
     let printed: Vec<String> = answer.text().lines().map(|line| line.chars().take(300).collect()).collect();
