@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use krita_tests::process::{CommandResult, TestDirectory, command_path, end, free_ports, run, wait_until};
+use krita_tests::process::{
+    CommandResult, TestDirectory, await_closed, command_path, end, free_ports, run, wait_until,
+};
 use krita_tests::s3::{BUCKET, S3Server};
 use krita_tests::source::root;
 use serde_json::{Value, json};
@@ -17,21 +19,33 @@ use serde_json::{Value, json};
 /// The time limit for a node to start.
 const START_MAX: Duration = Duration::from_secs(60);
 
-/// The release whose data has a role, a token, a setting, a feed and an index.
-const WITH_METADATA: &str = "e307288";
+/// The releases whose data has a role, a token, a setting, a feed and an index.
+const WITH_METADATA: [&str; 2] = ["e307288", WITH_ORDERS];
+
+/// The release whose data also has queued jobs, and orders with a unique index, a compound index and a quota.
+const WITH_ORDERS: &str = "c25210a";
+
+/// A running node. Dropping it kills the process.
+struct Node(Child);
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        end(&mut self.0);
+    }
+}
 
 /// Starts `kritad` in a prepared directory, and waits until it serves.
-fn start(folder: &Path, port: u16) -> Child {
+fn start(folder: &Path, port: u16) -> Node {
+    await_closed(port);
     let log = fs::File::create(folder.join("test.log")).expect("it is writable");
     let errors = log.try_clone().expect("a file can be shared");
     let mut command = Command::new(command_path("kritad"));
     command.current_dir(folder).env("KRITA_PORT", port.to_string()).stdin(Stdio::null());
-    let mut node = command.stdout(log).stderr(errors).spawn().expect("kritad starts");
+    let node = Node(command.stdout(log).stderr(errors).spawn().expect("kritad starts"));
     let answered = wait_until("the node serves", START_MAX, || {
-        (client(folder, port, &["get", "no such key"]).status.code() == Some(3)).then_some(())
+        (client(folder, port, &["get", "no such key"]).code == Some(3)).then_some(())
     });
     if let Err(error) = answered {
-        end(&mut node);
         panic!("{error}: {}", fs::read_to_string(folder.join("test.log")).unwrap_or_default());
     }
     node
@@ -43,17 +57,14 @@ fn command(program: &str, folder: &Path, port: u16, arguments: &[&str]) -> Comma
     command
 }
 
-fn client(folder: &Path, port: u16, arguments: &[&str]) -> std::process::Output {
-    command("kritaclient", folder, port, arguments).output().expect("kritaclient runs")
+fn client(folder: &Path, port: u16, arguments: &[&str]) -> CommandResult {
+    run(&mut command("kritaclient", folder, port, arguments), &[])
 }
 
 /// Exports all keys, in the line format that `tests/released/README.md` describes.
 fn exported(folder: &Path, port: u16) -> Vec<String> {
-    let answer = client(folder, port, &["export", "-"]);
-    assert!(answer.status.success(), "{}", String::from_utf8_lossy(&answer.stderr));
-    let text = String::from_utf8(answer.stdout).expect("an export is text");
-    let items = text.lines().map(|line| serde_json::from_str::<Value>(line).expect("each line is JSON"));
-    items.filter(|item| item.get("version").is_some()).map(|item| line_of(&item)).collect()
+    let items = client(folder, port, &["export", "-"]).expect(0).json_lines();
+    items.iter().filter(|item| item.get("version").is_some()).map(line_of).collect()
 }
 
 fn line_of(item: &Value) -> String {
@@ -82,12 +93,17 @@ fn data_directories_of_earlier_releases_open_without_data_loss() {
             unpack(&release.join(format!("{state}.tar.gz")), directory.path());
             let wanted = fs::read_to_string(release.join(format!("{state}.txt"))).expect("it exists");
             for time in ["first", "second"] {
-                let mut node = start(directory.path(), port);
+                // Each round ends with a kill, to check that the data which the first start wrote also opens.
+                let _node = start(directory.path(), port);
                 let found = exported(directory.path(), port);
-                let metadata = release.ends_with(WITH_METADATA).then(|| metadata(directory.path(), port));
-                // Kill the node, to check that the data which the first start wrote also opens.
-                end(&mut node);
-                metadata.into_iter().for_each(check_metadata);
+                if WITH_METADATA.iter().any(|commit| release.ends_with(commit)) {
+                    check_metadata(directory.path(), port);
+                }
+                if release.ends_with(WITH_ORDERS) && time == "second" {
+                    let jobs = listed(directory.path(), port, "job", &["kind", "state"]);
+                    assert_eq!(jobs, json!([["split", "done"], ["merge", "done"]]));
+                    check_orders(directory.path(), port);
+                }
                 let differing = wanted.lines().zip(&found).find(|(wanted, found)| wanted != found);
                 assert_eq!(differing, None, "{} {state}, {time} start", release.display());
                 assert_eq!(
@@ -100,7 +116,7 @@ fn data_directories_of_earlier_releases_open_without_data_loss() {
             tried += 1;
         }
     }
-    assert!(tried >= 6, "there is data to open");
+    assert!(tried >= 8, "there is data to open");
 }
 
 fn unpack(archive: &Path, into: &Path) {
@@ -120,32 +136,44 @@ fn without_version(line: &str) -> String {
         .collect()
 }
 
-/// Runs commands that use the role, token, setting, feed and index in the data of [`WITH_METADATA`].
-fn metadata(folder: &Path, port: u16) -> [CommandResult; 5] {
-    let token = fs::read_to_string(folder.join("reader.token")).expect("it exists");
-    let run_client = |arguments: &[&str]| run(&mut command("kritaclient", folder, port, arguments), &[]);
-    // A restored index is built again, and an ordered query waits for that.
-    let by_index = ["query", "account:", "--order-by", "note", "--limit", "1", "--keys-only"];
-    [
-        run_client(&["--token", token.trim(), "get", "account:00001"]),
-        run_client(&["--token", token.trim(), "get", "session"]),
-        run_client(&by_index),
-        control(folder, port, &["feed", "list", "-o", "json"]),
-        control(folder, port, &["cluster", "settings", "-o", "json"]),
-    ]
+/// Returns some fields of each row of `kritactl NOUN list`.
+fn listed(folder: &Path, port: u16, noun: &str, fields: &[&str]) -> Value {
+    let rows = control(folder, port, &[noun, "list", "-o", "json"]).expect(0).json_lines();
+    rows.iter().map(|row| fields.iter().map(|field| row[field].clone()).collect::<Value>()).collect()
 }
 
-fn check_metadata([permitted, denied, by_index, feeds, settings]: [CommandResult; 5]) {
-    permitted.expect(0);
-    denied.expect(4);
-    assert_eq!(by_index.expect(0).text(), "account:00000");
-    let rows = |answer: CommandResult| -> Vec<Value> {
-        answer.expect(0).text().lines().map(|line| serde_json::from_str(line).expect(line)).collect()
-    };
-    let feeds: Vec<_> = rows(feeds).into_iter().map(|it| json!([it["prefix"], it["retain_ms"]])).collect();
-    assert_eq!(feeds, [json!(["account:", 86_400_000])]);
-    let level = rows(settings).into_iter().find(|it| it["name"] == "client_level_min");
+/// Uses the role, token, setting, feed and index in the data of [`WITH_METADATA`].
+fn check_metadata(folder: &Path, port: u16) {
+    let token = fs::read_to_string(folder.join("reader.token")).expect("it exists");
+    client(folder, port, &["--token", token.trim(), "get", "account:00001"]).expect(0);
+    client(folder, port, &["--token", token.trim(), "get", "session"]).expect(4);
+    // A restored index is built again, and an ordered query waits for that.
+    let by_index = ["query", "account:", "--order-by", "note", "--limit", "1", "--keys-only"];
+    assert_eq!(client(folder, port, &by_index).expect(0).text(), "account:00000");
+    assert_eq!(listed(folder, port, "feed", &["prefix", "retain_ms"]), json!([["account:", 86_400_000]]));
+    let settings = control(folder, port, &["cluster", "settings", "-o", "json"]).expect(0).json_lines();
+    let level = settings.iter().find(|it| it["name"] == "client_level_min");
     assert_eq!(level.expect("it is listed")["value"], 2);
+}
+
+/// Uses the indexes, the quota and the queue in the data of [`WITH_ORDERS`]. This changes the data.
+fn check_orders(folder: &Path, port: u16) {
+    let await_list = |noun: &str, fields: &[&str], wanted: Value| {
+        let list = || listed(folder, port, noun, fields);
+        wait_until("the list is complete", START_MAX, || (list() == wanted).then_some(()))
+            .unwrap_or_else(|error| panic!("{error}: {} is not {wanted}", list()));
+    };
+    await_list("quota", &["prefix", "limit_bytes", "used_bytes"], json!([["order/", 1 << 30, 225_384]]));
+    let indexes = json!([[["note"], "ready"], [["number"], "ready"], [["status", "number"], "ready"]]);
+    await_list("index", &["fields", "state"], indexes);
+    let duplicate = client(folder, port, &["put", "order/new", r#"{"number":105}"#]).expect(1);
+    assert!(duplicate.stderr.contains("UNIQUE_VIOLATION"), "{}", duplicate.stderr);
+    client(folder, port, &["delete", "order/{u0}/105"]).expect(0);
+    client(folder, port, &["put", "order/new", r#"{"number":105}"#]).expect(0);
+    // Both jobs are in one group, so the second is stored as blocked until the first is acknowledged.
+    let receive = ["queue", "receive", "mail", "--ack", "--limit", "2", "--wait", "60s", "-o", "json"];
+    let jobs = client(folder, port, &receive).expect(0).json_lines();
+    assert_eq!(jobs.iter().map(|job| &job["value"]).collect::<Vec<_>>(), ["first", "second"]);
 }
 
 #[test]
@@ -155,7 +183,33 @@ fn format_1_backups_can_be_extended_incrementally_and_restored() {
 
 #[test]
 fn format_3_backups_can_be_extended_incrementally_and_restored() {
-    continue_and_restore(WITH_METADATA, "backups/2026-12-26T23-00-40Z");
+    continue_and_restore("e307288", "backups/2026-12-26T23-00-40Z");
+}
+
+#[test]
+fn backups_with_jobs_a_unique_index_and_a_quota_can_be_extended_and_restored() {
+    continue_and_restore(WITH_ORDERS, "backups/2026-12-28T18-23-00Z");
+}
+
+#[test]
+fn archive_restores_the_times_before_and_after_its_changes() {
+    let release = root().join("tests/released").join(WITH_ORDERS);
+    let (directory, port) = (TestDirectory::new("released-archive"), free_ports(1));
+    let folder = directory.path();
+    unpack(&release.join("clean.tar.gz"), folder);
+    unpack(&release.join("archive.tar.gz"), folder);
+    control(folder, port, &["backup", "verify", "archive"]).expect(0);
+
+    let node = start_empty(folder, port);
+    control(folder, port, &["backup", "restore", "archive", "--at", "2026-12-28T18:22:55Z"]).expect(0);
+    // The archived changes delete the first key, and create the second.
+    client(folder, port, &["get", "account:03999"]).expect(0);
+    client(folder, port, &["get", "ann"]).expect(3);
+    drop(node);
+
+    let _node = start_empty(folder, port);
+    control(folder, port, &["backup", "restore", "archive"]).expect(0);
+    check_restored(WITH_ORDERS, folder, port);
 }
 
 /// Verifies the release's chain of two backups, extends it with an incremental backup, and restores it. Does
@@ -177,10 +231,10 @@ fn continue_and_restore(commit: &str, last_backup: &str) {
         server.iter().for_each(|server| _ = server.configure(&mut command));
         run(&mut command, &[])
     };
-    let mut node = start(folder, port);
+    let node = start(folder, port);
     let created: Vec<_> =
         locations.iter().map(|at| control(&["backup", "create", at, "-o", "json"])).collect();
-    end(&mut node);
+    drop(node);
     for (location, created) in locations.iter().zip(created) {
         let created = created.expect(0).json();
         assert_eq!(
@@ -191,17 +245,30 @@ fn continue_and_restore(commit: &str, last_backup: &str) {
         control(&["backup", "verify", location]).expect(0);
     }
 
-    let wanted = fs::read_to_string(release.join("clean.txt")).expect("it exists");
-    let wanted: Vec<String> = wanted.lines().map(without_version).collect();
     for backup in std::iter::once(last_backup).chain(locations) {
-        fs::remove_dir_all(folder.join("krita-data")).expect("it exists");
-        let mut node = start(folder, port);
-        let restored = control(&["backup", "restore", backup]);
-        let found: Vec<String> = exported(folder, port).iter().map(|line| without_version(line)).collect();
-        let metadata = (commit == WITH_METADATA).then(|| metadata(folder, port));
-        end(&mut node);
-        restored.expect(0);
-        metadata.into_iter().for_each(check_metadata);
-        assert!(found == wanted, "{backup} restores {} keys of {}", found.len(), wanted.len());
+        let _node = start_empty(folder, port);
+        control(&["backup", "restore", backup]).expect(0);
+        check_restored(commit, folder, port);
+    }
+}
+
+/// Starts a new cluster. It does not wait for the feature version: a restore must work as the first request.
+fn start_empty(folder: &Path, port: u16) -> Node {
+    fs::remove_dir_all(folder.join("krita-data")).expect("it exists");
+    start(folder, port)
+}
+
+/// Asserts that the node has the keys of the release's `clean.txt`, and its metadata.
+fn check_restored(commit: &str, folder: &Path, port: u16) {
+    let wanted = fs::read_to_string(root().join(format!("tests/released/{commit}/clean.txt")));
+    let wanted: Vec<String> = wanted.expect("it exists").lines().map(without_version).collect();
+    let found: Vec<String> = exported(folder, port).iter().map(|line| without_version(line)).collect();
+    assert_eq!(wanted.iter().zip(&found).find(|(wanted, found)| wanted != found), None);
+    assert_eq!(found.len(), wanted.len());
+    if WITH_METADATA.contains(&commit) {
+        check_metadata(folder, port);
+    }
+    if commit == WITH_ORDERS {
+        check_orders(folder, port);
     }
 }
