@@ -43,6 +43,8 @@ pub struct Cluster {
     settings: Vec<(String, String)>,
     /// The program and the arguments that start `kritad`; empty = it starts directly.
     launcher: Vec<String>,
+    /// The `kritad` that nodes start with.
+    server: PathBuf,
     /// Each node's address and network namespace. Empty if the nodes run on loopback.
     hosts: Vec<(String, String)>,
     base_port: u16,
@@ -78,6 +80,18 @@ impl Cluster {
     /// If the cluster does not become healthy in time.
     pub fn start_automatic(nodes: u16) -> Self {
         Self::set_up(TestDirectory::new("cluster"), nodes, nodes, &[], &[]).start_all()
+    }
+
+    /// Starts an empty cluster with the `kritad` of another release.
+    ///
+    /// # Panics
+    /// If it does not become healthy in time.
+    pub fn start_release(server: &Path, nodes: u16, settings: &[(&str, &str)]) -> Self {
+        let mut cluster = Self::set_up(TestDirectory::new("release"), nodes, nodes, settings, &[]);
+        cluster.set_server(server);
+        // The current release has written the demo's data.
+        cluster.data.iter_mut().for_each(|directory| directory.set_file_name("fresh"));
+        cluster.start_all()
     }
 
     fn start_all(mut self) -> Self {
@@ -179,6 +193,7 @@ impl Cluster {
             data: (1..=nodes).map(|node| directory.path().join(format!("node{node}/data"))).collect(),
             settings: settings.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect(),
             launcher: Vec::new(),
+            server: command_path("kritad"),
             hosts: Vec::new(),
             base_port,
             cluster_name,
@@ -284,6 +299,11 @@ impl Cluster {
         self.launcher = launcher;
     }
 
+    /// Starts all nodes from now on with this `kritad`.
+    pub fn set_server(&mut self, server: &Path) {
+        server.clone_into(&mut self.server);
+    }
+
     /// Starts a node that is not running.
     ///
     /// # Panics
@@ -295,7 +315,7 @@ impl Cluster {
             words.extend(["ip", "netns", "exec", namespace].map(OsString::from));
         }
         words.extend(self.launcher.iter().map(OsString::from));
-        words.push(command_path("kritad").into());
+        words.push(self.server.clone().into());
         let mut command = Command::new(&words[0]);
         command.args(&words[1..]);
         command.current_dir(&folder).stdin(Stdio::null());
@@ -331,12 +351,20 @@ impl Cluster {
         status.map(|status| status.code())
     }
 
-    /// Suspends a node with SIGSTOP. It keeps its connections, but responds to nothing until it is killed.
+    /// Suspends a node with SIGSTOP. It keeps its connections, but responds to nothing until it is resumed.
     ///
     /// # Panics
     /// If it is not running.
     pub fn pause(&self, node: u16) {
         signal("STOP", &self.process_id(node).to_string());
+    }
+
+    /// Resumes a paused node.
+    ///
+    /// # Panics
+    /// If it is not running.
+    pub fn resume(&self, node: u16) {
+        signal("CONT", &self.process_id(node).to_string());
     }
 
     /// Stops a node with SIGTERM, waits for it, and returns its exit code.

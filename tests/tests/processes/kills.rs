@@ -5,7 +5,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -40,7 +40,7 @@ const SHARDS: u32 = 64;
 const WORKERS: u64 = 8;
 
 /// The threads that increment the counters.
-const COUNTERS: u64 = 3;
+const COUNTERS: usize = 3;
 
 /// The number of keys that the workers share. It is small, so that their writes conflict.
 const KEYS: usize = 20;
@@ -75,31 +75,6 @@ fn await_health(client: &Client) {
         healthy
     });
     healthy.unwrap_or_else(|error| panic!("{error}; the last result: {last:?}"));
-}
-
-/// Waits until all replicas of each shard have applied the same entries, and asserts that their state hashes are equal.
-fn assert_replicas_become_equal(cluster: &Cluster, client: &Client) {
-    let mut last = BTreeMap::new();
-    let equal = wait_until("all replicas have applied the same", HEALTH_MAX, || {
-        // The (applied index, hash) of the replicas, by shard.
-        let mut states: BTreeMap<u32, BTreeSet<(u64, u64)>> = BTreeMap::new();
-        let mut replicas = 0;
-        for node in cluster.numbers() {
-            for shard in client.node_status(&cluster.address(node)).ok()?.shards {
-                states.entry(shard.shard).or_default().insert((shard.applied_index, shard.state_hash));
-                replicas += 1;
-            }
-        }
-        let applied_the_same = states.values().all(|states| {
-            states.iter().map(|(applied_index, _)| applied_index).collect::<BTreeSet<_>>().len() == 1
-        });
-        let complete = replicas == 3 * states.len() && !states.is_empty();
-        last = states;
-        (complete && applied_the_same).then_some(())
-    });
-    equal.unwrap_or_else(|error| panic!("{error}; the last states: {last:?}"));
-    let differing: Vec<_> = last.iter().filter(|(_, states)| states.len() != 1).collect();
-    assert!(differing.is_empty(), "replicas differ: {differing:?}");
 }
 
 /// Returns `count` lines of the project's source files, each under its own key. The files repeat if necessary.
@@ -161,14 +136,63 @@ fn bulk_load_survives_killing_all_nodes() {
     );
 }
 
-/// The state that all client threads share.
-struct Workload {
+/// Clients that read, write and count on a few keys, and the history of their operations.
+pub(crate) struct Workload {
     clients: Vec<Client>,
     keys: Vec<String>,
     recorder: Recorder,
     watch: Stopwatch,
     is_done: AtomicBool,
     tally: Tally,
+    counters: [Counter; 2],
+}
+
+impl Workload {
+    pub(crate) fn new(cluster: &Cluster) -> Self {
+        Self {
+            clients: (0..4).map(|_| client(cluster)).collect(),
+            keys: (0..KEYS).map(|number| format!("busy-{number}")).collect(),
+            recorder: Recorder::new(),
+            watch: Stopwatch::start(),
+            is_done: AtomicBool::new(false),
+            tally: Tally::default(),
+            counters: [Counter::new("counter-by-version", false), Counter::new("counter-by-value", true)],
+        }
+    }
+
+    /// Runs the clients until `faults` returns.
+    pub(crate) fn run_during<T>(&self, faults: impl FnOnce() -> T) -> T {
+        thread::scope(|scope| {
+            let _stop = StopOnDrop(&self.is_done);
+            for number in 0..WORKERS {
+                scope.spawn(move || Worker::new(self, number).work());
+            }
+            for client in &self.clients[..COUNTERS] {
+                scope.spawn(move || {
+                    while !self.is_done.load(Ordering::Relaxed) {
+                        self.counters.iter().for_each(|counter| counter.increment(client));
+                    }
+                });
+            }
+            faults()
+        })
+    }
+
+    pub(crate) fn await_progress(&self) {
+        let enough = self.tally.writes() + WRITES_WITHOUT_THE_NODE;
+        let worked =
+            wait_until("writes continue", HEALTH_MAX, || (self.tally.writes() >= enough).then_some(()));
+        worked.unwrap_or_else(|error| panic!("{error}"));
+    }
+
+    /// Asserts that the counters are exact, the replicas are equal, and the history is linearizable.
+    pub(crate) fn check(&self, cluster: &Cluster) {
+        println!("{}", self.tally.text());
+        let observer = client(cluster);
+        self.counters.iter().for_each(|counter| counter.assert_exact(&observer));
+        cluster.await_equal_replicas(&observer, HEALTH_MAX);
+        assert_explained(&self.recorder.history());
+    }
 }
 
 /// The number of operations with each outcome.
@@ -470,11 +494,7 @@ fn kill_leaders(cluster: &mut Cluster, workload: &Workload, kills: usize) -> Vec
             recovery.first,
             recovery.last
         );
-        let enough = workload.tally.writes() + WRITES_WITHOUT_THE_NODE;
-        let worked = wait_until("the survivors work", HEALTH_MAX, || {
-            (workload.tally.writes() >= enough).then_some(())
-        });
-        worked.unwrap_or_else(|error| panic!("{error}"));
+        workload.await_progress();
         cluster.start_node(victim);
         await_health(&observer);
         recoveries.push(recovery);
@@ -485,45 +505,16 @@ fn kill_leaders(cluster: &mut Cluster, workload: &Workload, kills: usize) -> Vec
 #[test]
 fn history_stays_linearizable_under_repeated_leader_kills() {
     let mut cluster = Cluster::start(3);
-    let workload = Workload {
-        clients: (0..4).map(|_| client(&cluster)).collect(),
-        keys: (0..KEYS).map(|number| format!("busy-{number}")).collect(),
-        recorder: Recorder::new(),
-        watch: Stopwatch::start(),
-        is_done: AtomicBool::new(false),
-        tally: Tally::default(),
-    };
-    let counters = [Counter::new("counter-by-version", false), Counter::new("counter-by-value", true)];
-    let recoveries = thread::scope(|scope| {
-        let stop = StopOnDrop(&workload.is_done);
-        for number in 0..WORKERS {
-            let worker = Worker::new(&workload, number);
-            scope.spawn(move || worker.work());
-        }
-        for number in 0..COUNTERS {
-            let (workload, counters) = (&workload, &counters);
-            scope.spawn(move || {
-                let client = &workload.clients[number as usize];
-                while !workload.is_done.load(Ordering::Relaxed) {
-                    counters.iter().for_each(|counter| counter.increment(client));
-                }
-            });
-        }
-        let recoveries = kill_leaders(&mut cluster, &workload, kills());
-        drop(stop);
-        recoveries
-    });
+    let workload = Workload::new(&cluster);
+    let recoveries = workload.run_during(|| kill_leaders(&mut cluster, &workload, kills()));
     let took = workload.watch.elapsed();
     let worst = recoveries.iter().map(|recovery| recovery.last).max().expect("a leader was killed");
     let worst_first = recoveries.iter().map(|recovery| recovery.first).max().expect("a leader was killed");
-    println!("{} kills in {took:.2?}: {}", recoveries.len(), workload.tally.text());
+    println!("{} kills in {took:.2?}", recoveries.len());
     println!(
         "worst recovery: first shard {worst_first:.2?}, all shards {worst:.2?} (wanted: {RESUME_MAX:?})"
     );
-    let observer = client(&cluster);
-    counters.iter().for_each(|counter| counter.assert_exact(&observer));
-    assert_replicas_become_equal(&cluster, &observer);
-    assert_explained(&workload.recorder.history());
+    workload.check(&cluster);
     assert!(worst <= RESUME_TOLERATED, "writes resumed only after {worst:.2?}");
 }
 

@@ -1,22 +1,30 @@
-//! A rolling upgrade: the nodes restart one at a time under load, and no call fails. The feature version rises only
-//! when all nodes support it. After that, an older node refuses to start.
-//!
-//! The tests imitate an older release by running the current one with `feature_version_max` set.
+//! Rolling upgrades under load: from the previous release's real server and back, and from one feature version to a
+//! higher one.
 
 #![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
+use std::fs;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use krita_tests::process::{Cluster, StopOnDrop, wait_until};
+use krita_proto::feature::FEATURE_MAX;
+use krita_tests::process::{Cluster, StopOnDrop, command_path, wait_until};
+use krita_tests::release;
 use kritaclient::blocking::Client;
 use serde_json::json;
 
+use crate::kills::Workload;
+use crate::transactions::Bank;
 use crate::waits::await_wait;
 
+/// The previous release, and its highest feature version.
+const RELEASE: &str = "c25210a";
+const RELEASE_FEATURE: u32 = 20;
+
 const SHARDS: u32 = 16;
-const OLDER: &str = "KRITA_FEATURE_VERSION_MAX";
+const VERSION_MAX: &str = "KRITA_FEATURE_VERSION_MAX";
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// The cluster's feature version.
@@ -26,8 +34,77 @@ fn feature(client: &Client) -> u32 {
 }
 
 #[test]
-fn no_request_fails_during_a_rolling_upgrade() {
-    let mut cluster = Cluster::start_empty_with(3, 3, SHARDS, &[(OLDER, "1")]);
+fn long_previous_release_upgrades_rolls_back_and_upgrades_again_under_faults() {
+    let Some(previous) = release::server(RELEASE) else { return };
+    let current = command_path("kritad");
+    let settings = [
+        // The manual requires this setting for a rollback.
+        (VERSION_MAX, &*RELEASE_FEATURE.to_string()),
+        // Each release must open the other's checkpoints too, not only its log.
+        ("KRITA_CHECKPOINT_AFTER_BYTES", "1MiB"),
+    ];
+    let mut cluster = Cluster::start_release(&previous, 3, &settings);
+    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
+    let await_feature = |version| {
+        wait_until("the feature version rises", LIMIT, || (feature(&client) == version).then_some(()))
+            .unwrap();
+    };
+    await_feature(RELEASE_FEATURE);
+    let (workload, bank) = (Workload::new(&cluster), Bank::open(&cluster));
+    let await_progress = || {
+        workload.await_progress();
+        bank.await_progress();
+    };
+    let upgrades = || {
+        await_progress();
+        roll(&mut cluster, &current, &await_progress);
+        roll(&mut cluster, &previous, &await_progress);
+        cluster.unset(VERSION_MAX);
+        roll(&mut cluster, &current, &await_progress);
+        await_feature(FEATURE_MAX);
+        await_progress();
+    };
+    workload.run_during(|| bank.run_during(upgrades));
+    workload.check(&cluster);
+    cluster.control(1, &["verify"]).expect(0);
+}
+
+/// Restarts the three nodes with `server`, one at a time.
+///
+/// While node 2 is down or paused, every commit needs node 1 and node 3, which run different releases.
+fn roll(cluster: &mut Cluster, server: &Path, await_progress: &dyn Fn()) {
+    let restart = |cluster: &mut Cluster, node: u16| {
+        await_progress();
+        println!("starting node {node} with {}", server.display());
+        cluster.start_node(node);
+        cluster.await_health(LIMIT);
+        let running = fs::read_link(format!("/proc/{}/exe", cluster.process_id(node)));
+        assert_eq!(running.expect("the node runs"), server.canonicalize().expect("it exists"));
+    };
+    let pause = |cluster: &Cluster, node: u16| {
+        println!("pausing node {node}");
+        cluster.pause(node);
+        await_progress();
+        cluster.resume(node);
+        cluster.await_health(LIMIT);
+    };
+    cluster.set_server(server);
+    assert_eq!(cluster.stop(1, LIMIT), Some(0));
+    restart(cluster, 1);
+    cluster.control(1, &["shard", "split", "1"]).expect(0);
+    pause(cluster, 2);
+    // After a kill, one release recovers the other's log and its prepared transactions.
+    cluster.kill(2);
+    restart(cluster, 2);
+    pause(cluster, 1);
+    cluster.kill(3);
+    restart(cluster, 3);
+}
+
+/// The feature version rises only when all nodes allow it. After that, a node with a lower limit refuses to start.
+#[test]
+fn no_request_fails_while_restarts_raise_the_feature_version() {
+    let mut cluster = Cluster::start_empty_with(3, 3, SHARDS, &[(VERSION_MAX, "1")]);
     let client = Client::connect(cluster.client_options()).expect("the cluster is available");
     let (is_over, calls) = (AtomicBool::new(false), AtomicU64::new(0));
     thread::scope(|scope| {
@@ -50,7 +127,7 @@ fn no_request_fails_during_a_rolling_upgrade() {
                 }
             });
         }
-        cluster.unset(OLDER);
+        cluster.unset(VERSION_MAX);
         for node in [1, 2, 3] {
             assert_eq!(feature(&client), 1, "node {node} is not upgraded yet");
             if node == 3 {
@@ -69,12 +146,12 @@ fn no_request_fails_during_a_rolling_upgrade() {
     println!("{} calls, none failed", calls.into_inner());
     cluster.await_equal_replicas(&client, LIMIT);
 
-    cluster.set(OLDER, "1");
+    cluster.set(VERSION_MAX, "1");
     assert_eq!(cluster.stop(3, LIMIT), Some(0));
     cluster.start_node(3);
     let ended = wait_until("the older version exits", LIMIT, || cluster.ended(3));
     assert!(ended.is_ok_and(|code| code != Some(0)));
-    cluster.unset(OLDER);
+    cluster.unset(VERSION_MAX);
     cluster.start_node(3);
     cluster.await_health(LIMIT);
 }

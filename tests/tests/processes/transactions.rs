@@ -45,70 +45,92 @@ fn tolerated(error: &Error) -> bool {
     matches!(error, Error::UnknownOutcome(_) | Error::Unavailable(_) | Error::ConditionFailed { .. })
 }
 
-#[test]
-fn transfers_preserve_the_total_during_leader_kills() {
-    let mut cluster = Cluster::start(3);
-    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
-    let opened = client.transact(|t| {
-        (0..ACCOUNTS).for_each(|number| t.put(account(number), OPENED_WITH.to_string()));
-        Ok(())
-    });
-    opened.expect("the accounts are opened");
-    let (ended, transfers, audits) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
-    thread::scope(|scope| {
-        for teller in 0..TELLERS {
-            let (client, ended, transfers) = (client.clone(), &ended, &transfers);
-            scope.spawn(move || {
-                for round in 0u64.. {
-                    let (from, to) =
-                        ((round * 7 + teller) % ACCOUNTS, (round * 5 + 3 * teller + 1) % ACCOUNTS);
-                    if ended.load(Ordering::Relaxed) {
-                        return;
-                    }
-                    if from == to {
-                        continue;
-                    }
-                    let moved = client.transact(|t| {
-                        let (has, gets) = (coins(t, &account(from))?, coins(t, &account(to))?);
-                        let amount = has.min(1 + round % 9);
-                        t.put(account(from), (has - amount).to_string());
-                        t.put(account(to), (gets + amount).to_string());
-                        Ok(())
-                    });
-                    match moved {
-                        Ok(()) => drop(transfers.fetch_add(1, Ordering::Relaxed)),
-                        Err(error) => assert!(tolerated(&error), "{error}"),
-                    }
-                }
-            });
-        }
-        scope.spawn(|| {
-            while !ended.load(Ordering::Relaxed) {
-                match sum(&client) {
-                    Ok(sum) => {
-                        assert_eq!(sum, ACCOUNTS * OPENED_WITH, "the reads are consistent");
-                        audits.fetch_add(1, Ordering::Relaxed);
-                    }
+/// Tellers that transfer coins between accounts, and an auditor that checks the total.
+pub(crate) struct Bank {
+    client: Client,
+    transfers: AtomicU64,
+    audits: AtomicU64,
+}
+
+impl Bank {
+    pub(crate) fn open(cluster: &Cluster) -> Self {
+        let client = Client::connect(cluster.client_options()).expect("the cluster is available");
+        let opened = client.transact(|t| {
+            (0..ACCOUNTS).for_each(|number| t.put(account(number), OPENED_WITH.to_string()));
+            Ok(())
+        });
+        opened.expect("the accounts are opened");
+        Self { client, transfers: AtomicU64::new(0), audits: AtomicU64::new(0) }
+    }
+
+    /// Runs the tellers and the auditor until `faults` returns, which must leave the cluster healthy.
+    pub(crate) fn run_during(&self, faults: impl FnOnce()) {
+        let ended = AtomicBool::new(false);
+        let repeat = |successes: &AtomicU64, work: &dyn Fn(u64) -> Result<()>| {
+            for round in (0..).take_while(|_| !ended.load(Ordering::Relaxed)) {
+                match work(round) {
+                    Ok(()) => drop(successes.fetch_add(1, Ordering::Relaxed)),
                     Err(error) => assert!(tolerated(&error), "{error}"),
                 }
             }
+        };
+        thread::scope(|scope| {
+            let _stop = StopOnDrop(&ended);
+            for teller in 0..TELLERS {
+                scope.spawn(move || repeat(&self.transfers, &|round| self.transfer(teller, round)));
+            }
+            scope.spawn(|| repeat(&self.audits, &|_| self.audit()));
+            faults();
         });
-        let _stop = StopOnDrop(&ended);
+        self.audit().expect("the cluster is available");
+    }
+
+    pub(crate) fn await_progress(&self) {
+        let made = || (self.transfers.load(Ordering::Relaxed), self.audits.load(Ordering::Relaxed));
+        let before = made();
+        let progressed = wait_until("transfers and audits continue", HEALTH_MAX, || {
+            let now = made();
+            (now.0 > before.0 + TRANSFERS_PER_KILL && now.1 > before.1 + AUDITS_PER_KILL).then_some(())
+        });
+        progressed.unwrap_or_else(|error| panic!("{error}"));
+    }
+
+    fn transfer(&self, teller: u64, round: u64) -> Result<()> {
+        // One number is even and the other odd, so the accounts differ.
+        let [from, to] = [round * 7 + teller, round * 5 + 3 * teller + 1].map(|it| account(it % ACCOUNTS));
+        self.client.transact(|t| {
+            let has = coins(t, &from)?;
+            let amount = has.min(1 + round % 9);
+            t.put(from.clone(), (has - amount).to_string());
+            if teller < TELLERS / 2 {
+                let gets = coins(t, &to)?;
+                t.put(to.clone(), (gets + amount).to_string());
+            } else {
+                t.add(to.clone(), amount.cast_signed());
+            }
+            Ok(())
+        })
+    }
+
+    fn audit(&self) -> Result<()> {
+        assert_eq!(sum(&self.client)?, ACCOUNTS * OPENED_WITH, "the reads are consistent");
+        Ok(())
+    }
+}
+
+#[test]
+fn transfers_preserve_the_total_during_leader_kills() {
+    let mut cluster = Cluster::start(3);
+    let bank = Bank::open(&cluster);
+    bank.run_during(|| {
         for node in [1, 2, 3] {
             cluster.kill(node);
-            let made = || (transfers.load(Ordering::Relaxed), audits.load(Ordering::Relaxed));
-            let before = made();
-            let progressed = wait_until("transfers and audits continue", HEALTH_MAX, || {
-                let now = made();
-                (now.0 > before.0 + TRANSFERS_PER_KILL && now.1 > before.1 + AUDITS_PER_KILL).then_some(())
-            });
-            progressed.unwrap_or_else(|error| panic!("{error}"));
+            bank.await_progress();
             cluster.start_node(node);
             cluster.await_health(HEALTH_MAX);
         }
     });
-    assert_eq!(sum(&client).expect("the cluster is available"), ACCOUNTS * OPENED_WITH);
-    cluster.await_equal_replicas(&client, HEALTH_MAX);
+    cluster.await_equal_replicas(&bank.client, HEALTH_MAX);
 }
 
 #[test]
