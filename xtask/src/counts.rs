@@ -17,7 +17,7 @@ pub(crate) struct Options {
 }
 
 /// The command that runs the test with the large sizes.
-pub(crate) fn test(root: &Path) -> Command {
+fn test(root: &Path) -> Command {
     let mut command =
         cargo(root, &["test", "--quiet", "-p", "krita-simulation", "--test", "clusters", "counts::clusters"]);
     command.env("KRITA_LONG", "1");

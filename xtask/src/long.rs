@@ -1,84 +1,169 @@
-//! `cargo xtask test --long --minutes N`: the checks that are too slow for the ordinary suite. The simulations run with
-//! fresh seeds, and a failing one prints the command that replays it.
+//! `cargo xtask test --long [PART]`: the checks that are too slow for the ordinary suite.
+//!
+//! Each part does a fixed amount of work, which is sized for at most 40 minutes on two slow cores once the ordinary
+//! suite has been built. Divide a part that outgrows this.
 
 #![allow(clippy::disallowed_methods, reason = "no Runtime here: each run has seeds of its own")]
 
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
+use crate::nextest::{self, Test};
 use crate::simulate::Seeds;
 use crate::steps::{Steps, cargo, now};
 use crate::test::OPTIMIZED_TESTS;
-use crate::{counts, minimum_rust, nextest, package, planted};
+use crate::{minimum_rust, package, planted, table};
 
-/// The seeded simulations: a name, the arguments of `cargo test`, and the number of seeds that take about a minute on
-/// two cores.
-const SIMULATIONS: [(&str, &[&str], u64); 13] = [
-    ("clusters", &["-p", "krita-simulation", "cluster::"], 40),
-    ("moves", &["-p", "krita-simulation", "moves::replicas_move"], 20),
-    ("contention", &["-p", "krita-simulation", "contention::"], 60),
-    ("expiry and watch", &["-p", "krita-simulation", "expiry_watch::"], 100),
-    ("queries", &["-p", "krita-simulation", "queries::"], 150),
-    ("sharding", &["-p", "krita-simulation", "sharding::every"], 60),
-    ("unique indexes", &["-p", "krita-simulation", "unique::"], 100),
-    ("lasting faults", &["-p", "krita-simulation", "liveness::"], 100),
-    ("escrow", &["-p", "krita-simulation", "escrow::bounded"], 100),
-    ("queues", &["-p", "krita-simulation", "queues::"], 100),
-    ("idempotency keys", &["-p", "krita-simulation", "idempotency::"], 100),
-    ("groups", &["-p", "krita-raft", "--test", "simulated_group"], 4_000),
-    ("storage", &["-p", "krita-engine", "--test", "storage", "model::"], 1_000),
+/// The parts that run tests with `KRITA_LONG=1`: a name, a description, and a filter of cargo-nextest.
+const TESTS: [(&str, &str, &str); 10] = [
+    (
+        "upgrade",
+        "Upgrades and a rollback with the previous release's server",
+        "test(/^rolling_upgrade::long_/)",
+    ),
+    ("released-clients", "The clients of earlier releases", "test(/^released_clients::long_/)"),
+    ("kubernetes", "The Helm chart on a real control plane", "test(/^kubernetes::long_/)"),
+    (
+        "crashes",
+        "Repeated kills, and the storage soak",
+        "binary(processes) & test(/^(kills::|python::increments|storage_soak::)/)",
+    ),
+    (
+        "backups",
+        "Restores across faults, splits and merges",
+        "binary(processes) & test(/^(point_in_time::|backups::long_)/)",
+    ),
+    (
+        "clients",
+        "The slow gRPC, Python and TypeScript tests",
+        "binary(processes) & test(/^(grpc::|python::python_package|typescript::)/)",
+    ),
+    ("rest", "Random REST requests", "test(/^rest::rest_data/)"),
+    (
+        "scale",
+        "Growth to 50 simulated nodes and 800 shards",
+        "test(/^(scale::shards_follow|growth::resizing)|sharding::cores::/)",
+    ),
+    ("counts", "The costs of operations on large simulated clusters", "binary(clusters) & test(/^counts::/)"),
+    (
+        "components",
+        "All cases of corruption, held scans, mass expiry, and gossip with 500 nodes",
+        "binary(clusters) & test(/^(corruption|held_scans)::/) | test(/^deadlines::mass_expiry/) | binary(gossip)",
+    ),
 ];
 
-/// `LONG_FORMS` selects the process tests that run longer if `KRITA_LONG` is set. `LONG_FORMS_TAKE` is their total
-/// duration.
-const LONG_FORMS: [&str; 4] = ["grpc::", "kills::", "python::increments", "storage_soak::"];
-const LONG_FORMS_TAKE: Duration = Duration::from_secs(20 * 60);
+/// The seeded simulations: a test program, a part of the tests' names, and the number of seeds that take one or two
+/// minutes.
+const SIMULATIONS: [(&str, &str, u64); 13] = [
+    ("clusters", "cluster::", 40),
+    ("clusters", "moves::replicas_move", 20),
+    ("clusters", "contention::", 60),
+    ("clusters", "expiry_watch::", 100),
+    ("clusters", "queries::", 150),
+    ("clusters", "sharding::every", 60),
+    ("clusters", "unique::", 100),
+    ("clusters", "liveness::", 100),
+    ("clusters", "escrow::bounded", 100),
+    ("clusters", "queues::", 100),
+    ("clusters", "idempotency::", 100),
+    ("simulated_group", "", 4_000),
+    ("storage", "model::", 1_000),
+];
 
-/// Runs the tests that `.config/nextest.toml` excludes, simulates clusters of up to 50 nodes, builds with the minimum
-/// Rust version, and checks the Debian package. Then runs simulations until half of `minutes` has passed. The long
-/// process tests and the planted bugs follow, as time permits.
-pub(crate) fn run(root: &Path, steps: &mut Steps, minutes: u64) {
-    let (began, all) = (now(), Duration::from_secs(60 * minutes));
-    let left = || all.saturating_sub(began.elapsed());
-    let omitted = ["--ignore-default-filter", "-E", "not default()"];
-    nextest::run(root, steps, &[OPTIMIZED_TESTS, omitted].concat());
-    let mut fifty_nodes = cargo(root, &["test", "--quiet", "-p", "krita-simulation", "scale::shards_follow"]);
-    steps.run("fifty nodes", fifty_nodes.env("KRITA_LONG", "1"));
-    let mut cores = cargo(root, &["test", "--quiet", "-p", "krita-node-meta", "--lib", "sharding::cores::"]);
-    steps.run("even cores", cores.env("KRITA_LONG", "1"));
-    steps.run("counts", &mut counts::test(root));
-    let mut growth = cargo(root, &["test", "--quiet", "-p", "krita-simulation", "growth::resizing"]);
-    steps.run("growth", growth.env("KRITA_LONG", "1"));
-    let mut rest =
-        cargo(root, &["test", "--quiet", "-p", "krita-tests", "--test", "processes", "rest::rest_data"]);
-    steps.run("random REST requests", rest.env("KRITA_LONG", "1"));
-    minimum_rust::run(root, steps);
-    package::lint(root, steps);
-    let mut first = fresh_seed();
-    let mut has_failed = [false; SIMULATIONS.len()];
-    while left() > all / 2 && has_failed.contains(&false) {
-        for ((name, selection, count), has_failed) in SIMULATIONS.iter().zip(&mut has_failed) {
-            if *has_failed || left() <= all / 2 {
-                continue;
+/// A part of the long suite.
+pub(crate) struct Part {
+    name: String,
+    description: String,
+    work: Work,
+}
+
+enum Work {
+    /// The tests that a filter selects.
+    Tests(String),
+    Seeds,
+    Packaging,
+    /// A part of the planted bugs, counted from 0.
+    Planted(usize),
+}
+
+/// Returns the named parts, or all parts if there is no name.
+pub(crate) fn parts(root: &Path, names: &[String]) -> Result<Vec<Part>, String> {
+    let mut parts = Vec::new();
+    let mut add = |name: &str, description: &str, work| {
+        parts.push(Part { name: name.into(), description: description.into(), work });
+    };
+    for (name, description, filter) in TESTS {
+        add(name, description, Work::Tests(filter.into()));
+    }
+    // This part is the remainder, so every test that `.config/nextest.toml` omits is in some part.
+    let others = format!("not (default() | {})", TESTS.map(|(.., filter)| filter).join(" | "));
+    add("others", "Disk faults, and all other tests that the ordinary suite omits", Work::Tests(others));
+    add("seeds", "The simulations, with new seeds", Work::Seeds);
+    add("packaging", "A build with the minimum Rust version, and lintian", Work::Packaging);
+    for (position, description) in planted::parts(root)?.iter().enumerate() {
+        add(&format!("planted-{}", position + 1), description, Work::Planted(position));
+    }
+    if let Some(unknown) = names.iter().find(|name| parts.iter().all(|part| part.name != **name)) {
+        return Err(format!("unknown part {unknown:?}; choose from these:\n{}", list(&parts)));
+    }
+    parts.retain(|part| names.is_empty() || names.contains(&part.name));
+    Ok(parts)
+}
+
+/// Formats the parts as a table.
+pub(crate) fn list(parts: &[Part]) -> String {
+    table::format(
+        &["part", "runs"],
+        parts.iter().map(|part| vec![part.name.clone(), part.description.clone()]),
+    )
+}
+
+/// Runs the parts. Those that would start after `minutes` are reported as skipped.
+pub(crate) fn run(root: &Path, steps: &mut Steps, parts: &[Part], minutes: Option<u64>) -> Vec<Test> {
+    let (began, mut tests) = (now(), Vec::new());
+    for Part { name, work, .. } in parts {
+        if minutes.is_some_and(|minutes| began.elapsed().as_secs() / 60 >= minutes) {
+            steps.skipped([format!("no time for `cargo xtask test --long {name}`")]);
+            continue;
+        }
+        match work {
+            Work::Tests(filter) => {
+                if steps.run("build", cargo(root, &["build", "--bins", "--tests"]).args(OPTIMIZED_TESTS)) {
+                    tests.extend(run_tests(root, steps, name, filter, ("KRITA_LONG", "1")));
+                }
             }
-            let seeds = Seeds { from: first, to: first + count };
-            let mut command = cargo(root, &["test", "--quiet"]);
-            command.args(*selection).env("KRITA_SEEDS", seeds.to_string());
-            *has_failed = !steps.run(&format!("{name} {seeds}"), &mut command);
+            Work::Seeds => {
+                let from = fresh_seed();
+                for (program, test, count) in SIMULATIONS {
+                    let seeds = Seeds { from, to: from + count }.to_string();
+                    let (name, filter) =
+                        (format!("{program} {test} {seeds}"), format!("binary({program}) & test(/^{test}/)"));
+                    tests.extend(run_tests(root, steps, &name, &filter, ("KRITA_SEEDS", &seeds)));
+                }
+            }
+            Work::Packaging => {
+                minimum_rust::run(root, steps);
+                package::lint(root, steps);
+            }
+            Work::Planted(part) => {
+                steps.work(name, || {
+                    planted::run(root, planted::Options { part: Some(*part), ..Default::default() })
+                });
+            }
         }
-        first += 10_000;
     }
-    if left() > LONG_FORMS_TAKE {
-        for form in LONG_FORMS {
-            let mut command =
-                cargo(root, &["test", "--quiet", "-p", "krita-tests", "--test", "processes", form]);
-            steps.run(form.trim_end_matches(':'), command.env("KRITA_LONG", "1"));
-        }
-    } else {
-        println!("\nno time for the long forms of {}", LONG_FORMS.join(", "));
-    }
-    let options = planted::Options { time_max: Some(left()), ..planted::Options::default() };
-    steps.work("planted", || planted::run(root, options));
+    tests
+}
+
+/// Uses the ordinary suite's build. The step fails if the filter matches no test.
+fn run_tests(root: &Path, steps: &mut Steps, name: &str, filter: &str, variable: (&str, &str)) -> Vec<Test> {
+    let selection = [OPTIMIZED_TESTS, ["--ignore-default-filter", "-E", filter]].concat();
+    nextest::run_as(
+        root,
+        steps,
+        &nextest::Run { name, profile: "long", environment: &[variable] },
+        &selection,
+    )
 }
 
 /// Derives the first seed from the clock. Runs that start a second apart are a million seeds apart.

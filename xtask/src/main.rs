@@ -107,7 +107,7 @@ fn main() -> ExitCode {
             planted::run(&root(), planted::Options { seeds: Some(seeds), ..planted::Options::default() })
         }
         Command::Planted { seeds, only, changed, no_baseline, resume } => {
-            let options = planted::Options { seeds, only, changed, no_baseline, resume, time_max: None };
+            let options = planted::Options { seeds, only, changed, no_baseline, resume, part: None };
             planted::run(&root(), options)
         }
     };

@@ -13,9 +13,6 @@ use crate::steps::{Steps, cargo, target};
 /// The version to build if cargo-nextest is not installed.
 const VERSION: &str = "0.9.143";
 
-/// The report's path relative to the workspace root. It does not depend on cargo's target directory.
-const REPORT: &str = "target/nextest/default/junit.xml";
-
 /// The maximum number of lines to keep from a failure message.
 const REASON_LINES: usize = 20;
 
@@ -31,21 +28,37 @@ pub(crate) struct Test {
     pub(crate) failure: Option<String>,
 }
 
+/// How to run tests.
+pub(crate) struct Run<'a> {
+    /// The name of the step.
+    pub(crate) name: &'a str,
+    /// A profile in `.config/nextest.toml`.
+    pub(crate) profile: &'a str,
+    pub(crate) environment: &'a [(&'a str, &'a str)],
+}
+
 /// Runs tests as a step, and returns their results. `selection` is passed to cargo-nextest.
 pub(crate) fn run(root: &Path, steps: &mut Steps, selection: &[&str]) -> Vec<Test> {
+    run_as(root, steps, &Run { name: "tests", profile: "default", environment: &[] }, selection)
+}
+
+/// Like [`run`], with other settings than those of the ordinary suite.
+pub(crate) fn run_as(root: &Path, steps: &mut Steps, run: &Run<'_>, selection: &[&str]) -> Vec<Test> {
     let commands = (command(root, steps), command(root, steps));
     let (Some(mut compiling), Some(mut command)) = commands else {
-        steps.not_run("tests", "cargo-nextest does not build");
+        steps.not_run(run.name, "cargo-nextest does not build");
         return Vec::new();
     };
     if !steps.run("compiling", compiling.args(["run", "--no-run"]).args(selection)) {
-        steps.not_run("tests", "they do not build");
+        steps.not_run(run.name, "they do not build");
         return Vec::new();
     }
-    let report = root.join(REPORT);
+    // The report's path does not depend on cargo's target directory.
+    let report = root.join(format!("target/nextest/{}/junit.xml", run.profile));
     // Remove any earlier report, so that it cannot be mistaken for this run's.
     let _ = fs::remove_file(&report);
-    let passed = steps.run("tests", command.arg("run").args(selection));
+    command.args(["run", "--profile", run.profile]).args(selection).envs(run.environment.iter().copied());
+    let passed = steps.run(run.name, &mut command);
     match fs::read_to_string(&report).map_err(|error| error.to_string()).and_then(|text| read(&text)) {
         Ok(tests) => {
             steps.skipped(tests.iter().flat_map(|test| test.skips.iter().cloned()));

@@ -2,6 +2,8 @@
 //! the tree. The test in the patch's header must fail with the bug, and pass without it. The test first runs as in the
 //! ordinary suite. If it misses the bug, it runs again over more seeds, as with `--long`.
 //!
+//! Most bugs share one build, in which a variable turns on one of them (see [`switches`]).
+//!
 //! The tree is copied once at the start, so it can be edited during the run. Caught bugs are recorded next to the copy,
 //! for `--resume`.
 //!
@@ -9,6 +11,9 @@
 //! variables apply only to the long run.
 
 #![allow(clippy::disallowed_methods, reason = "it copies the real tree and times real processes")]
+
+mod bugs;
+mod switches;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,6 +26,7 @@ use std::time::Duration;
 use crate::changed;
 use crate::simulate::Seeds;
 use crate::steps::{cargo, now};
+use bugs::{Bug, Files, Planting};
 
 /// The default seeds of the long run. A bug must be caught within them.
 const SEEDS: Seeds = Seeds { from: 0, to: 500 };
@@ -47,8 +53,8 @@ pub(crate) struct Options {
     pub(crate) no_baseline: bool,
     /// Skip the bugs that the previous run caught.
     pub(crate) resume: bool,
-    /// No further patch is started after this time. With `None`, all patches run.
-    pub(crate) time_max: Option<Duration>,
+    /// Run only this part of the long suite, counted from 0.
+    pub(crate) part: Option<usize>,
 }
 
 /// The test command from a patch's header.
@@ -125,33 +131,34 @@ pub(crate) fn run(root: &Path, options: Options) -> bool {
     }
 }
 
+/// Describes each part of the long suite that runs planted bugs.
+pub(crate) fn parts(root: &Path) -> Result<Vec<String>, String> {
+    let describe = |part: &Vec<Bug>| {
+        let builds = part.iter().filter(|bug| bug.needs_build()).count();
+        format!("{} planted bugs, {builds} of them with their own build", part.len())
+    };
+    Ok(bugs::parts(bugs::read(root)?).iter().map(describe).collect())
+}
+
 fn run_all(root: &Path, options: &Options) -> Result<Vec<Row>, String> {
-    let (bench, began) = (Workbench::new(root, options.resume)?, now());
-    let mut rows = Vec::new();
-    let paths = patches(root, &bench.tree, options)?;
-    if paths.is_empty() {
-        match &options.only {
-            Some(only) => return Err(format!("no patch's name contains {only:?}")),
-            None => println!("no patch matches"),
-        }
+    let mut bugs = selected(root, options)?;
+    // Every part compiles the switches of all parts, so that they share the build.
+    let bench = Workbench::new(root, &bugs, options.resume)?;
+    if let Some(part) = options.part {
+        bugs = bugs::parts(bugs).into_iter().nth(part).ok_or("the patches have changed during the run")?;
     }
-    for path in paths {
-        let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-        let text = fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-        let mut header = header(&text).map_err(|error| format!("{name}: {error}"))?;
+    let mut rows = Vec::new();
+    for Bug { name, mut header, planting, .. } in bugs {
         header.caught_by.set_seeds(options.seeds);
         let (outcome, seconds) = if let Some(caught) = bench.caught_before(&name) {
             caught
-        } else if options.time_max.is_some_and(|time_max| began.elapsed() > time_max) {
-            println!("no time for {name}");
-            continue;
         } else {
             println!("{name}: {}", header.bug);
             // If the user chose the seeds, skip the ordinary run, which would ignore them.
             let suites =
                 [(Outcome::Ordinary, header.caught_by.ordinary()), (Outcome::Long, header.caught_by.clone())];
             let suites = &suites[usize::from(options.seeds.is_some())..];
-            let (outcome, seconds) = bench.plant(&path, &name, suites)?;
+            let (outcome, seconds) = bench.plant(planting, &name, suites)?;
             println!("{name}: {} after {seconds:.0} s", outcome.text());
             bench.note(&name, outcome, seconds)?;
             (outcome, seconds)
@@ -164,27 +171,19 @@ fn run_all(root: &Path, options: &Options) -> Result<Vec<Row>, String> {
     Ok(rows)
 }
 
-/// Returns the patches in the copy that the options select, sorted by name.
-fn patches(root: &Path, tree: &Path, options: &Options) -> Result<Vec<PathBuf>, String> {
-    let folder = tree.join("tests/planted");
-    let entries = fs::read_dir(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-    let mut paths: Vec<PathBuf> = entries.filter_map(Result::ok).map(|entry| entry.path()).collect();
-    paths.retain(|path| path.extension().is_some_and(|ending| ending == "patch"));
+fn selected(root: &Path, options: &Options) -> Result<Vec<Bug>, String> {
+    let mut bugs = bugs::read(root)?;
     if let Some(only) = &options.only {
-        paths.retain(|path| path.file_name().is_some_and(|name| name.to_string_lossy().contains(only)));
+        bugs.retain(|bug| format!("{}.patch", bug.name).contains(only));
+        if bugs.is_empty() {
+            return Err(format!("no patch's name contains {only:?}"));
+        }
     }
     if options.changed {
         let changed = changed::files(root)?;
-        let touches = |path: &PathBuf| {
-            let text = fs::read_to_string(path).unwrap_or_default();
-            text.lines()
-                .filter_map(|line| line.strip_prefix("+++ b/"))
-                .any(|file| changed.iter().any(|it| it == file))
-        };
-        paths.retain(touches);
+        bugs.retain(|bug| changed.iter().any(|file| bug.paths.contains(&file.into())));
     }
-    paths.sort();
-    Ok(paths)
+    Ok(bugs)
 }
 
 fn header(text: &str) -> Result<Header, String> {
@@ -256,8 +255,9 @@ impl Outcome {
 }
 
 impl Workbench {
-    /// Updates the copy to match the tree. Unchanged files keep their modification times, so that little is rebuilt.
-    fn new(root: &Path, resume: bool) -> Result<Self, String> {
+    /// Updates the copy to match the tree, with the switches of `bugs`. Unchanged files keep their modification times,
+    /// so that little is rebuilt.
+    fn new(root: &Path, bugs: &[Bug], resume: bool) -> Result<Self, String> {
         let base = root.join("target/planted");
         let bench = Self {
             tree: base.join("tree"),
@@ -272,7 +272,10 @@ impl Workbench {
         for folder in [&bench.tree, &bench.logs, &bench.caught] {
             fs::create_dir_all(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
         }
-        copy_folder(root, &bench.tree).map_err(|error| format!("copying the tree: {error}"))?;
+        let switched =
+            bugs::switched_files(root, bugs).map_err(|error| format!("reading the tree: {error}"))?;
+        let switched = switched.into_iter().map(|(path, text)| (root.join(path), text)).collect();
+        copy_folder(root, &bench.tree, &switched).map_err(|error| format!("copying the tree: {error}"))?;
         Ok(bench)
     }
 
@@ -292,19 +295,24 @@ impl Workbench {
         fs::write(self.caught.join(name), line).map_err(|error| format!("{}: {error}", self.caught.display()))
     }
 
-    /// Applies a patch to the copy, runs the suites until one catches the bug, and reverts the patch.
+    /// Plants a bug, runs the suites until one catches it, and leaves the copy as it was.
     fn plant(
         &self,
-        patch: &Path,
+        planting: Planting,
         name: &str,
         suites: &[(Outcome, TestCommand)],
     ) -> Result<(Outcome, f64), String> {
-        if !self.apply(patch, &[])? {
-            return Ok((Outcome::DoesNotApply, 0.0));
-        }
+        let mut files = match planting {
+            Planting::Switches(_) => Files::new(),
+            Planting::Rebuild(files) => files,
+            Planting::DoesNotApply => return Ok((Outcome::DoesNotApply, 0.0)),
+        };
+        self.swap(&mut files)?;
         let mut found = (Outcome::NotCaught, 0.0);
         for (suite, command) in suites {
-            let (ending, seconds) = self.test(command, name)?;
+            let mut command = command.clone();
+            command.environment.push((switches::VARIABLE.to_owned(), name.to_owned()));
+            let (ending, seconds) = self.test(&command, name)?;
             let outcome = match ending {
                 Ending::Passed => Outcome::NotCaught,
                 Ending::Failed => *suite,
@@ -316,21 +324,26 @@ impl Workbench {
                 break;
             }
         }
-        match self.apply(patch, &["--reverse"])? {
-            true => Ok(found),
-            false => Err(format!("cannot revert {name} in the copy")),
+        self.swap(&mut files)?;
+        if found.0 == Outcome::DoesNotBuild && files.is_empty() {
+            // Any patch can be the cause, and the following bugs would repeat the same build.
+            return Err(format!("cannot compile the shared build: see {}/{name}.log", self.logs.display()));
         }
+        Ok(found)
     }
 
-    fn apply(&self, patch: &Path, how: &[&str]) -> Result<bool, String> {
-        let mut command = Command::new("git");
-        command.args(["apply", "--whitespace=nowarn"]).args(how).arg(patch).current_dir(&self.tree);
-        // The copy is not a repository. Keep git from finding the repository that contains it.
-        command.env("GIT_CEILING_DIRECTORIES", self.tree.parent().expect("the copy has a parent folder"));
-        command.status().map(|status| status.success()).map_err(|error| format!("git: {error}"))
+    /// Exchanges these contents with those in the copy.
+    fn swap(&self, files: &mut Files) -> Result<(), String> {
+        for (path, text) in files {
+            let path = self.tree.join(path);
+            let swapped =
+                fs::read_to_string(&path).and_then(|old| fs::write(&path, std::mem::replace(text, old)));
+            swapped.map_err(|error| format!("{}: {error}", path.display()))?;
+        }
+        Ok(())
     }
 
-    /// Runs each test that caught a bug once more, on the unpatched copy. If it fails there too, the bug does not count
+    /// Runs each test that caught a bug once more, with every bug off. If it fails there too, the bug does not count
     /// as caught.
     fn run_without_bugs(&self, rows: &mut [Row]) -> Result<(), String> {
         let mut passes: BTreeMap<TestCommand, bool> = BTreeMap::new();
@@ -376,6 +389,8 @@ impl Workbench {
             process.arg("--config").arg(format!("profile.dev.package.{package}.opt-level=0"));
         }
         process.args(arguments).env("CARGO_TARGET_DIR", &self.target).env("CARGO_INCREMENTAL", "1");
+        // A function with switches has several bodies, and an unoptimized one has stack space for each.
+        process.env("RUST_MIN_STACK", (16 << 20).to_string());
         process.env("KRITA_FAIL_FAST", "1").envs(command.environment.iter().cloned());
         process.stdin(Stdio::null()).stdout(output).stderr(errors).process_group(0);
         let mut child = process.spawn().map_err(|error| format!("cargo: {error}"))?;
@@ -440,9 +455,12 @@ fn has_failed(printed: &str) -> bool {
     printed.lines().any(|line| line.starts_with("test ") && line.ends_with(" ... FAILED"))
 }
 
-fn copy_folder(from: &Path, to: &Path) -> std::io::Result<()> {
+/// Makes `to` equal to `from`, except for the files of `from` that have other contents in `replaced`.
+fn copy_folder(from: &Path, to: &Path, replaced: &BTreeMap<PathBuf, String>) -> std::io::Result<()> {
     fs::create_dir_all(to)?;
-    let left_out = |name: &str| name == "target" || (name.starts_with('.') && name != ".cargo");
+    let left_out = |name: &str| {
+        name == "target" || name == "node_modules" || (name.starts_with('.') && name != ".cargo")
+    };
     let mut names = Vec::new();
     for entry in fs::read_dir(from)? {
         let entry = entry?;
@@ -452,9 +470,10 @@ fn copy_folder(from: &Path, to: &Path) -> std::io::Result<()> {
         }
         let (source, copy) = (entry.path(), to.join(&name));
         if entry.file_type()?.is_dir() {
-            copy_folder(&source, &copy)?;
+            copy_folder(&source, &copy, replaced)?;
         } else {
-            let content = fs::read(&source)?;
+            let content =
+                replaced.get(&source).map_or_else(|| fs::read(&source), |text| Ok(text.clone().into()))?;
             if fs::read(&copy).ok().as_ref() != Some(&content) {
                 fs::write(&copy, content)?;
             }

@@ -30,13 +30,15 @@ pub(crate) const OPTIMIZED_TESTS: [&str; 3] =
 /// What to test.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Options {
-    /// Also run the long checks: a build with the minimum Rust version, then new seeds, crash tests and planted bugs
-    /// until the time is up.
-    #[arg(long, conflicts_with = "changed")]
-    long: bool,
-    /// The time limit for `--long`.
-    #[arg(long, value_name = "N", default_value_t = 60, requires = "long")]
-    minutes: u64,
+    /// Run only these parts of the long suite. Without a name, run the ordinary suite and then every part.
+    #[arg(long, value_name = "PART", num_args = 0.., conflicts_with = "changed")]
+    long: Option<Vec<String>>,
+    /// List the parts of the long suite; run nothing.
+    #[arg(long, requires = "long")]
+    list: bool,
+    /// Start no further part of the long suite after this time, and report the remaining ones as skipped.
+    #[arg(long, value_name = "N", requires = "long")]
+    minutes: Option<u64>,
     /// Test only the crates affected by uncommitted changes (or else by the last commit), without cluster tests.
     #[arg(long)]
     changed: bool,
@@ -50,17 +52,24 @@ pub(crate) struct Options {
 pub(crate) fn run(root: &Path, options: &Options) -> bool {
     let in_ci = std::env::var("CI").is_ok_and(|value| value == "true");
     let mut steps = if options.changed { Steps::default() } else { Steps::for_one_off_build() };
-    steps.run("format", &mut cargo(root, &["fmt", "--all", "--check"]));
-    let mut tests = if options.changed {
-        changed::run(root, &mut steps)
-    } else if options.quick {
-        quick::run(root, &mut steps)
-    } else {
-        everything(root, &mut steps)
-    };
-    if options.long {
-        long::run(root, &mut steps, options.minutes);
+    let parts = options.long.as_ref().map_or(Ok(Vec::new()), |names| long::parts(root, names));
+    let Ok(parts) = parts.inspect_err(|reason| eprintln!("{reason}")) else { return false };
+    if options.list {
+        println!("{}", long::list(&parts));
+        return true;
     }
+    let mut tests = Vec::new();
+    if options.long.as_ref().is_none_or(Vec::is_empty) {
+        steps.run("format", &mut cargo(root, &["fmt", "--all", "--check"]));
+        tests = if options.changed {
+            changed::run(root, &mut steps)
+        } else if options.quick {
+            quick::run(root, &mut steps)
+        } else {
+            everything(root, &mut steps)
+        };
+    }
+    tests.extend(long::run(root, &mut steps, &parts, options.minutes));
     print_slowest(&mut tests);
     print_failed(&tests);
     steps.summary(!in_ci)

@@ -1,5 +1,5 @@
 //! Checks that the locked dependencies support the minimum Rust version in `Cargo.toml`, and that every manifest states
-//! the same version. `cargo xtask test --long` also builds with that version.
+//! the same version. `cargo xtask test --long packaging` also builds with that version.
 
 #![allow(clippy::disallowed_methods, reason = "it runs cargo")]
 
