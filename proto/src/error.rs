@@ -2,6 +2,8 @@
 //!
 //! A code's number never changes. The gRPC code, HTTP status and exit code are derived from it, so that every interface
 //! reports an error in the same way.
+//!
+//! The Rust client exports the enum, so it gets no new variants: see `docs/internals/client_compatibility.md`.
 
 /// The stable error codes of Krita.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
