@@ -157,7 +157,7 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, parts: &[Part], minutes: Optio
 
 /// Uses the ordinary suite's build. The step fails if the filter matches no test.
 fn run_tests(root: &Path, steps: &mut Steps, name: &str, filter: &str, variable: (&str, &str)) -> Vec<Test> {
-    let selection = [OPTIMIZED_TESTS, ["--ignore-default-filter", "-E", filter]].concat();
+    let selection = [&OPTIMIZED_TESTS[..], &["--ignore-default-filter", "-E", filter]].concat();
     nextest::run_as(
         root,
         steps,

@@ -10,7 +10,7 @@ use crate::steps::{Steps, cargo};
 
 /// The crates that are built without optimization, because optimizing them is slow. All others keep the `dev` profile,
 /// and share their build with the full suite.
-const UNOPTIMIZED: [&str; 13] = [
+const UNOPTIMIZED: [&str; 14] = [
     "krita",
     "krita-client",
     "krita-fuzz",
@@ -20,6 +20,7 @@ const UNOPTIMIZED: [&str; 13] = [
     "krita-node-base",
     "krita-node-config",
     "krita-node-frontend",
+    "krita-node-replica",
     "krita-node-machine",
     "krita-node-meta",
     "krita-server",

@@ -12,20 +12,22 @@ use crate::{changed, long, quick};
 /// How many of the slowest tests the summary lists.
 const SLOWEST: usize = 10;
 
-/// The cargo arguments that build the unit tests of `krita-node` and `krita-node-frontend` without optimization. These
-/// tests compile their own copy of most of the node, and run only briefly. Optimizing them would take minutes and save
+/// The cargo arguments that build the unit tests of the node's three largest crates without optimization. These tests
+/// compile their own copy of most of the node, and run only briefly. Optimizing them would take minutes and save
 /// seconds.
-const UNOPTIMIZED_TESTS: [&str; 5] = [
+const UNOPTIMIZED_TESTS: [&str; 7] = [
     "--lib",
     "--package=krita-node",
     "--package=krita-node-frontend",
+    "--package=krita-node-replica",
     "--config=profile.dev.package.krita-node.opt-level=0",
     "--config=profile.dev.package.krita-node-frontend.opt-level=0",
+    "--config=profile.dev.package.krita-node-replica.opt-level=0",
 ];
 
 /// The cargo arguments for the tests that are built with optimization: all that `UNOPTIMIZED_TESTS` does not select.
-pub(crate) const OPTIMIZED_TESTS: [&str; 3] =
-    ["--workspace", "--exclude=krita-node", "--exclude=krita-node-frontend"];
+pub(crate) const OPTIMIZED_TESTS: [&str; 4] =
+    ["--workspace", "--exclude=krita-node", "--exclude=krita-node-frontend", "--exclude=krita-node-replica"];
 
 /// What to test.
 #[derive(Clone, Debug, Args)]

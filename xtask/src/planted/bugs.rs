@@ -101,7 +101,10 @@ impl Bug {
         let tests = |package: &str| self.header.caught_by.arguments.iter().any(|it| it == package);
         let (test, build) = if tests("krita-simulation") {
             (60, 420)
-        } else if ["krita-node", "krita-node-frontend", "krita-server"].into_iter().any(tests) {
+        } else if ["krita-node", "krita-node-frontend", "krita-node-replica", "krita-server"]
+            .into_iter()
+            .any(tests)
+        {
             (10, 180)
         } else {
             (10, 60)
