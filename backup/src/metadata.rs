@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use krita_proto::feature::Feature;
-use kritaclient::admin::{HASH_TAGS, SETTINGS, SettingRow};
+use kritaclient::admin::{HASH_TAGS, SettingRow, all_settings};
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
 use kritaclient::{Error, v1};
@@ -150,7 +150,7 @@ impl Metadata {
         // A value with version 0 was derived from the configuration when the cluster was formed.
         let explicit = state.settings.iter().filter(|set| set.version != 0 && set.setting != HASH_TAGS);
         let named = |set: &v1::MetaSettingValue| {
-            let row = SETTINGS.iter().find(|row| row.number == set.setting)?;
+            let row = all_settings().iter().find(|row| row.number == set.setting)?;
             Some((row.name.to_owned(), set.value))
         };
         Ok(Self {

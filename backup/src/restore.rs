@@ -28,7 +28,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use krita_toolkit::chunks::{self, OnTimeout};
-use kritaclient::admin::SETTINGS;
+use kritaclient::admin::all_settings;
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
 use kritaclient::{Error, ScanOptions, v1};
@@ -201,7 +201,7 @@ fn warn_about_settings(plan: &Plan, client: &Client, observer: &dyn Observer) ->
     let state = client.read_cluster(true)?;
     for change in &plan.changes {
         if let Change::Setting(set) = change
-            && let Some(row) = SETTINGS.iter().find(|row| row.number == set.setting)
+            && let Some(row) = all_settings().iter().find(|row| row.number == set.setting)
         {
             row.warnings(set.value, &state).iter().for_each(|warning| observer.warn(warning));
         }

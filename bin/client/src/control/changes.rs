@@ -1,7 +1,7 @@
 //! Commands that change membership, placement or settings, such as `kritactl node drain`. The leader of shard 0 applies
 //! each change. A long-running change becomes a job, which `kritactl job` shows.
 
-use kritaclient::admin::{SETTINGS, SettingRow, find_member, member_name, node_of_replica};
+use kritaclient::admin::{SettingRow, all_settings, find_member, member_name, node_of_replica};
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
 use kritaclient::v1::cluster_trial::Change as Trial;
@@ -235,7 +235,7 @@ pub(super) fn rebalance(target: &Target, dry_run: bool, print: &mut Printer<'_>)
 /// Lists the cluster's settings.
 pub(super) fn settings(target: &Target, print: &mut Printer<'_>) -> Result {
     let state = target.client()?.read_cluster(true)?;
-    for row in &SETTINGS {
+    for row in all_settings() {
         let SettingRow { name, least, default, most, .. } = *row;
         let value = row.value_in(&state);
         print.item(
@@ -276,7 +276,7 @@ pub(super) fn set(
     print: &mut Printer<'_>,
 ) -> Result {
     let Some(row) = SettingRow::named(name) else {
-        let names: Vec<&str> = SETTINGS.iter().map(|row| row.name).collect();
+        let names: Vec<&str> = all_settings().iter().map(|row| row.name).collect();
         return Err(Failure::Refused(format!(
             "unknown setting {name}; the settings are {}",
             names.join(", ")

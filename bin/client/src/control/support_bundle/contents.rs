@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use kritaclient::admin::SETTINGS;
+use kritaclient::admin::all_settings;
 use kritaclient::{ErrorCode, MemberHealth, v1};
 use prost::Message as _;
 use serde_json::{Value, json};
@@ -148,7 +148,7 @@ pub(super) fn metadata(diagnostics: &v1::NodeDiagnostics) -> Option<v1::MetaSnap
 }
 
 pub(super) fn settings(state: &v1::MetaSnapshot) -> Value {
-    SETTINGS
+    all_settings()
         .iter()
         .map(|row| (row.name, json!({ "value": row.value_in(state), "default": row.default })))
         .collect()
