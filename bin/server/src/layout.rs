@@ -185,7 +185,13 @@ pub(crate) fn local(ports: &[u16]) -> Vec<String> {
 /// Fails if something listens on one of the ports already.
 pub(crate) fn check_ports(ports: &[u16], flag: &str) -> Result<(), Failure> {
     for port in ports {
-        if let Err(error) = std::net::TcpListener::bind(("127.0.0.1", *port)) {
+        let bind = || std::net::TcpListener::bind(("127.0.0.1", *port));
+        // The kernel closes a killed node's ring, and with it the listener, some milliseconds after the process ends.
+        let bind_later = |_| {
+            std::thread::sleep(std::time::Duration::from_millis(300));
+            bind()
+        };
+        if let Err(error) = bind().or_else(bind_later) {
             return Err(Failure::new(format!(
                 "cannot listen on port {port}: {error}. If another node, demo or program is using the port, stop it, \
                  or choose other ports with {flag}"
