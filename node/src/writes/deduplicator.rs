@@ -136,15 +136,21 @@ impl<R: Runtime> Deduplicator<R> {
         receipts: &[Receipt],
         deadline: Instant,
     ) -> Result<v1::BatchReply, Failure> {
-        match (self.records.serve_claims(shard, receipts, deadline).await, receipts) {
-            (Err(failure), [receipt]) if failure.code == ErrorCode::ResourceExhausted => {
-                let request = ClientRequest { receipt: Some(*receipt), ..ClientRequest::default() };
-                let earlier =
-                    Box::pin(self.refuse(shard, request, receipt.claim_position(), failure, deadline));
-                earlier.await.map_err(not_recorded)?;
-                self.records.serve_claims(shard, receipts, deadline).await
+        let serve = || self.records.serve_claims(shard, receipts, deadline);
+        // Claims share a request only if their writes are registered. A key that fails there is claimed alone.
+        let [receipt] = receipts else { return serve().await };
+        let (request, anchor) =
+            (ClientRequest { receipt: Some(*receipt), ..Default::default() }, receipt.claim_position());
+        let registration = self.register(shard, request.identity(anchor));
+        match serve().await {
+            Err(failure) if failure.code == ErrorCode::ResourceExhausted => {
+                drop(registration);
+                Box::pin(self.refuse(shard, request, anchor, failure, deadline))
+                    .await
+                    .map_err(not_recorded)?;
+                serve().await
             }
-            (result, _) => result,
+            result => result,
         }
     }
 
