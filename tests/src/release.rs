@@ -47,6 +47,7 @@ pub fn server(commit: &str) -> Option<PathBuf> {
         return Some(program.into());
     }
     if environment("KRITA_RELEASED").is_some_and(|folder| folder == "none") {
+        println!("SKIP: KRITA_RELEASED=none omits the server of {commit}");
         return None;
     }
     let folder = cached(commit, &format!("{commit}-server"), |work, staged| {

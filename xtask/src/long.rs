@@ -1,7 +1,8 @@
 //! `cargo xtask test --long [PART]`: the checks that are too slow for the ordinary suite.
 //!
 //! Each part does a fixed amount of work, which is sized for at most 40 minutes on two slow cores once the ordinary
-//! suite has been built. Divide a part that outgrows this.
+//! suite has been built. Divide a part that outgrows this. The parts share files in the target folder, so run them one
+//! at a time.
 
 #![allow(clippy::disallowed_methods, reason = "no Runtime here: each run has seeds of its own")]
 
@@ -11,7 +12,7 @@ use std::time::SystemTime;
 use crate::nextest::{self, Test};
 use crate::simulate::Seeds;
 use crate::steps::{Steps, cargo, now};
-use crate::test::OPTIMIZED_TESTS;
+use crate::test::{OPTIMIZED_TESTS, UNOPTIMIZED_TESTS};
 use crate::{minimum_rust, package, planted, table};
 
 /// The parts that run tests with `KRITA_LONG=1`: a name, a description, and a filter of cargo-nextest.
@@ -80,6 +81,7 @@ pub(crate) struct Part {
 enum Work {
     /// The tests that a filter selects.
     Tests(String),
+    Queries,
     Seeds,
     Packaging,
     /// A part of the planted bugs, counted from 0.
@@ -98,6 +100,7 @@ pub(crate) fn parts(root: &Path, names: &[String]) -> Result<Vec<Part>, String> 
     // This part is the remainder, so every test that `.config/nextest.toml` omits is in some part.
     let others = format!("not (default() | {})", TESTS.map(|(.., filter)| filter).join(" | "));
     add("others", "Disk faults, and all other tests that the ordinary suite omits", Work::Tests(others));
+    add("queries", "Random queries, compared with a model", Work::Queries);
     add("seeds", "The simulations, with new seeds", Work::Seeds);
     add("packaging", "A build with the minimum Rust version, and lintian", Work::Packaging);
     for (position, description) in planted::parts(root)?.iter().enumerate() {
@@ -131,6 +134,12 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, parts: &[Part], minutes: Optio
                 if steps.run("build", cargo(root, &["build", "--bins", "--tests"]).args(OPTIMIZED_TESTS)) {
                     tests.extend(run_tests(root, steps, name, filter, ("KRITA_LONG", "1")));
                 }
+            }
+            Work::Queries => {
+                let run = nextest::Run { name, profile: "long", environment: &[("KRITA_LONG", "1")] };
+                let selection =
+                    [&UNOPTIMIZED_TESTS[..], &["-E", "test(/^query::tests::differential/)"]].concat();
+                tests.extend(nextest::run_as(root, steps, &run, &selection));
             }
             Work::Seeds => {
                 let from = fresh_seed();

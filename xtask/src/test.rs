@@ -15,7 +15,7 @@ const SLOWEST: usize = 10;
 /// The cargo arguments that build the unit tests of the node's three largest crates without optimization. These tests
 /// compile their own copy of most of the node, and run only briefly. Optimizing them would take minutes and save
 /// seconds.
-const UNOPTIMIZED_TESTS: [&str; 7] = [
+pub(crate) const UNOPTIMIZED_TESTS: [&str; 7] = [
     "--lib",
     "--package=krita-node",
     "--package=krita-node-frontend",
@@ -74,7 +74,8 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
     tests.extend(long::run(root, &mut steps, &parts, options.minutes));
     print_slowest(&mut tests);
     print_failed(&tests);
-    steps.summary(!in_ci)
+    // A part that was requested by name has not passed if it skipped anything.
+    steps.summary(!in_ci && options.long.as_ref().is_none_or(Vec::is_empty))
 }
 
 fn everything(root: &Path, steps: &mut Steps) -> Vec<Test> {

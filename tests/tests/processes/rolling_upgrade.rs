@@ -37,6 +37,10 @@ fn feature(client: &Client) -> u32 {
 fn long_previous_release_upgrades_rolls_back_and_upgrades_again_under_faults() {
     let Some(previous) = release::server(RELEASE) else { return };
     let current = command_path("kritad");
+    assert!(
+        std::fs::read(&previous).unwrap() != std::fs::read(&current).unwrap(),
+        "the releases must differ"
+    );
     let settings = [
         // The manual requires this setting for a rollback.
         (VERSION_MAX, &*RELEASE_FEATURE.to_string()),
