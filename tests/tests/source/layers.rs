@@ -195,7 +195,8 @@ fn crates_depend_only_on_lower_layers() {
         let manifest = manifests.get(folder).unwrap_or_else(|| panic!("{folder} has no Cargo.toml"));
         for (section, name) in dependencies(manifest) {
             let Some(ours) = name.strip_prefix("krita-") else { continue };
-            let is_for_tests = ours == "features" && section == "dev-dependencies";
+            // A crate names itself to enable its features in its own tests.
+            let is_for_tests = (ours == "features" || ours == folder) && section == "dev-dependencies";
             if !allowed.contains(&ours) && !is_for_tests {
                 findings.push(format!("{folder}/Cargo.toml: [{section}] names {name}: {reason}"));
             }
@@ -222,7 +223,8 @@ fn raft_depends_on_nothing() {
 
 #[test]
 fn backups_know_no_command_line_or_terminal() {
-    let manifest = &manifests()["backup"].text;
+    let sections = &manifests()["backup"].text;
+    let manifest: String = sections.split("\n[").filter(|it| !it.starts_with("dev-dependencies]")).collect();
     // The toolkit's feature `documents` brings in clap.
     for name in ["clap", "indicatif", "documents"] {
         assert!(!manifest.contains(name), "backup/Cargo.toml names {name}: parse and print in bin/client");

@@ -16,7 +16,8 @@ const WIDTH_MAX: usize = 120;
 const TABLE_WIDTH_MAX: usize = 150;
 
 /// Files that may call `sleep`, each with its reason.
-const MAY_SLEEP: [(&str, &str); 18] = [
+const MAY_SLEEP: [(&str, &str); 19] = [
+    ("bin/server/src/layout.rs", "it tries a busy port once more, because a killed node releases it late"),
     ("backup/src/archive/source.rs", "the archiver paces its reads and its retries"),
     ("backup/src/archive/prune.rs", "a command that waits for a running backup to end"),
     ("bin/client/src/control/compact.rs", "a command that polls a node until its compaction has ended"),

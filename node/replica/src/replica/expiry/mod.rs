@@ -1,6 +1,6 @@
 //! The part of expiry that is local to one replica, on the replica's core: what reads see, when the next key is due,
-//! and the timers of leases. `krita_node::expiry` has the tasks that use it, and `krita_node_machine::expiry` the replicated
-//! part.
+//! and the timers of leases. `krita_node::expiry` has the tasks that use it, and `krita_node_machine::expiry` the
+//! replicated part.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
