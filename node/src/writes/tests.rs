@@ -102,16 +102,17 @@ fn refusal_agrees_with_every_earlier_copy() {
 #[test]
 fn retry_waits_for_its_earlier_copy_and_returns_that_outcome() {
     run(async |leader| {
-        let case = Case::new(&leader, 1, Envelope::Single, Kind::Put, Id::Session);
+        let put = v1::Put { key: "k".into(), request_id: Some(leader.id(1)), ..Default::default() };
+        let send = || leader.request(FrameKind::Put, &put.encode_to_vec().into(), TIMEOUT);
         leader.shard.log.set(Log::Stalled);
-        let first = case.send(&leader, TIMEOUT);
+        let first = send();
         leader.shard.pass(100).await;
         impose(&leader, Refusal::DiskFull);
-        let mut retry = case.send(&leader, TIMEOUT);
+        let mut retry = send();
         leader.shard.pass(1_000).await;
         assert!(retry.is_waiting());
         leader.shard.log.set(Log::Running);
-        assert_eq!(first.result::<v1::BatchReply>().await.unwrap(), retry.result().await.unwrap());
+        assert_eq!(first.result::<v1::WriteReply>().await.unwrap(), retry.result().await.unwrap());
     });
 }
 

@@ -140,12 +140,23 @@ pub struct Write {
     pub receipt: Option<Box<Receipt>>,
 }
 
-/// A hash that all copies of a request share. It includes the anchor, because the parts of one batch can have the same
-/// ID or idempotency key.
+/// What all copies of a request share. The parts of one batch can have the same ID or idempotency key, and differ only
+/// in their anchors.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Identity(NonZeroU64);
+pub struct Identity {
+    hash: NonZeroU64,
+    anchor: u64,
+}
 
 impl Identity {
+    /// Stands for the anchor of a request that has no parts, and need not be told from any.
+    pub const ANY_ANCHOR: u64 = u64::MAX;
+
+    /// Whether a proposal with this identity may be a copy of `request`.
+    pub fn covers(self, request: Self) -> bool {
+        self.hash == request.hash && [request.anchor, Self::ANY_ANCHOR].contains(&self.anchor)
+    }
+
     /// `None` for a request whose copies cannot be recognized.
     #[inline]
     pub fn of(receipt: Option<&Receipt>, id: command::RequestId, anchor: u64) -> Option<Self> {
@@ -154,7 +165,7 @@ impl Identity {
             None if id.session == 0 => return None,
             None => id.session ^ id.sequence.rotate_left(32),
         };
-        Some(Self(NonZeroU64::new(hash.wrapping_add(anchor.rotate_left(17))).unwrap_or(NonZeroU64::MAX)))
+        Some(Self { hash: NonZeroU64::new(hash).unwrap_or(NonZeroU64::MAX), anchor })
     }
 }
 

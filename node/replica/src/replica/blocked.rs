@@ -183,7 +183,7 @@ impl<R: Runtime> Replica<R> {
     /// Whether this replica has proposed a copy of the request that can still be applied: now, or again after a lock.
     pub fn holds_copy(&self, identity: Identity) -> bool {
         let is_copy = |blocked: &Blocked| match blocked {
-            Blocked::Write { waiter, .. } => waiter.identities().contains(&identity),
+            Blocked::Write { waiter, .. } => waiter.identities().iter().any(|it| it.covers(identity)),
             Blocked::Read { .. } | Blocked::Gets { .. } | Blocked::Postponed { .. } => false,
         };
         self.blocked.requests.iter().any(is_copy)

@@ -278,8 +278,11 @@ impl Proposals {
 
     /// Whether an entry after `applied` has a copy of the request.
     pub(super) fn has_copy(&self, identity: Identity, applied: (Term, Index)) -> bool {
-        self.waiting.iter().any(|proposal| proposal.waiter.identities().contains(&identity))
-            || self.overdue.iter().any(|(term, index, other)| *other == identity && (*term, *index) > applied)
+        self.waiting.iter().flat_map(|proposal| proposal.waiter.identities()).any(|it| it.covers(identity))
+            || self
+                .overdue
+                .iter()
+                .any(|(term, index, other)| other.covers(identity) && (*term, *index) > applied)
     }
 
     pub fn is_empty(&self) -> bool {

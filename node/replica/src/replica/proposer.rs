@@ -6,7 +6,7 @@
 use std::cell::Cell;
 
 use futures_channel::oneshot;
-use krita_node_api::request::{Action, ClientRequest, Condition, KeyOperation, Write, request_id};
+use krita_node_api::request::{Action, ClientRequest, Condition, Identity, KeyOperation, Write, request_id};
 use krita_node_api::responder::Responder;
 use krita_node_base::clock::{Clock, LogTime};
 use krita_node_base::failure::Failure;
@@ -81,7 +81,14 @@ impl Proposer<'_> {
         if let Some(failure) = self.lifecycle.stopped_failure() {
             return responder.fail(&failure);
         }
-        let (now, identity) = (stamp.now, write.identity(self.machine.placement()));
+        let now = stamp.now;
+        let identity = match write.is_batch {
+            true => write.identity(self.machine.placement()),
+            // This spares every put a hash of its key.
+            false => {
+                Identity::of(write.receipt.as_deref(), request_id(&write.request_id), Identity::ANY_ANCHOR)
+            }
+        };
         let log_time_ms = self.next_log_time_ms(stamp);
         let gets = write.operations.iter().filter(|operation| matches!(operation.action, Action::Get));
         gets.for_each(|get| self.load.count_key(&get.key));
