@@ -129,8 +129,18 @@ async fn check_status(cluster: &Cluster, fault: Fault, owners: &[u32], client: &
     // A slow core that leads nothing may have had no traffic until just now. `check_siblings` covers the other cores.
     let is_affected =
         |it: &v1::ShardStatus| fault.kind != Kind::SlowCore || it.core == fault.core % faulty.cores;
-    if !fault.spares_nodes() && led(faulty, owners).any(is_affected) {
-        client.violation(format!("the faulty node still leads: {:?}", faulty.problems));
+    // Peers observe a core through its traffic. A split can give a slow core its first leadership long after the fault
+    // has begun, so such a leadership gets its own time to move.
+    let is_late = |it: &v1::ShardStatus| {
+        fault.kind == Kind::SlowCore && it.shard > client.world.shard_count && it.term == 1
+    };
+    let (mut latest, until) = (faulty.clone(), client.now() + ADAPTS_WITHIN);
+    while !fault.spares_nodes() && led(&latest, owners).any(is_affected) {
+        if client.now() >= until || led(&latest, owners).any(|it| is_affected(it) && !is_late(it)) {
+            return client.violation(format!("the faulty node still leads: {:?}", latest.problems));
+        }
+        client.pause(300, 300).await;
+        latest = self::statuses(cluster, client).await.swap_remove(fault.node).unwrap_or(latest);
     }
 }
 
