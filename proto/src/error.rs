@@ -19,21 +19,21 @@ pub enum ErrorCode {
     PermissionDenied = 4,
     /// The condition was not met; nothing was applied.
     ConditionFailed = 5,
-    /// Another node leads this shard; the hint names it. Nothing was applied.
+    /// Another node leads this shard; the hint names it. This attempt was not applied.
     NotLeader = 6,
-    /// No quorum or no leader is reachable. Nothing was applied.
+    /// No quorum or no leader is reachable. This attempt was not applied.
     Unavailable = 7,
-    /// The node is overloaded. Nothing was applied.
+    /// The node is overloaded. This attempt was not applied.
     Overloaded = 8,
-    /// The disk is full, or sessions or idempotency keys are at their limit. Nothing was applied.
+    /// The disk is full, or sessions or idempotency keys are at their limit. This attempt was not applied.
     ResourceExhausted = 9,
-    /// The deadline passed before a read could be served, or before a write was proposed. Nothing was applied.
+    /// The deadline passed before a read could be served, or before a write was proposed. This attempt was not applied.
     DeadlineExceeded = 10,
     /// The write may already have been applied, or may be applied later.
     UnknownOutcome = 11,
     /// Data on this node failed its checksum and was not returned.
     Corruption = 12,
-    /// The node is starting, forming its cluster or shutting down. Nothing was applied.
+    /// The node is starting, forming its cluster or shutting down. This attempt was not applied.
     NotReady = 13,
     /// A bug or an unexpected failure.
     Internal = 14,
@@ -49,7 +49,7 @@ pub enum ErrorCode {
     HistoryGone = 19,
     /// The value to which a patch applies is not JSON. Nothing was applied.
     NotJson = 20,
-    /// No single shard owns the hash range or the keys that the request names. Nothing was applied.
+    /// No single shard owns the hash range or the keys that the request names. This attempt was not applied.
     RangeMoved = 21,
     /// Another key has the same value in a unique index. Nothing was applied.
     UniqueViolation = 22,
