@@ -73,7 +73,9 @@ impl Health {
     }
 
     pub(crate) fn set_impairment(&self, impairment: Option<Impairment>) {
-        self.impairment.set(impairment);
+        if self.impairment.replace(impairment).is_some() && impairment.is_none() {
+            self.verdict.borrow_mut().record_recovery();
+        }
     }
 
     pub fn set_vitals(&self, vitals: Vitals) {

@@ -13,7 +13,7 @@ const ACCUSERS_MIN: usize = 2;
 /// The shortest duration of a verdict, by the number of verdicts in a row. Some nodes are slow only while they lead.
 const HOLD: Backoff = Backoff::new(Duration::from_secs(15), Duration::from_secs(960)).with_factor(4);
 
-/// A verdict that follows the end of another within this time is the next in a row.
+/// A verdict that follows the end of another within this time is the next in a row, if the node has recovered between.
 const RELAPSE_WITHIN: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
@@ -23,7 +23,10 @@ pub(super) struct Verdict {
     accused_at: BTreeMap<u32, Instant>,
     /// Set while the core is slow.
     held_until: Option<Instant>,
+    /// When the last verdict ended.
     ended_at: Option<Instant>,
+    /// Whether the node has been allowed to lead since the last verdict began. Another core may have prevented that.
+    has_recovered: bool,
     in_a_row: u32,
 }
 
@@ -33,6 +36,11 @@ impl Verdict {
         if accuses {
             self.accused_at.insert(node_number, now);
         }
+    }
+
+    /// Records that no core of the node is impaired.
+    pub(super) fn record_recovery(&mut self) {
+        self.has_recovered = true;
     }
 
     pub(super) fn has_accuser(&self) -> bool {
@@ -46,8 +54,10 @@ impl Verdict {
         let is_accused = accusers >= ACCUSERS_MIN && 2 * accusers > self.probed_at.len();
         match self.held_until {
             None if is_accused => {
-                let is_relapse = self.ended_at.is_some_and(|at| now < at + RELAPSE_WITHIN);
-                self.in_a_row = if is_relapse { self.in_a_row.saturating_add(1) } else { 1 };
+                // A core with few peers can lose its second accuser for a while. The fault is then still the same one.
+                let is_relapse = std::mem::take(&mut self.has_recovered);
+                let is_recent = self.ended_at.is_some_and(|at| now < at + RELAPSE_WITHIN);
+                self.in_a_row = if is_recent { self.in_a_row.saturating_add(is_relapse.into()) } else { 1 };
                 self.held_until = Some(now + HOLD.delay(self.in_a_row));
             }
             Some(until) if !is_accused && until <= now => {
@@ -82,6 +92,16 @@ mod tests {
             assert!(is_slow(&mut verdict, began, &[true, true]));
             assert!(is_slow(&mut verdict, began + seconds - 1, &[false, false]));
             assert!(!is_slow(&mut verdict, began + seconds, &[false, false]));
+            verdict.record_recovery();
         }
+    }
+
+    #[test]
+    fn second_verdict_of_a_node_that_stayed_impaired_is_no_relapse() {
+        let mut verdict = Verdict::default();
+        assert!(is_slow(&mut verdict, 0, &[true, true]));
+        assert!(!is_slow(&mut verdict, 15, &[true]));
+        assert!(is_slow(&mut verdict, 16, &[true, true]));
+        assert!(!is_slow(&mut verdict, 31, &[false, false]));
     }
 }
