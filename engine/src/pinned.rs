@@ -43,11 +43,14 @@ impl<R: Runtime> Store<R> {
         Ok(PinnedView { inner: self.inner.clone(), shard, applied, view, spaces })
     }
 
-    /// Returns [`Store::garbage_pressure`] while a view delays the reuse of a segment, and otherwise 0. Above 1,
-    /// writers are throttled; at 2, the log has reached its allowed size.
+    /// How urgently views should be dropped; 0 if none delays the reuse of a segment. Above 1, the log is close to its
+    /// allowed size, and at 2 it has reached it. Views never throttle writers, so the log grows until they are dropped.
     pub fn space_pressure(&self) -> f64 {
-        let waits_for_views = self.inner.reclaiming.borrow().waits_for_views(&self.inner.epochs);
-        if waits_for_views { self.garbage_pressure() } else { 0.0 }
+        let inner = &self.inner;
+        if inner.reclaiming.borrow().waiting_for_views(&inner.epochs).next().is_none() {
+            return 0.0;
+        }
+        inner.compaction.borrow().pressure_with_views(inner.used_bytes()).unwrap_or_default()
     }
 
     /// How far the log's garbage collection lags behind writes. At 0 or below, it keeps up. At 1 or above, it runs at

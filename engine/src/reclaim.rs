@@ -53,10 +53,11 @@ impl Reclaiming {
         }
     }
 
-    /// Whether an open view delays the reuse of a segment.
-    pub(crate) fn waits_for_views(&self, epochs: &Epochs) -> bool {
-        let evacuated = self.evacuated.values().filter_map(|evacuation| evacuation.since);
-        self.dead.values().copied().chain(evacuated).any(|since| !epochs.has_passed(since))
+    /// The segments whose reuse an open view delays.
+    pub(crate) fn waiting_for_views(&self, epochs: &Epochs) -> impl Iterator<Item = SegmentId> {
+        let evacuated = self.evacuated.iter().filter_map(|(segment, it)| Some((segment, it.since.as_ref()?)));
+        let waiting = self.dead.iter().chain(evacuated).filter(|(_, since)| !epochs.has_passed(**since));
+        waiting.map(|(segment, _)| *segment)
     }
 
     /// Garbage-collected segments that wait for a checkpoint of this shard.

@@ -65,9 +65,11 @@ pub(crate) struct Sizes {
     pub(crate) leaving: u64,
     /// The part of `leaving` that readers have pinned.
     pub(crate) read: u64,
-    /// The part of `used` and `leaving` that neither relocation nor checkpoints can free. It is retained for Raft
-    /// snapshots in transit, and for replicas that wait for one.
+    /// The part of `used` and `leaving` that neither relocation nor checkpoints can free. It is retained for views,
+    /// for Raft snapshots in transit, and for replicas that wait for one.
     pub(crate) kept: u64,
+    /// The part of `kept` that only views retain.
+    pub(crate) viewed: u64,
     /// Live bytes that were copied out of the garbage-collected segments. Copies from pinned segments count only on a
     /// full disk.
     pub(crate) copies: u64,
@@ -401,6 +403,7 @@ mod tests {
             leaving: 0,
             read: 0,
             kept: 0,
+            viewed: 0,
             copies: 0,
             spare: 2 * SEGMENT,
             live,

@@ -526,6 +526,11 @@ impl<R: Runtime> Pass<R> {
         }
         let took = self.inner.runtime.now().since(self.slice_began);
         let rate = self.inner.options.compaction_bytes_per_second;
+        // Dropping a view wakes no task. Free its segments first, or they would throttle writers.
+        if self.inner.reclaiming.borrow().is_waiting() {
+            // If this fails, the log is poisoned or the disk is full, which the pass's own writes report.
+            let _ = self.inner.reclaim().await;
+        }
         let sizes = super::sizes(&self.inner, self.live);
         self.inner.compaction.borrow_mut().seen = Some(sizes);
         // Delete surplus spares now, because segments are freed in bursts and a pass may take long.

@@ -8,7 +8,7 @@ mod choose;
 mod evacuate;
 mod scan;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -54,6 +54,8 @@ pub(crate) struct Compaction {
     /// The log's sizes at the last measurement.
     seen: Option<Sizes>,
     is_freeing: bool,
+    /// False once the log is idle: neither garbage collection nor a checkpoint has anything left to free.
+    has_backlog: bool,
     /// Set by a manual compaction: garbage-collect the segments before this one, however small the log is.
     requested: Option<SegmentId>,
 }
@@ -95,6 +97,13 @@ impl Compaction {
     pub(crate) fn pressure(&self, used: u64) -> Option<f64> {
         let seen = self.seen_with(used).filter(|_| self.is_freeing)?;
         Some(seen.pressure())
+    }
+
+    /// Like [`Self::pressure`], but the segments that views retain count against the log's allowed size. `None` if
+    /// the log is idle, because it then does not grow.
+    pub(crate) fn pressure_with_views(&self, used: u64) -> Option<f64> {
+        let seen = self.seen_with(used).filter(|_| self.has_backlog)?;
+        Some(Sizes { kept: seen.kept - seen.viewed, ..seen }.pressure())
     }
 
     /// The sequence number of the batch that follows a segment, if known.
@@ -180,6 +189,7 @@ pub(crate) async fn evaluate<R: Runtime>(inner: &Rc<Inner<R>>) -> (Option<Candid
     // Throttle writers only while a pass or a checkpoint is going to free space.
     let is_held = inner.log.borrow().head.segment > inner.oldest_needed() || sizes.leaving > 0;
     compaction.is_freeing = victim.is_some() || (compaction.wants_checkpoint && is_held);
+    compaction.has_backlog = worth.is_some() || is_held;
     compaction.seen = Some(sizes);
     (victim.or(on_request), sizes)
 }
@@ -211,21 +221,27 @@ async fn live<R: Runtime>(inner: &Inner<R>) -> (BTreeMap<SegmentId, u64>, u64, u
 /// Returns the log's sizes, given an estimate of `live` bytes that may be too high by up to `uncertainty`.
 fn sizes<R: Runtime>(inner: &Inner<R>, (live, uncertainty): (u64, u64)) -> Sizes {
     let segment = u64::from(inner.segment_bytes());
-    let kept = inner.kept_segments() * segment;
+    // Throttling cannot end a view, and the view's owner may itself be waiting for a write.
+    let mut viewed: BTreeSet<SegmentId> =
+        inner.reclaiming.borrow().waiting_for_views(&inner.epochs).collect();
+    viewed.retain(|segment| !inner.pins.is_pinned(*segment));
+    let is_read = |segment| inner.pins.is_pinned(segment) || viewed.contains(&segment);
+    let kept = (inner.kept_segments() + viewed.len() as u64) * segment;
     let shards = inner.shards.borrow();
     let runs = shards.values().map(|shard| shard.index.run_bytes()).sum();
     let segments = inner.segments.borrow();
     let evacuated = || segments.used.keys().filter(|segment| inner.is_evacuated(**segment));
     let (leaving, is_disk_low) = (evacuated().count() as u64, inner.is_disk_low.get());
-    let read = evacuated().filter(|segment| inner.pins.is_pinned(**segment)).count() as u64;
-    // An outgoing snapshot pins its segments until it ends, so waiting for checkpoints would not free them.
-    let counts = |segment| is_disk_low || !inner.pins.is_pinned(segment);
+    let read = evacuated().filter(|segment| is_read(**segment)).count() as u64;
+    // A reader retains its segments until it ends, so waiting for checkpoints would not free them.
+    let counts = |segment| is_disk_low || !is_read(segment);
     Sizes {
         segment,
         used: (segments.used.len() as u64 - leaving) * segment,
         leaving: leaving * segment,
         read: read * segment,
         kept,
+        viewed: viewed.len() as u64 * segment,
         copies: inner.reclaiming.borrow().copied_bytes(counts),
         spare: segments.spare.len() as u64 * segment,
         live,

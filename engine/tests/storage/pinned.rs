@@ -3,6 +3,7 @@
 use crate::common::*;
 use bytes::Bytes;
 use krita_engine::{Index, Options, ReadError, Slot, SlotContent};
+use krita_runtime::Clock as _;
 
 #[test]
 fn inline_value_is_verified_on_every_read() {
@@ -40,7 +41,7 @@ fn view_of_inline_values_retains_no_segment() {
                 }
             }
             view.get_or_insert_with(|| store.pinned(SHARD).unwrap());
-            assert!(store.space_pressure() < 1.0, "the view does not throttle writers");
+            assert!(store.space_pressure() < 1.0, "the view need not be dropped");
         }
         let statistics = store.statistics();
         assert!(statistics.segments_recycled > 20, "{statistics:?}");
@@ -70,6 +71,31 @@ async fn overwrite(store: &SimStore, mut index: u64, filling: u8) -> u64 {
         }
     }
     index
+}
+
+/// The owner of a view may be waiting for a write, so a write that waited for the view would stall both.
+#[test]
+fn view_does_not_throttle_writers() {
+    let simulated_time = |holds_view: bool| {
+        let world = World::new(5);
+        let store = create(&world, options());
+        world.simulation.block_on(world.host, |runtime| async move {
+            let mut index = overwrite(&store, 0, 1).await;
+            let (began, mut view) = (runtime.now(), holds_view.then(|| store.pinned(SHARD).unwrap()));
+            for round in 2..40 {
+                if round == 30 {
+                    assert_eq!(store.space_pressure() > 2.0, view.take().is_some(), "it should be dropped");
+                }
+                index = overwrite(&store, index, round).await;
+                // These values stay live, so that segments must be garbage-collected.
+                index += 1;
+                write_and_apply(&store, index, &[put(&format!("cold-{round}"), vec![0; VALUE_BYTES])]).await;
+            }
+            runtime.now().since(began)
+        })
+    };
+    let (without, with) = (simulated_time(false), simulated_time(true));
+    assert!(with < 2 * without, "{with:?} with a view, {without:?} without");
 }
 
 #[test]

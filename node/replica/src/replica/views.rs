@@ -30,11 +30,11 @@ const VIEWS_MAX: usize = 4096;
 /// How long a view may wait for the next page, unless it belongs to a snapshot.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// The maximum age of a view while compaction throttles writes, and while the log is at its size limit.
+/// The maximum age of a view while the log is close to its size limit, and while it is at that limit.
 const AGE_MAX_TIGHT: Duration = Duration::from_secs(20);
 const AGE_MAX_SHORT: Duration = Duration::from_secs(2);
 
-/// The space pressure at which compaction begins to throttle writes, and at which the log is at its size limit.
+/// The space pressure at which the log is close to its size limit, and at which it has reached that limit.
 const PRESSURE_TIGHT: f64 = 1.0;
 const PRESSURE_SHORT: f64 = 2.0;
 
