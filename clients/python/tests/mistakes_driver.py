@@ -9,7 +9,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from kritaclient import AsyncKritaClient, AsyncTransaction, Increment, Json, KritaClient
+import kritaclient
+from kritaclient import AsyncKritaClient, AsyncTransaction, Json, KritaClient
 
 
 async def helper(t: AsyncTransaction) -> None:
@@ -33,7 +34,7 @@ async def main(api: str, *calls: str) -> None:
     errors = []
     for call in calls:
         try:
-            result = eval(call, {**globals(), **scope, "Increment": Increment})
+            result = eval(call, {**vars(kritaclient), **globals(), **scope})
             if inspect.isawaitable(result):
                 await result
             errors.append("")

@@ -98,6 +98,8 @@ const METHODS = {
   't.put': takes('write', `${CONDITION} ${EXPIRY}`),
   't.patch': takes('write', 'ifExists ttl'),
   't.delete': takes('write', CONDITION),
+  't.touch': takes('write', ''),
+  't.persist': takes('write', ''),
   't.add': takes('write', 'atLeast atMost ttl'),
   'a job': takes('write', `body ${SEND}`),
   send: takes('write', `${SEND} ${CALL}`),
@@ -171,7 +173,7 @@ export class OptionChecker {
     );
     const among = (options: string[]) => guards.find((guard) => options.includes(guard.replace(/:.*/, '')));
     const [supported, relevant] = [among(known), among(RELEVANT[kind])];
-    let advice = supported ? `use ${supported}` : `it takes ${known.join(', ')}`;
+    let advice = supported ? `use ${supported}` : `it takes ${known.join(', ') || 'none'}`;
     if (guards.includes('where') && /scan|keys|deleteRange/.test(method)) advice = 'to filter, use query with where';
     else if (!supported && relevant && BOUNDS.includes(relevant)) advice += `; ${relevant} belongs in a range`;
     const message = `${method} has no option ${name}: ${advice}`;
@@ -194,7 +196,7 @@ function takes(kind: keyof typeof RELEVANT, options: string) {
 }
 
 function names(text: string): string[] {
-  return text.split(' ');
+  return text ? text.split(' ') : [];
 }
 
 function fold(name: string): string {

@@ -153,13 +153,21 @@ export class Transaction {
   }
 
   /** Reads a key and writes it back with a new TTL in seconds. Returns `false` if it does not exist. */
-  touch(key: Data, ttl: number): Promise<boolean> {
-    return this.#track(() => this.#rewrite(key, { ttl: ttlOf(ttl) }));
+  touch(key: Data, ttl: number): Promise<boolean>;
+  touch(key: Data, ttl: number, mistaken?: unknown): Promise<boolean> {
+    return this.#track(() => {
+      this.#options.check('t.touch', mistaken);
+      return this.#rewrite(key, { ttl: ttlOf(ttl) });
+    });
   }
 
   /** Like `touch`, but removes the key's deadline. */
-  persist(key: Data): Promise<boolean> {
-    return this.#track(() => this.#rewrite(key, {}));
+  persist(key: Data): Promise<boolean>;
+  persist(key: Data, mistaken?: unknown): Promise<boolean> {
+    return this.#track(() => {
+      this.#options.check('t.persist', mistaken);
+      return this.#rewrite(key, {});
+    });
   }
 
   /** @internal Adds an operation on a job to the commit. */
@@ -184,7 +192,7 @@ export class Transaction {
       this.#hasEnded = true;
       this.#calls.check();
       await Promise.all(this.#validations);
-      // A helper that was not awaited may be between two calls. A timer would wait for it too, but tests fake timers.
+      // A helper that was not awaited may be between two calls. A timer would wait for it too, but delay each commit.
       for (let turn = 0; turn < HELPER_MICROTASKS; turn++) await Promise.resolve();
       if (this.#wasUsedLate) throw missingAwait();
       if (/Generator]$/.test(Object.prototype.toString.call(result))) {

@@ -32,7 +32,7 @@ INITIAL_STOCK = 100
 SESSION_TTL = 3600  # seconds
 BODY_BYTES_MAX = 4096
 
-db = KritaClient()  # one client for all threads
+db = KritaClient(strict=True)  # one client for all threads
 emails = db.queue("shop/emails")
 
 

@@ -68,6 +68,8 @@ unsupported condition:
   typescript:
     "db.putMany({ count: '0' }, { ifVersion: 0 })": no option ifVersion
     "db.transact((t) => t.patch('doc/1', { n: 2 }, { ifVersion: 1 }))": no option ifVersion
+    "db.transact((t) => t.touch('count', 1, { ifVersion: 1 }))": no option ifVersion
+    "db.transact((t) => t.persist('count', { ifValue: '1' }))": no option ifValue
   cli:
     "delete --prefix doc/ --yes --if-version 1": --if-version
   rest:
@@ -110,6 +112,13 @@ unset condition:
   python: &unset
     "strict.put('count', '0', if_version=None)": is None
     "strict.transact(lambda t: t.add('count', -10, at_least=None))": is None
+    "strict.batch([Put('count', '0', if_version=None)])": if_version of Put() is None
+    "strict.batch([Delete('count', None)], atomic=True)": if_version of Delete() is None
+    "strict.batch([Patch('doc/1', {'n': Increment(-10, at_least=None)})])": at_least of Increment() is None
+    "strict.patch('doc/1', {'a': {'n': Increment(-10, at_least=None)}})": is None
+    "strict.typed('doc/', Json(dict[str, int])).patch('1', {'n': None}, if_version=None)": is None
+    "strict.transact(lambda t: t.patch('doc/1', {'n': Increment(10, at_most=None)}))": is None
+    "strict.transact(lambda t: view.within(t).patch('1', {'n': Increment(10, at_most=None)}))": is None
   asyncio: *unset
   typescript:
     "strict.put('count', '0', { ifVersion: undefined })": is undefined

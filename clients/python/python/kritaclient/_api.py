@@ -17,7 +17,7 @@ from ._documents import BaseQueries, QueriesMethods, RangeAndIndexMethods
 from ._filters import Where, filter_of
 from ._increments import split_patch
 from ._jobs import QueueInfo, queue_info_of
-from ._options import guarded
+from ._options import check_argument, guarded
 from ._query import Pager
 from ._resources import Resources
 from ._values import (
@@ -500,6 +500,8 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
             call.
         """
         operations = _calls.operations_of(operations)
+        for operation in operations:
+            check_argument(self, operation)
         if keys := _calls.keys_read(operations, atomic):
             return _calls.results_read(operations, await self._run(self._handle.get_together(keys, timeout)))
         if atomic:

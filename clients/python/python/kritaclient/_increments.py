@@ -7,6 +7,7 @@ from decimal import Decimal
 from typing import Union
 
 from . import _json
+from ._options import PATCH_DEPTH_MAX, Restricted
 
 Number = Union[int, float, Decimal]
 
@@ -16,19 +17,16 @@ NativeIncrement = tuple[list[str], str, Union[str, None], Union[str, None]]
 #: A merge patch as JSON text, and its increments.
 Changes = tuple[bytes, list[NativeIncrement]]
 
-#: A patch cannot have more levels of objects.
-_DEPTH_MAX = 16
-
 
 # Not a dataclass, which would be stored as an object where an increment is not allowed.
-class Increment:
+class Increment(Restricted):
     """In a patch: adds to a numeric field instead of replacing it, as in ``{'stock': Increment(-1, at_least=0)}``.
 
     The sum is exact, and a missing field counts as 0. If the sum violates a bound, the patch raises
     :class:`kritaclient.OutOfBounds`. If the field is not a number, it raises :class:`kritaclient.NotANumber`.
     """
 
-    __slots__ = ("at_least", "at_most", "delta")
+    __slots__ = ("_unset", "at_least", "at_most", "delta")
 
     def __init__(self, delta: Number = 1, *, at_least: Number | None = None, at_most: Number | None = None) -> None:
         for number in (delta, *(bound for bound in (at_least, at_most) if bound is not None)):
@@ -64,7 +62,7 @@ def _without_increments(
     for name, member in patch.items():
         if isinstance(member, Increment):
             increments.append(member._native([*names, name]))
-        elif isinstance(member, Mapping) and member and len(names) < _DEPTH_MAX:
+        elif isinstance(member, Mapping) and member and len(names) < PATCH_DEPTH_MAX:
             if inner := _without_increments(member, [*names, name], increments):
                 rest[name] = inner
         else:

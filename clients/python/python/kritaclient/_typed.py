@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from . import _patching
 from ._aggregates import Groups
+from ._options import check_patch
 from ._query import Query
 from ._records import (
     AggregateOptions,
@@ -113,6 +114,7 @@ class Typed(TypedReader[T]):
         :raises kritaclient.RequestError: the result does not fit the codec's type, and nothing was written.
         """
         stored = self._namespace.key(key)
+        check_patch(self._client, patch, options)
         attempts = _patching.Attempts(self._namespace, stored, patch, options)
         expiry = _patching.expiry(options)
         while attempts.must_read:
@@ -186,6 +188,7 @@ class TypedTransaction(Generic[T]):
     def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[BufferedPatchOptions]) -> None:
         """See :meth:`kritaclient.Transaction.patch` and :meth:`kritaclient.Typed.patch`."""
         stored = self._namespace.key(key)
+        check_patch(self._transaction, patch, {})
         current = self._transaction.get(stored, for_update=_patching.has_increments(patch))
         _patching.check_buffered(stored, current, options)
         value = _patching.patched(self._namespace, stored, current, patch)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from . import _patching
 from ._aggregates import Groups
+from ._options import check_patch
 from ._query import AsyncQuery
 from ._records import (
     AggregateOptions,
@@ -104,6 +105,7 @@ class AsyncTyped(AsyncTypedReader[T]):
     async def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[PatchOptions]) -> int:
         """See :meth:`kritaclient.Typed.patch`."""
         stored = self._namespace.key(key)
+        check_patch(self._client, patch, options)
         attempts = _patching.Attempts(self._namespace, stored, patch, options)
         expiry = _patching.expiry(options)
         while attempts.must_read:
@@ -179,6 +181,7 @@ class AsyncTypedTransaction(TracksCalls, Generic[T]):
     async def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[BufferedPatchOptions]) -> None:
         """See :meth:`kritaclient.Transaction.patch` and :meth:`kritaclient.Typed.patch`."""
         stored = self._namespace.key(key)
+        check_patch(self._transaction, patch, {})
         current = await self._transaction.get(stored, for_update=_patching.has_increments(patch))
         _patching.check_buffered(stored, current, options)
         value = _patching.patched(self._namespace, stored, current, patch)

@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple, Union
 
 from . import _json
 from ._increments import split_patch
+from ._options import Restricted
 from .errors import KritaError
 
 #: The accepted types of keys and values. A ``str`` is stored as UTF-8.
@@ -141,7 +142,7 @@ class Item(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Put:
+class Put(Restricted):
     """A batch operation that sets a key's value."""
 
     key: Bytes
@@ -163,7 +164,7 @@ class Put:
 
 
 @dataclass(frozen=True)
-class Delete:
+class Delete(Restricted):
     """A batch operation that deletes a key."""
 
     key: Bytes
@@ -187,7 +188,7 @@ class Get:
 
 
 @dataclass(frozen=True)
-class Add:
+class Add(Restricted):
     """A batch operation that adds to a key's integer value; see :meth:`kritaclient.KritaClient.add`."""
 
     key: Bytes
@@ -206,7 +207,7 @@ class Add:
 
 
 @dataclass(frozen=True)
-class Touch:
+class Touch(Restricted):
     """A batch operation that sets a key's TTL; see :meth:`kritaclient.KritaClient.touch`."""
 
     key: Bytes
@@ -221,7 +222,7 @@ class Touch:
 
 
 @dataclass(frozen=True)
-class Persist:
+class Persist(Restricted):
     """A batch operation that removes a key's deadline; see :meth:`kritaclient.KritaClient.persist`."""
 
     key: Bytes
@@ -235,7 +236,7 @@ class Persist:
 
 
 @dataclass(frozen=True)
-class Patch:
+class Patch(Restricted):
     """A batch operation that changes fields of a JSON value; see :meth:`kritaclient.KritaClient.patch`."""
 
     key: Bytes
