@@ -4,6 +4,9 @@ import js from '@eslint/js';
 import globals from 'globals';
 import typescript from 'typescript-eslint';
 
+/** Tests replace these globals, so the client uses src/clock.ts. */
+const FAKEABLE = ['setTimeout', 'clearTimeout', 'setInterval', 'queueMicrotask', 'performance'];
+
 export default typescript.config(
   { ignores: ['dist', 'build'] },
   js.configs.recommended,
@@ -25,9 +28,10 @@ export default typescript.config(
     files: ['src/*.ts'],
     rules: {
       'no-restricted-imports': ['error', { patterns: [{ regex: '^(?!\\./[a-z]+\\.js$)' }] }],
-      'no-restricted-globals': ['error', 'Buffer', 'process', 'setImmediate', 'require'],
+      'no-restricted-globals': ['error', 'Buffer', 'process', 'setImmediate', 'require', ...FAKEABLE],
     },
   },
+  { files: ['src/clock.ts'], rules: { 'no-restricted-globals': 'off' } },
   {
     files: ['tests/*.ts', 'examples/**/*.ts'],
     extends: [typescript.configs.recommendedTypeChecked],

@@ -51,6 +51,7 @@ async function lint(cwd, patterns, programs) {
 
 // The second project reads the declarations that the first one writes.
 const programs = [compile('tsconfig.json'), compile('tsconfig.programs.json')];
+await import('./package.js');
 await lint(PACKAGE, ['.'], programs);
 await lint(REPOSITORY, PROGRAMS, programs);
 

@@ -18,7 +18,7 @@ export interface TokenOptions extends CallOptions {
   /** Whether the token may read the cluster's status. */
   monitor?: boolean;
   /** The seconds for which the token is valid. Default: until it is revoked. */
-  lifetime?: number;
+  lifetime?: number | undefined;
 }
 
 export type Member = Wire['Member'];
@@ -47,7 +47,7 @@ export class Admin {
   }
 
   /** Replaces a token's secret and returns the new one. The old secret stays valid for `keep` seconds. */
-  async rotateToken(name: string, options: CallOptions & { keep?: number } = {}): Promise<string> {
+  async rotateToken(name: string, options: CallOptions & { keep?: number | undefined } = {}): Promise<string> {
     this.#cluster.options.check('rotateToken', options);
     const body: Wire['RotationBody'] = { keep_ms: milliseconds(options.keep ?? 0, 'keep') };
     return (await this.#change<Wire['Secret']>(options, `/v1/tokens/${segment(name)}/rotate`, body)).secret;
@@ -72,7 +72,7 @@ export class Admin {
   }
 
   /** Returns the oldest locks of transactions. */
-  async listLocks(options: CallOptions & { limit?: number } = {}): Promise<LockList> {
+  async listLocks(options: CallOptions & { limit?: number | undefined } = {}): Promise<LockList> {
     this.#cluster.options.check('listLocks', options);
     return this.#cluster.fetch(options, { method: 'GET', path: '/v1/locks', query: { limit: options.limit } });
   }

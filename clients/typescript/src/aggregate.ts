@@ -13,13 +13,13 @@ export type FieldList<T = unknown> = Path<T> | readonly FieldName<T>[];
 /** What to compute. A field with `[]` contributes each of its elements. */
 export interface Measures<T = unknown> extends JsonOptions {
   /** Return one group for each combination of these fields. A missing field is in the group of `null`. */
-  groupBy?: FieldList<T>;
-  sum?: FieldList<T>;
-  min?: FieldList<T>;
-  max?: FieldList<T>;
-  avg?: FieldList<T>;
+  groupBy?: FieldList<T> | undefined;
+  sum?: FieldList<T> | undefined;
+  min?: FieldList<T> | undefined;
+  max?: FieldList<T> | undefined;
+  avg?: FieldList<T> | undefined;
   /** Count how often these fields are present and not `null`. */
-  countOf?: FieldList<T>;
+  countOf?: FieldList<T> | undefined;
 }
 
 /** The results of one group, by the paths of their fields. No number is rounded, except the averages in `rounded`. */

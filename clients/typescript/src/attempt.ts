@@ -2,6 +2,7 @@
 
 import { BufferedWrites } from './buffer.js';
 import type { Call } from './call.js';
+import { clock } from './clock.js';
 import type { Cluster } from './cluster.js';
 import { type Data, bytesOf, compare, identity } from './data.js';
 import { type Entry, entryOfItem } from './entry.js';
@@ -28,10 +29,10 @@ export type Strategy =
   | { kind: 'snapshot' };
 
 export interface TransactionScanOptions {
-  keysOnly?: boolean;
-  reverse?: boolean;
+  keysOnly?: boolean | undefined;
+  reverse?: boolean | undefined;
   /** The most items to return. Only the range up to the last of them is protected. */
-  limit?: number;
+  limit?: number | undefined;
 }
 
 const PAGE_ITEMS_MAX = 10_000;
@@ -161,11 +162,11 @@ export class Attempt {
     const missing = unread();
     this.#readTimes += missing.length;
     const mayYield = this.#strategy.kind === 'optimistic' && this.#locks.token !== undefined;
-    const timer = mayYield ? setTimeout(() => this.#locks.release(), LOCKED_READ_MS_MAX) : undefined;
+    const timer = mayYield ? clock.setTimeout(() => this.#locks.release(), LOCKED_READ_MS_MAX) : undefined;
     try {
       record(missing, await this.#reading(this.#source.getMany(() => this.#call, missing).then(throwFirst)));
     } finally {
-      clearTimeout(timer);
+      clock.clearTimeout(timer);
     }
   }
 

@@ -1,14 +1,15 @@
 // One call of the API: its deadline, its cancellation, and the backoff between its attempts.
 
+import { type Timer, clock } from './clock.js';
 import { KritaError } from './errors.js';
 import type { TraceHeaders } from './tracing.js';
 
 /** The options of every call. */
 export interface CallOptions {
   /** The time limit in seconds, including retries. Default: the client's `timeout`. */
-  timeout?: number;
+  timeout?: number | undefined;
   /** Cancels the call, which rejects with the signal's reason. A write in flight rejects with `OutcomeUnknown`. */
-  signal?: AbortSignal;
+  signal?: AbortSignal | undefined;
 }
 
 const BACKOFF_MS_MIN = 20;
@@ -55,11 +56,11 @@ export class Call {
     readonly signals: readonly AbortSignal[],
     readonly trace?: TraceHeaders,
   ) {
-    this.#deadline = performance.now() + timeoutMs;
+    this.#deadline = clock.now() + timeoutMs;
   }
 
   get remainingMs(): number {
-    return Math.max(0, this.#deadline - performance.now());
+    return Math.max(0, this.#deadline - clock.now());
   }
 
   /** Returns a call with the same limits and a deadline of its own, for one of many requests. */
@@ -86,16 +87,16 @@ export class Call {
       const end =
         <V>(settle: (value: V) => void) =>
         (value: V) => {
-          clearTimeout(timer);
+          clock.clearTimeout(timer);
           for (const remove of removals) remove();
           settle(value);
         };
       const fail = end(reject);
-      let timer: ReturnType<typeof setTimeout> | undefined;
+      let timer: Timer | undefined;
       if (limit && limit.ms <= TIMER_MS_MAX) {
-        const [dueAt, expire] = [performance.now() + limit.ms, () => fail(limit.expired())];
-        const due = () => (performance.now() - dueAt > PAUSE_MS ? (timer = setTimeout(expire, PAUSE_MS)) : expire());
-        timer = setTimeout(due, limit.ms);
+        const [dueAt, expire] = [clock.now() + limit.ms, () => fail(limit.expired())];
+        const due = () => (clock.now() - dueAt > PAUSE_MS ? (timer = clock.setTimeout(expire, PAUSE_MS)) : expire());
+        timer = clock.setTimeout(due, limit.ms);
       }
       const removals = this.signals.map((signal) => onAbort(signal, fail));
       promise.then(end(resolve), fail);
@@ -105,11 +106,11 @@ export class Call {
   }
 
   async sleep(ms: number): Promise<void> {
-    let timer: ReturnType<typeof setTimeout> | undefined;
+    let timer: Timer | undefined;
     try {
-      await this.race(new Promise((resolve) => (timer = setTimeout(resolve, Math.min(ms, TIMER_MS_MAX)))));
+      await this.race(new Promise<void>((resolve) => (timer = clock.setTimeout(resolve, Math.min(ms, TIMER_MS_MAX)))));
     } finally {
-      clearTimeout(timer);
+      clock.clearTimeout(timer);
     }
   }
 

@@ -4,6 +4,7 @@ import './dispose.js';
 
 import { Admin } from './admin.js';
 import type { Call, CallOptions } from './call.js';
+import { clock } from './clock.js';
 import { Cluster, type Settings } from './cluster.js';
 import { Coalescer, SHARED_VALUE_BYTES_MAX } from './coalescing.js';
 import {
@@ -65,34 +66,34 @@ import { Writer, canceled } from './writer.js';
 /** How to reach a cluster. On Node.js, the environment and the profile supply what is missing. */
 export interface ClientOptions {
   /** Nodes as `host:port` or as URLs. One is enough if the others can be discovered. */
-  nodes?: string | readonly string[];
+  nodes?: string | readonly string[] | undefined;
   /** One node's host, instead of `nodes`. */
-  host?: string;
+  host?: string | undefined;
   /** The port of a node that has none. Default: 8080. */
-  port?: number;
-  token?: string;
+  port?: number | undefined;
+  token?: string | undefined;
   /** Reject any cluster with another name. */
-  clusterName?: string;
+  clusterName?: string | undefined;
   /** Connect without TLS. */
-  insecure?: boolean;
+  insecure?: boolean | undefined;
   /** The time limit of each call in seconds, including retries. Default: 10. */
-  timeout?: number;
+  timeout?: number | undefined;
   /** Also use the addresses that the nodes advertise. Default: true on Node.js, false in browsers. */
-  discover?: boolean;
+  discover?: boolean | undefined;
   /** Send concurrent gets, and concurrent puts without conditions, in shared requests. Default: true. */
-  coalesce?: boolean;
+  coalesce?: boolean | undefined;
   /** Throw a TypeError for an unknown option or an undefined condition, instead of warning once. Recommended. */
-  strict?: boolean;
+  strict?: boolean | undefined;
   /** Returns the W3C `traceparent` for a call. Default: that of the active OpenTelemetry span, if there is one. */
-  traceparent?: () => string | undefined;
+  traceparent?: (() => string | undefined) | undefined;
   /** Returns the W3C `tracestate` that belongs to the result of `traceparent`. */
-  tracestate?: () => string | undefined;
+  tracestate?: (() => string | undefined) | undefined;
   /** Send requests with this function. It must trust the cluster's CA by itself. */
-  fetch?: Fetch;
+  fetch?: Fetch | undefined;
   /** Node.js only: the path of `ca.crt`, its directory, or PEM text. */
-  ca?: string;
+  ca?: string | undefined;
   /** Node.js only: the directory of `kritad demo` or `kritad init`, or a profile's name. Default: the current one. */
-  profile?: string;
+  profile?: string | undefined;
 }
 
 export type PutOptions = Condition & Expiry & CallOptions;
@@ -359,7 +360,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
    * Waits until a key's version differs from `afterVersion`, by default until the key exists. Returns the key's entry
    * then, or after `timeout`. Without a `timeout`, it waits through any outage. It may skip versions.
    */
-  async wait(key: Data, options: CallOptions & { afterVersion?: number } = {}): Promise<Entry | undefined> {
+  async wait(key: Data, options: CallOptions & { afterVersion?: number | undefined } = {}): Promise<Entry | undefined> {
     this.#cluster.options.check('wait', options);
     const [valid, version] = [checkedKey(key), natural(options.afterVersion ?? 0, 'afterVersion')];
     const [path, query] = [`/v1/wait/${inUrl(valid)}`, { key_encoding: 'base64url', after_version: version }];
@@ -373,7 +374,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
           accept: [304, 404],
           unqueued: true,
         });
-        const isOver = performance.now() >= waitUntil;
+        const isOver = clock.now() >= waitUntil;
         if (reply.head.status !== 304) {
           const { entry } = readOf(valid, reply);
           if (entry || version !== 0 || isOver) return entry;
@@ -444,8 +445,8 @@ export abstract class Client extends Reader implements AsyncDisposable {
     if (ifVersion === 0) headers['if-none-match'] = '*';
     else if (ifVersion !== undefined) headers['if-match'] = `"${ifVersion}"`;
     const [path, query] = [`/v1/kv/${inUrl(key)}`, { key_encoding: 'base64url', ...expiry }];
-    return (await this.#writer.send<Wire['Written']>(call, { method: 'PUT', path, query, headers, body: value }, key))
-      .version;
+    const request = { method: 'PUT', path, query, headers, body: value, routingKey: key } as const;
+    return (await this.#writer.send<Wire['Written']>(call, request, key)).version;
   }
 
   /** A violation of a unique index fails other puts of its batch too, so this bisects until only duplicates fail. */

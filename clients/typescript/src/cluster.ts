@@ -2,7 +2,8 @@
 // of the client is built on this class and on the Writer.
 
 import { Call, type CallOptions } from './call.js';
-import { milliseconds } from './data.js';
+import { type Timer, clock } from './clock.js';
+import { type Data, milliseconds } from './data.js';
 import {
   ClientClosed,
   ConfigurationError,
@@ -14,6 +15,7 @@ import {
 } from './errors.js';
 import { Nodes } from './nodes.js';
 import { OptionChecker } from './options.js';
+import { type Hash, Routes } from './routes.js';
 import { type TraceSource, traceHeaders } from './tracing.js';
 import type { Exchange, HttpResponse, Transport, Wire } from './transport.js';
 
@@ -26,6 +28,8 @@ export interface Settings extends TraceSource {
   clusterName?: string;
   timeout?: number;
   discover: boolean;
+  /** With `discover`, this enables routing by hints. */
+  loadHash?: () => Promise<Hash>;
   coalesce?: boolean;
   strict?: boolean;
 }
@@ -36,6 +40,8 @@ export interface Request {
   path: string;
   query?: Record<string, string | number | boolean | undefined>;
   headers?: Record<string, string>;
+  /** The request's only key. The first attempt goes to its leader, if that is known. */
+  routingKey?: Data;
   /** A raw value. */
   body?: string | Uint8Array;
   /** The text of a JSON body. */
@@ -46,7 +52,7 @@ export interface Request {
   untimed?: boolean;
   /** The time limit of one attempt, if the default does not fit. */
   attemptMs?: number;
-  /** Makes the request a long poll, which waits at most until this time of `performance.now()`. */
+  /** Makes the request a long poll, which waits at most until this time of `clock.now()`. */
   waitUntil?: number;
   /** Do not queue behind other requests: this one waits for long, or others wait for it. */
   unqueued?: boolean;
@@ -98,6 +104,7 @@ export class Cluster {
   readonly options: OptionChecker;
   readonly resources = new Set<Resource>();
   readonly #nodes: Nodes;
+  readonly #routes: Routes | undefined;
   readonly #discovers: boolean;
   readonly #traceSource: TraceSource;
   readonly #headers: Record<string, string> = {};
@@ -109,7 +116,7 @@ export class Cluster {
   #onIdle: (() => void) | undefined;
   #greeting: Promise<void> | undefined;
   #greetedAt: number | undefined;
-  /** The cluster's log time minus `performance.now()`. */
+  /** The cluster's log time minus `clock.now()`. */
   #clockOffsetMs = 0;
   #freeSlots = REQUESTS_AT_ONCE;
   readonly #waitingForSlot = new Set<() => void>();
@@ -121,6 +128,7 @@ export class Cluster {
     this.options = new OptionChecker(settings);
     this.#nodes = new Nodes(nodes, (node) => this.#isReady(node));
     this.#discovers = discover;
+    if (discover && settings.loadHash) this.#routes = new Routes(settings.loadHash, (node) => this.#isMember(node));
     this.#traceSource = { traceparent: settings.traceparent, tracestate: settings.tracestate };
     if (token && /[^!-~]/.test(token)) throw new ConfigurationError('a token must be ASCII text without spaces');
     if (token) this.#headers.authorization = `Bearer ${token}`;
@@ -133,11 +141,11 @@ export class Cluster {
   }
 
   get logTimeMs(): number {
-    return Math.floor(performance.now() + this.#clockOffsetMs);
+    return Math.floor(clock.now() + this.#clockOffsetMs);
   }
 
   set logTimeMs(reported: number) {
-    this.#clockOffsetMs = reported - performance.now();
+    this.#clockOffsetMs = reported - clock.now();
   }
 
   /** Runs a call of the API. `signals` cancel it in addition to the caller's. */
@@ -155,7 +163,7 @@ export class Cluster {
    * the call lasts a little longer, so that even the shortest wait reaches the cluster.
    */
   async runWait<T>({ timeout = Infinity, signal }: CallOptions, body: (call: Call, until: number) => Promise<T>) {
-    const until = performance.now() + milliseconds(timeout, 'timeout');
+    const until = clock.now() + milliseconds(timeout, 'timeout');
     const wait = (call: Call) => {
       call.isPatient = true;
       return body(call, until);
@@ -228,8 +236,9 @@ export class Cluster {
 
   /** Prefers another node if `error` may be the fault of `node`, for example because it is cut off. */
   blame(node: string, error: unknown): void {
-    if (error instanceof RateLimited) return;
-    if (error instanceof UnavailableError && !error.contended) this.#nodes.leave(node);
+    if (error instanceof RateLimited || !(error instanceof UnavailableError) || error.contended) return;
+    this.#nodes.leave(node);
+    this.#routes?.drop(node);
   }
 
   close(): Promise<void> {
@@ -241,9 +250,9 @@ export class Cluster {
     this.#closing.abort(reason);
     for (const resource of this.resources) this.inBackground(() => resource.clientClosed());
     if (this.#active > 0) {
-      let timer: ReturnType<typeof setTimeout> | undefined;
-      await new Promise<void>((resolve) => (timer = setTimeout((this.#onIdle = resolve), CLOSE_MS)));
-      clearTimeout(timer);
+      let timer: Timer | undefined;
+      await new Promise<void>((resolve) => (timer = clock.setTimeout((this.#onIdle = resolve), CLOSE_MS)));
+      clock.clearTimeout(timer);
     }
     this.#closed.abort(reason);
     this.transport.close();
@@ -261,8 +270,8 @@ export class Cluster {
   /** Whether the cluster's time and members are known. Old knowledge is refreshed in the background. */
   #isGreeted(): boolean {
     if (this.#greetedAt === undefined) return false;
-    if (performance.now() - this.#greetedAt > DISCOVERY_INTERVAL_MS) {
-      this.#greetedAt = performance.now();
+    if (clock.now() - this.#greetedAt > DISCOVERY_INTERVAL_MS) {
+      this.#greetedAt = clock.now();
       this.#discover().catch(() => undefined);
     }
     return true;
@@ -283,22 +292,33 @@ export class Cluster {
     this.#headers['krita-cluster'] = name;
     this.logTimeMs = logTimeMs;
     if (this.#discovers) this.#nodes.learn(members.map((member) => member.address));
-    this.#greetedAt = performance.now();
+    this.#greetedAt = clock.now();
   }
 
   /** Probes a node. An impaired node still serves requests, and reports its state only at `/readyz`. */
   async #isReady(node: string): Promise<boolean> {
-    if (this.closing.aborted) return false;
+    const reply = await this.#probe(node, '/readyz', {});
+    // A proxy may not pass this path on, which is no fault of its node.
+    return reply !== undefined && reply.head.status < 500;
+  }
+
+  async #isMember(node: string): Promise<boolean> {
+    const reply = await this.#probe(node, '/v1/cluster', this.#headers);
+    return reply?.json<Partial<Wire['Cluster']>>().cluster_name === this.#headers['krita-cluster'];
+  }
+
+  async #probe(node: string, path: string, headers: Record<string, string>): Promise<Reply | undefined> {
+    if (this.closing.aborted) return undefined;
     let exchange: Exchange | undefined;
     try {
-      exchange = this.transport.send(`${node}/readyz`, { method: 'GET', headers: {} });
-      const status = exchange.response.then((head) => head.bytes().then(() => head.status));
+      exchange = this.transport.send(node + path, { method: 'GET', headers });
+      const reply = exchange.response.then(async (head) => new Reply(node, head, await head.bytes()));
       const limit = { ms: PROBE_MS_MAX, expired: () => new DeadlineExceeded('no response in time') };
-      // A proxy may not pass this path on, which is no fault of its node.
-      return (await new Call(PROBE_MS_MAX, [this.closing]).race(status, limit)) < 500;
+      return await new Call(PROBE_MS_MAX, [this.closing]).race(reply, limit);
     } catch {
       exchange?.cancel();
-      return false;
+      this.transport.closeIdle?.(node);
+      return undefined;
     }
   }
 
@@ -323,10 +343,12 @@ export class Cluster {
 
   async #exchange(call: Call, request: Request, headers?: Record<string, string>): Promise<Reply> {
     const { node, exchange, limitMs } = this.#start(call, request, headers);
-    const sentAt = performance.now();
+    const sentAt = clock.now();
     const complete = exchange.response.then(async (head) => new Reply(node, head, await head.bytes()));
     const reply = await this.#await(call, node, exchange, complete, limitMs);
-    if (request.waitUntil === undefined) this.#nodes.observe(node, performance.now() - sentAt);
+    if (request.waitUntil === undefined) this.#nodes.observe(node, clock.now() - sentAt);
+    const hint = request.routingKey && reply.head.header('krita-leader');
+    if (hint) this.#routes?.learn(hint, node);
     if (reply.head.status < 300) return reply;
     // A proxy's 404 must not pass for a missing key.
     const isFromNode = reply.head.status === 304 || reply.head.header('content-type') === 'application/json';
@@ -339,7 +361,7 @@ export class Cluster {
     const longestMs = (Number.isFinite(call.timeoutMs) ? call.timeoutMs : DEFAULT_TIMEOUT * 1000) / 3;
     const shareMs = Math.min(longestMs, FIRST_ATTEMPT_MS_MAX * 2 ** call.failures);
     const attemptMs = request.attemptMs ?? Math.max(ATTEMPT_MS_MIN, shareMs);
-    const waitMs = Math.ceil(Math.min(POLL_MS_MAX, Math.max(0, (request.waitUntil ?? 0) - performance.now())));
+    const waitMs = Math.ceil(Math.min(POLL_MS_MAX, Math.max(0, (request.waitUntil ?? 0) - clock.now())));
     const timeoutMs = Math.max(1, Math.floor(Math.min(attemptMs, call.remainingMs - waitMs, ATTEMPT_MS_MAX)));
     const parameters = Object.entries({
       ...request.query,
@@ -353,7 +375,11 @@ export class Cluster {
     if (call.trace) Object.assign(headers, call.trace);
     const body = request.json ?? request.body;
     if (body !== undefined) headers['content-type'] = `application/${request.json ? 'json' : 'octet-stream'}`;
-    const node = this.#nodes.current;
+    let node = this.#nodes.current;
+    if (this.#routes && request.routingKey) {
+      headers['krita-routing'] = 'node';
+      if (call.failures === 0) node = this.#routes.leaderOf(request.routingKey) ?? node;
+    }
     const url = node + request.path + (query.length > 0 ? `?${query.join('&')}` : '');
     const exchange = this.transport.send(url, { method: request.method, headers, body });
     return { node, exchange, limitMs: waitMs + timeoutMs + GRACE_MS };
@@ -367,6 +393,8 @@ export class Cluster {
       const mayBeSent = exchange.mayBeSent();
       exchange.cancel();
       call.throwIfCanceled();
+      this.transport.closeIdle?.(node);
+      this.#routes?.drop(node);
       this.#nodes.markDown(node);
       if (cause instanceof ConfigurationError && this.#greetedAt === undefined) throw cause;
       const reason = cause instanceof Error ? cause.message || (cause as { code?: string }).code : cause;

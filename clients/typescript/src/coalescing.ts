@@ -6,6 +6,7 @@
 // Each caller also keeps its own signal and deadline.
 
 import { Call } from './call.js';
+import { clock } from './clock.js';
 import type { Cluster } from './cluster.js';
 import { identity } from './data.js';
 import { DeadlineExceeded, KritaError, OutcomeUnknown } from './errors.js';
@@ -124,10 +125,10 @@ export class Coalescer {
       this.#schedule();
     };
     this.#inFlight++;
-    const timer = setTimeout(uncount, STALLED_MS);
+    const timer = clock.setTimeout(uncount, STALLED_MS);
     const call = new Call(Infinity, [abandoned.signal]);
     await (members[0]?.operation.isWrite ? this.#writer.shared(call, members, ATTEMPT_MS) : this.#read(call, members));
-    clearTimeout(timer);
+    clock.clearTimeout(timer);
     uncount();
   }
 

@@ -1,6 +1,7 @@
 // Secondary indexes: their definition and their state.
 
 import type { CallOptions } from './call.js';
+import { clock } from './clock.js';
 import type { Cluster, Request } from './cluster.js';
 import { type Data, checked, fromBase64, inBody, segment } from './data.js';
 import { DeadlineExceeded, IndexBuildFailed } from './errors.js';
@@ -88,7 +89,7 @@ export class Indexes {
         const index = indexOf(reply.json());
         if (index.failed) throw new IndexBuildFailed(name, index.duplicates);
         if (index.ready) return index;
-        if (performance.now() >= until) throw new DeadlineExceeded(`the index ${name} is not ready yet`);
+        if (clock.now() >= until) throw new DeadlineExceeded(`the index ${name} is not ready yet`);
         await call.sleep(POLL_MS);
       }
     });

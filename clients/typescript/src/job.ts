@@ -13,11 +13,11 @@ import type { Wire } from './transport.js';
 
 export interface SendOptions {
   /** Do not deliver the job until this many seconds after the commit. */
-  delay?: number;
+  delay?: number | undefined;
   /** The jobs of one group are delivered one at a time, in the order of their commits. */
-  group?: string;
+  group?: string | undefined;
   /** Drop the job if one of the same group had this ID within the queue's deduplication window. */
-  deduplicationId?: string;
+  deduplicationId?: string | undefined;
 }
 
 /** A job for `sendMany`. */
@@ -27,7 +27,7 @@ export interface NewJob<T = unknown> extends SendOptions {
 
 export interface RetryOptions {
   /** The seconds until the job is delivered again. Default: the queue's backoff, or 0 for a release. */
-  delay?: number;
+  delay?: number | undefined;
 }
 
 /** A job inside a transaction. The methods are those of `Job`, but take effect at the commit. */

@@ -48,7 +48,7 @@ export class Decimal {
 
 export interface JsonOptions {
   /** Return every number that has a fraction or an exponent as a `Decimal`, which also keeps trailing zeros. */
-  decimals?: boolean;
+  decimals?: boolean | undefined;
 }
 
 /**

@@ -6,6 +6,7 @@
 import './dispose.js';
 
 import { Call, type CallOptions } from './call.js';
+import { type Timer, clock } from './clock.js';
 import type { Cluster, Request, Resource } from './cluster.js';
 import { type Data, checked, checkedKey, describe, inUrl, milliseconds, textOf } from './data.js';
 import { ConditionFailed, LockLost, LockTimeout, OutcomeUnknown, UnavailableError, errorOf } from './errors.js';
@@ -16,11 +17,11 @@ export interface LockOptions {
   /** The seconds for which the lock outlives a holder that has died: 0.1 to 86,400. Use 5 or more. */
   ttl: number;
   /** The seconds to wait for the lock. Default: no limit, even in an outage. 0 tries once. */
-  timeout?: number;
+  timeout?: number | undefined;
   /** Cancels the wait. It has no effect on a lock that has been acquired. */
-  signal?: AbortSignal;
+  signal?: AbortSignal | undefined;
   /** Up to 512 bytes that describe the holder. They are the value of the lock's key. */
-  value?: Data;
+  value?: Data | undefined;
 }
 
 /** The share of the TTL for which the holder relies on a renewal. The rest allows for clock drift. */
@@ -52,7 +53,7 @@ class Lease {
     const attemptMs = Math.min(2000, this.ttlMs / RENEWALS_PER_TTL);
     const request = { ...this.#request('PUT', version, { ttl: `${this.ttlMs}ms` }), attemptMs };
     for (;;) {
-      const sentAt = performance.now();
+      const sentAt = clock.now();
       try {
         await this.cluster.attempt(call, request);
         return sentAt;
@@ -101,7 +102,7 @@ export class Lock implements AsyncDisposable {
   readonly #resource: Resource = { clientClosed: () => this.#clientClosed() };
   readonly #isScoped: boolean;
   #validUntil = 0;
-  #expiry: ReturnType<typeof setTimeout> | undefined;
+  #expiry: Timer | undefined;
   #release: Promise<boolean> | undefined;
 
   /** @internal `isScoped` means that the holder is certain to call `release`. */
@@ -121,13 +122,13 @@ export class Lock implements AsyncDisposable {
 
   /** Whether the lock is still held. Once false, it stays false. To protect a write, use `fence`, not this. */
   get held(): boolean {
-    if (performance.now() >= this.#validUntil) this.#end('no renewal has succeeded in time');
+    if (clock.now() >= this.#validUntil) this.#end('no renewal has succeeded in time');
     return !this.signal.aborted;
   }
 
   /** The seconds for which the lock is held without another renewal. */
   get remaining(): number {
-    return this.held ? (this.#validUntil - performance.now()) / 1000 : 0;
+    return this.held ? (this.#validUntil - clock.now()) / 1000 : 0;
   }
 
   /** @internal */
@@ -179,29 +180,29 @@ export class Lock implements AsyncDisposable {
     while (this.held) {
       const call = new Call(Infinity, [this.signal]);
       try {
-        await call.sleep(sentAt + intervalMs - performance.now());
+        await call.sleep(sentAt + intervalMs - clock.now());
         if (!this.held) return;
         sentAt = await this.#lease.renew(call, this.fencingNumber);
         if (this.held) this.#extend(sentAt);
       } catch (error) {
         if (error instanceof ConditionFailed) this.lost();
-        sentAt = performance.now();
+        sentAt = clock.now();
       }
     }
   }
 
   #extend(sentAt: number): void {
     this.#validUntil = sentAt + this.#lease.ttlMs * VALID_SHARE;
-    clearTimeout(this.#expiry);
-    this.#expiry = setTimeout(
+    clock.clearTimeout(this.#expiry);
+    this.#expiry = clock.setTimeout(
       () => this.#end('no renewal has succeeded in time'),
-      this.#validUntil - performance.now(),
+      this.#validUntil - clock.now(),
     );
   }
 
   #end(reason: string): void {
     if (this.signal.aborted) return;
-    clearTimeout(this.#expiry);
+    clock.clearTimeout(this.#expiry);
     this.#lease.cluster.resources.delete(this.#resource);
     this.#ended.abort(new LockLost(`the lock ${describe(this.key)} is not held: ${reason}`, { key: textOf(this.key) }));
   }
@@ -215,7 +216,7 @@ export async function acquire(cluster: Cluster, writer: Writer, key: Data, optio
   return cluster.runWait(options, async (call, until) => {
     let ticket: number | undefined;
     do {
-      let sentAt = performance.now();
+      let sentAt = clock.now();
       let response;
       try {
         response = await lease.acquire(call, value, ticket, until);
@@ -234,7 +235,7 @@ export async function acquire(cluster: Cluster, writer: Writer, key: Data, optio
       const { version } = response;
       try {
         // After a long wait, it is unknown how much of the TTL is left.
-        if (performance.now() - sentAt > lease.ttlMs / RENEWALS_PER_TTL) sentAt = await lease.renew(call, version);
+        if (clock.now() - sentAt > lease.ttlMs / RENEWALS_PER_TTL) sentAt = await lease.renew(call, version);
         call.throwIfCanceled();
         return new Lock(lease, version, sentAt, isScoped);
       } catch (error) {
@@ -242,7 +243,7 @@ export async function acquire(cluster: Cluster, writer: Writer, key: Data, optio
         cluster.inBackground((releasing) => lease.release(releasing, version));
         throw error;
       }
-    } while (performance.now() < until || (ticket === undefined && call.remainingMs > 0));
+    } while (clock.now() < until || (ticket === undefined && call.remainingMs > 0));
     throw new LockTimeout(`the lock ${describe(lease.key)} is held by another client`, { key: textOf(lease.key) });
   });
 }

@@ -1,6 +1,7 @@
 // The addresses of the cluster, and the choice among them. All requests go to one node until it fails, or is slow
 // and not ready. Latency alone moves nothing: only the cluster can tell an impaired node from a distant or busy one.
 
+import { clock } from './clock.js';
 import { ConfigurationError } from './errors.js';
 
 const DEFAULT_PORT = 8080;
@@ -69,7 +70,7 @@ export class Nodes {
   /** Moves on from a node that did not respond. */
   markDown(node: string): void {
     this.#avoided.add(node);
-    this.#probedAt.set(node, performance.now());
+    this.#probedAt.set(node, clock.now());
     this.leave(node);
   }
 
@@ -98,11 +99,11 @@ export class Nodes {
   }
 
   #mayProbe(node: string): boolean {
-    return this.#all.length > 1 && performance.now() - (this.#probedAt.get(node) ?? -Infinity) >= PROBE_INTERVAL_MS;
+    return this.#all.length > 1 && clock.now() - (this.#probedAt.get(node) ?? -Infinity) >= PROBE_INTERVAL_MS;
   }
 
   async #probe(node: string): Promise<boolean> {
-    this.#probedAt.set(node, performance.now());
+    this.#probedAt.set(node, clock.now());
     const isReady = await this.#isReady(node);
     if (isReady) this.#avoided.delete(node);
     else this.#avoided.add(node);

@@ -19,11 +19,11 @@ export interface Condition {
 /** The deadline that a put sets. Pass at most one; with none, the put removes the key's deadline. */
 export interface Expiry {
   /** The key expires after this many seconds. */
-  ttl?: number;
+  ttl?: number | undefined;
   /** The key keeps its deadline. */
-  keepTtl?: boolean;
+  keepTtl?: boolean | undefined;
   /** The key expires at this time. It is converted to a TTL by this machine's clock. */
-  expiresAt?: Date;
+  expiresAt?: Date | undefined;
 }
 
 export interface AddOptions {
@@ -32,7 +32,7 @@ export interface AddOptions {
   /** Fail with `OutOfBounds` if the sum is greater than this. */
   atMost?: number | bigint;
   /** The key's TTL in seconds, if this add creates it. */
-  ttl?: number;
+  ttl?: number | undefined;
 }
 
 /** One operation of a batch. Each works like the client's method of the same name. */

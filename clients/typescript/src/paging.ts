@@ -29,11 +29,11 @@ export interface Explanation {
 
 export interface PagingOptions {
   /** The most items to return. */
-  limit?: number;
+  limit?: number | undefined;
   /** The most items in one page. Default: 1,000. */
-  pageItems?: number;
+  pageItems?: number | undefined;
   /** Continue after the page that returned this cursor. */
-  cursor?: string;
+  cursor?: string | undefined;
 }
 
 /** @internal Reads the page after `cursor`. */

@@ -11,7 +11,7 @@ export interface PatchOptions {
   /** Fail with `ConditionFailed` instead of creating the key. It cannot be combined with another condition. */
   ifExists?: boolean;
   /** The key's new TTL in seconds. Default: the key keeps its deadline. */
-  ttl?: number;
+  ttl?: number | undefined;
 }
 
 /** @internal Throws if this JSON text must not be stored. It returns a promise if the check is asynchronous. */

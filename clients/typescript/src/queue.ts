@@ -99,7 +99,7 @@ export class Queue<T = unknown> {
    * Iterates over jobs as they become ready, without polling. `prefetch` claims up to that many jobs per request; their
    * visibility timeouts run while they wait for their turn.
    */
-  receive(options: ReceiveOptions & { prefetch?: number } = {}): Receiver<T> {
+  receive(options: ReceiveOptions & { prefetch?: number | undefined } = {}): Receiver<T> {
     this.#cluster.options.check('receive', options);
     return new Receiver(this.#claims(options.prefetch ?? 1, options), options.signal);
   }
@@ -131,7 +131,10 @@ export class Queue<T = unknown> {
   }
 
   /** Returns up to `limit` jobs in a state, by default 100, without claiming them. Roughly the oldest come first. */
-  async peek(state: JobState = 'ready', options: CallOptions & { limit?: number } = {}): Promise<JobInfo<T>[]> {
+  async peek(
+    state: JobState = 'ready',
+    options: CallOptions & { limit?: number | undefined } = {},
+  ): Promise<JobInfo<T>[]> {
     this.#cluster.options.check('peek', options);
     const [limit, jobs] = [natural(options.limit ?? 100, 'limit'), [] as JobInfo<T>[]];
     const name = state === 'inFlight' ? 'in_flight' : state;

@@ -14,15 +14,15 @@ import type { Wire } from './transport.js';
 
 export interface ReadOptions extends CallOptions {
   /** Default: `linearizable`. */
-  consistency?: Consistency;
+  consistency?: Consistency | undefined;
 }
 
 /** `timeout` applies to each page. */
 export interface ScanOptions extends ReadOptions, PagingOptions {
   /** Do not fetch the values. */
-  keysOnly?: boolean;
+  keysOnly?: boolean | undefined;
   /** Iterate in descending order. */
-  reverse?: boolean;
+  reverse?: boolean | undefined;
 }
 
 export type QueryOptions<T = unknown> = ReadOptions & PagingOptions & MatchOptions<T> & ItemOptions<T>;

@@ -6,6 +6,7 @@
 import './dispose.js';
 
 import { Call, type CallOptions, onAbort } from './call.js';
+import { clock } from './clock.js';
 import type { Cluster, Request, Resource } from './cluster.js';
 import { milliseconds, natural, segment } from './data.js';
 import { RequestError } from './errors.js';
@@ -14,11 +15,11 @@ import type { Wire } from './transport.js';
 
 export interface ReceiveOptions extends CallOptions {
   /** The seconds for which a job is hidden from other workers. Default: 30. */
-  visibility?: number;
+  visibility?: number | undefined;
   /** Stop if no job arrives for this many seconds. Default: no limit, even in an outage. 0 tries once. */
-  wait?: number;
+  wait?: number | undefined;
   /** The seconds after `wait` within which the cluster must respond. Default: the client's `timeout`. */
-  timeout?: number;
+  timeout?: number | undefined;
 }
 
 const VISIBILITY_DEFAULT = 30;
@@ -52,13 +53,13 @@ export class Claims<T> {
 
   /** Waits for jobs. Returns none after the wait. */
   claim(signal: AbortSignal | undefined, ...endings: AbortSignal[]): Promise<Job<T>[]> {
-    const until = performance.now() + this.#waitMs;
+    const until = clock.now() + this.#waitMs;
     const poll = async (call: Call) => {
       call.isPatient = this.#waitMs > 0;
       for (let failures = 0; ;) {
         try {
           const jobs = await this.#poll(call, until, Math.min(ATTEMPT_MS_MAX, ATTEMPT_MS_FIRST * 2 ** failures));
-          if (jobs.length > 0 || performance.now() >= until) return jobs;
+          if (jobs.length > 0 || clock.now() >= until) return jobs;
           failures = 0;
         } catch (error) {
           call.throwIfCanceled();
@@ -144,14 +145,14 @@ export class Receiver<T = unknown> implements AsyncIterable<Job<T>>, AsyncDispos
   async #next(): Promise<Job<T> | undefined> {
     if (this.#isClosed) return undefined;
     this.#signal?.throwIfAborted();
-    const now = performance.now();
+    const now = clock.now();
     this.#releaseWhere((staleAt) => staleAt <= now);
     if (this.#prefetched.length === 0) {
       try {
         // The poll must find the jobs that were just released.
         await this.#released;
         const jobs = await this.#claims.claim(this.#signal, this.#closed.signal);
-        const staleAt = performance.now() + this.#claims.visibilityMs / 2;
+        const staleAt = clock.now() + this.#claims.visibilityMs / 2;
         this.#prefetched.push(...jobs.map((job) => ({ job, staleAt })));
       } catch (error) {
         if (!this.#isClosed) throw error;

@@ -7,20 +7,20 @@ import { type FieldName, fieldOf } from './paths.js';
 export interface MatchOptions<T = unknown> {
   where?: Where<T>;
   /** Use the index with this name, instead of letting each shard choose. It never changes the results. */
-  index?: string;
+  index?: string | undefined;
   /** `false` examines every key of the range. */
-  useIndex?: boolean;
+  useIndex?: boolean | undefined;
 }
 
 export interface ItemOptions<T = unknown> {
   /** Return only these fields of each value. */
-  select?: readonly FieldName<T>[];
+  select?: readonly FieldName<T>[] | undefined;
   /** Sort by this indexed field instead of by key. */
-  orderBy?: FieldName<T>;
+  orderBy?: FieldName<T> | undefined;
   /** Return the matches in descending order. */
-  reverse?: boolean;
+  reverse?: boolean | undefined;
   /** Do not fetch the values. */
-  keysOnly?: boolean;
+  keysOnly?: boolean | undefined;
 }
 
 /** @internal */

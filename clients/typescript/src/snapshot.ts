@@ -11,7 +11,7 @@ import type { Wire } from './transport.js';
 
 export interface SnapshotOptions extends CallOptions {
   /** Wait for an unavailable shard and fail at the timeout, instead of omitting the shard. */
-  complete?: boolean;
+  complete?: boolean | undefined;
 }
 
 /** A node waits 3 s for an unavailable shard before it omits that shard. */

@@ -34,7 +34,9 @@ export class Source {
   async get(call: Call, key: Data): Promise<Read> {
     const query = { ...this.parameters, key_encoding: 'base64url' };
     const path = `/v1/kv/${inUrl(key)}`;
-    return readOf(key, await this.cluster.send(call, { method: 'GET', path, query, accept: [404] }));
+    // Other reads need no leader.
+    const routingKey = (query.consistency ?? 'linearizable') === 'linearizable' && !query.snapshot ? key : undefined;
+    return readOf(key, await this.cluster.send(call, { method: 'GET', path, query, routingKey, accept: [404] }));
   }
 
   /** Returns an entry or an error for each key. `callOf` supplies the call for each chunk of keys. */

@@ -26,11 +26,11 @@ import { RangeQuery } from './queries.js';
 import { type ItemOptions, type MatchOptions, selectionOf, shapeOf } from './selection.js';
 
 /** With a `limit`, only the first matches are protected. */
-export type TransactionQueryOptions<T = unknown> = MatchOptions<T> & ItemOptions<T> & { limit?: number };
+export type TransactionQueryOptions<T = unknown> = MatchOptions<T> & ItemOptions<T> & { limit?: number | undefined };
 
 export interface GetForUpdate {
   /** First wait for an exclusive lock, so that other writers queue behind this attempt instead of conflicting. */
-  forUpdate?: boolean;
+  forUpdate?: boolean | undefined;
 }
 
 /** A result takes up to three microtasks to pass through each async function between the client and a helper. */

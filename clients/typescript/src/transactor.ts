@@ -13,6 +13,7 @@
 import { Attempt, type Strategy } from './attempt.js';
 import { conditionFailed } from './buffer.js';
 import type { Call, CallOptions } from './call.js';
+import { clock } from './clock.js';
 import type { Cluster, Request } from './cluster.js';
 import { type Data, describe, identity, inBody, textOf } from './data.js';
 import {
@@ -162,13 +163,13 @@ export class Transactor {
   }
 
   #isHot(key: Data): boolean {
-    return (this.#hotUntil.get(identity(key)) ?? 0) > performance.now();
+    return (this.#hotUntil.get(identity(key)) ?? 0) > clock.now();
   }
 
   #markHot(key: Data): void {
     const id = identity(key);
     this.#hotUntil.delete(id);
-    this.#hotUntil.set(id, performance.now() + HOT_MS);
+    this.#hotUntil.set(id, clock.now() + HOT_MS);
     const [oldest = id] = this.#hotUntil.keys();
     if (this.#hotUntil.size > HOT_KEYS_MAX) this.#hotUntil.delete(oldest);
   }

@@ -1,5 +1,6 @@
 // The boundary between the client and HTTP, and its implementation over fetch. node/transport.ts has the other one.
 
+import { clock } from './clock.js';
 import { ConfigurationError } from './errors.js';
 import type { components } from './wire.js';
 
@@ -34,6 +35,8 @@ export interface Exchange {
 /** @internal */
 export interface Transport {
   send(url: string, request: HttpRequest): Exchange;
+  /** Closes the pooled connections to a node. Whatever has broken one, such as a load balancer, may have broken all. */
+  closeIdle?(node: string): void;
   /** Runs `task` after the code that is ready to run, so that its calls can share a request. */
   defer(task: () => void): void;
   close(): void;
@@ -69,7 +72,7 @@ export function fetchTransport(fetch: Fetch): Transport {
       return { response, mayBeSent: () => true, cancel: () => controller.abort() };
     },
     // Browsers delay timers in background tabs by a second or more.
-    defer: (task) => queueMicrotask(task),
+    defer: (task) => clock.queueMicrotask(task),
     close() {},
   };
 }

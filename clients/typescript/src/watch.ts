@@ -30,19 +30,19 @@ export interface WatchOptions<T = unknown> {
   /** Deliver a change only if the value matches before or after it. Pass the same filter when you resume. */
   where?: Where<T>;
   /** Also deliver the value before each change. */
-  previous?: boolean;
+  previous?: boolean | undefined;
   /** Start with the current state of the range. */
-  initial?: boolean;
+  initial?: boolean | undefined;
   /** Resume after this cursor, which a watch of the same range has returned. */
-  after?: string;
+  after?: string | undefined;
   /** Start with the first change whose version is greater than this. */
-  afterVersion?: number;
+  afterVersion?: number | undefined;
   /** Start with the changes of this many seconds before now. */
-  since?: number;
+  since?: number | undefined;
   /** The seconds within which the watch must be established. Default: it waits through any outage. */
-  timeout?: number;
+  timeout?: number | undefined;
   /** Ends the watch. The iteration throws the signal's reason. */
-  signal?: AbortSignal;
+  signal?: AbortSignal | undefined;
 }
 
 /** The changes that have arrived together. An idle watch has an empty page every few seconds. */
@@ -168,9 +168,10 @@ export class Watch<T = unknown> implements AsyncIterable<Change<T>>, AsyncDispos
   }
 
   /** Returns the next change, or `undefined` if the watch is closed or `timeout` has passed. Nothing is lost. */
-  async poll({ timeout = Infinity, signal }: { timeout?: number; signal?: AbortSignal } = {}): Promise<
-    Change<T> | undefined
-  > {
+  async poll({
+    timeout = Infinity,
+    signal,
+  }: { timeout?: number | undefined; signal?: AbortSignal | undefined } = {}): Promise<Change<T> | undefined> {
     const call = new Call(milliseconds(timeout, 'timeout'), signal ? [signal] : []);
     const expired = Symbol();
     for (;;) {

@@ -6,7 +6,7 @@ import { test } from 'node:test';
 
 import * as krita from 'kritaclient';
 
-import { LONG, range, rejection, startNode, until } from './support.js';
+import { LONG, intercepted, range, rejection, startNode, until } from './support.js';
 
 const cluster = await startNode({ nodes: 3 });
 const second = (await cluster.client().admin.health()).find((member) => member.node_id === 'node2');
@@ -44,6 +44,39 @@ async function survive(prefix, fault) {
   assert.equal(await lock.release(), true);
   await db.close();
 }
+
+const KEYS = [...range(20).map((index) => `routed/${index}`), 'a{tag}', '{}{a}', '}{{a}}', 'é'.repeat(300)];
+
+const SINGLE_KEY_CALLS = { get: (db, key) => db.get(key), put: (db, key) => db.put(key, '1') };
+
+for (const [name, call] of Object.entries(SINGLE_KEY_CALLS)) {
+  test(`${name} follows routing hints until no node forwards it`, async () => {
+    let [hints, hosts] = [0, new Set()];
+    const db = intercepted(cluster, async (url, init, send) => {
+      const response = await send();
+      if (init.headers['krita-routing']) hosts.add(new URL(url).port);
+      hints += Number(response.headers.has('krita-leader'));
+      return response;
+    });
+    await until(async () => {
+      [hints, hosts] = [0, new Set()];
+      for (const key of KEYS) await call(db, key);
+      return hints === 0 && hosts.size > 1;
+    });
+  });
+}
+
+test('no call goes to a hinted address of another server', async () => {
+  const paths = new Set();
+  const db = intercepted(cluster, (url, _, send) => {
+    const { port, pathname } = new URL(url);
+    if (port === cluster.environment.KRITA_PORT) return send();
+    if (pathname !== '/readyz') paths.add(pathname);
+    return Promise.resolve(new Response('welcome', { status: pathname === '/readyz' ? 503 : 200 }));
+  });
+  for (const key of [...KEYS, ...KEYS]) await db.get(key);
+  assert.deepEqual([...paths], ['/v1/cluster']);
+});
 
 test('work continues when its node hangs', LONG, async () => {
   await survive('hung/', () => signal(1, 'SIGSTOP')).finally(() => signal(1, 'SIGCONT'));

@@ -15,6 +15,7 @@ test("the guide's examples print the documented output", async () => {
   // The package's declarations are checked too, and must not need the types of Node.js.
   const compilerOptions = {
     strict: true,
+    exactOptionalPropertyTypes: true,
     target: 'es2022',
     module: 'nodenext',
     types: [],

@@ -6,15 +6,18 @@ import { setImmediate as nextTurn } from 'node:timers/promises';
 
 import { PACKAGE, range } from './support.js';
 
-const { Cluster } = await import(`${PACKAGE}/dist/cluster.js`);
+const { clock } = await import(`${PACKAGE}dist/clock.js`);
+const { Cluster } = await import(`${PACKAGE}dist/cluster.js`);
 
 const IMPAIRED = { latencyMs: 300, readyz: 503 };
 
 /** Connects to node `a`. A test may change `nodes` at any time. The path `/lost` is unavailable on all of them. */
 async function connect(t, nodes) {
   let now = 0;
-  t.mock.method(performance, 'now', () => now);
+  t.mock.method(clock, 'now', () => now);
   t.mock.timers.enable({ apis: ['setTimeout'] });
+  t.mock.method(clock, 'setTimeout', setTimeout);
+  t.mock.method(clock, 'clearTimeout', clearTimeout);
   const [probed, canceled] = [[], []];
   const members = Object.keys(nodes).map((address) => ({ address }));
   const reply = (status, body) => ({ status, header() {}, bytes: async () => Buffer.from(JSON.stringify(body)) });

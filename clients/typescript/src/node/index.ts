@@ -2,6 +2,7 @@
 
 import { Client, type ClientOptions } from '../client.js';
 import { OptionChecker } from '../options.js';
+import type { Hash } from '../routes.js';
 import { fetchTransport } from '../transport.js';
 import { findSettings } from './profile.js';
 import { nodeTransport } from './transport.js';
@@ -18,10 +19,17 @@ export class Krita extends Client {
       transport: options.fetch ? fetchTransport(options.fetch) : nodeTransport(ca),
       timeout: options.timeout,
       discover: options.discover ?? true,
+      loadHash,
       coalesce: options.coalesce,
       strict: options.strict,
       traceparent: options.traceparent,
       tracestate: options.tracestate,
     });
   }
+}
+
+/** A client of a single node gets no routing hints, and never loads the library. */
+async function loadHash(): Promise<Hash> {
+  const hasher = await (await import('hash-wasm')).createXXHash3();
+  return (bytes) => hasher.init().update(bytes).digest('hex');
 }

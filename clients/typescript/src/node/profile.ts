@@ -5,11 +5,10 @@ import { existsSync, readFileSync, statSync } from 'node:fs';
 import { homedir } from 'node:os';
 import { dirname, join, resolve } from 'node:path';
 
-import { parse } from 'yaml';
-
 import type { ClientOptions } from '../client.js';
 import { ConfigurationError } from '../errors.js';
 import { baseUrl } from '../nodes.js';
+import { parse } from './yaml.js';
 
 type Profile = Pick<ClientOptions, 'host' | 'port' | 'clusterName' | 'token' | 'ca' | 'insecure'> & {
   nodes?: string[];

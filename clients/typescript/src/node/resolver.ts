@@ -2,7 +2,8 @@
 
 import dns, { type LookupAddress, type LookupAllOptions } from 'node:dns';
 import type { LookupFunction } from 'node:net';
-import { clearTimeout, setTimeout } from 'node:timers';
+
+import { clock } from '../clock.js';
 
 /** How long a lookup may take before connections use the last answer. */
 const REFRESH_WAIT_MS = 100;
@@ -40,9 +41,9 @@ export function cachingLookup(): LookupFunction {
 function refresh(name: Name, host: string, options: LookupAllOptions): Promise<LookupAddress[]> {
   return new Promise((resolve, reject) => {
     const { known } = name;
-    const timer = known && setTimeout(() => resolve(known), REFRESH_WAIT_MS);
+    const timer = known && clock.setTimeout(() => resolve(known), REFRESH_WAIT_MS);
     dns.lookup(host, options, (error, addresses) => {
-      clearTimeout(timer);
+      clock.clearTimeout(timer);
       name.pending = undefined;
       if (!error) resolve((name.known = addresses));
       else if (known) resolve(known);

@@ -7,9 +7,9 @@ import { type ClientOptions, Krita } from './index.js';
 
 export interface TemporaryNodeOptions {
   /** The server program. Default: the `KRITAD` variable, or `kritad` on the `PATH`. */
-  kritad?: string;
+  kritad?: string | undefined;
   /** The number of nodes. Default: 1. */
-  nodes?: number;
+  nodes?: number | undefined;
 }
 
 /** An empty cluster on free ports. */

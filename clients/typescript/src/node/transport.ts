@@ -7,6 +7,7 @@ import { type PeerCertificate, checkServerIdentity, createSecureContext } from '
 
 import { ConfigurationError } from '../errors.js';
 import { type HttpResponse, type Transport, WRONG_PEER } from '../transport.js';
+import { setImmediate } from './clock.js';
 import { cachingLookup } from './resolver.js';
 
 /** A name in every node's certificate. With the cluster's own CA, it identifies a node at any address. */
@@ -39,6 +40,14 @@ export function nodeTransport(ca: string | undefined): Transport {
       });
       request.end(body);
       return { response, mayBeSent: () => isConnected, cancel: () => request.destroy() };
+    },
+    closeIdle(node) {
+      const { protocol, hostname, port } = new URL(node);
+      const [agent, defaultPort] = protocol === 'https:' ? [agents.secure, 443] : [agents.plain, 80];
+      const pool = `${hostname.replace(/[[\]]/g, '')}:${port || defaultPort}:`;
+      for (const [name, sockets = []] of Object.entries(agent.freeSockets)) {
+        if (name.startsWith(pool)) for (const socket of [...sockets]) socket.destroy();
+      }
     },
     defer: (task) => setImmediate(task),
     close() {
