@@ -25,6 +25,9 @@ pub const ACCESS_KEY_ID: &str = "krita-test";
 /// Its secret.
 pub const SECRET_ACCESS_KEY: &str = "krita-test-secret";
 
+/// The name of the server's only KMS key.
+pub const KMS_KEY_ID: &str = "test-key";
+
 const START_MAX: Duration = Duration::from_secs(60);
 
 /// A running server. Dropping it kills it.
@@ -84,6 +87,7 @@ impl S3Server {
             .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
             .env("HOME", directory.path());
         command.envs([("MINIO_ROOT_USER", ACCESS_KEY_ID), ("MINIO_ROOT_PASSWORD", SECRET_ACCESS_KEY)]);
+        command.env("MINIO_KMS_SECRET_KEY", format!("{KMS_KEY_ID}:{}=", "A".repeat(43)));
         // No update check, no telemetry, no web console, and small buffers.
         command.envs(["MINIO_UPDATE", "MINIO_CALLHOME_ENABLE", "MINIO_BROWSER"].map(|name| (name, "off")));
         command.env("MINIO_CI_CD", "1").current_dir(directory.path()).stdin(Stdio::null());

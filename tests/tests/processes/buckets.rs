@@ -4,6 +4,7 @@
 
 mod credentials;
 mod encryption;
+mod policies;
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
@@ -116,6 +117,9 @@ fn backups_work_in_a_bucket_and_with_encryption() {
         running_backup_excludes_another_and_is_resumed_after_a_kill(&world);
         server_without_conditional_writes_is_usable(&world);
         full_disk_leaves_earlier_backups_intact(&world);
+        policies::checksums_are_sent_only_if_the_server_needs_them(&world);
+        policies::etags_lose_their_quotes_if_the_server_needs_that(&world);
+        policies::uploads_request_server_side_encryption(&world);
         credentials::come_from_profiles_and_roles(&world);
         credentials::are_fetched_again_when_they_expire(&world);
         credentials::missing_ones_are_reported_at_once(&world);

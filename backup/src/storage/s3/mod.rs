@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
+use object_store::aws::{AmazonS3Builder, Checksum};
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 use object_store::{GetOptions, ObjectStore, ObjectStoreExt, PutMode, PutPayload, UpdateVersion};
@@ -36,6 +36,12 @@ pub(super) enum Precondition {
 /// A connection to a bucket. Keys are complete object names.
 pub(super) struct Bucket {
     store: Arc<dyn ObjectStore>,
+    /// The same store, with a checksum header on each upload. Object Lock requires it, but some servers reject it.
+    checksummed: Arc<dyn ObjectStore>,
+    /// True once an upload has succeeded only with that header.
+    needs_checksums: AtomicBool,
+    /// True once a conditional write has succeeded only without the quotes of its ETag (Ceph tracker 64439).
+    needs_bare_etags: AtomicBool,
     session: Session,
     /// True once the server has rejected a conditional write as not implemented.
     lacks_conditions: AtomicBool,
@@ -64,17 +70,17 @@ impl Bucket {
         let listed = if prefix.is_empty() { None } else { Some(format!("{prefix}/")) };
         let mut may_move = true;
         loop {
-            let store;
-            (store, session.server) =
-                client(name, &region, &settings, credentials.clone()).map_err(invalid)?;
+            let builder;
+            (builder, session.server) =
+                builder_of(name, &region, &settings, credentials.clone()).map_err(invalid)?;
+            let build =
+                |builder: AmazonS3Builder| builder.build().map_err(|error| invalid(error.to_string()));
+            let store = build(builder.clone())?;
             let first_page = PaginatedListOptions { max_keys: Some(1), ..Default::default() };
             let probe = || store.list_paginated(listed.as_deref(), first_page.clone());
             let Err(error) = session.send("open", prefix, probe)? else {
-                return Ok(Self {
-                    store: Arc::new(store),
-                    session,
-                    lacks_conditions: AtomicBool::new(false),
-                });
+                let checksummed = build(builder.with_checksum_algorithm(Checksum::SHA256))?;
+                return Ok(Self::new(Arc::new(store), Arc::new(checksummed), session));
             };
             // Like the AWS tools, follow the server to the bucket's region.
             match Rejection::in_error(&error).and_then(|rejection| rejection.region.clone()) {
@@ -86,9 +92,13 @@ impl Bucket {
 
     #[cfg(test)]
     pub(super) fn in_memory() -> Self {
-        let (store, session) =
-            (Arc::new(object_store::memory::InMemory::new()), Session::new("test").unwrap());
-        Self { store, session, lacks_conditions: AtomicBool::new(false) }
+        let store = Arc::new(object_store::memory::InMemory::new());
+        Self::new(store.clone(), store, Session::new("test").unwrap())
+    }
+
+    fn new(store: Arc<dyn ObjectStore>, checksummed: Arc<dyn ObjectStore>, session: Session) -> Self {
+        let (needs_checksums, needs_bare_etags, lacks_conditions) = Default::default();
+        Self { store, checksummed, needs_checksums, needs_bare_etags, session, lacks_conditions }
     }
 
     pub(super) fn url_of(&self, key: &str) -> String {
@@ -127,20 +137,26 @@ impl Bucket {
     }
 
     pub(super) fn put(&self, key: &str, payload: PutPayload) -> Result<(), Error> {
-        let path = self.path_of(key)?;
-        self.session.run("write", key, || self.store.put(&path, payload.clone())).map(drop)
+        self.upload(key, &payload, &PutMode::Overwrite)?
+            .map_err(|error| self.session.explain("write", key, &error))
     }
 
     /// Writes the object if the precondition holds. Returns whether the object has these contents afterwards.
     pub(super) fn put_if(&self, key: &str, bytes: Bytes, precondition: Precondition) -> Result<bool, Error> {
-        let path = self.path_of(key)?;
-        let mode = match &precondition {
-            Precondition::Absent => PutMode::Create,
-            Precondition::Unchanged(revision) => PutMode::Update(revision.clone()),
-        };
-        if !self.lacks_conditions.load(Ordering::Relaxed) {
-            let put = || self.store.put_opts(&path, bytes.clone().into(), mode.clone().into());
-            let Err(error) = self.session.send("write", key, put)? else { return Ok(true) };
+        let mut is_bare = self.needs_bare_etags.load(Ordering::Relaxed);
+        while !self.lacks_conditions.load(Ordering::Relaxed) {
+            let mode = match &precondition {
+                Precondition::Absent => PutMode::Create,
+                Precondition::Unchanged(revision) if is_bare => {
+                    let e_tag = revision.e_tag.as_ref().map(|tag| tag.trim_matches('"').to_owned());
+                    PutMode::Update(UpdateVersion { e_tag, version: None })
+                }
+                Precondition::Unchanged(revision) => PutMode::Update(revision.clone()),
+            };
+            let Err(error) = self.upload(key, &bytes.clone().into(), &mode)? else {
+                self.needs_bare_etags.fetch_or(is_bare, Ordering::Relaxed);
+                return Ok(true);
+            };
             match (Rejection::in_error(&error), &error) {
                 (Some(Rejection { status: 501, .. }), _) => {
                     self.lacks_conditions.store(true, Ordering::Relaxed)
@@ -149,9 +165,19 @@ impl Bucket {
                 (Some(Rejection { status: 304 | 404 | 412, .. }), _)
                 | (_, object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) =>
                 {
-                    return Ok(
-                        Error::unless_missing(self.read(key))?.is_some_and(|(found, _)| found == bytes)
-                    );
+                    let Some((found, revision)) = Error::unless_missing(self.read(key))? else {
+                        return Ok(false);
+                    };
+                    let holds =
+                        matches!(&precondition, Precondition::Unchanged(expected) if *expected == revision);
+                    if found == bytes || !holds {
+                        return Ok(found == bytes);
+                    }
+                    // No other writer has interfered, so the server has misread the ETag. The one retry is still
+                    // conditional.
+                    if std::mem::replace(&mut is_bare, true) {
+                        return Err(self.session.explain("write", key, &error));
+                    }
                 }
                 _ => return Err(self.session.explain("write", key, &error)),
             }
@@ -170,19 +196,46 @@ impl Bucket {
         self.session.run("remove", key, || self.store.delete(&path))
     }
 
+    /// Uploads an object, with a checksum if the server needs one. Leaves the request's own error to the caller.
+    fn upload(
+        &self,
+        key: &str,
+        payload: &PutPayload,
+        mode: &PutMode,
+    ) -> Result<object_store::Result<()>, Error> {
+        let path = self.path_of(key)?;
+        let send = |store: &Arc<dyn ObjectStore>| {
+            let put = || store.put_opts(&path, payload.clone(), mode.clone().into());
+            self.session.send("write", key, put).map(|result| result.map(drop))
+        };
+        if self.needs_checksums.load(Ordering::Relaxed) {
+            return send(&self.checksummed);
+        }
+        let status =
+            |result: &object_store::Result<()>| Some(Rejection::in_error(result.as_ref().err()?)?.status);
+        let plain = send(&self.store)?;
+        // Servers have no common error code for a missing checksum.
+        if status(&plain) != Some(400) {
+            return Ok(plain);
+        }
+        let checksummed = send(&self.checksummed)?;
+        self.needs_checksums.fetch_or(checksummed.is_ok(), Ordering::Relaxed);
+        Ok(if status(&checksummed) == Some(400) { plain } else { checksummed })
+    }
+
     fn path_of(&self, key: &str) -> Result<Path, Error> {
         let invalid = |_| Error::new(ErrorKind::NotFound, format!("{:?} is no valid name", self.url_of(key)));
         Path::parse(key).map_err(invalid)
     }
 }
 
-/// Builds the client of a bucket. Also returns the server's host.
-fn client(
+/// Configures the client of a bucket. Also returns the server's host.
+fn builder_of(
     bucket: &str,
     region: &str,
     settings: &Settings,
     credentials: Arc<Credentials>,
-) -> Result<(AmazonS3, String), String> {
+) -> Result<(AmazonS3Builder, String), String> {
     let (mut endpoint, is_amazon) = settings.endpoint("s3", region)?;
     let server = endpoint.authority().to_owned();
     let is_virtual_hosted = match settings.of_profile("s3.addressing_style") {
@@ -210,7 +263,10 @@ fn client(
         // A bucket with Object Lock rejects an upload without a checksum header.
         builder = builder.with_checksum_algorithm(Checksum::SHA256);
     }
-    Ok((builder.build().map_err(|error| error.to_string())?, server))
+    for (name, value) in settings.server_side_encryption()? {
+        builder = builder.with_config(name.parse().expect("object_store has this setting"), value);
+    }
+    Ok((builder, server))
 }
 
 impl Session {
@@ -304,12 +360,16 @@ impl Session {
             (_, "InvalidObjectState") => {
                 (ErrorKind::Invalid, "it is in an archival storage class".to_owned(), "retrieve it first")
             }
+            (400, code) if code.to_ascii_uppercase().starts_with("KMS") => {
+                (ErrorKind::Invalid, format!("{server} cannot use the KMS key"), "check AWS_SSE_KMS_KEY_ID")
+            }
             _ if rejection.is_full() => {
                 (ErrorKind::Unavailable, "the storage is full".to_owned(), "free space, or raise the quota")
             }
             (401 | 403, _) => {
                 let advice = "they need s3:ListBucket and s3:GetObject, and to write also s3:PutObject and \
-                              s3:DeleteObject";
+                              s3:DeleteObject; if the bucket requires server-side encryption, set \
+                              AWS_SERVER_SIDE_ENCRYPTION or AWS_SSE_KMS_KEY_ID";
                 (ErrorKind::Denied, format!("access is denied to the credentials from {origin}"), advice)
             }
             (429, _) | (_, "SlowDown" | "SlowDownRead" | "SlowDownWrite") => {

@@ -138,6 +138,28 @@ impl Settings {
         self.get("AWS_MAX_ATTEMPTS", "max_attempts").map(|text| parse(text).ok_or_else(invalid)).transpose()
     }
 
+    /// Returns the settings of `object_store` that make the server encrypt each upload. A KMS key implies `aws:kms`.
+    pub(super) fn server_side_encryption(&self) -> Result<Vec<(&'static str, &str)>, String> {
+        let key = self.variable("AWS_SSE_KMS_KEY_ID");
+        let method = match (self.variable("AWS_SERVER_SIDE_ENCRYPTION"), key) {
+            (None, None) => return Ok(Vec::new()),
+            (None, Some(_)) => "aws:kms",
+            (Some(method @ ("aws:kms" | "aws:kms:dsse")), _) | (Some(method @ "AES256"), None) => method,
+            (Some("AES256"), Some(_)) => {
+                return Err("with AWS_SSE_KMS_KEY_ID, AWS_SERVER_SIDE_ENCRYPTION must be aws:kms".to_owned());
+            }
+            (Some(other), _) => {
+                return Err(format!(
+                    "AWS_SERVER_SIDE_ENCRYPTION must be AES256, aws:kms or aws:kms:dsse, not {other:?}"
+                ));
+            }
+        };
+        Ok([("server_side_encryption", method)]
+            .into_iter()
+            .chain(key.map(|key| ("sse_kms_key_id", key)))
+            .collect())
+    }
+
     /// Returns the URL of a service, `s3` or `sts`, and whether that is Amazon's own.
     pub(super) fn endpoint(&self, service: &str, region: &str) -> Result<(Url, bool), String> {
         let nested = format!("{service}.endpoint_url");
