@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import copy
+import dataclasses
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 from unittest import mock
@@ -168,3 +170,10 @@ def test_mock_of_an_async_transaction_can_be_awaited() -> None:
 def test_condition_that_is_none_warns_once(client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture) -> None:
     assert [client.add(prefix, at_most=None) for _ in range(2)] == [1, 2]
     assert caplog.text.count("at_most of add() is None") == 1
+
+
+def test_copies_of_an_operation_pass_in_strict_mode(prefix: str) -> None:
+    unset = Put(prefix, "v", if_version=None)
+    assert copy.deepcopy(unset) == Put(**vars(unset)) == unset
+    with KritaClient(strict=True) as strict:
+        assert strict.batch([dataclasses.replace(Put("other", "v", if_version=0), key=prefix)])[0].ok

@@ -26,7 +26,7 @@ class Increment(Restricted):
     :class:`kritaclient.OutOfBounds`. If the field is not a number, it raises :class:`kritaclient.NotANumber`.
     """
 
-    __slots__ = ("_unset", "at_least", "at_most", "delta")
+    __slots__ = ("at_least", "at_most", "delta")
 
     def __init__(self, delta: Number = 1, *, at_least: Number | None = None, at_most: Number | None = None) -> None:
         for number in (delta, *(bound for bound in (at_least, at_most) if bound is not None)):

@@ -27,10 +27,13 @@ _CONDITIONS = frozenset({"if_version", "if_value", "at_least", "at_most", "where
 class Restricted:
     """An argument that has conditions of its own. It records a ``None``, because only its client knows the mode."""
 
-    __slots__ = ()
+    __slots__ = ("_unset",)
 
     def __new__(cls: type[RestrictedT], *args: object, **options: object) -> RestrictedT:
         self = super().__new__(cls)
+        if not args and options.keys() == getattr(cls, "__dataclass_fields__", {}).keys():
+            # dataclasses.replace passes every field, including the defaults.
+            return self
         if args and args[-1] is None:
             # An earlier positional None is only a placeholder.
             options.update(dict.fromkeys(getattr(cls, "__match_args__", ())[len(args) - 1 : len(args)]))

@@ -141,8 +141,14 @@ class Item(NamedTuple):
         return self.value.json()
 
 
+class _Write(Restricted):
+    def __getstate__(self) -> dict[str, object]:
+        # A frozen dataclass cannot restore a slot.
+        return vars(self)
+
+
 @dataclass(frozen=True)
-class Put(Restricted):
+class Put(_Write):
     """A batch operation that sets a key's value."""
 
     key: Bytes
@@ -164,7 +170,7 @@ class Put(Restricted):
 
 
 @dataclass(frozen=True)
-class Delete(Restricted):
+class Delete(_Write):
     """A batch operation that deletes a key."""
 
     key: Bytes
@@ -188,7 +194,7 @@ class Get:
 
 
 @dataclass(frozen=True)
-class Add(Restricted):
+class Add(_Write):
     """A batch operation that adds to a key's integer value; see :meth:`kritaclient.KritaClient.add`."""
 
     key: Bytes
@@ -207,7 +213,7 @@ class Add(Restricted):
 
 
 @dataclass(frozen=True)
-class Touch(Restricted):
+class Touch(_Write):
     """A batch operation that sets a key's TTL; see :meth:`kritaclient.KritaClient.touch`."""
 
     key: Bytes
@@ -222,7 +228,7 @@ class Touch(Restricted):
 
 
 @dataclass(frozen=True)
-class Persist(Restricted):
+class Persist(_Write):
     """A batch operation that removes a key's deadline; see :meth:`kritaclient.KritaClient.persist`."""
 
     key: Bytes
@@ -236,7 +242,7 @@ class Persist(Restricted):
 
 
 @dataclass(frozen=True)
-class Patch(Restricted):
+class Patch(_Write):
     """A batch operation that changes fields of a JSON value; see :meth:`kritaclient.KritaClient.patch`."""
 
     key: Bytes
