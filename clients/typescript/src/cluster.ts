@@ -378,7 +378,9 @@ export class Cluster {
     let node = this.#nodes.current;
     if (this.#routes && request.routingKey) {
       headers['krita-routing'] = 'node';
-      if (call.failures === 0) node = this.#routes.leaderOf(request.routingKey) ?? node;
+      // The route may be outdated, so the call must have time for another attempt.
+      if (call.failures === 0 && call.remainingMs >= 2 * attemptMs)
+        node = this.#routes.leaderOf(request.routingKey) ?? node;
     }
     const url = node + request.path + (query.length > 0 ? `?${query.join('&')}` : '');
     const exchange = this.transport.send(url, { method: request.method, headers, body });
@@ -392,9 +394,10 @@ export class Cluster {
     } catch (cause) {
       const mayBeSent = exchange.mayBeSent();
       exchange.cancel();
+      // A caller's signal may be a shorter time limit, and a hung leader sends no hint that would replace its route.
+      this.#routes?.drop(node);
       call.throwIfCanceled();
       this.transport.closeIdle?.(node);
-      this.#routes?.drop(node);
       this.#nodes.markDown(node);
       if (cause instanceof ConfigurationError && this.#greetedAt === undefined) throw cause;
       const reason = cause instanceof Error ? cause.message || (cause as { code?: string }).code : cause;
@@ -412,8 +415,9 @@ export class Cluster {
       // The response is not from a node.
     }
     let error: Error;
+    const isRouted = this.#routes?.isHinted(node) && node !== this.#nodes.current;
     if (typeof detail?.name === 'string') error = errorOf(detail);
-    else if (head.status >= 500 || head.status === 408 || head.status === 429) {
+    else if (isRouted || head.status >= 500 || head.status === 408 || head.status === 429) {
       error = new Inconclusive(`a proxy at ${node} responded with status ${head.status}`);
     } else error = new ConfigurationError(`${node} responded with status ${head.status}, and is not a Krita node`);
     // Once the cluster has been found, a foreign server at one address is only an outage of that node.

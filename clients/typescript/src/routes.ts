@@ -60,6 +60,10 @@ export class Routes {
     if (isDue && !this.#reachable.has(node)) this.#check(node).catch(() => undefined);
   }
 
+  isHinted(node: string): boolean {
+    return this.#checkedAt.has(node);
+  }
+
   /** Stops routing to a node until a later hint names it and it has passed a check. */
   drop(node: string): void {
     if (this.#reachable.delete(node)) this.#checkedAt.set(node, clock.now());

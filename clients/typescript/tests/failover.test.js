@@ -66,6 +66,36 @@ for (const [name, call] of Object.entries(SINGLE_KEY_CALLS)) {
   });
 }
 
+const BROKEN_LEADERS = {
+  'is replaced by another server': () => Promise.resolve(new Response('not found', { status: 404 })),
+  'hangs until the caller aborts': (caller) => (queueMicrotask(() => caller.abort()), new Promise(() => {})),
+};
+
+for (const [name, respond] of Object.entries(BROKEN_LEADERS)) {
+  test(`a route is dropped if its leader ${name}`, async () => {
+    const failed = [];
+    let caller;
+    const db = intercepted(cluster, (url, init, send) => {
+      const { port } = new URL(url);
+      if (port === cluster.environment.KRITA_PORT) return send();
+      // A failed check keeps the client from routing to this node again.
+      if (!init.headers['krita-routing']) return failed.includes(port) ? Promise.reject(new Error('down')) : send();
+      failed.push(port);
+      return respond(caller);
+    });
+    const readAll = async () => {
+      for (const key of KEYS) {
+        const { signal } = (caller = new AbortController());
+        await db.get(key, { signal }).catch((error) => assert.equal(error, signal.reason));
+      }
+      return failed.length > 0;
+    };
+    await until(readAll);
+    await readAll();
+    assert.deepEqual(failed, [...new Set(failed)]);
+  });
+}
+
 test('no call goes to a hinted address of another server', async () => {
   const paths = new Set();
   const db = intercepted(cluster, (url, _, send) => {
