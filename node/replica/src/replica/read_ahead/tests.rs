@@ -2,6 +2,7 @@
 
 use krita_engine::{CheckpointMeta, EntryRecord, Index, LogId, Options, ReplicaId, Term};
 use krita_node_machine::command::history::HistoryStep;
+use krita_node_machine::command::receipt::{ReceiptId, ReceiptStep};
 use krita_node_machine::command::step::{KeyRange, Step};
 use krita_node_machine::command::{Condition, Operation, RequestId};
 use krita_node_machine::history::COPIED_VALUE_BYTES_MAX;
@@ -226,6 +227,24 @@ fn previous_values_follow_the_writes_of_a_window_after_one_read() {
         let expected = [value("40"), value("7"), Previous::Unknown, Previous::Absent];
         assert_eq!(shard.apply_with_previous(KeyRange::default()).await, expected);
         assert_eq!(shard.reads, 1);
+    });
+}
+
+#[test]
+fn record_is_read_again_after_a_command_that_names_it() {
+    testing::run(async |context| {
+        let Shard { store, mut read_ahead, .. } = Shard::open(&context).await;
+        let [first, other] = [1, 2].map(|id| {
+            let step = Step::Receipt(ReceiptStep::Sweep(vec![RecordKey::new(0, ReceiptId([id; 16]))]));
+            let sweep = WriteCommand::of_step(0, RequestId::default(), Vec::new(), step).unwrap();
+            sweep.at_feature(Feature::WatchFilters.version())
+        });
+        let wanted = read_ahead.plan(&store, SHARD, [first.encode(), other.encode()].iter());
+        read_ahead.set_fetched(wanted.read(&store, SHARD).await.unwrap());
+        assert!(read_ahead.state_for(&store, SHARD, &first).is_some());
+        read_ahead.command_applied(&first);
+        assert!(read_ahead.state_for(&store, SHARD, &first).is_none(), "the record may have changed");
+        assert!(read_ahead.state_for(&store, SHARD, &other).is_some());
     });
 }
 
