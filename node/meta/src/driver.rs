@@ -103,13 +103,14 @@ pub fn follow(state: &MetaState, shard: ShardNumber, view: &ShardView) -> Option
     })
 }
 
-/// Returns the next step of `job`. `view` is the latest report from the shard's leader, and `is_live` returns whether a
-/// node is currently reachable.
+/// Returns the next step of `job`. `view` is the latest report from the shard's leader. `is_live` returns whether a
+/// node is currently reachable, and `is_impaired` whether it gives up the leaderships that it receives.
 pub fn next(
     state: &MetaState,
     job: &Job,
     view: Option<&ShardView>,
     is_live: impl Fn(NodeNumber) -> bool,
+    is_impaired: impl Fn(NodeNumber) -> bool,
 ) -> Next {
     if job.state.has_ended() {
         return Next::Wait(Waiting::HasEnded);
@@ -125,7 +126,7 @@ pub fn next(
                 // The report is stale.
                 return Next::Wait(Waiting::ForLeader);
             }
-            ChangeDriver { state, job, change, view, is_live }.next()
+            ChangeDriver { state, job, change, view, is_live, is_impaired: &is_impaired }.next()
         }
         JobKind::Drain(node) => {
             let (held, of_meta) = state.map().held_by(node);
@@ -163,6 +164,7 @@ struct ChangeDriver<'a, IsLive> {
     change: Change,
     view: &'a ShardView,
     is_live: IsLive,
+    is_impaired: &'a dyn Fn(NodeNumber) -> bool,
 }
 
 impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
@@ -214,9 +216,9 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
         if self.view.leader != leaves {
             return self.swap(Some(enters), Some(leaves));
         }
-        match self.successor(leaves) {
+        match self.successor(leaves).filter(|id| !(self.is_impaired)(node_of(*id))) {
             Some(successor) => self.order(ShardAction::TransferLeader(successor)),
-            // The leaving replica is the only live voter, so promote the new one first.
+            // No other voter would keep the leadership, so promote the new one first.
             None => self.swap(Some(enters), None),
         }
     }
@@ -299,15 +301,17 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
         shard.is_some_and(|shard| self.state.will_never_enter(&self.change, shard))
     }
 
-    /// A live voter other than `leaves` to take over leadership. Caught-up voters rank first, then the preferred
-    /// leader.
+    /// A live voter other than `leaves` to take over leadership. An impaired one ranks last, because it would hand the
+    /// leadership back. Otherwise caught-up voters rank first, then the preferred leader.
     fn successor(&self, leaves: ReplicaId) -> Option<ReplicaId> {
         let preferred = self.state.map().shard(self.change.shard).map(|shard| shard.preferred_leader);
         let can = |replica: &&Replica| {
             replica.role == Role::Voter && replica.id != leaves && (self.is_live)(replica.node())
         };
         let candidates = self.view.replicas.iter().filter(can).map(|replica| replica.id);
-        candidates.min_by_key(|id| (!self.view.caught_up.contains(id), Some(*id) != preferred))
+        candidates.min_by_key(|id| {
+            ((self.is_impaired)(node_of(*id)), !self.view.caught_up.contains(id), Some(*id) != preferred)
+        })
     }
 
     fn role(&self, id: ReplicaId) -> Option<Role> {

@@ -16,6 +16,7 @@ const SHARD: ShardNumber = ShardNumber(1);
 struct Scenario {
     state: MetaState,
     view: ShardView,
+    impaired: Vec<u32>,
 }
 
 impl Scenario {
@@ -44,6 +45,7 @@ impl Scenario {
         Self {
             state,
             view: ShardView { configuration_index: 0, replicas, leader: id(1), caught_up, suspect },
+            impaired: Vec::new(),
         }
     }
 
@@ -51,8 +53,9 @@ impl Scenario {
         let job = self.state.job(JobNumber(1)).expect("the job");
         // A new meta leader that decodes the state must decide the same step.
         let successor = MetaState::decode(&self.state.encode()).expect("a state");
-        let found = next(&self.state, job, Some(&self.view), |_| true);
-        assert_eq!(found, next(&successor, job, Some(&self.view), |_| true));
+        let is_impaired = |node: NodeNumber| self.impaired.contains(&node.0);
+        let found = next(&self.state, job, Some(&self.view), |_| true, is_impaired);
+        assert_eq!(found, next(&successor, job, Some(&self.view), |_| true, is_impaired));
         found
     }
 
@@ -134,6 +137,22 @@ fn replica_moves_through_joint_consensus() {
 }
 
 #[test]
+fn leaving_leader_avoids_an_impaired_successor() {
+    let mut scenario = Scenario::begin(3);
+    let id = |node, generation| replica_id(SHARD, NodeNumber(node), generation);
+    scenario.reconfigure(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Learner)]);
+    scenario.view.caught_up = vec![id(2, 0), id(4, 1)];
+    scenario.impaired = vec![2];
+    scenario.expect_action(ShardAction::TransferLeader(id(3, 0)));
+    scenario.impaired = vec![2, 3];
+    scenario.expect_action(ShardAction::Swap { promote: Some(id(4, 1)), demote: None });
+    scenario.reconfigure(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Voter)]);
+    scenario.expect_action(ShardAction::TransferLeader(id(4, 1)));
+    scenario.impaired = vec![2, 3, 4];
+    assert!(matches!(scenario.next(), Next::Order(_)), "the move does not wait for a recovery");
+}
+
+#[test]
 fn move_is_cancelled_if_the_new_replica_cannot_be_repaired() {
     let mut scenario = Scenario::begin(3);
     scenario.reconfigure(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Learner)]);
@@ -144,7 +163,7 @@ fn move_is_cancelled_if_the_new_replica_cannot_be_repaired() {
         "it is repaired once all voters have responded"
     );
     let job = scenario.state.job(JobNumber(1)).expect("the job");
-    let found = next(&scenario.state, job, Some(&scenario.view), |node| node != NodeNumber(2));
+    let found = next(&scenario.state, job, Some(&scenario.view), |node| node != NodeNumber(2), |_| false);
     assert!(matches!(found, Next::Propose(Command::CancelJob { .. })), "{found:?}");
 }
 

@@ -322,7 +322,7 @@ impl World {
                 JobKind::Change(change) => self.view(change.shard),
                 JobKind::Drain(_) | JobKind::Decommission(_) | JobKind::Transfer(_) => None,
             };
-            match next(&self.state, &job, view.as_ref(), |node| self.live(node)) {
+            match next(&self.state, &job, view.as_ref(), |node| self.live(node), |_| false) {
                 Next::Wait(_) => {}
                 Next::Propose(command) => {
                     assert!(self.apply(&command), "seed {}: {command:?} of {job:?}", self.seed);

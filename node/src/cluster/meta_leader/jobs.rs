@@ -16,6 +16,7 @@ use krita_node_meta::{
     Command, Job, JobKind, JobNumber, META_SHARD, MetaState, NodeNumber, ShardNumber, driver, node_of,
 };
 use krita_node_replica::context::Handles;
+use krita_node_replica::peers::Peers;
 use krita_proto::v1::OrderOutcome;
 use krita_runtime::Runtime;
 
@@ -32,7 +33,8 @@ const RECONCILED_MAX: usize = 16;
 const JOBS_MAX: usize = 64;
 const STEPS_MAX: usize = 8;
 
-pub(super) struct JobDriver {
+pub(super) struct JobDriver<R: Runtime> {
+    peers: Rc<Peers<R>>,
     meta: Rc<MetaView>,
 }
 
@@ -53,9 +55,9 @@ pub(super) struct Progress {
     pub(super) waiting: Option<(JobNumber, Waiting)>,
 }
 
-impl JobDriver {
-    pub(super) fn new<R: Runtime>(handles: &Handles<'_, R>) -> Self {
-        Self { meta: handles.meta.clone() }
+impl<R: Runtime> JobDriver<R> {
+    pub(super) fn new(handles: &Handles<'_, R>) -> Self {
+        Self { peers: handles.peers.clone(), meta: handles.meta.clone() }
     }
 
     /// Copies the Raft configurations of a few shards that have no job into the map. This picks up changes that this
@@ -99,6 +101,7 @@ impl JobDriver {
         let is_live = |node: NodeNumber| {
             health.get(&node).is_some_and(|known| known.alive && (known.full || !gossip.is_failing(node.0)))
         };
+        let is_impaired = |node: NodeNumber| self.peers.is_best_avoided(node.0);
         let mut progress = Progress::default();
         for _ in 0..STEPS_MAX {
             let shard = host.leader_state().and_then(|(_, state)| match state.job(number)?.kind {
@@ -111,7 +114,7 @@ impl JobDriver {
             };
             let Some((_, state)) = host.leader_state() else { break };
             let Some(job) = state.job(number) else { break };
-            let mut next = driver::next(&state, job, view.as_ref(), is_live);
+            let mut next = driver::next(&state, job, view.as_ref(), is_live, is_impaired);
             if let Some(node) = full_destination(&next, job, health) {
                 progress.full_node = Some(node);
                 next = Next::Propose(Command::CancelJob { job: job.number, expected: job.version });

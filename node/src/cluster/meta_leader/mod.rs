@@ -46,7 +46,7 @@ pub(crate) struct MetaLeader<R: Runtime, H> {
     clock: Rc<LogClock<R>>,
     meta: Rc<MetaView>,
     monitor: HealthMonitor<R>,
-    jobs: JobDriver,
+    jobs: JobDriver<R>,
     observer: Observer<R>,
     rebalancer: Rebalancer<R>,
     host: H,
