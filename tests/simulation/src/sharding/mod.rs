@@ -37,6 +37,11 @@ pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
     Ok([counts, resharder.counts()].into_iter().sum())
 }
 
+/// Whether the workload that [`run`] selects for this seed includes batches.
+pub fn sends_batches(seed: u64) -> bool {
+    matches!(seed % 7, 0 | 1 | 6)
+}
+
 /// Runs one seed of [`expiry_watch::filtered`] while shards split and merge.
 ///
 /// # Errors

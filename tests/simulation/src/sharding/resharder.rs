@@ -98,6 +98,10 @@ impl Resharder {
         }
         self.activity.set(Activity::Finished);
         set(&mut lane, Setting::AutoShard, 0).await;
+        if self.is_automatic {
+            // A plan that preceded the change still starts its transfers, which must not be mistaken for ours.
+            lane.runtime.sleep(Duration::from_secs(1)).await;
+        }
         let mut state = await_transfers(&mut lane).await;
         self.count(&state);
         let shards = owners(&state);

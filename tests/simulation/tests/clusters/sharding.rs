@@ -6,15 +6,28 @@ use krita_tests::seeds;
 /// Seeds that found a bug: a late report of lost writes made the first replica of a new shard suspect.
 const REGRESSIONS: [u64; 1] = [57087];
 
+/// A batch spans slices only after a merge has finished despite the faults, which about every third run achieves. Any
+/// change of timing changes those runs, so the test tries these seeds until it has seen such a batch.
+fn spare_seeds() -> impl Iterator<Item = u64> {
+    (21..91).filter(|seed| sharding::sends_batches(*seed))
+}
+
 #[test]
 fn every_workload_stays_correct_while_shards_split_and_merge() {
     let seeds = seeds::chosen((14..21).chain(REGRESSIONS));
-    let runs = seeds::all(&seeds, ("sharding::every", "KRITA_SEED"), |seed| {
-        sharding::run(*seed, seeds::one().is_some())
-    });
-    let total: Counts = runs.into_iter().sum();
+    let run = |seeds: &[u64]| {
+        seeds::all(seeds, ("sharding::every", "KRITA_SEED"), |seed| {
+            sharding::run(*seed, seeds::one().is_some())
+        })
+    };
+    let mut total: Counts = run(&seeds).into_iter().sum();
     println!("{} seeds: {total}", seeds.len());
     if seeds.len() >= 7 {
+        for seed in spare_seeds() {
+            if total.get("batches that span slices") == 0 {
+                total = run(&[seed]).into_iter().chain([total]).sum();
+            }
+        }
         let of_workloads =
             ["bank transfers", "batches that span slices", "changes", "keys that a query had to return"];
         for event in ["splits", "merges"].into_iter().chain(of_workloads) {
