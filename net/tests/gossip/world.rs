@@ -70,7 +70,7 @@ pub(crate) struct Node {
 }
 
 enum Action {
-    Tick { node: usize, boot_count: u64 },
+    Tick { node: usize, boot_count: u64, due: Instant },
     Deliver { address: String, from: NodeUuid, message: Box<Message> },
 }
 
@@ -277,12 +277,16 @@ impl World {
 
     fn execute(&mut self, action: Action) {
         match action {
-            Action::Tick { node, boot_count } => {
+            Action::Tick { node, boot_count, due } => {
+                // An earlier tick has replaced this one. If both scheduled a successor, ticks would multiply.
+                if self.nodes[node].tick_at != Some(due) {
+                    return;
+                }
                 if self.nodes[node].boot_count != boot_count || self.nodes[node].gossip.is_none() {
                     return;
                 }
                 if let Some(at) = self.paused_until(node) {
-                    self.push(at, Action::Tick { node, boot_count });
+                    self.push(at, Action::Tick { node, boot_count, due });
                     return;
                 }
                 self.nodes[node].tick_at = None;
@@ -340,7 +344,7 @@ impl World {
         if self.nodes[node].tick_at.is_none_or(|at| next < at) {
             self.nodes[node].tick_at = Some(next);
             let boot_count = self.nodes[node].boot_count;
-            self.push(next, Action::Tick { node, boot_count });
+            self.push(next, Action::Tick { node, boot_count, due: next });
         }
     }
 
