@@ -75,6 +75,7 @@ pub(super) async fn start<R: Runtime>(
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let shard = call.query.number("shard", 0, SHARD_MAX)?;
+    shard_numbers::client_level(call)?;
     serve(gateway, call, v1::NodeCompact { start: true, shard }).await
 }
 

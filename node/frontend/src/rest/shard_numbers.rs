@@ -23,13 +23,18 @@ pub(super) const CLIENT_LEVEL: Parameter = Parameter {
                   the setting balance_cores never requires it.",
 };
 
+/// The value of the parameter, if the request has it.
+pub(super) fn client_level(call: &Call<'_>) -> Result<Option<u32>, RestError> {
+    call.query.number(CLIENT_LEVEL.name, 1, CLIENT_LEVEL_HASH_RANGES)
+}
+
 /// Fails if the number is ambiguous, unless the request confirms that it names a shard.
 pub(super) fn check<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
     shard: ShardNumber,
 ) -> Result<(), RestError> {
-    let level = call.query.number(CLIENT_LEVEL.name, 1, CLIENT_LEVEL_HASH_RANGES)?;
+    let level = client_level(call)?;
     let is_confirmed =
         level == Some(CLIENT_LEVEL_HASH_RANGES) || gateway.meta().setting(Setting::BalanceCores) == 1;
     if is_confirmed || !is_ambiguous(&*gateway.ring()?, shard) {

@@ -272,6 +272,11 @@ checks.positive_data_acceptance.enabled = false
 include-path-regex = "^/v1/queues"
 checks.positive_data_acceptance.enabled = false
 
+# Only a node that is down can be retired, and all nodes are up.
+[[operations]]
+include-operation-id = "retireNode"
+checks.positive_data_acceptance.expected-statuses = ["2xx", 400, 404, 431]
+
 # These return 503 during a leader change, which can happen at any time.
 [[operations]]
 include-path-regex = "^/(readyz|healthz|healthcheck|cluster/healthcheck)"
