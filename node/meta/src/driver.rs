@@ -104,7 +104,7 @@ pub fn follow(state: &MetaState, shard: ShardNumber, view: &ShardView) -> Option
 }
 
 /// Returns the next step of `job`. `view` is the latest report from the shard's leader. `is_live` returns whether a
-/// node is currently reachable, and `is_impaired` whether it gives up the leaderships that it receives.
+/// node is currently reachable, and `is_impaired` whether it is slow or reports any other health problem.
 pub fn next(
     state: &MetaState,
     job: &Job,
@@ -301,8 +301,8 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
         shard.is_some_and(|shard| self.state.will_never_enter(&self.change, shard))
     }
 
-    /// A live voter other than `leaves` to take over leadership. An impaired one ranks last, because it would hand the
-    /// leadership back. Otherwise caught-up voters rank first, then the preferred leader.
+    /// A live voter other than `leaves` to take over leadership. Caught-up voters rank first, because no other can take
+    /// it. Next come those that are not impaired, which keep it, and then the preferred leader.
     fn successor(&self, leaves: ReplicaId) -> Option<ReplicaId> {
         let preferred = self.state.map().shard(self.change.shard).map(|shard| shard.preferred_leader);
         let can = |replica: &&Replica| {
@@ -310,7 +310,7 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
         };
         let candidates = self.view.replicas.iter().filter(can).map(|replica| replica.id);
         candidates.min_by_key(|id| {
-            ((self.is_impaired)(node_of(*id)), !self.view.caught_up.contains(id), Some(*id) != preferred)
+            (!self.view.caught_up.contains(id), (self.is_impaired)(node_of(*id)), Some(*id) != preferred)
         })
     }
 

@@ -143,6 +143,8 @@ fn leaving_leader_avoids_an_impaired_successor() {
     scenario.reconfigure(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Learner)]);
     scenario.view.caught_up = vec![id(2, 0), id(4, 1)];
     scenario.impaired = vec![2];
+    scenario.expect_action(ShardAction::Swap { promote: Some(id(4, 1)), demote: None });
+    scenario.view.caught_up.push(id(3, 0));
     scenario.expect_action(ShardAction::TransferLeader(id(3, 0)));
     scenario.impaired = vec![2, 3];
     scenario.expect_action(ShardAction::Swap { promote: Some(id(4, 1)), demote: None });
