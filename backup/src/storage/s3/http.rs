@@ -271,6 +271,16 @@ impl Rejection {
         (by_code || matches!(self.status, 408 | 429 | 500 | 502..=504)) && !self.is_full()
     }
 
+    /// Servers have no common code for a missing or unsupported checksum, so this excludes the causes that are known.
+    pub(super) fn may_concern_checksum(&self) -> bool {
+        let is_known = self.is_transient() || self.is_expiry() || self.is_full() || self.is_from_kms();
+        self.status == 400 && !is_known && self.code != "IncompleteBody"
+    }
+
+    pub(super) fn is_from_kms(&self) -> bool {
+        self.code.to_ascii_uppercase().starts_with("KMS")
+    }
+
     pub(super) fn is_expiry(&self) -> bool {
         ["ExpiredToken", "TokenRefreshRequired"].contains(&&*self.code)
     }

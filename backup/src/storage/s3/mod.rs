@@ -211,16 +211,16 @@ impl Bucket {
         if self.needs_checksums.load(Ordering::Relaxed) {
             return send(&self.checksummed);
         }
-        let status =
-            |result: &object_store::Result<()>| Some(Rejection::in_error(result.as_ref().err()?)?.status);
+        let may_concern_checksum = |result: &object_store::Result<()>| {
+            result.as_ref().err().and_then(Rejection::in_error).is_some_and(Rejection::may_concern_checksum)
+        };
         let plain = send(&self.store)?;
-        // Servers have no common error code for a missing checksum.
-        if status(&plain) != Some(400) {
+        if !may_concern_checksum(&plain) {
             return Ok(plain);
         }
         let checksummed = send(&self.checksummed)?;
         self.needs_checksums.fetch_or(checksummed.is_ok(), Ordering::Relaxed);
-        Ok(if status(&checksummed) == Some(400) { plain } else { checksummed })
+        Ok(if may_concern_checksum(&checksummed) { plain } else { checksummed })
     }
 
     fn path_of(&self, key: &str) -> Result<Path, Error> {
@@ -360,7 +360,7 @@ impl Session {
             (_, "InvalidObjectState") => {
                 (ErrorKind::Invalid, "it is in an archival storage class".to_owned(), "retrieve it first")
             }
-            (400, code) if code.to_ascii_uppercase().starts_with("KMS") => {
+            (400, _) if rejection.is_from_kms() => {
                 (ErrorKind::Invalid, format!("{server} cannot use the KMS key"), "check AWS_SSE_KMS_KEY_ID")
             }
             _ if rejection.is_full() => {
@@ -369,9 +369,15 @@ impl Session {
             (401 | 403, _) => {
                 let advice = "they need s3:ListBucket and s3:GetObject, and to write also s3:PutObject and \
                               s3:DeleteObject; if the bucket requires server-side encryption, set \
-                              AWS_SERVER_SIDE_ENCRYPTION or AWS_SSE_KMS_KEY_ID";
+                              AWS_SERVER_SIDE_ENCRYPTION or AWS_SSE_KMS_KEY_ID; a KMS key needs kms:Decrypt, and to \
+                              write also kms:GenerateDataKey";
                 (ErrorKind::Denied, format!("access is denied to the credentials from {origin}"), advice)
             }
+            (501, _) => (
+                ErrorKind::Invalid,
+                format!("{server} rejects the request"),
+                "check the endpoint, and that it supports AWS_SERVER_SIDE_ENCRYPTION or AWS_SSE_KMS_KEY_ID if set",
+            ),
             (429, _) | (_, "SlowDown" | "SlowDownRead" | "SlowDownWrite") => {
                 (ErrorKind::Unavailable, format!("{server} keeps throttling requests"), "try again later")
             }
