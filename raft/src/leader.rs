@@ -312,8 +312,13 @@ impl Leader {
 
     /// The next member after `after` to which an append may be sent now.
     fn next_due<P: Payload>(&self, core: &Core<P>, after: Bound<ReplicaId>) -> Option<ReplicaId> {
-        let mut others = self.progress.range((after, Bound::Unbounded));
-        others.find(|(_, progress)| progress.is_due(core.log.last(), &core.config)).map(|(id, _)| *id)
+        // Only voters get entries until one of this term is committed. Otherwise, if this leader died, a learner could
+        // be left with the newest log. It cannot campaign, and it would refuse the voter with the next best log, which
+        // needs its vote if that log ends with an uncommitted promotion of the learner.
+        let may_receive = |id| self.has_committed_in_term(core) || core.configuration().is_voter(id);
+        let others = self.progress.range((after, Bound::Unbounded));
+        let due = others.filter(|(_, progress)| progress.is_due(core.log.last(), &core.config));
+        due.map(|(id, _)| *id).find(|id| may_receive(*id))
     }
 
     /// Sends as many appends to `to` as its replication mode and window allow.
