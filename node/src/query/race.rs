@@ -74,6 +74,9 @@ pub(super) struct Tally {
     pub(super) matches: usize,
     /// The work that a wider stream would not have had: stale entries, keys outside the range, and overhead.
     pub(super) stale: usize,
+    /// The nominees that were counted as overhead when they were read, and have now been examined. A wider stream would
+    /// have examined them too.
+    pub(super) redeemed: usize,
 }
 
 /// The ranges that are worth an attempt to sort, with their estimates.
@@ -165,7 +168,7 @@ impl<'a> Race<'a> {
         let tally = &mut self.runners[number].tally;
         tally.examined += turn.examined;
         tally.matches += turn.matches;
-        tally.stale += turn.stale;
+        tally.stale = tally.stale + turn.stale - turn.redeemed;
         self.budget.credit = self.budget.credit.saturating_add(turn.examined as u64);
         self.budget.credit = self.budget.credit.saturating_sub(turn.matches as u64);
     }

@@ -152,7 +152,7 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
         let count = count.min(expected);
         let batch = runner.stream.next(self.reader, &self.progress, self.keys, count, expected).await?;
         let narrower = runner.index.filter(|_| runner.is_narrower);
-        let mut turn = Tally { examined: batch.overhead, matches: 0, stale: batch.overhead };
+        let mut turn = Tally { examined: batch.overhead, stale: batch.overhead, ..Tally::default() };
         self.examined += batch.overhead;
         self.charged += if self.end.is_some() { batch.overhead } else { 0 };
         let flow = self.examine_all(&batch.nominees, narrower, &mut turn).await?;
@@ -184,9 +184,10 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
                     if !self.rules.is_confined || keys.contains(nominee.key()) {
                         self.end = Some(nominee.sort_key.clone());
                     }
-                    match nominee.slot.as_ref().or(found.as_ref()) {
+                    turn.redeemed += usize::from(nominee.is_counted);
+match nominee.slot.as_ref().or(found.as_ref()) {
                         Some(slot) => self.examine(nominee, slot, narrower, turn).await?,
-                        None => turn.stale += work,
+                        None => turn.stale += 1,
                     }
                 }
                 self.charged += usize::from(self.end.is_some());
