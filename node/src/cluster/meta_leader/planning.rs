@@ -178,6 +178,10 @@ impl<R: Runtime> Rebalancer<R> {
 async fn start(group: &impl MetaGroup, state: &MetaState, steps: &[Step]) -> Vec<Step> {
     let mut started = Vec::new();
     for step in steps {
+        // An operator who has turned `balance` or `auto_shard` off expects no further step.
+        if group.leader_state().is_none_or(|(_, current)| current.settings != state.settings) {
+            break;
+        }
         if group.try_command(&step.command()).await {
             tracing::debug!("started a planned step: {}", step_text(state, step));
             started.push(*step);
