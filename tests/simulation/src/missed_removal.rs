@@ -141,8 +141,8 @@ pub fn run_with_slow_write() {
     });
 }
 
-/// Corrupts a run of a voter whose initial snapshot predates its addition to the group. The repair sends the same
-/// snapshot again, whose configuration lacks the voter. The voter must not treat that as its removal.
+/// Corrupts a run of a voter whose initial snapshot predates its addition to the group. The repair must keep the
+/// voter, although the leader's last checkpoint has a configuration without it.
 ///
 /// # Panics
 /// If the replica is deleted, or is not repaired.

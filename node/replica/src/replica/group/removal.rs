@@ -33,6 +33,19 @@ impl RemovalWatch {
         let was_member = applied.configuration.is_member(id);
         Self { checked: applied.set_by.index, was_member, leader_contact_at: now }
     }
+
+    /// Records the applied membership. Returns true if it has just removed the replica.
+    fn observe(&mut self, applied: &krita_raft::Membership, id: ReplicaId) -> bool {
+        // A quarantined replica may be sent a snapshot from before it joined, by a leader that cannot take a new
+        // checkpoint or runs an older release. That is not a removal.
+        if applied.set_by.index <= self.checked {
+            return false;
+        }
+        let (was_member, is_member) = (self.was_member, applied.configuration.is_member(id));
+        self.checked = applied.set_by.index;
+        self.was_member |= is_member;
+        was_member && !is_member
+    }
 }
 
 impl Group {
@@ -43,16 +56,7 @@ impl Group {
 
     /// Whether the replica has applied its own removal since the last call.
     pub(crate) fn has_been_removed(&mut self) -> bool {
-        let applied = self.raft.applied_membership();
-        // A quarantined replica may be sent a snapshot from before it joined. That is not a removal.
-        if applied.set_by.index <= self.removal_watch.checked {
-            return false;
-        }
-        let is_member = applied.configuration.is_member(self.id);
-        self.removal_watch.checked = applied.set_by.index;
-        let was_member = self.removal_watch.was_member;
-        self.removal_watch.was_member |= is_member;
-        was_member && !is_member
+        self.removal_watch.observe(self.raft.applied_membership(), self.id)
     }
 
     /// Builds the query that asks whether this replica was removed, if there is reason to ask. A follower of a
@@ -137,6 +141,19 @@ mod tests {
         group.record_leader_contact(at(1_000));
         let queries = [3_999, 4_000].map(|now| group.removal_query(&lifecycle, at(now), false).is_some());
         assert_eq!(queries, [false, true]);
+    }
+
+    #[test]
+    fn membership_from_before_a_replica_joined_is_not_its_removal() {
+        let without_it = |index| {
+            let mut membership = follower().raft.applied_membership().clone();
+            membership.set_by.index = Index(index);
+            membership
+        };
+        let mut joined = without_it(5);
+        joined.configuration.voters.insert(id(4));
+        let mut watch = RemovalWatch::new(&joined, id(4), at(0));
+        assert_eq!([3, 7].map(|index| watch.observe(&without_it(index), id(4))), [false, true]);
     }
 
     #[test]
