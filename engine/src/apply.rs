@@ -143,7 +143,12 @@ impl<R: Runtime> Inner<R> {
                 self.need_format_for(deadline);
                 shard.index.set_deadline(&key, deadline, None);
             }
-            Change::Insert { space, key, value } => self.use_space(shard, space).insert(&key, &value),
+            Change::Insert { space, key, value } => {
+                self.use_space(shard, space).insert(&key, &value);
+                if !space.is_queue() && !space.is_table() {
+                    shard.index.record_derived_insert();
+                }
+            }
             Change::Remove { space, key } => self.use_space(shard, space).remove(&key),
             Change::Trim { space, below } => self.use_space(shard, space).trim(&below, self.runtime.now()),
         }

@@ -12,15 +12,17 @@ pub(crate) const FORMAT_VERSION: u16 = 3;
 pub(crate) const VALUES_VERSION: u16 = 4;
 /// The version of run blocks with deadlines, and of the manifest of a log that may have those or secondary key spaces.
 pub(crate) const SPACES_VERSION: u16 = 5;
+/// The version of compressed runs, and of the manifest of a log that may have them.
+pub(crate) const COMPRESSED_VERSION: u16 = 6;
 
 /// Whether a run or a manifest of this version can be read.
 pub(crate) fn is_readable(version: u16) -> bool {
-    (FORMAT_VERSION..=SPACES_VERSION).contains(&version)
+    (FORMAT_VERSION..=COMPRESSED_VERSION).contains(&version)
 }
 
 /// The supported versions, for error messages.
 pub(crate) fn what_is_read() -> String {
-    format!("this version of Krita reads formats {FORMAT_VERSION} to {SPACES_VERSION}")
+    format!("this version of Krita reads formats {FORMAT_VERSION} to {COMPRESSED_VERSION}")
 }
 
 /// Alignment of everything that is written, in bytes.

@@ -38,6 +38,9 @@ const SEGMENTS_FOR_VALUES: u64 = 2;
 /// memtables.
 const UNWRITTEN_CACHE_TTL: Duration = Duration::from_millis(10);
 
+/// A smaller budget of the memtables makes checkpoints frequent, but delays no work.
+const MEMTABLE_BUDGET_MIN: usize = 16 << 20;
+
 /// The reserve for a disk with `logs` logs. Each needs one segment, into which compaction can copy live values.
 pub fn reserve_bytes_for(logs: u64, segment_bytes: u64) -> u64 {
     RESERVE_BYTES_MIN.max(logs * segment_bytes)
@@ -81,6 +84,12 @@ impl<R: Runtime> Inner<R> {
         let unwritten =
             |shard: &Shard<R>| shard.memtable_bytes().saturating_sub(shard.spaces.trimmed_memtable_bytes());
         self.shards.borrow().values().map(unwritten).sum::<usize>() as u64
+    }
+
+    /// By how many budgets the memtables exceed two: one that a checkpoint writes, and one that fills meanwhile.
+    pub(crate) fn memtable_excess(&self) -> f64 {
+        let budget = self.budgets.get().memtable.max(MEMTABLE_BUDGET_MIN);
+        self.unwritten_bytes_cached() as f64 / budget as f64 - 2.0
     }
 
     /// Like [`Inner::unwritten_bytes`], but cached.

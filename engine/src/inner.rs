@@ -15,7 +15,7 @@ use crate::checkpoint::CheckpointIdentity;
 use crate::compact::Compaction;
 use crate::epochs::Epochs;
 use crate::error::{IoFailure, LogError, is_full};
-use crate::format::FORMAT_VERSION;
+use crate::format::{COMPRESSED_VERSION, FORMAT_VERSION, VALUES_VERSION};
 use crate::gate::Gate;
 use crate::health::CorruptionReports;
 use crate::log::{Log, SpaceLimit};
@@ -30,6 +30,15 @@ use crate::types::{Budgets, Headroom, Index, LogPosition, Options, SegmentId, Sh
 
 /// How often to check for free space while the next segment does not fit.
 pub(crate) const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The longest inline value in formats 4 and 5.
+pub(crate) const PLAIN_INLINE_BYTES_MAX: usize = 512;
+
+/// The longest inline value in a log of this format version; `None` if all values are stored in the log.
+fn inline_value_bytes(options: &Options, version: u16) -> Option<usize> {
+    let bytes_max = if version >= COMPRESSED_VERSION { usize::MAX } else { PLAIN_INLINE_BYTES_MAX };
+    (version >= VALUES_VERSION).then_some(options.inline_value_bytes.min(bytes_max))
+}
 
 /// One open store. Belongs to one core.
 pub(crate) struct Inner<R: Runtime> {
@@ -53,6 +62,8 @@ pub(crate) struct Inner<R: Runtime> {
     pub(crate) run_caches: Rc<RunCaches>,
     /// Wakes the merge task.
     pub(crate) merging_wake: Notify,
+    /// Wakes the migration task, when the format or the runs have changed.
+    pub(crate) migration_wake: Notify,
     /// Held during a merge, because disk space is set aside for only one merge at a time.
     pub(crate) merging: Rc<Gate>,
     /// The shared buffer into which reads copy inline values.
@@ -124,7 +135,7 @@ impl<R: Runtime> Inner<R> {
     pub(crate) fn new(runtime: R, options: Options, parts: Parts<R>) -> Rc<Self> {
         let cache = RefCell::new(ValueCache::new(options.value_cache_bytes));
         let budgets = Cell::new(options.budgets());
-        let inline_value_bytes = parts.manifest.allows_values().then_some(options.inline_value_bytes);
+        let inline_value_bytes = inline_value_bytes(&options, parts.manifest.version());
         Rc::new(Self {
             runtime,
             options,
@@ -141,6 +152,7 @@ impl<R: Runtime> Inner<R> {
             run_pins: Pins::default(),
             run_caches: parts.run_caches,
             merging_wake: Notify::new(),
+            migration_wake: Notify::new(),
             merging: Rc::new(Gate::default()),
             inline_copies: RefCell::default(),
             reclaiming: RefCell::default(),
@@ -231,8 +243,8 @@ impl<R: Runtime> Inner<R> {
         if self.manifest.version() < version {
             appender.upgrade(&self.runtime, version).await.map_err(|error| self.append_failed(error))?;
         }
-        // Every format version that a log can be upgraded to supports inline values.
-        self.inline_value_bytes.set(Some(self.options.inline_value_bytes));
+        self.inline_value_bytes.set(inline_value_bytes(&self.options, self.manifest.version()));
+        self.migration_wake.notify();
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! One core's storage engine: a log with group commit, and an LSM tree per shard that indexes it.
 //!
-//! A large value is written once, as part of its Raft entry, and the index points to it. A small value is stored inline
-//! in the index, and the log is only its WAL. The index consists of a memtable and of immutable sorted runs on disk.
+//! A large value is written once, as part of its Raft entry, and the index points to it. Any other is stored inline in
+//! the index, and the log is only its WAL. The index consists of a memtable and of sorted, compressed runs on disk.
 //! Compaction empties mostly dead segments by moving their live values.
 //!
 //! The engine knows nothing of elections or clients. It stores entries, hard states and truncations for any number of
@@ -86,6 +86,7 @@ mod cache;
 mod chain;
 mod checkpoint;
 mod compact;
+mod derived;
 mod discard;
 mod epochs;
 mod error;
@@ -103,6 +104,7 @@ mod manifest_record;
 mod manual;
 mod mark;
 mod merging;
+mod migration;
 mod packed;
 mod pinned;
 mod publish;
@@ -113,6 +115,7 @@ mod record;
 mod recovery;
 mod replay;
 mod replayed;
+mod retention;
 mod run;
 mod salvage;
 mod scrub;
@@ -127,6 +130,7 @@ mod submission;
 mod tests_format;
 mod types;
 
+pub use derived::{Derivation, ENTRIES_UNCHECKED};
 pub use error::{
     CorruptState, Corruption, CorruptionReport, IoFailure, LogError, OpenError, ReadError, is_unreadable,
 };
@@ -134,6 +138,7 @@ pub use free_space::{bytes_for_new_logs, reserve_bytes_for};
 pub use manual::DiskUsage;
 pub use mark::LogMark;
 pub use pinned::{PinnedView, RetainedMemory};
+pub use publish::Checkpoint;
 pub use range::{Direction, ScanPage, ScanRange};
 pub use snapshot::{Installer, SnapshotSource};
 pub use statistics::Statistics;
@@ -141,9 +146,10 @@ pub use store::{NewShard, Store, open};
 pub use submission::Batch;
 pub use types::{
     Budgets, Change, CheckpointMeta, Deadline, EntryRecord, Extent, Extents, HardState, Headroom,
-    INLINE_VALUE_BYTES_MAX, Index, KEY_BYTES_MAX, KeyRegion, KeyState, LiveValueSearch, LogId, Options,
-    PAYLOAD_BYTES_MAX, RecoveredShard, RegionsOf, ReplicaId, SPACE_KEY_BYTES_MAX, SegmentId, ShardId, Slot,
-    SlotContent, SnapshotItem, Space, StateNow, Term, VALUE_CHECKSUM_BYTES, value_checksum,
+    INLINE_DATA_BYTES_MAX, INLINE_VALUE_BYTES_MAX, Index, KEY_BYTES_MAX, KeyRegion, KeyState,
+    LiveValueSearch, LogId, Options, PAYLOAD_BYTES_MAX, RecoveredShard, RegionsOf, ReplicaId,
+    SPACE_KEY_BYTES_MAX, SegmentId, ShardId, Slot, SlotContent, SnapshotItem, Space, StateNow, Term,
+    VALUE_CHECKSUM_BYTES, value_checksum,
 };
 
 /// Re-exported for state machines, which decode their own formats but must not depend on the runtime.

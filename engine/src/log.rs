@@ -409,9 +409,15 @@ fn capacity<R: Runtime>(inner: &Inner<R>) -> usize {
     left.min(inner.options.batch_bytes_max) as usize
 }
 
+/// The delay of each batch while the memtables take four times their budget.
+const MEMTABLE_DELAY_MAX: Duration = Duration::from_millis(500);
+
 async fn write_next<R: Runtime>(inner: &Rc<Inner<R>>) {
     let bytes = inner.log.borrow().queue_bytes().min(inner.options.batch_bytes_max as usize);
     let write_delay = inner.compaction.borrow().write_delay(bytes, inner.used_bytes());
+    // The log's size does not bound the memtables: a short touch copies its key's inline value into one.
+    let write_delay =
+        write_delay.max(MEMTABLE_DELAY_MAX.mul_f64((inner.memtable_excess() / 2.0).clamp(0.0, 1.0).powi(2)));
     let throttled = inner.log.borrow_mut().throttle(inner.runtime.now(), write_delay);
     if let Some(Throttled::All(left)) = throttled {
         // Meanwhile, new work may join the batch, and compaction may finish or queue a write.

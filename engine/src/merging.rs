@@ -100,7 +100,7 @@ async fn merge_space<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId, space: Sp
         let state = shards.get(&shard).ok_or(LogError::UnknownShard(shard))?;
         state.check_intact()?;
         let runs = state.runs_of(space);
-        if runs.len() <= 1 && runs.iter().all(|run| run.tombstones() == 0) {
+        if runs.len() <= 1 && runs.iter().all(|run| run.tombstones() == 0 && !inner.is_outdated(run)) {
             return Ok(());
         }
         (runs.len(), runs.iter().map(|run| run.record().length).sum::<u64>())

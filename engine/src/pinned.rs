@@ -77,8 +77,9 @@ impl<R: Runtime> PinnedView<R> {
         self.inner.scan(self.shard, &self.view, start, end, items_max).await
     }
 
-    /// The first keys of a range, in its direction. The page ends after `items_max` keys, which must not be 0, or after
-    /// a few thousand tombstones. Only [`ScanPage::examined_to`] shows whether the range is finished.
+    /// The first keys of a range, in its direction. The page ends after `items_max` keys, which must not be 0, after a
+    /// megabyte of inline values, or after a few thousand tombstones. Only [`ScanPage::examined_to`] shows whether the
+    /// range is finished.
     pub async fn page(
         &self,
         range: ScanRange<'_>,

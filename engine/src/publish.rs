@@ -19,6 +19,7 @@ use bytes::Bytes;
 use krita_runtime::{Instant, Runtime};
 
 use crate::checkpoint;
+use crate::derived::{Cleaner, Derivation};
 use crate::error::{LogError, ReadError, is_full};
 use crate::gate::GateGuard;
 use crate::index::{Memtable, RunInput, RunTarget, WriteError, write_run};
@@ -33,6 +34,21 @@ use crate::types::{CheckpointMeta, SegmentId, ShardId, Space};
 /// checkpoint then covers all repairs.
 const REPAIR_CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
 
+/// What [`Store::checkpoint`] needs to know of the state machine.
+#[derive(Clone)]
+pub struct Checkpoint {
+    /// What the checkpoint stores besides the keys.
+    pub meta: CheckpointMeta,
+    /// The key space from which the checkpoint removes stale entries.
+    pub derivation: Option<Rc<dyn Derivation>>,
+}
+
+impl From<CheckpointMeta> for Checkpoint {
+    fn from(meta: CheckpointMeta) -> Self {
+        Self { meta, derivation: None }
+    }
+}
+
 impl<R: Runtime> Store<R> {
     /// The shard to checkpoint now, among those for which `may` returns true. In order of priority:
     ///
@@ -45,6 +61,7 @@ impl<R: Runtime> Store<R> {
     /// 7. On a nearly full disk, the one whose memtable may hide the most dead bytes.
     /// 8. The one with the most replay work, if the log has too much.
     /// 9. One whose tombstones are dense or slow down scans.
+    /// 10. One whose stale derived entries slow down readers, or whose migration waits for a checkpoint.
     pub fn checkpoint_due(&self, may: impl Fn(ShardId) -> bool) -> Option<ShardId> {
         let inner = &self.inner;
         let head = inner.log.borrow().head.segment;
@@ -98,14 +115,20 @@ impl<R: Runtime> Store<R> {
                 })
             })
         };
-        let optional = || slowest_to_replay().or_else(deleting).map(|(id, _)| *id);
+        let requested = || {
+            intact().find(|(_, shard)| {
+                shard.index.is_flush_due(now) && shard.memtable_bytes() as u64 <= free_bytes
+            })
+        };
+        let optional = || slowest_to_replay().or_else(deleting).or_else(requested).map(|(id, _)| *id);
         let oldest = oldest.map(|(_, id)| id);
         oldest.or_else(repaired).or_else(evacuated).or_else(trimmed).or_else(hiding).or_else(optional)
     }
 }
 
 /// A checkpoint whose state is captured but not yet written.
-pub(crate) struct StartedCheckpoint {
+pub(crate) struct StartedCheckpoint<R: Runtime> {
+    cleaner: Option<Cleaner<R>>,
     shard: ShardId,
     meta: CheckpointMeta,
     /// The memtables that the checkpoint must write as new runs, ordered by key space and then oldest first.
@@ -120,8 +143,8 @@ pub(crate) struct StartedCheckpoint {
 pub(crate) fn start<R: Runtime>(
     inner: &Rc<Inner<R>>,
     shard: ShardId,
-    meta: CheckpointMeta,
-) -> Result<StartedCheckpoint, LogError> {
+    Checkpoint { meta, derivation }: Checkpoint,
+) -> Result<StartedCheckpoint<R>, LogError> {
     inner.check_poison()?;
     let busy = || LogError::Refused(format!("{shard} is being checkpointed, replaced or removed"));
     let pass = inner.gate(shard).try_enter().ok_or_else(busy)?;
@@ -129,6 +152,9 @@ pub(crate) fn start<R: Runtime>(
     let state = shards.get_mut(&shard).ok_or(LogError::UnknownShard(shard))?;
     state.check_intact()?;
     assert_eq!(meta.applied, state.applied, "a checkpoint is taken at the last applied entry");
+    // Freeze the data first, so that the cleaner's view has exactly the changes that this checkpoint writes.
+    state.index.freeze_for_checkpoint();
+    let cleaner = derivation.and_then(|derivation| Cleaner::new(inner, shard, state, derivation));
     let mut memtables = Vec::new();
     for space in state.indexes().map(|(space, _)| space).collect::<Vec<_>>() {
         let frozen = state.index_mut(space).expect("it was just listed").freeze_for_checkpoint();
@@ -136,7 +162,7 @@ pub(crate) fn start<R: Runtime>(
     }
     let floors = state.spaces.floors();
     let evacuated = inner.reclaiming.borrow().waiting_for(shard);
-    Ok(StartedCheckpoint { shard, meta, memtables, floors, evacuated, _pass: pass })
+    Ok(StartedCheckpoint { cleaner, shard, meta, memtables, floors, evacuated, _pass: pass })
 }
 
 /// A run that is durable but not yet published. Its file is deleted on drop unless [`NewRun::keep`] was called.
@@ -186,7 +212,8 @@ pub(crate) async fn new_run<R: Runtime>(
     let RunDestination { shard, space, below, floor } = place;
     let identity = inner.run_identity(shard, space, inner.take_number());
     let directory = &inner.options.directory;
-    let target = RunTarget { runtime: &inner.runtime, directory, identity, below, floor };
+    let target =
+        RunTarget { runtime: &inner.runtime, directory, identity, format: inner.run_format(), below, floor };
     let made = match write_run(target, input).await {
         Ok(None) => return Ok(NewRun::new(None)),
         Ok(Some((record, sample))) => {
@@ -256,11 +283,11 @@ pub(crate) async fn write_meta<R: Runtime>(
     }
 }
 
-/// Writes a run for each of the checkpoint's memtables.
+/// Writes the checkpoint's memtables. Returns the runs of each, oldest first.
 async fn write_memtables<R: Runtime>(
     inner: &Rc<Inner<R>>,
-    started: &StartedCheckpoint,
-) -> Result<Vec<NewRun<R>>, LogError> {
+    started: &mut StartedCheckpoint<R>,
+) -> Result<Vec<Vec<NewRun<R>>>, LogError> {
     let shard = started.shard;
     let mut new_runs = Vec::new();
     for memtables in started.memtables.chunk_by(|one, other| one.0 == other.0) {
@@ -269,12 +296,24 @@ async fn write_memtables<R: Runtime>(
         // A merge may replace these runs meanwhile. That is harmless, because a merge adds no key.
         let mut below =
             inner.shards.borrow().get(&shard).map_or(Vec::new(), |state| state.runs_of(space).to_vec());
-        for (_, memtable) in memtables {
-            let place = RunDestination { shard, space, below: &below, floor };
-            let made = new_run(inner, place, RunInput::Memtable(memtable)).await;
-            let made = made.map_err(|error| write_error("cannot write a checkpoint", error))?;
-            below.extend(made.run().cloned());
-            new_runs.push(made);
+        for (position, (_, memtable)) in memtables.iter().enumerate() {
+            let mut runs = Vec::new();
+            let mut write = async |layers: &[Rc<Memtable>]| {
+                let place = RunDestination { shard, space, below: &below, floor };
+                let made = new_run(inner, place, RunInput::Memtables(layers)).await;
+                let made = made.map_err(|error| write_error("cannot write a checkpoint", error))?;
+                below.extend(made.run().cloned());
+                runs.push(made);
+                Ok::<(), LogError>(())
+            };
+            let is_newest = position + 1 == memtables.len();
+            let mut layers = Vec::new();
+            if let Some(cleaner) = started.cleaner.take_if(|cleaner| is_newest && cleaner.space() == space) {
+                layers.extend(Box::pin(cleaner.run(async |tombstones| write(&[tombstones]).await)).await?);
+            }
+            layers.push(memtable.clone());
+            write(&layers).await?;
+            new_runs.push(runs);
         }
     }
     Ok(new_runs)
@@ -283,12 +322,14 @@ async fn write_memtables<R: Runtime>(
 /// Writes and publishes the checkpoint.
 pub(crate) async fn run<R: Runtime>(
     inner: &Rc<Inner<R>>,
-    started: StartedCheckpoint,
+    mut started: StartedCheckpoint<R>,
 ) -> Result<(), LogError> {
     let shard = started.shard;
     // A log is converted only when it must store something new, so that older releases can open it until then.
     inner.upgrade_format(inner.format_needed.get()).await?;
-    let new_runs = write_memtables(inner, &started).await?;
+    let new_runs = write_memtables(inner, &mut started).await?;
+    let counts: Vec<usize> = new_runs.iter().map(Vec::len).collect();
+    let new_runs: Vec<_> = new_runs.into_iter().flatten().collect();
     let meta = write_meta(inner, shard, &started.meta).await?;
     // The `changes` callback borrows the new files, and the `then` callback takes them.
     let made = RefCell::new(Some((new_runs, meta)));
@@ -315,9 +356,10 @@ pub(crate) async fn run<R: Runtime>(
     };
     let then = || {
         let mut shards = inner.shards.borrow_mut();
-        let (Some(state), Some((new_runs, meta))) = (shards.get_mut(&shard), made.take()) else { return };
-        for ((space, memtable), new_run) in started.memtables.iter().zip(new_runs) {
-            state.index_mut(*space).expect("a space stays in use").flushed(memtable, new_run.keep());
+        let (Some(state), Some((mut new_runs, meta))) = (shards.get_mut(&shard), made.take()) else { return };
+        for ((space, memtable), count) in started.memtables.iter().zip(counts) {
+            let runs = new_runs.drain(..count).rev().filter_map(NewRun::keep);
+            state.index_mut(*space).expect("a space stays in use").flushed(memtable, runs);
         }
         state.spaces.checkpointed(&started.floors, inner.runtime.now());
         state.update_segment_pins(&inner.run_pins);
@@ -335,6 +377,7 @@ pub(crate) async fn run<R: Runtime>(
     inner.statistics.borrow_mut().checkpoints += 1;
     inner.maintenance_wake.notify();
     inner.merging_wake.notify();
+    inner.migration_wake.notify();
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 //! A segment holds entries that replay needs, values that slots point to, and dead bytes. It may be reused once:
 //!
 //! 1. It is not the head, and precedes every position from which the log is retained: for a shard's replay, for an
-//!    installation with entries on disk, or for an outgoing snapshot whose receiver needs the later entries.
+//!    installation with entries on disk, for the receiver of an outgoing snapshot, or for a lagging replica.
 //! 2. No slot in any index layer points to it, or it is *garbage-collected*: compaction has moved its live values, and
 //!    every slot that still points to it is hidden by a newer, durable slot.
 //! 3. All views that were created before condition 2 held have been dropped. This does not apply if no slot ever
@@ -135,16 +135,21 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// The oldest segment that is needed for replay, an installation, a snapshot's receiver or the writer.
+    /// Like [`Inner::oldest_required`], but also considers lagging replicas.
     pub(crate) fn oldest_needed(&self) -> SegmentId {
+        self.oldest_retained().into_iter().fold(self.oldest_required(), SegmentId::min)
+    }
+
+    /// The oldest segment that is needed for replay, an installation, a snapshot's receiver or the writer.
+    pub(crate) fn oldest_required(&self) -> SegmentId {
         let mut oldest = self.log.borrow().head.segment;
         oldest = self.manifest.oldest_needed().map_or(oldest, |needed| needed.min(oldest));
         self.floors.borrow().values().map(|floor| floor.segment).fold(oldest, SegmentId::min)
     }
 
     /// Counts the segments that neither a checkpoint nor compaction can free. These are the segments retained for a
-    /// snapshot in transit or for a replica's unapplied entries, and the dead or garbage-collected segments that a
-    /// reader has pinned.
+    /// snapshot in transit, a lagging replica or a replica's unapplied entries, and the dead or garbage-collected
+    /// segments that a reader has pinned.
     pub(crate) fn kept_segments(&self) -> u64 {
         let head = self.log.borrow().head.segment;
         let shards = self.shards.borrow();
@@ -158,7 +163,8 @@ impl<R: Runtime> Inner<R> {
             .map(|floor| floor.segment)
             .chain(waiting)
             .fold(head, SegmentId::min);
-        let is_kept = |segment: &SegmentId| *segment >= from && *segment < head;
+        let retained = self.oldest_needed()..self.oldest_required();
+        let is_kept = |segment: &SegmentId| (from..head).contains(segment) || retained.contains(segment);
         let reclaiming = self.reclaiming.borrow();
         let is_left = |segment: &SegmentId| {
             reclaiming.evacuated.contains_key(segment) || reclaiming.dead.contains_key(segment)
@@ -196,6 +202,7 @@ impl<R: Runtime> Inner<R> {
     /// segment without a file as corruption.
     pub(crate) async fn reclaim(&self) -> Result<(), LogError> {
         self.drop_excessive_floors();
+        self.limit_retention();
         if self.dead_segments().is_empty() {
             return Ok(());
         }

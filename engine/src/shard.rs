@@ -19,6 +19,7 @@ use crate::error::Corruption;
 use crate::index::ShardIndex;
 use crate::manifest::{MetaFileRecord, Settled};
 use crate::replayed::Replayed;
+use crate::retention::Retention;
 use crate::run::{Now, Run, RunRecord};
 use crate::segment::{Pin, Pins};
 use crate::spaces::Spaces;
@@ -83,6 +84,7 @@ pub(crate) struct Shard<R: Runtime> {
     run_pins: BTreeMap<u64, Pin>,
     /// For each outgoing snapshot, the index after which entries stay readable.
     holds: BTreeMap<u64, Index>,
+    pub(crate) retention: Retention,
     /// Set if replay found an entry whose index leaves a gap after the previous entry. That is valid only if a later
     /// record truncates the entry.
     pub(crate) gap: bool,
@@ -137,6 +139,7 @@ impl<R: Runtime> Shard<R> {
             spaces,
             run_pins: BTreeMap::new(),
             holds: BTreeMap::new(),
+            retention: Retention::default(),
             gap: false,
             closing: false,
             discard: Discard::No,
@@ -317,13 +320,15 @@ impl<R: Runtime> Shard<R> {
             index = index.next();
         }
         self.checkpoint = meta;
+        self.review_retention();
         self.drop_unkept(kept);
         std::mem::replace(&mut self.file, file)
     }
 
-    /// Drops the entries that the checkpoint covers, except the last `kept` and those that a snapshot's receiver needs.
-    fn drop_unkept(&mut self, kept: usize) {
-        let held = self.holds.values().min().map_or(Index(u64::MAX), |after| after.next());
+    /// Drops the entries that the checkpoint covers, except the last `kept` and those that another replica needs.
+    pub(crate) fn drop_unkept(&mut self, kept: usize) {
+        let held = self.holds.values().map(|after| after.next()).chain(self.retained_from());
+        let held = held.min().unwrap_or(Index(u64::MAX));
         while self.first.0 + (kept as u64) <= self.checkpoint.applied.0 && self.first < held {
             self.drop_first();
         }

@@ -362,7 +362,14 @@ impl<R: Runtime> Staged<R> {
             let inner = &self.inner;
             let identity = inner.run_identity(self.shard, space, inner.take_number());
             let directory = &inner.options.directory;
-            let writer = RunWriter::create(&inner.runtime, directory, identity, self.items_expected).await?;
+            let writer = RunWriter::create(
+                &inner.runtime,
+                directory,
+                identity,
+                inner.run_format(),
+                self.items_expected,
+            )
+            .await?;
             let records = self.runs.iter().filter_map(NewRun::run).map(|run| run.record());
             let written = records.filter(|run| run.space == space).map(|run| run.length).sum();
             let bytes_left = spaces::installed_run_bytes(written);
@@ -615,5 +622,6 @@ async fn replace<R: Runtime>(
     inner.statistics.borrow_mut().checkpoints += 1;
     inner.maintenance_wake.notify();
     inner.merging_wake.notify();
+    inner.migration_wake.notify();
     Ok(())
 }

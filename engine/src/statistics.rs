@@ -39,6 +39,14 @@ pub struct Statistics {
     pub runs: u64,
     /// Bytes on disk of all runs.
     pub run_bytes: u64,
+    /// What `run_bytes` would be without compression.
+    pub run_plain_bytes: u64,
+    /// Bytes of the runs that have yet to be converted to the log's format, with the values that they point to.
+    pub outdated_bytes: u64,
+    /// Bytes of the segments that only lagging replicas need.
+    pub retained_bytes: u64,
+    /// Stale entries of a derived space that checkpoints have removed.
+    pub stale_entries_removed: u64,
     /// Memory taken by the runs' filters and block indexes, in bytes.
     pub run_memory_bytes: u64,
     /// The part of `run_memory_bytes` that the filters take.

@@ -11,14 +11,14 @@ use krita_runtime::{Runtime, TaskClass};
 use crate::compact;
 use crate::discard::Discard;
 use crate::error::{CorruptionReport, LogError, OpenError, ReadError};
-use crate::format::VALUES_VERSION;
 use crate::gate::{Gate, GateGuard, detached};
 use crate::index::IndexView;
 use crate::inner::{self, Inner, Parts};
 use crate::log::{self, CHUNK_BYTES_MIN, Log, SpaceLimit, Work};
 use crate::manifest::{ManifestChange, MetaLocation, ShardRecord};
 use crate::merging;
-use crate::publish::write_meta;
+use crate::migration;
+use crate::publish::{Checkpoint, write_meta};
 use crate::read;
 use crate::record::RECORD_HEADER_BYTES;
 use crate::recovery;
@@ -30,7 +30,7 @@ use crate::spaces;
 use crate::statistics::Statistics;
 use crate::submission::{self, Batch};
 use crate::types::{
-    Budgets, CheckpointMeta, EntryRecord, HardState, INLINE_VALUE_BYTES_MAX, Index, Options, RecoveredShard,
+    Budgets, CheckpointMeta, EntryRecord, HardState, INLINE_DATA_BYTES_MAX, Index, Options, RecoveredShard,
     ReplicaId, ShardId, Slot, Term,
 };
 
@@ -100,6 +100,7 @@ pub async fn open<R: Runtime>(
     inner.spawn(TaskClass::Background, "log maintenance", inner::maintain(inner.clone()));
     inner.spawn(TaskClass::Background, "run merging", merging::run(inner.clone()));
     inner.spawn(TaskClass::Background, "log compaction", compact::run(inner.clone()));
+    inner.spawn(TaskClass::Background, "format migration", migration::run(inner.clone()));
     Ok((Store { _handle: Rc::new(Handle { inner: inner.clone() }), inner }, recovered_shards))
 }
 
@@ -118,8 +119,8 @@ fn check_options(options: &Options) -> Result<(), OpenError> {
     if u64::from(options.segment_bytes) < u64::from(options.batch_bytes_max) + u64::from(SEGMENT_BODY) {
         return wrong("segment_bytes must be at least batch_bytes_max + 4096");
     }
-    if options.inline_value_bytes > INLINE_VALUE_BYTES_MAX {
-        return wrong("inline_value_bytes must be at most 4096");
+    if options.inline_value_bytes > INLINE_DATA_BYTES_MAX {
+        return wrong("inline_value_bytes must be at most 32768");
     }
     Ok(())
 }
@@ -146,6 +147,7 @@ impl<R: Runtime> Drop for Handle<R> {
         self.inner.log_wake.notify();
         self.inner.maintenance_wake.notify();
         self.inner.merging_wake.notify();
+        self.inner.migration_wake.notify();
         self.inner.compaction.borrow().wake.notify();
     }
 }
@@ -317,13 +319,30 @@ impl<R: Runtime> Store<R> {
 
     /// The slot of each key, all as of the first poll.
     pub async fn get_many(&self, shard: ShardId, keys: &[&[u8]]) -> Result<Vec<Option<Slot>>, ReadError> {
+        self.get_many_as(shard, keys, |_, slot| slot).await
+    }
+
+    /// Like [`Store::get_many`], but holds only what `keep` returns for each key and slot, in order. Use it for many
+    /// keys, because a slot can hold a long inline value. `keep` must not change the store.
+    pub async fn get_many_as<T>(
+        &self,
+        shard: ShardId,
+        keys: &[&[u8]],
+        mut keep: impl FnMut(&[u8], Slot) -> T,
+    ) -> Result<Vec<Option<T>>, ReadError> {
         // Usually all keys are in memory, so no view is needed.
-        let known = self.with(shard, |shard| keys.iter().map(|key| known_slot(shard.get_now(key))).collect());
-        match known.ok_or(ReadError::UnknownShard(shard))? {
-            Some(slots) => Ok(slots),
+        let known = self.with(shard, |shard| {
+            keys.iter()
+                .map_while(|key| Some(known_slot(shard.get_now(key))?.map(|slot| keep(key, slot))))
+                .collect()
+        });
+        let mut found: Vec<_> = known.ok_or(ReadError::UnknownShard(shard))?;
+        if found.len() < keys.len() {
             // Box the future, so that its size is not added to every read, including those served from memory.
-            None => self.report_corruption(shard, Box::pin(self.view(shard)?.get_many(keys)).await),
+            let rest = Box::pin(self.view(shard)?.get_many_as(&keys[found.len()..], keep)).await;
+            found.extend(self.report_corruption(shard, rest)?);
         }
+        Ok(found)
     }
 
     pub(crate) fn view(&self, shard: ShardId) -> Result<IndexView<R>, ReadError> {
@@ -386,8 +405,12 @@ impl<R: Runtime> Store<R> {
     /// Checkpoints the shard as of the future's first poll, and frees the log before the checkpoint. At that poll,
     /// `meta.applied` must be the last applied entry. Durable on return. Writes and applies continue meanwhile. Refused
     /// during another checkpoint or an installation of the shard.
-    pub async fn checkpoint(&self, shard: ShardId, meta: CheckpointMeta) -> Result<(), LogError> {
-        let started = crate::publish::start(&self.inner, shard, meta)?;
+    pub async fn checkpoint(
+        &self,
+        shard: ShardId,
+        checkpoint: impl Into<Checkpoint>,
+    ) -> Result<(), LogError> {
+        let started = crate::publish::start(&self.inner, shard, checkpoint.into())?;
         let inner = self.inner.clone();
         let write = async move { crate::publish::run(&inner, started).await };
         self.detached(TaskClass::Background, "checkpoint", write).await
@@ -424,20 +447,6 @@ impl<R: Runtime> Store<R> {
         Ok(Installer::new(self.inner.clone(), shard, replica))
     }
 
-    /// Enables inline values, up to [`Options::inline_value_bytes`]. An inline value needs one disk read fewer than a
-    /// value in the log, and compaction never moves it. This permanently converts the log to format 4, which older
-    /// releases cannot open. Durable on return, and idempotent.
-    pub async fn enable_inline_values(&self) -> Result<(), LogError> {
-        let inner = self.inner.clone();
-        let allow = async move { inner.upgrade_format(VALUES_VERSION).await };
-        self.detached(TaskClass::Foreground, "new format", allow).await
-    }
-
-    /// Whether small values are stored inline.
-    pub fn inlines_values(&self) -> bool {
-        self.inner.manifest.allows_values()
-    }
-
     /// Why the log is poisoned, if it is.
     pub fn poisoned(&self) -> Option<String> {
         self.inner.poisoned()
@@ -456,6 +465,10 @@ impl<R: Runtime> Store<R> {
             queue_bytes: inner.log.borrow().queue_bytes() as u64,
             runs: runs().count() as u64,
             run_bytes: runs().map(|run| run.record().length).sum(),
+            run_plain_bytes: runs().map(|run| run.plain_length()).sum(),
+            outdated_bytes: shards.values().map(|shard| inner.outdated_bytes(shard)).sum(),
+            retained_bytes: (inner.oldest_required().0 - inner.oldest_needed().0)
+                * u64::from(inner.segment_bytes()),
             run_memory_bytes: runs().map(|run| run.resident_bytes() as u64).sum(),
             filter_bytes: inner.run_caches.filter_bytes() as u64,
             memtable_bytes: shards.values().map(|shard| shard.memtable_bytes() as u64).sum(),

@@ -153,8 +153,8 @@ pub struct Options {
     /// The most bytes per second that compaction reads and writes in total. It is not enforced once garbage collection
     /// must run at full speed.
     pub compaction_bytes_per_second: u64,
-    /// The longest inline value, once [`crate::Store::enable_inline_values`] was called. At most
-    /// [`INLINE_VALUE_BYTES_MAX`].
+    /// The longest inline value, once [`crate::Store::enable_compression`] was called. At most
+    /// [`INLINE_DATA_BYTES_MAX`]. Earlier formats inline at most 512 bytes.
     pub inline_value_bytes: usize,
     /// Whether recovery treats an unreadable run, checkpoint or log block as corrupt. If false, recovery fails on such
     /// a block, because the error may be transient.
@@ -175,7 +175,10 @@ pub struct Budgets {
     pub memtable: usize,
 }
 
-/// The longest value that can be stored inline.
+/// The longest value of a put that can be stored inline.
+pub const INLINE_DATA_BYTES_MAX: usize = 32 << 10;
+
+/// The longest value that must be stored inline: a computed one, or one in a secondary [`Space`].
 pub const INLINE_VALUE_BYTES_MAX: usize = 4096;
 
 /// Given an entry's kind and payload, returns the position in the payload of each key and value that the entry writes.
@@ -239,7 +242,7 @@ impl Options {
             compaction_factor: 1.75,
             compaction_search: LiveValueSearch::Cheaper,
             compaction_bytes_per_second: 64 << 20,
-            inline_value_bytes: 512,
+            inline_value_bytes: INLINE_DATA_BYTES_MAX,
             unreadable_is_corrupt: false,
             refuses_corrupt_state: false,
         }
@@ -533,6 +536,24 @@ impl SlotContent {
         match self {
             Self::Inline(value) => value.len() as u64,
             Self::InLog(region) => region.length(),
+        }
+    }
+
+    /// The length of an inline value; 0 for one in the log.
+    pub fn inline_bytes(&self) -> usize {
+        match self {
+            Self::Inline(value) => value.len(),
+            Self::InLog(_) => 0,
+        }
+    }
+
+    /// Whether the value has several extents, or is too long to be inline. Such values are few, so each layer of an
+    /// index lists them for garbage collection.
+    pub(crate) fn is_large(&self) -> bool {
+        match self.extents() {
+            [] => false,
+            [one] => one.length as usize > INLINE_DATA_BYTES_MAX + VALUE_CHECKSUM_BYTES as usize,
+            _ => true,
         }
     }
 

@@ -134,6 +134,10 @@ features! {
     LeaderClaims = 20,
     /// The adds of concurrent transactions share their keys, on participants too.
     Escrow = 20,
+    /// Logs have disk format 6: documents are stored in compressed runs.
+    CompressedRuns = 21,
+    /// Each replica removes stale index entries in its checkpoints, and leaders no longer do so through the log.
+    CheckpointCleaning = 21,
 }
 
 /// The lowest feature version that this release supports.

@@ -139,10 +139,13 @@ impl Sizes {
     }
 
     fn urgency_at(&self, used: u64) -> f64 {
-        // An older segment has fewer live bytes to copy, so start garbage collection only when the log is close to its
-        // allowed size.
-        let span = self.segment as f64 / 2.0 + self.live as f64 / 32.0;
-        2.0 + (used as f64 - self.allowed()) / span
+        2.0 + (used as f64 - self.allowed()) / self.span()
+    }
+
+    /// The growth that raises the urgency by 1. An older segment has fewer live bytes to copy, so garbage collection
+    /// starts only when the log is close to its allowed size.
+    fn span(&self) -> f64 {
+        self.segment as f64 / 2.0 + self.live as f64 / 32.0
     }
 
     /// Whether to checkpoint now in order to free segments. In a log whose segments are freed mainly by checkpoints,
@@ -181,6 +184,32 @@ impl Sizes {
     /// segments are tolerated: segments are freed in bursts, and creating a file again means zeroing all of it.
     pub(crate) fn is_over(&self) -> bool {
         (self.used + self.leaving + self.spare) as f64 > self.allowed() + 2.0 * self.segment as f64
+    }
+}
+
+/// The size of the log by which writers are throttled. It is the allowed size, except after that has dropped.
+///
+/// A bulk delete, or the end of a retention, lowers the allowed size at once, although the log has not grown. Writers
+/// must not wait until all of that space is freed, so the ceiling only follows the log down.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub(crate) struct Ceiling {
+    bytes: f64,
+    /// The number of segments that had been freed at the last update.
+    freed: u64,
+}
+
+impl Ceiling {
+    /// Records a measurement, and the number of segments that have ever been freed.
+    pub(crate) fn update(&mut self, sizes: &Sizes, freed: u64) {
+        // Writers may use half of what is freed, so the ceiling reaches the allowed size however fast they are.
+        let lowered = self.bytes - ((freed - self.freed) * sizes.segment) as f64 / 2.0;
+        let above_log = (sizes.used + sizes.leaving + 2 * sizes.segment) as f64 + sizes.span();
+        *self = Self { bytes: lowered.min(above_log).max(sizes.allowed()), freed };
+    }
+
+    /// Like [`Sizes::pressure`], relative to the ceiling.
+    pub(crate) fn pressure(&self, sizes: &Sizes) -> f64 {
+        sizes.pressure() - (self.bytes - sizes.allowed()) / sizes.span()
     }
 }
 
@@ -392,6 +421,21 @@ mod tests {
         assert_eq!(with_runs.allowed(), mixed.allowed() - SEGMENT as f64 / 2.0, "runs count twice");
         let full = of(12, 4 * SEGMENT + SEGMENT / 2);
         assert_eq!(full.spares_max(), 0, "the used segments reach the bound");
+    }
+
+    #[test]
+    fn bulk_delete_throttles_writers_only_if_the_log_grows() {
+        let mut ceiling = Ceiling::default();
+        let mut pressure = |used, live, freed| {
+            let sizes = sizes(used * SEGMENT, live * SEGMENT);
+            ceiling.update(&sizes, freed);
+            ceiling.pressure(&sizes)
+        };
+        assert!(pressure(50, 48, 0) <= 1.0);
+        assert!(pressure(50, 0, 0) <= 1.0, "everything is deleted");
+        assert!(pressure(53, 0, 0) > 2.0, "the log grows");
+        assert!(pressure(30, 0, 25) <= 1.0, "the log shrinks");
+        assert!(pressure(30, 0, 35) > 2.0, "writers use all that is freed");
     }
 
     const SEGMENT: u64 = 1 << 20;

@@ -6,8 +6,9 @@
 //!   newest layer points elsewhere ◀── compare-and-set ◀── packed records, durable ◀── copy, in the segment's order
 //! ```
 //!
-//! The pass walks the indexes that point into the segment instead of reading it if that is cheaper, or if the segment
-//! cannot list all its keys (it is corrupt, or a payload spans segments).
+//! An index that has only large values in the log lists their keys itself, so the segment is not read for them. For
+//! other indexes, the pass walks the index instead of reading the segment if that is cheaper, or if the segment cannot
+//! list all its keys (it is corrupt, or a payload spans segments).
 //!
 //! The segment only supplies key names, and the index decides what is live, so a successful pass has moved every live
 //! value. Keys can leave the segment during the pass, but none can join it: a segment with part of a snapshot
@@ -25,8 +26,8 @@ use krita_runtime::{ByteReader, Instant, Runtime};
 use super::choose::{self, Candidate, WALK_ITEMS_PER_KEY};
 use super::scan::{Assembled, Assembly, SegmentScan, Step};
 use crate::error::{Corruption, CorruptionReport, LogError, ReadError};
-use crate::index::{Generation, IndexView, Relocated};
-use crate::inner::Inner;
+use crate::index::{Generation, IndexView, Relocated, WALKED_ITEM_BYTES};
+use crate::inner::{Inner, PLAIN_INLINE_BYTES_MAX};
 use crate::packed::{self, Packer};
 use crate::record::{RecordHeader, RecordKind};
 use crate::run::{Entry, Use};
@@ -71,12 +72,51 @@ impl From<LogError> for Failure {
     }
 }
 
-/// A value that is still in the segment.
-struct LiveValue {
-    shard: ShardId,
-    key: Bytes,
-    slot: Slot,
-    generation: Generation,
+/// A value in the log that a lookup has found.
+pub(crate) struct LiveValue {
+    pub(crate) shard: ShardId,
+    pub(crate) key: Bytes,
+    pub(crate) slot: Slot,
+    pub(crate) generation: Generation,
+}
+
+impl LiveValue {
+    /// Whether the key still refers to this copy of its value.
+    pub(crate) async fn is_current<R: Runtime>(&self, inner: &Inner<R>) -> Result<bool, ReadError> {
+        let Some(view) = view(inner, self.shard) else { return Ok(false) };
+        Ok(view.get(&self.key).await?.is_some_and(|slot| slot.has_same_copy(&self.slot)))
+    }
+
+    /// Points the key to a copy with a compare-and-set. Returns false if the key has been overwritten or deleted.
+    pub(crate) async fn point_to<R: Runtime>(
+        &self,
+        inner: &Inner<R>,
+        to: SlotContent,
+    ) -> Result<bool, ReadError> {
+        let (mut from, mut generation) = (self.slot.clone(), self.generation);
+        loop {
+            let relocated = inner
+                .shards
+                .borrow_mut()
+                .get_mut(&self.shard)
+                .map(|state| state.index.relocate(&self.key, &from, to.clone(), generation));
+            match relocated {
+                Some(Relocated::Done) => {
+                    if let (Some(from), SlotContent::InLog(to)) = (self.slot.extents().first(), &to) {
+                        inner.cache.borrow_mut().moved(*from, to.as_slice()[0]);
+                    }
+                    return Ok(true);
+                }
+                Some(Relocated::Superseded) | None => return Ok(false),
+                Some(Relocated::LookUpAgain) => {}
+            }
+            let Some(view) = view(inner, self.shard) else { return Ok(false) };
+            let slot = view.get(&self.key).await?;
+            // A touch or a renewal changes the slot but not the value's location, so the value must still be moved.
+            let Some(slot) = slot.filter(|slot| slot.has_same_copy(&from)) else { return Ok(false) };
+            (from, generation) = (slot, view.generation());
+        }
+    }
 }
 
 /// The result of a garbage collection pass.
@@ -170,7 +210,10 @@ impl<R: Runtime> Pass<R> {
     /// Moves all live values that are not corrupt. The future must not be dropped before it completes.
     pub(super) async fn run(mut self) -> Result<Outcome, Failure> {
         let _pin = self.inner.pins.pin([self.victim.segment]);
-        let holders = holders(&self.inner, self.victim.segment);
+        let holders = self.move_listed().await?;
+        if holders.is_empty() {
+            return Ok(self.outcome);
+        }
         let mut walk: BTreeSet<ShardId> = BTreeSet::new();
         let mut tails: BTreeSet<ShardId> = BTreeSet::new();
         let is_walking = match self.inner.options.compaction_search {
@@ -198,6 +241,22 @@ impl<R: Runtime> Pass<R> {
         }
         self.copy(found.live).await?;
         Ok(self.outcome)
+    }
+
+    /// Moves the values of the shards that list them. Returns the other shards that point into the segment.
+    async fn move_listed(&mut self) -> Result<BTreeSet<ShardId>, Failure> {
+        let (mut listed, mut others) = (BTreeMap::new(), BTreeSet::new());
+        for shard in holders(&self.inner, self.victim.segment) {
+            let Some(view) = view(&self.inner, shard).filter(IndexView::lists_log_values) else {
+                others.insert(shard);
+                continue;
+            };
+            let keys =
+                view.large_keys(self.victim.segment).await.map_err(|error| Failure::Index(shard, error))?;
+            listed.insert(shard, keys.into_iter().collect());
+        }
+        self.round(listed).await?;
+        Ok(others)
     }
 
     /// Scans the segment for keys, and moves those of their values that are still in it. Returns false if part of the
@@ -269,7 +328,9 @@ impl<R: Runtime> Pass<R> {
 
     async fn look_up(&self, view: &IndexView<R>, keys: Vec<Bytes>) -> Result<Vec<(Bytes, Slot)>, ReadError> {
         let mut found = Vec::new();
-        if view.run_items() / WALK_ITEMS_PER_KEY >= keys.len() as u64 {
+        if view.run_items().max(view.run_plain_bytes() / WALKED_ITEM_BYTES) / WALK_ITEMS_PER_KEY
+            >= keys.len() as u64
+        {
             for keys in keys.chunks(LOOKUP_KEYS) {
                 let slots = view.get_many(keys).await?;
                 let slots = keys.iter().cloned().zip(slots);
@@ -310,7 +371,8 @@ impl<R: Runtime> Pass<R> {
                         found.key_bytes += key.len();
                         found.live.push(LiveValue { shard, key, slot, generation });
                     }
-                    Entry::Put(_) | Entry::Tombstone(_) => {}
+                    Entry::Put(slot) => self.slice_bytes += slot.content.inline_bytes() as u64,
+                    Entry::Tombstone(_) => {}
                 }
             };
             drop((cursor, view));
@@ -400,11 +462,8 @@ impl<R: Runtime> Pass<R> {
         }
     }
 
-    /// Whether the key still refers to this copy of its value.
     async fn is_current(&self, live: &LiveValue) -> Result<bool, Failure> {
-        let Some(view) = view(&self.inner, live.shard) else { return Ok(false) };
-        let slot = view.get(&live.key).await.map_err(|error| Failure::Index(live.shard, error))?;
-        Ok(slot.is_some_and(|slot| slot.has_same_copy(&live.slot)))
+        live.is_current(&self.inner).await.map_err(|error| Failure::Index(live.shard, error))
     }
 
     /// Records a corrupt value, which is not moved.
@@ -415,7 +474,9 @@ impl<R: Runtime> Pass<R> {
 
     /// Moves a value into the index if it is short enough to be inline, and otherwise to the head of the log.
     async fn move_value(&mut self, live: LiveValue, value: &[u8]) -> Result<(), Failure> {
-        if !self.inner.is_inline_length(value.len()) {
+        // A document that stays in the log takes no memory, and no space for merges. The migration inlines it later.
+        let is_pressed = self.inner.is_disk_low.get() || self.inner.memtable_excess() > 0.0;
+        if !self.inner.is_inline_length(value.len()) || (is_pressed && value.len() > PLAIN_INLINE_BYTES_MAX) {
             return self.pack(live, value).await;
         }
         if self.point_to(&live, SlotContent::Inline(value.into())).await? {
@@ -483,32 +544,8 @@ impl<R: Runtime> Pass<R> {
         self.pace(SLICE_BYTES).await
     }
 
-    /// Points the key to the copy with a compare-and-set. Returns false if the key has been overwritten or deleted.
     async fn point_to(&self, live: &LiveValue, to: SlotContent) -> Result<bool, Failure> {
-        let (mut from, mut generation) = (live.slot.clone(), live.generation);
-        loop {
-            let relocated = self
-                .inner
-                .shards
-                .borrow_mut()
-                .get_mut(&live.shard)
-                .map(|state| state.index.relocate(&live.key, &from, to.clone(), generation));
-            match relocated {
-                Some(Relocated::Done) => {
-                    if let (Some(from), SlotContent::InLog(to)) = (live.slot.extents().first(), &to) {
-                        self.inner.cache.borrow_mut().moved(*from, to.as_slice()[0]);
-                    }
-                    return Ok(true);
-                }
-                Some(Relocated::Superseded) | None => return Ok(false),
-                Some(Relocated::LookUpAgain) => {}
-            }
-            let Some(view) = view(&self.inner, live.shard) else { return Ok(false) };
-            let slot = view.get(&live.key).await.map_err(|error| Failure::Index(live.shard, error))?;
-            // A touch or a renewal changes the slot but not the value's location, so the value must still be moved.
-            let Some(slot) = slot.filter(|slot| slot.has_same_copy(&from)) else { return Ok(false) };
-            (from, generation) = (slot, view.generation());
-        }
+        live.point_to(&self.inner, to).await.map_err(|error| Failure::Index(live.shard, error))
     }
 
     /// Paces the pass. Sleeps once it has processed `slice` bytes since the last sleep, and yields to other tasks in
@@ -532,7 +569,7 @@ impl<R: Runtime> Pass<R> {
             let _ = self.inner.reclaim().await;
         }
         let sizes = super::sizes(&self.inner, self.live);
-        self.inner.compaction.borrow_mut().seen = Some(sizes);
+        self.inner.compaction.borrow_mut().observe(sizes, self.inner.statistics.borrow().segments_recycled);
         // Delete surplus spares now, because segments are freed in bursts and a pass may take long.
         super::trim(&self.inner, sizes).await;
         // Pace by pressure, not urgency, so that compaction never sleeps while writers are throttled.
@@ -559,10 +596,10 @@ fn points_into(slot: &Slot, segment: SegmentId) -> bool {
     slot.extents().iter().any(|extent| extent.segment == segment)
 }
 
-/// About how many items the indexes of these shards have.
+/// The cost of walking the indexes of these shards, in items.
 fn items<R: Runtime>(inner: &Inner<R>, shards: &BTreeSet<ShardId>) -> u64 {
     let all = inner.shards.borrow();
-    shards.iter().filter_map(|shard| all.get(shard)).map(|shard| shard.index.items()).sum()
+    shards.iter().filter_map(|shard| all.get(shard)).map(|shard| shard.index.walk_cost()).sum()
 }
 
 /// Returns the shards whose index has a slot that points into this segment, in any layer.

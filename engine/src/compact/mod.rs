@@ -21,6 +21,7 @@ use crate::segment::{SegmentFile, Segments};
 use crate::types::{SegmentId, ShardId};
 use choose::{Candidate, Sizes};
 pub(crate) use choose::{Layers, Newer};
+pub(crate) use evacuate::LiveValue;
 use evacuate::{Failure, Outcome, Pass};
 
 /// The delay before garbage collection retries a segment after a failed pass. The next constant is the delay after a
@@ -53,6 +54,7 @@ pub(crate) struct Compaction {
     pub(crate) hidden: choose::Hidden,
     /// The log's sizes at the last measurement.
     seen: Option<Sizes>,
+    ceiling: choose::Ceiling,
     is_freeing: bool,
     /// False once the log is idle: neither garbage collection nor a checkpoint has anything left to free.
     has_backlog: bool,
@@ -111,6 +113,12 @@ impl Compaction {
         self.ends.get(&segment).copied()
     }
 
+    /// Records a measurement, and the number of segments that have ever been freed.
+    fn observe(&mut self, sizes: Sizes, freed: u64) {
+        self.ceiling.update(&sizes, freed);
+        self.seen = Some(sizes);
+    }
+
     fn seen_with(&self, used: u64) -> Option<Sizes> {
         Some(Sizes { used, leaving: 0, ..self.seen? })
     }
@@ -126,7 +134,8 @@ impl Compaction {
     /// Returns how long to delay a write of `bytes` while the segments in use take `used` bytes. Compaction's own
     /// writes are exempt.
     pub(crate) fn write_delay(&self, bytes: usize, used: u64) -> Duration {
-        self.pressure(used).map_or(Duration::ZERO, |pressure| choose::write_delay(pressure, bytes))
+        let seen = self.seen_with(used).filter(|_| self.is_freeing);
+        seen.map_or(Duration::ZERO, |seen| choose::write_delay(self.ceiling.pressure(&seen), bytes))
     }
 }
 
@@ -187,10 +196,10 @@ pub(crate) async fn evaluate<R: Runtime>(inner: &Rc<Inner<R>>) -> (Option<Candid
     }
     compaction.wants_checkpoint = victim.is_none() && sizes.wants_checkpoints();
     // Throttle writers only while a pass or a checkpoint is going to free space.
-    let is_held = inner.log.borrow().head.segment > inner.oldest_needed() || sizes.leaving > 0;
+    let is_held = inner.log.borrow().head.segment > inner.oldest_required() || sizes.leaving > 0;
     compaction.is_freeing = victim.is_some() || (compaction.wants_checkpoint && is_held);
     compaction.has_backlog = worth.is_some() || is_held;
-    compaction.seen = Some(sizes);
+    compaction.observe(sizes, inner.statistics.borrow().segments_recycled);
     (victim.or(on_request), sizes)
 }
 

@@ -75,6 +75,8 @@ pub(crate) struct Memtable {
     state: RefCell<State>,
     /// See [`Memtable::hides_corruption_since`].
     hides_corruption_since: Cell<Option<Instant>>,
+    /// When a checkpoint should write this memtable at the latest.
+    flush_at: Cell<Option<Instant>>,
 }
 
 struct State {
@@ -92,8 +94,10 @@ struct State {
     /// The bytes of the keys and values in `newest`, excluding tombstones.
     data_bytes: u64,
     tombstones: usize,
-    /// The keys whose newest value has several extents.
+    /// The keys whose newest value is large.
     large: BTreeSet<Key>,
+    /// Whether every value that was ever in the log is large.
+    lists_log_values: bool,
     /// The log bytes that this memtable's versions point to, by segment. Segments with 0 bytes are omitted.
     segments: BTreeMap<SegmentId, u64>,
 }
@@ -112,10 +116,28 @@ impl Memtable {
                 data_bytes: 0,
                 tombstones: 0,
                 large: BTreeSet::new(),
+                lists_log_values: true,
                 segments: BTreeMap::new(),
             }),
             hides_corruption_since: Cell::new(None),
+            flush_at: Cell::new(None),
         }
+    }
+
+    /// Makes a checkpoint due at `at`, unless the memtable is empty or is flushed before.
+    pub(crate) fn flush_by(&self, at: Instant) {
+        if !self.is_empty() {
+            self.flush_at.set(Some(self.flush_at.get().map_or(at, |earlier| earlier.min(at))));
+        }
+    }
+
+    pub(crate) fn is_flush_due(&self, now: Instant) -> bool {
+        self.flush_at.get().is_some_and(|at| at <= now)
+    }
+
+    /// Whether [`Self::large_keys`] finds every value that is in the log.
+    pub(super) fn lists_log_values(&self) -> bool {
+        self.state.borrow().lists_log_values
     }
 
     /// When a key in this memtable was first found to hide a corrupt value in a run; `None` if that has not happened.
@@ -128,7 +150,7 @@ impl Memtable {
     }
 
     /// Maps the key to `entry`. The key is copied, because the given bytes may be part of a network frame.
-    pub(super) fn set(&self, key: &[u8], entry: Entry) {
+    pub(crate) fn set(&self, key: &[u8], entry: Entry) {
         self.state.borrow_mut().set(key, Stored::new(entry));
     }
 
@@ -137,6 +159,7 @@ impl Memtable {
         for (key, newest) in &self.state.borrow().newest {
             other.set(key.as_slice(), newest.entry.to_entry());
         }
+        self.flush_at.get().into_iter().for_each(|at| other.flush_by(at));
         if let Some(since) = self.hides_corruption_since.get() {
             other.record_hidden_corruption(since);
         }
@@ -151,7 +174,7 @@ impl Memtable {
     }
 
     /// Whether the key has a value or a tombstone here.
-    pub(super) fn contains(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         let newest = &self.state.borrow().newest;
         Key::short(key).map_or_else(|| newest.contains_key(key), |short| newest.contains_key(&short))
     }
@@ -177,7 +200,7 @@ impl Memtable {
         }
     }
 
-    /// The keys whose value has several extents, at least one of them in `segment`.
+    /// The keys whose value is large and has an extent in `segment`.
     pub(super) fn large_keys(&self, segment: SegmentId) -> Vec<Bytes> {
         let state = self.state.borrow();
         let extents = |key: &Key| state.newest[key.as_slice()].entry.extents();
@@ -287,6 +310,7 @@ impl State {
         self.tombstones += usize::from(is_tombstone(&entry));
         self.data_bytes += data_bytes(key, &entry);
         let is_large = is_large(&entry);
+        self.lists_log_values &= is_large || entry.extents().is_empty();
         let present = match self.newest.entry(Key::new(key)) {
             btree_map::Entry::Occupied(present) => present.into_mut(),
             btree_map::Entry::Vacant(vacant) => {
@@ -459,9 +483,8 @@ fn data_bytes(key: &[u8], entry: &Stored) -> u64 {
     entry.content().map_or(0, |content| key.len() as u64 + content.bytes())
 }
 
-/// Whether the entry's value has several extents.
 fn is_large(entry: &Stored) -> bool {
-    matches!(entry.content(), Some(SlotContent::InLog(Extents::Many(_))))
+    entry.content().is_some_and(SlotContent::is_large)
 }
 
 /// An entry's heap memory: its deadline, and either its inline value or its extent list and its key in `large`.

@@ -26,7 +26,8 @@ use super::memtable::{Memtable, MemtableView, Slice, Walk};
 use crate::error::ReadError;
 use crate::range::Direction;
 use crate::run::{
-    Entry, ReverseRunCursor, Run, RunCursor, RunIdentity, RunRecord, RunWriter, Sample, Sampler, Use,
+    Entry, ReverseRunCursor, Run, RunCursor, RunFormat, RunIdentity, RunRecord, RunWriter, Sample, Sampler,
+    Use,
 };
 
 /// The maximum number of young runs when no merge is due.
@@ -43,15 +44,15 @@ const FIRST_STEPS: usize = 4;
 const FINDS: usize = 16;
 
 /// Whether a run consists mostly of inline values.
-pub(crate) fn holds_values(run: &RunRecord) -> bool {
-    run.length > run.items * POINTER_ITEM_BYTES_MAX
+pub(crate) fn holds_values<R: Runtime>(run: &Run<R>) -> bool {
+    run.plain_length() > run.record().items * POINTER_ITEM_BYTES_MAX
 }
 
 /// The size limit of the young runs above this base. It is low for an index of pointers, because only a merge reveals
 /// how much of the log is dead. Runs with inline values are most of the data and expensive to merge, so they may grow
 /// as large as the base.
-pub(crate) fn young_bytes_max(base: &RunRecord) -> u64 {
-    if holds_values(base) { base.length } else { young_bytes_least(base) }
+pub(crate) fn young_bytes_max<R: Runtime>(base: &Run<R>) -> u64 {
+    if holds_values(base) { base.record().length } else { young_bytes_least(base.record()) }
 }
 
 /// Like [`young_bytes_max`], but always returns the low limit. Used when disk space matters more than write
@@ -62,8 +63,9 @@ pub(crate) fn young_bytes_least(base: &RunRecord) -> u64 {
 
 /// Estimates the bytes of inline values in `base` that this many tombstones hide. Tombstones are short, so without
 /// this, deletes alone would never trigger the merge that frees the values and speeds up scans.
-pub(crate) fn hidden_inline_bytes(tombstones: u64, base: &RunRecord) -> u64 {
-    if holds_values(base) { tombstones.saturating_mul(base.length / base.items.max(1)) } else { 0 }
+pub(crate) fn hidden_inline_bytes<R: Runtime>(tombstones: u64, base: &Run<R>) -> u64 {
+    let RunRecord { length, items, .. } = *base.record();
+    if holds_values(base) { tombstones.saturating_mul(length / items.max(1)) } else { 0 }
 }
 
 /// Which neighbouring runs to merge now. Sizes are in bytes, newest first. `None` if no merge is needed.
@@ -273,6 +275,7 @@ pub(crate) struct RunTarget<'a, R: Runtime> {
     pub(crate) runtime: &'a R,
     pub(crate) directory: &'a Path,
     pub(crate) identity: RunIdentity,
+    pub(crate) format: RunFormat,
     /// All runs that are older than the new one. A tombstone is dropped unless one of them may hold its key.
     pub(crate) below: &'a [Rc<Run<R>>],
     /// Keys below this one are left out of the new run. Empty, except in a secondary space that was trimmed.
@@ -281,8 +284,8 @@ pub(crate) struct RunTarget<'a, R: Runtime> {
 
 /// The source of a new run.
 pub(crate) enum RunInput<'a, R: Runtime> {
-    /// A frozen memtable.
-    Memtable(&'a Rc<Memtable>),
+    /// Frozen memtables, newest first.
+    Memtables(&'a [Rc<Memtable>]),
     /// Neighbouring runs, newest first.
     Runs(&'a [Rc<Run<R>>]),
 }
@@ -305,9 +308,14 @@ pub(crate) async fn write_run<R: Runtime>(
     input: RunInput<'_, R>,
 ) -> Result<Option<(RunRecord, Sample)>, WriteError> {
     let (mut cursor, items) = match input {
-        RunInput::Memtable(memtable) => {
-            let source = LayerCursor::memtable(memtable, Bound::Included(target.floor), Direction::Forward);
-            (MergeCursor::new(target.runtime, vec![source], Direction::Forward), memtable.len() as u64)
+        RunInput::Memtables(memtables) => {
+            let source =
+                |memtable| LayerCursor::memtable(memtable, Bound::Included(target.floor), Direction::Forward);
+            let items = memtables.iter().map(|memtable| memtable.len() as u64).sum();
+            (
+                MergeCursor::new(target.runtime, memtables.iter().map(source).collect(), Direction::Forward),
+                items,
+            )
         }
         RunInput::Runs(runs) => {
             let items = runs.iter().map(|run| run.record().items).sum();
@@ -321,8 +329,10 @@ pub(crate) async fn write_run<R: Runtime>(
         }
         let writer = match &mut writer {
             Some(writer) => writer,
-            None => writer
-                .insert(RunWriter::create(target.runtime, target.directory, target.identity, items).await?),
+            None => writer.insert(
+                RunWriter::create(target.runtime, target.directory, target.identity, target.format, items)
+                    .await?,
+            ),
         };
         writer.add(&key, &entry).await?;
         sampler.add(&key, &entry);

@@ -42,11 +42,14 @@ use known::PrefetchCache;
 pub(crate) use memtable::Memtable;
 pub(crate) use merge::{MergeCursor, RunInput, RunTarget, WriteError, merge_plan, write_run};
 pub(crate) use tombstones::Skipped;
-use tombstones::{CHECKPOINT_DELAY, Counts, SkipTotals};
+use tombstones::{CHECKPOINT_DELAY, Counts, DERIVED_DELAY, DERIVED_INSERTS, SkipTotals};
 pub(crate) use view::{IndexView, PageLimits, Prefetched};
 
 /// If there are more frozen memtables than this, they are combined into one.
 const FROZEN_MAX: usize = 8;
+
+/// Walking this many bytes of a run costs about as much as walking one short item.
+pub(crate) const WALKED_ITEM_BYTES: u64 = 128;
 
 /// Identifies the contents of an index's runs. It changes with each flush, because lookups in the runs may then have
 /// different results. A merge does not change it. It is unique across indexes.
@@ -262,17 +265,18 @@ impl<R: Runtime> ShardIndex<R> {
         self.frozen = Rc::new([Rc::new(joined)]);
     }
 
-    /// Replaces the oldest frozen memtable with its durable run, which is `None` if there was nothing to write.
-    pub(crate) fn flushed(&mut self, memtable: &Rc<Memtable>, run: Option<Rc<Run<R>>>) {
+    /// Replaces the oldest frozen memtable with its durable runs, newest first. There is none if there was nothing to
+    /// write.
+    pub(crate) fn flushed(&mut self, memtable: &Rc<Memtable>, runs: impl IntoIterator<Item = Rc<Run<R>>>) {
         let (last, rest) = self.frozen.split_last().expect("a flushed memtable was frozen");
         assert!(Rc::ptr_eq(last, memtable), "memtables are flushed in the order in which they were frozen");
         self.known.flushed(memtable);
         self.runs.iter().for_each(|older| older.hide_sampled(|key| memtable.contains(key)));
-        run.iter().for_each(|run| run.set_sample_checked());
         self.frozen = rest.into();
-        self.runs = run.iter().chain(self.runs.iter()).cloned().collect();
+        let runs = runs.into_iter().inspect(|run| run.set_sample_checked());
+        self.runs = runs.chain(self.runs.iter().cloned()).collect();
         self.generation.flushes += 1;
-        self.skips.since_checkpoint = 0;
+        (self.skips.since_checkpoint, self.skips.stale_lookups) = (0, 0);
         self.deleting_since = (self.memtable_counts().tombstones > 0).then(|| self.runtime.now());
     }
 
@@ -306,9 +310,9 @@ impl<R: Runtime> ShardIndex<R> {
             // Leave the corrupt run, and merge only newer ones.
             return merge::merge_plan(&sizes[..=damaged], u64::MAX).filter(fits);
         }
-        let base = self.runs.last()?.record();
+        let base = self.runs.last()?;
         let young_bytes_max =
-            if is_short { merge::young_bytes_least(base) } else { merge::young_bytes_max(base) };
+            if is_short { merge::young_bytes_least(base.record()) } else { merge::young_bytes_max(base) };
         let deleted: u64 = self.runs.iter().rev().skip(1).map(|run| run.tombstones()).sum();
         let due = merge::merge_plan(
             &sizes,
@@ -324,11 +328,35 @@ impl<R: Runtime> ShardIndex<R> {
         self.tombstone_merge_due(u64::MAX) != before
     }
 
+    /// Records the insert of a derived entry, which may replace a stale one. Many of those do not wait for a reader.
+    pub(crate) fn record_derived_insert(&mut self) {
+        self.skips.derived_inserts += 1;
+        if self.skips.derived_inserts.is_multiple_of(DERIVED_INSERTS) {
+            self.active.flush_by(self.runtime.now() + DERIVED_DELAY);
+        }
+    }
+
+    /// Records that a reader has wasted a lookup on a derived entry of `key`, which the next checkpoint may remove. The
+    /// checkpoint is due once such lookups have cost as much as it does, and otherwise after a delay.
+    pub(crate) fn record_stale_lookup(&mut self, key: &[u8]) {
+        if self.active.contains(key) {
+            self.skips.stale_lookups += 1;
+            let (now, is_paid_for) =
+                (self.runtime.now(), self.memtable_counts().is_paid_for_by_lookups(self.skips.stale_lookups));
+            self.active.flush_by(if is_paid_for { now } else { now + CHECKPOINT_DELAY });
+        }
+    }
+
+    /// Whether a memtable has reached the time that [`Memtable::flush_by`] has set.
+    pub(crate) fn is_flush_due(&self, now: Instant) -> bool {
+        self.memtables().any(|memtable| memtable.is_flush_due(now))
+    }
+
     /// Whether the tombstones in the memtables make a checkpoint due; see [`tombstones`].
     pub(crate) fn is_tombstone_checkpoint_due(&self, now: Instant) -> bool {
         let Some(since) = self.deleting_since else { return false };
         let memtables = self.memtable_counts();
-        let is_dense = |counts: Counts| counts.is_dense(|| self.log_bytes_of_runs());
+        let is_dense = |counts: Counts| counts.is_dense(|| self.stored_bytes_of_runs());
         // If the runs alone are already dense with tombstones, merge them before taking a checkpoint.
         let makes_dense =
             || memtables.tombstones > 0 && is_dense(self.counts()) && !is_dense(counts_of(&self.runs));
@@ -349,7 +377,7 @@ impl<R: Runtime> ShardIndex<R> {
         };
         let all = counts_of(&self.runs);
         let is_due =
-            all.is_dense(|| self.log_bytes_of_runs()) || all.is_paid_for_by(self.skips.since_full_merge);
+            all.is_dense(|| self.stored_bytes_of_runs()) || all.is_paid_for_by(self.skips.since_full_merge);
         if is_due && can_merge(&self.runs) {
             return Some(0..self.runs.len());
         }
@@ -370,9 +398,9 @@ impl<R: Runtime> ShardIndex<R> {
         self.memtable_counts() + counts_of(&self.runs)
     }
 
-    /// The bytes of the log to which the runs point.
-    fn log_bytes_of_runs(&self) -> u64 {
-        self.runs.iter().flat_map(|run| run.segments().values()).sum()
+    /// The bytes of the runs, and of the log to which they point.
+    fn stored_bytes_of_runs(&self) -> u64 {
+        self.run_bytes() + self.runs.iter().flat_map(|run| run.segments().values()).sum::<u64>()
     }
 
     /// The most bytes that a merge of all runs may write.
@@ -407,9 +435,11 @@ impl<R: Runtime> ShardIndex<R> {
         self.memtables().map(|memtable| memtable.bytes()).sum()
     }
 
-    /// How many items all layers hold, tombstones included.
-    pub(crate) fn items(&self) -> u64 {
-        self.counts().items
+    /// The cost of walking all layers, in items. An item with a long inline value counts as several.
+    pub(crate) fn walk_cost(&self) -> u64 {
+        self.counts()
+            .items
+            .max(self.runs.iter().map(|run| run.plain_length()).sum::<u64>() / WALKED_ITEM_BYTES)
     }
 
     /// About how many keys there are; keys in several layers count several times.
@@ -482,11 +512,7 @@ impl<R: Runtime> ShardIndex<R> {
             },
             oldest_items: oldest.record().items,
             oldest_bytes: oldest.segments().values().sum(),
-            oldest_inline_bytes: if merge::holds_values(oldest.record()) {
-                oldest.record().length
-            } else {
-                0
-            },
+            oldest_inline_bytes: if merge::holds_values(oldest) { oldest.record().length } else { 0 },
         }
     }
 

@@ -147,7 +147,14 @@ impl<R: Runtime> Bench<R> {
         let number = self.take_number();
         let identity = RunIdentity { log: LogId(0), shard: SHARD, space: Space::DATA, number, nonce: 77 };
         let (runtime, directory) = (&self.runtime, &self.directory);
-        let target = RunTarget { runtime, directory, identity, below, floor: &[] };
+        let target = RunTarget {
+            runtime,
+            directory,
+            identity,
+            format: crate::run::RunFormat::Plain,
+            below,
+            floor: &[],
+        };
         let (record, _) = write_run(target, input).await.expect("the simulated disk does not fail")?;
         let run = Run::open(runtime, directory, identity, record, &self.caches).await;
         Some(run.expect("the run was just written"))
@@ -156,7 +163,7 @@ impl<R: Runtime> Bench<R> {
     async fn flush(&mut self) {
         let Some(memtable) = self.index.memtables().skip(1).last().cloned() else { return };
         let below = self.index.runs().to_vec();
-        let run = self.write(RunInput::Memtable(&memtable), &below).await;
+        let run = self.write(RunInput::Memtables(std::slice::from_ref(&memtable)), &below).await;
         self.index.flushed(&memtable, run);
     }
 

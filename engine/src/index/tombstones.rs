@@ -25,10 +25,15 @@ use super::MergeCursor;
 /// of any speed then causes one checkpoint per shard in this period.
 pub(super) const CHECKPOINT_DELAY: Duration = Duration::from_secs(10);
 
+/// This many inserts of derived entries are followed by a checkpoint within this time, which bounds the stale entries
+/// of an idle shard.
+pub(super) const DERIVED_INSERTS: u64 = 2_048;
+pub(super) const DERIVED_DELAY: Duration = Duration::from_secs(60);
+
 /// Layers are dense if they have at least one tombstone per this many values.
 const PUTS_PER_TOMBSTONE: u64 = 4;
 /// The fewest tombstones that justify the disk flushes of a new run. Fewer are enough only if they hide
-/// [`HIDDEN_BYTES_MIN`] bytes of the log.
+/// [`HIDDEN_BYTES_MIN`] bytes.
 const TOMBSTONES_MIN: u64 = 256;
 const HIDDEN_BYTES_MIN: u64 = 1 << 20;
 
@@ -36,6 +41,9 @@ const HIDDEN_BYTES_MIN: u64 = 1 << 20;
 const SKIPS_PER_ITEM: u64 = 4;
 /// The fixed cost of a new run and its manifest frame, in skipped tombstones.
 const SKIPS_PER_RUN: u64 = 128 << 10;
+
+/// Looking up a key and checking its value costs about as much as skipping this many tombstones.
+const SKIPS_PER_LOOKUP: u64 = 4;
 
 /// Item counts over some layers of an index. A key counts once for each layer that has it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -63,14 +71,19 @@ impl Counts {
         self.keys_estimate().saturating_sub(newer.tombstones) + newer.puts()
     }
 
-    /// Whether these layers have enough tombstones to be merged. `log_bytes` returns the size of their values in the
-    /// log, and is called only if the result depends on it.
-    pub(super) fn is_dense(self, log_bytes: impl FnOnce() -> u64) -> bool {
+    /// Whether these layers have enough tombstones to be merged. `stored_bytes` returns their size with that of their
+    /// values, and is called only if the result depends on it.
+    pub(super) fn is_dense(self, stored_bytes: impl FnOnce() -> u64) -> bool {
         if self.tombstones == 0 || self.tombstones * PUTS_PER_TOMBSTONE < self.puts() {
             return false;
         }
-        let hidden_bytes = || log_bytes() / self.puts().max(1) * self.tombstones.min(self.puts());
+        let hidden_bytes = || stored_bytes() / self.puts().max(1) * self.tombstones.min(self.puts());
         self.tombstones >= TOMBSTONES_MIN || hidden_bytes() >= HIDDEN_BYTES_MIN
+    }
+
+    /// Whether this many wasted lookups have cost as much as flushing these memtables would.
+    pub(super) fn is_paid_for_by_lookups(self, lookups: u64) -> bool {
+        lookups * SKIPS_PER_LOOKUP >= SKIPS_PER_RUN + self.items * SKIPS_PER_ITEM
     }
 
     /// Whether skipping this many tombstones has cost as much as rewriting these layers would.
@@ -117,6 +130,10 @@ impl Skipped {
 pub(super) struct SkipTotals {
     /// Tombstones skipped in memtables since the last checkpoint.
     pub(super) since_checkpoint: u64,
+    /// Lookups that stale derived entries have caused since the last checkpoint.
+    pub(super) stale_lookups: u64,
+    /// Derived entries that have ever been inserted.
+    pub(super) derived_inserts: u64,
     /// Tombstones skipped in runs since all young runs were last merged.
     pub(super) since_young_merge: u64,
     /// Tombstones skipped in runs since all runs were last merged.

@@ -16,7 +16,7 @@ use crate::epochs::Epoch;
 use crate::error::ReadError;
 use crate::range::{Direction, ScanPage, ScanRange};
 use crate::run::{Entry, ReverseRunCursor, Run, Use};
-use crate::types::{SegmentId, Slot};
+use crate::types::{INLINE_DATA_BYTES_MAX, SegmentId, Slot};
 
 /// How many lookups of one call may read at the same time.
 const READS_AT_ONCE: usize = 16;
@@ -24,24 +24,28 @@ const READS_AT_ONCE: usize = 16;
 /// The most tombstones that a page with [`PageLimits::bounded`] skips.
 const PAGE_TOMBSTONES_MAX: u64 = 4096;
 
+/// A page with [`PageLimits::bounded`] ends once its inline values take this many bytes.
+const PAGE_VALUE_BYTES_MAX: usize = 1 << 20;
+
 /// The limits at which a page of a scan ends.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PageLimits {
     items_max: usize,
     tombstones_max: u64,
+    value_bytes_max: usize,
 }
 
 impl PageLimits {
     /// Limits that end a page only after `items_max` items, so a shorter page is the last one.
     pub(crate) fn items(items_max: usize) -> Self {
-        Self { items_max, tombstones_max: u64::MAX }
+        Self { items_max, tombstones_max: u64::MAX, value_bytes_max: usize::MAX }
     }
 
-    /// Limits that end a page after `items_max` items or [`PAGE_TOMBSTONES_MAX`] skipped tombstones, which bounds the
-    /// work per page.
+    /// Limits that end a page after `items_max` items, [`PAGE_VALUE_BYTES_MAX`] bytes or [`PAGE_TOMBSTONES_MAX`]
+    /// skipped tombstones, which bounds the work per page.
     pub(crate) fn bounded(items_max: usize) -> Self {
         assert!(items_max > 0, "a page must make progress");
-        Self { items_max, tombstones_max: PAGE_TOMBSTONES_MAX }
+        Self { items_max, tombstones_max: PAGE_TOMBSTONES_MAX, value_bytes_max: PAGE_VALUE_BYTES_MAX }
     }
 }
 
@@ -104,8 +108,37 @@ impl<R: Runtime> IndexView<R> {
         self.runs.iter().map(|run| run.record().items).sum()
     }
 
-    /// The keys whose value has several extents, at least one of them in `segment`. Newer layers may have overwritten
-    /// or deleted some of them.
+    /// The length of the runs without compression.
+    pub(crate) fn run_plain_bytes(&self) -> u64 {
+        self.runs.iter().map(|run| run.plain_length()).sum()
+    }
+
+    /// Whether [`Self::large_keys`] finds every value that is in the log.
+    pub(crate) fn lists_log_values(&self) -> bool {
+        [self.active.memtable()]
+            .into_iter()
+            .chain(self.frozen.iter())
+            .all(|memtable| memtable.lists_log_values())
+            && self.runs.iter().all(|run| run.inlines_up_to(INLINE_DATA_BYTES_MAX))
+    }
+
+    /// The view's runs, newest first.
+    pub(crate) fn runs(&self) -> &[Rc<Run<R>>] {
+        &self.runs
+    }
+
+    /// Looks up the slot that a key had at the last checkpoint.
+    pub(crate) async fn get_flushed(&self, key: &[u8]) -> Result<Option<Slot>, ReadError> {
+        Ok(in_runs(&self.runs, key).await?.and_then(Entry::into_slot))
+    }
+
+    /// Walks the keys that have changed since the last checkpoint, including tombstones.
+    pub(crate) fn unflushed(&self) -> MergeCursor<R> {
+        self.merged(Bound::Unbounded, Direction::Forward, std::iter::empty())
+    }
+
+    /// The keys whose value is large and has an extent in `segment`. Newer layers may have overwritten or deleted some
+    /// of them.
     pub(crate) async fn large_keys(&self, segment: SegmentId) -> Result<BTreeSet<Bytes>, ReadError> {
         let mut keys = BTreeSet::new();
         for memtable in [self.active.memtable()].into_iter().chain(self.frozen.iter()) {
@@ -117,7 +150,7 @@ impl<R: Runtime> IndexView<R> {
         Ok(keys)
     }
 
-    fn in_memtables(&self, key: &[u8]) -> Option<Entry> {
+    pub(crate) fn in_memtables(&self, key: &[u8]) -> Option<Entry> {
         self.active.get(key).or_else(|| self.frozen.iter().find_map(|memtable| memtable.get(key)))
     }
 
@@ -132,8 +165,19 @@ impl<R: Runtime> IndexView<R> {
 
     /// The slot of each key, in the order of `keys`.
     pub(crate) async fn get_many<K: AsRef<[u8]>>(&self, keys: &[K]) -> Result<Vec<Option<Slot>>, ReadError> {
-        let lookups = keys.iter().map(|key| self.get(key.as_ref()));
-        stream::iter(lookups).buffered(READS_AT_ONCE).try_collect().await
+        self.get_many_as(keys, |_, slot| slot).await
+    }
+
+    /// Like [`Self::get_many`], but holds only what `keep` returns for each key and slot.
+    pub(crate) async fn get_many_as<K: AsRef<[u8]>, T>(
+        &self,
+        keys: &[K],
+        mut keep: impl FnMut(&[u8], Slot) -> T,
+    ) -> Result<Vec<Option<T>>, ReadError> {
+        let lookups = stream::iter(keys.iter().map(|key| self.get(key.as_ref()))).buffered(READS_AT_ONCE);
+        let kept =
+            lookups.zip(stream::iter(keys)).map(|(slot, key)| Ok(slot?.map(|slot| keep(key.as_ref(), slot))));
+        kept.try_collect().await
     }
 
     /// Up to `items_max` keys in order, from `start` up to but not including `end`, or to the last key without an
@@ -158,10 +202,15 @@ impl<R: Runtime> IndexView<R> {
         if range.is_empty() || limits.items_max == 0 {
             return Ok((page, skipped));
         }
-        let mut cursor = self.page_cursor(range, limits.items_max);
+        let item_bytes = (self.run_plain_bytes() / self.run_items().max(1)).max(1) as usize;
+        let mut cursor = self.page_cursor(range, limits.items_max.min(limits.value_bytes_max / item_bytes));
+        let mut value_bytes = 0;
         while let Some((key, entry)) = cursor.next().await?.filter(|(key, _)| !range.is_passed_at(key)) {
             match entry {
-                Entry::Put(slot) => page.items.push((key, slot)),
+                Entry::Put(slot) => {
+                    value_bytes += slot.content.inline_bytes();
+                    page.items.push((key, slot));
+                }
                 Entry::Tombstone(_) => {
                     skipped.count(&cursor);
                     if skipped.total() >= limits.tombstones_max {
@@ -170,7 +219,7 @@ impl<R: Runtime> IndexView<R> {
                     }
                 }
             }
-            if page.items.len() == limits.items_max {
+            if page.items.len() == limits.items_max || value_bytes >= limits.value_bytes_max {
                 page.examined_to = page.items.last().map(|(key, _)| key.clone());
                 break;
             }

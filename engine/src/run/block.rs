@@ -21,11 +21,11 @@ use bytes::Bytes;
 use krita_runtime::{BLOCK_SIZE, ByteReader};
 
 use super::Entry;
-use super::envelope::{BlockKind, Envelope, RUN_HEADER_BYTES, reopen};
+use super::envelope::{BlockKind, Codec, Envelope, RUN_HEADER_BYTES, reopen};
 use crate::format::{FORMAT_VERSION, SPACES_VERSION, VALUES_VERSION, padded};
 use crate::log::CHUNK_BYTES_MIN;
 use crate::types::{
-    Deadline, Extent, Extents, INLINE_VALUE_BYTES_MAX, Index, PAYLOAD_BYTES_MAX, SPACE_KEY_BYTES_MAX,
+    Deadline, Extent, Extents, INLINE_DATA_BYTES_MAX, Index, PAYLOAD_BYTES_MAX, SPACE_KEY_BYTES_MAX,
     SegmentId, Slot, SlotContent, VALUE_CHECKSUM_BYTES,
 };
 
@@ -46,11 +46,16 @@ const _: () = assert!(SPACE_KEY_BYTES_MAX < HAS_DEADLINE);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Malformed;
 
-// The longest item has the longest key and a value that was written in the smallest chunks. The assertion below checks
-// that restart offsets still fit into a u16.
-const ITEM_BYTES_MAX: usize = 64 + SPACE_KEY_BYTES_MAX + 20 * (PAYLOAD_BYTES_MAX / CHUNK_BYTES_MIN + 2);
+/// A block that will be compressed may grow to this length, because few long items have little in common.
+const WIDE_BYTES: usize = 2 * BLOCK_SIZE;
+/// A block with this many items is not widened: a lookup would decompress and cache more, for little gain.
+const WIDE_ITEMS_MAX: u32 = 24;
+
+// The longest item has the longest key and inline value. The assertions check that the extents of a value are shorter,
+// and that restart offsets fit into a u16.
+const ITEM_BYTES_MAX: usize = 64 + SPACE_KEY_BYTES_MAX + INLINE_DATA_BYTES_MAX;
+const _: () = assert!(20 * (PAYLOAD_BYTES_MAX / CHUNK_BYTES_MIN + 2) <= INLINE_DATA_BYTES_MAX);
 const _: () = assert!(ITEM_BYTES_MAX + BLOCK_SIZE <= u16::MAX as usize);
-const _: () = assert!(64 + SPACE_KEY_BYTES_MAX + INLINE_VALUE_BYTES_MAX <= ITEM_BYTES_MAX);
 
 /// Appends an unsigned LEB128 number.
 pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
@@ -253,6 +258,8 @@ pub(super) struct BlockBuilder {
     /// The payload limit, which normally corresponds to a block of 4 KiB. A block is longer only if its first item
     /// needs more space.
     payload_max: usize,
+    /// Whether the block may grow to [`WIDE_BYTES`].
+    pub(super) is_wide: bool,
     first: Vec<u8>,
     last: Vec<u8>,
     item: Vec<u8>,
@@ -280,7 +287,10 @@ impl BlockBuilder {
         self.item.clear();
         encode(&mut self.item, shared, key, entry);
         let restarts = self.restarts.len() + usize::from(restart);
-        if !self.is_empty() && self.items.len() + self.item.len() + 2 * restarts > self.payload_max {
+        let widened = if self.is_wide && self.count < WIDE_ITEMS_MAX { WIDE_BYTES } else { 0 };
+        if !self.is_empty()
+            && self.items.len() + self.item.len() + 2 * restarts > self.payload_max.max(widened)
+        {
             return false;
         }
         if restart {
@@ -320,7 +330,13 @@ pub(super) struct Built {
 
 impl Built {
     pub(super) fn envelope(&self, kind: BlockKind) -> Envelope<'_> {
-        Envelope { kind, count: self.count, version: self.version, payload: &self.payload }
+        Envelope {
+            kind,
+            codec: Codec::None,
+            count: self.count,
+            version: self.version,
+            payload: &self.payload,
+        }
     }
 }
 

@@ -9,12 +9,12 @@
 //!              prefix    separators of group 0
 //! ```
 //!
-//! On disk: the last key of the run, the number of blocks, and for each block its length in units of 4 KiB and its
-//! separator, which says how much it shares with the one before. Lengths and numbers are unsigned LEB128.
+//! On disk: the last key of the run, the number of blocks, and for each block its length and its separator, which says
+//! how much it shares with the one before. Lengths and numbers are unsigned LEB128.
 
 use std::cmp::Ordering;
 
-use krita_runtime::BLOCK_SIZE;
+use super::RunFormat;
 
 use super::block::{Varints, put_varint, shared_prefix};
 use crate::types::SPACE_KEY_BYTES_MAX;
@@ -32,12 +32,12 @@ pub(super) struct BlocksBuilder {
 
 impl BlocksBuilder {
     /// Appends a block. `before` is the previous block's last key, if any. `first` is this block's first key, and
-    /// `bytes` is its length in the file.
-    pub(super) fn add(&mut self, before: Option<&[u8]>, first: &[u8], bytes: usize) {
+    /// `units` is its length in the file, in units of [`RunFormat::unit_bytes`].
+    pub(super) fn add(&mut self, before: Option<&[u8]>, first: &[u8], units: u64) {
         let length = before.map_or(first.len(), |before| shared_prefix(before, first) + 1);
         let separator = &first[..length];
         let shared = shared_prefix(&self.separator, separator);
-        put_varint(&mut self.encoded, (bytes / BLOCK_SIZE) as u64);
+        put_varint(&mut self.encoded, units);
         put_varint(&mut self.encoded, shared as u64);
         put_varint(&mut self.encoded, (length - shared) as u64);
         self.encoded.extend_from_slice(&separator[shared..]);
@@ -71,21 +71,23 @@ pub(super) struct BlocksDecoder {
     left: usize,
     separator: Vec<u8>,
     group: Vec<Vec<u8>>,
-    units: u32,
+    format: RunFormat,
+    /// Where the last decoded block ends.
+    end: u64,
     blocks: Blocks,
 }
 
 impl BlocksDecoder {
-    pub(super) fn new(encoded: Vec<u8>) -> Option<Self> {
+    pub(super) fn new(encoded: Vec<u8>, format: RunFormat) -> Option<Self> {
         let mut reader = Varints::new(&encoded);
         let length = reader.length().filter(|length| *length <= SPACE_KEY_BYTES_MAX)?;
         let last_key = reader.take(length)?.into();
         let left = reader.length()?;
         let offset = encoded.len() - reader.rest().len();
         let blocks =
-            Blocks { last_key, bytes: Vec::new(), groups: Vec::new(), ends: Vec::new(), units: vec![0] };
+            Blocks { last_key, bytes: Vec::new(), groups: Vec::new(), ends: Vec::new(), starts: vec![0] };
         let (separator, group) = (Vec::new(), Vec::new());
-        Some(Self { encoded, offset, left, separator, group, units: 0, blocks })
+        Some(Self { encoded, offset, left, separator, group, format, end: 0, blocks })
     }
 
     /// Decodes up to `blocks_max` blocks. Returns false at the end, and `None` if the bytes are not an index.
@@ -95,15 +97,15 @@ impl BlocksDecoder {
             let units = u32::try_from(reader.number()?).ok().filter(|units| *units > 0)?;
             let (shared, length) = (reader.length()?, reader.length()?);
             let suffix = reader.take(length)?;
-            let first = self.blocks.units.len() == 1;
+            let first = self.blocks.starts.len() == 1;
             let ascends = self.separator.get(shared..)? < suffix || first;
             if !ascends || shared + suffix.len() > SPACE_KEY_BYTES_MAX {
                 return None;
             }
             self.separator.truncate(shared);
             self.separator.extend_from_slice(suffix);
-            self.units = self.units.checked_add(units)?;
-            self.blocks.units.push(self.units);
+            self.end = self.end.checked_add(u64::from(units) * self.format.unit_bytes())?;
+            self.blocks.starts.push(self.end);
             self.group.push(self.separator.clone());
             if self.group.len() == GROUP {
                 self.blocks.add_group(&self.group)?;
@@ -122,8 +124,8 @@ impl BlocksDecoder {
         blocks.bytes.shrink_to_fit();
         blocks.groups.shrink_to_fit();
         blocks.ends.shrink_to_fit();
-        blocks.units.shrink_to_fit();
-        let fills = u64::from(self.units) * BLOCK_SIZE as u64 == data_bytes;
+        blocks.starts.shrink_to_fit();
+        let fills = self.end == data_bytes;
         let whole = self.left == 0 && self.offset == self.encoded.len();
         (fills && whole && *blocks.last_key >= *self.separator).then_some(blocks)
     }
@@ -136,8 +138,8 @@ pub(super) struct Blocks {
     groups: Vec<Group>,
     /// Where each separator ends, counted from the end of its group's prefix.
     ends: Vec<u32>,
-    /// Where each block starts, in units of 4 KiB, and where the last one ends.
-    units: Vec<u32>,
+    /// Where each block starts, and where the last one ends.
+    starts: Vec<u64>,
 }
 
 impl Blocks {
@@ -169,7 +171,7 @@ impl Blocks {
     /// How many blocks there are.
     pub(super) fn count(&self) -> u32 {
         // The cast is safe: there is one block per separator, and the number of separators fits into a u32.
-        (self.units.len() - 1) as u32
+        (self.starts.len() - 1) as u32
     }
 
     /// Where a block starts in the file, and its length.
@@ -180,7 +182,7 @@ impl Blocks {
 
     /// The offset of a block in the file. If `block` equals the block count, returns the end of the last block.
     pub(super) fn start(&self, block: u32) -> Option<u64> {
-        self.units.get(block as usize).map(|units| u64::from(*units) * BLOCK_SIZE as u64)
+        self.starts.get(block as usize).copied()
     }
 
     /// The only block that may hold a key; `None` if the key is outside the run's range.
@@ -249,6 +251,7 @@ impl Blocks {
         self.last_key.len()
             + self.bytes.capacity()
             + self.groups.capacity() * size_of::<Group>()
-            + (self.ends.capacity() + self.units.capacity()) * size_of::<u32>()
+            + self.ends.capacity() * size_of::<u32>()
+            + self.starts.capacity() * size_of::<u64>()
     }
 }

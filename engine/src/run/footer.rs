@@ -2,9 +2,11 @@
 
 use krita_runtime::{BLOCK_SIZE, ByteReader};
 
+use super::RunFormat;
 use super::envelope::BlockKind;
+use crate::format::DiskFields as _;
 
-/// Length of the footer's payload.
+/// Length of the footer's payload. That of a compressed run has two more fields.
 pub(crate) const FOOTER_BYTES: usize = 72;
 
 /// The footer of a run. Lengths include padding. The parts are contiguous, in this order from byte 0, and the footer's
@@ -22,6 +24,11 @@ pub(super) struct Footer {
     pub(super) segments_bytes: u64,
     pub(super) filter_bytes: u64,
     pub(super) index_bytes: u64,
+    pub(super) format: RunFormat,
+    /// What `data_bytes` would be without compression.
+    pub(super) plain_bytes: u64,
+    /// A lower bound of the lengths of the values that are in the log. It is exact in a compressed run.
+    pub(super) shortest_in_log: u64,
 }
 
 impl Footer {
@@ -40,14 +47,15 @@ impl Footer {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        self.fields().into_iter().flat_map(u64::to_le_bytes).collect()
+        let more = (self.format == RunFormat::Compressed).then_some([self.plain_bytes, self.shortest_in_log]);
+        self.fields().into_iter().chain(more.into_iter().flatten()).flat_map(u64::to_le_bytes).collect()
     }
 
     /// Decodes the footer of a file of `length` bytes. Returns `None` unless the lengths of the parts add up to the
     /// file's length.
     pub(super) fn decode(bytes: &[u8], length: u64) -> Option<Self> {
         let mut reader = ByteReader::new(bytes);
-        let footer = Self {
+        let mut footer = Self {
             salt: reader.u64()?,
             data_root: reader.u64()?,
             items: reader.u64()?,
@@ -57,6 +65,11 @@ impl Footer {
             segments_bytes: reader.u64()?,
             filter_bytes: reader.u64()?,
             index_bytes: reader.u64()?,
+            ..Self::default()
+        };
+        (footer.format, footer.plain_bytes, footer.shortest_in_log) = match reader.is_empty() {
+            true => (RunFormat::Plain, footer.data_bytes, 0),
+            false => (RunFormat::Compressed, reader.counter()?, reader.u64()?),
         };
         let parts = [
             footer.data_bytes,
@@ -67,7 +80,7 @@ impl Footer {
             BLOCK_SIZE as u64,
         ];
         let sum = parts.into_iter().try_fold(0, u64::checked_add)?;
-        let is_aligned = parts.into_iter().all(|part| part.is_multiple_of(BLOCK_SIZE as u64));
+        let is_aligned = parts.into_iter().all(|part| part.is_multiple_of(footer.format.unit_bytes()));
         (reader.is_empty() && is_aligned && sum == length && footer.tombstones <= footer.items)
             .then_some(footer)
     }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use krita_runtime::{BLOCK_SIZE, ByteReader};
 
 use super::block::{BlockCursor, Malformed};
+use super::codec::Decompressor;
 use super::envelope::{BlockKind, Checked, check, claimed_bytes, content_seed, fold};
 use super::footer::Footer;
 use super::{Entry, RunIdentity, count_segments, decode_segments, parse_name};
@@ -123,7 +124,8 @@ pub fn inspect_run(
     (report.data_bytes, report.large_bytes) = (footer.data_bytes, footer.large_bytes);
     (report.segments_bytes, report.filter_bytes) = (footer.segments_bytes, footer.filter_bytes);
     report.index_bytes = footer.index_bytes;
-    let walk = Walk { identity, footer, sums: Sums::default(), report: &mut report, visit };
+    let decompressor = Decompressor::default();
+    let walk = Walk { identity, decompressor, footer, sums: Sums::default(), report: &mut report, visit };
     walk.run(&mut window, block.sum)?;
     Ok(report)
 }
@@ -163,6 +165,7 @@ struct Sums {
 
 struct Walk<'s, 'v> {
     identity: RunIdentity,
+    decompressor: Decompressor,
     footer: Footer,
     sums: Sums,
     report: &'s mut RunReport,
@@ -179,7 +182,8 @@ impl Walk<'_, '_> {
             if position >= self.footer.data_bytes {
                 data_root.get_or_insert(self.sums.root);
             }
-            let length = claimed_bytes(window.get(position, BLOCK_SIZE)?).filter(|it| *it <= BLOCK_BYTES_MAX);
+            let length = claimed_bytes(window.get(position, BLOCK_SIZE)?, position)
+                .filter(|it| *it <= BLOCK_BYTES_MAX);
             let bytes = match length {
                 Some(length) => window.get(position, length)?,
                 None => &[],
@@ -205,15 +209,17 @@ impl Walk<'_, '_> {
     /// Reports corruption and returns the position of the next valid block.
     fn skip(&mut self, window: &mut Window<'_>, from: u64, end: u64, seed: u64) -> io::Result<u64> {
         let kind = self.footer.kind_at(from);
-        let mut position = from + BLOCK_SIZE as u64;
+        let step = self.footer.format.unit_bytes();
+        let mut position = from + step;
         while position < end {
-            let length = claimed_bytes(window.get(position, BLOCK_SIZE)?).filter(|it| *it <= BLOCK_BYTES_MAX);
+            let length = claimed_bytes(window.get(position, BLOCK_SIZE)?, position)
+                .filter(|it| *it <= BLOCK_BYTES_MAX);
             if let Some(length) = length
                 && check(window.get(position, length)?, position, &self.identity, seed).is_some()
             {
                 break;
             }
-            position += BLOCK_SIZE as u64;
+            position += step;
         }
         let until = position.min(end);
         let what = format!("an invalid block of the {kind:?} part; the next valid byte is {until}");
@@ -243,7 +249,10 @@ impl Walk<'_, '_> {
 
     fn take_items(&mut self, position: u64, block: &Checked<'_>) -> io::Result<()> {
         self.report.data_blocks += 1;
-        let mut cursor = BlockCursor::new(Bytes::copy_from_slice(block.bytes));
+        let Ok(mut cursor) = self.decompressor.expand(block).map(BlockCursor::new) else {
+            self.damage(position, "cannot decompress a block");
+            return Ok(());
+        };
         loop {
             let entry = match cursor.next() {
                 Ok(Some(entry)) => entry,

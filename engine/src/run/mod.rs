@@ -9,8 +9,8 @@
 //!   │ data │ data │ … │ large │ segments │ filter │ index │ footer │
 //!     │                 │       │                            └ sizes of the other parts
 //!     │                 │       └ bytes that the slots have in each segment
-//!     │                 └ the items whose regions have several extents, repeated
-//!     └ items in key order, 4 KiB a block
+//!     │                 └ the items with large values, repeated
+//!     └ items in key order, 4 to 8 KiB a block before compression
 //! ```
 //!
 //! Every block records its file and offset, and is verified whenever it is read from disk. The record's `root` is a
@@ -25,6 +25,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use futures_util::future::{FutureExt as _, LocalBoxFuture, WeakShared};
 use krita_runtime::{BLOCK_SIZE, Runtime, TaskClass};
 
 use crate::cache::{BlockCache, BlockKey};
@@ -34,6 +35,7 @@ use crate::types::{Index, KeyState, LogId, SegmentId, ShardId, Slot, Space};
 
 mod block;
 mod blocks;
+mod codec;
 mod cursor;
 mod envelope;
 mod filter;
@@ -63,6 +65,7 @@ pub(crate) use writer::RunWriter;
 
 use block::{BlockCursor, Varints};
 use blocks::{Blocks, BlocksDecoder};
+use codec::Decompressor;
 use envelope::{content_seed, fold};
 use filter::Filter;
 use footer::Footer;
@@ -77,6 +80,26 @@ const TABLE_FILTER_ITEMS_MAX: u64 = 1 << 26;
 
 /// Prefix of a run's file name: `run-<shard>-<number>`.
 pub(crate) const RUN_PREFIX: &str = "run-";
+
+/// How the data blocks of a run are stored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) enum RunFormat {
+    /// Formats 3 to 5: each block is padded to whole pages.
+    #[default]
+    Plain,
+    /// Format 6: blocks are compressed where that saves space, and are not padded.
+    Compressed,
+}
+
+impl RunFormat {
+    /// The length of every data block is a multiple of this.
+    fn unit_bytes(self) -> u64 {
+        match self {
+            Self::Plain => BLOCK_SIZE as u64,
+            Self::Compressed => 1,
+        }
+    }
+}
 
 /// What one layer of the index has for a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -175,7 +198,9 @@ pub(crate) enum Now {
 
 /// Memory that the runs of one log share: the block cache, and the budget of the filters.
 pub(crate) struct RunCaches {
+    /// Decompressed blocks.
     blocks: RefCell<BlockCache>,
+    decompressor: RefCell<Decompressor>,
     hits: Cell<u64>,
     misses: Cell<u64>,
     filter_bytes_max: usize,
@@ -189,6 +214,7 @@ impl RunCaches {
     pub(crate) fn new(block_bytes: usize, filter_bytes: usize) -> Rc<Self> {
         Rc::new(Self {
             blocks: RefCell::new(BlockCache::new(block_bytes)),
+            decompressor: RefCell::default(),
             hits: Cell::new(0),
             misses: Cell::new(0),
             filter_bytes_max: filter_bytes,
@@ -263,6 +289,9 @@ impl Drop for FilterLease {
     }
 }
 
+/// A read of a data block that is in progress. Any of its readers can drive it, and it ends with the last.
+type BlockRead = WeakShared<LocalBoxFuture<'static, Result<Bytes, ReadError>>>;
+
 /// An open run. A retired run's file is deleted with its last reference.
 pub(crate) struct Run<R: Runtime> {
     source: RunFile<R>,
@@ -274,6 +303,7 @@ pub(crate) struct Run<R: Runtime> {
     filter: Option<(Filter, FilterLease)>,
     segments: BTreeMap<SegmentId, u64>,
     caches: Rc<RunCaches>,
+    reading: RefCell<BTreeMap<u32, BlockRead>>,
     opened: u32,
     retired: Cell<bool>,
     /// True if a merge has found corruption in this run.
@@ -327,8 +357,8 @@ impl<R: Runtime> Run<R> {
         let malformed = |what| source.damaged(footer.large_end(), what);
         let segments =
             decode_segments(&parts.segments).ok_or_else(|| malformed("an invalid segment table"))?;
-        let mut decoder =
-            BlocksDecoder::new(parts.index).ok_or_else(|| malformed("an invalid block index"))?;
+        let mut decoder = BlocksDecoder::new(parts.index, footer.format)
+            .ok_or_else(|| malformed("an invalid block index"))?;
         while decoder.step(STEP_BLOCKS).ok_or_else(|| malformed("a malformed block index"))? {
             runtime.pause().await;
         }
@@ -353,6 +383,7 @@ impl<R: Runtime> Run<R> {
             retired,
             damaged,
             sample: RefCell::new(None),
+            reading: RefCell::default(),
         }))
     }
 
@@ -424,23 +455,39 @@ impl<R: Runtime> Run<R> {
     }
 
     /// A verified data block, from the cache or the disk. A block from the disk is added to the cache.
-    async fn block(&self, block: u32) -> Result<Bytes, ReadError> {
+    async fn block(self: &Rc<Self>, block: u32) -> Result<Bytes, ReadError> {
         if let Some(bytes) = self.caches.cached(self.block_key(block)) {
             return Ok(bytes);
         }
+        // Concurrent lookups of neighbouring keys share one read.
+        let joined = self.reading.borrow().get(&block).and_then(BlockRead::upgrade);
+        let read = joined.unwrap_or_else(|| {
+            let entry = ReadingEntry { run: self.clone(), block };
+            let read = async move { entry.run.read_block(entry.block).await }.boxed_local().shared();
+            self.reading.borrow_mut().extend(read.downgrade().map(|weak| (block, weak)));
+            read
+        });
+        read.await
+    }
+
+    async fn read_block(&self, block: u32) -> Result<Bytes, ReadError> {
         let (position, length) = self.place(block)?;
         let bytes = self.source.read(TaskClass::Foreground, position, length).await?;
-        self.check_data(block, &bytes)?;
+        let bytes = self.open_data(block, &bytes)?;
         self.caches.keep(self.block_key(block), bytes.clone());
         Ok(bytes)
     }
 
-    /// Checks the bytes read for a data block.
-    fn check_data(&self, block: u32, bytes: &[u8]) -> Result<(), ReadError> {
+    /// Checks the bytes read for a data block, and returns a decompressed copy.
+    fn open_data(&self, block: u32, bytes: &[u8]) -> Result<Bytes, ReadError> {
         let (position, length) = self.place(block)?;
         let checked = self.source.check(bytes, position, self.seed)?;
         if checked.content.kind == BlockKind::Data && checked.bytes.len() == length {
-            Ok(())
+            self.caches
+                .decompressor
+                .borrow_mut()
+                .expand(&checked)
+                .map_err(|block::Malformed| self.malformed(block))
         } else {
             Err(self.source.damaged(position, "a data block does not match the block index"))
         }
@@ -466,8 +513,8 @@ impl<R: Runtime> Run<R> {
         &self.segments
     }
 
-    /// Returns, in key order, the keys and slots whose value has several extents, at least one of them in `segment`.
-    /// Reads only the part of the file that lists such keys.
+    /// Returns, in key order, the keys and slots whose value is large and has an extent in `segment`. Reads only the
+    /// part of the file that lists such keys. A plain run lists only values with several extents.
     pub(crate) async fn large_keys(
         self: &Rc<Self>,
         segment: SegmentId,
@@ -505,6 +552,16 @@ impl<R: Runtime> Run<R> {
             + self.segments.len() * 2 * size_of::<(SegmentId, u64)>()
     }
 
+    /// What the file's length would be without compression.
+    pub(crate) fn plain_length(&self) -> u64 {
+        self.record.length - self.footer.data_bytes + self.footer.plain_bytes
+    }
+
+    /// Whether the run is compressed, and points to no value of at most `bytes` in the log.
+    pub(crate) fn inlines_up_to(&self, bytes: usize) -> bool {
+        self.footer.shortest_in_log > bytes as u64
+    }
+
     /// How many of the items are tombstones.
     pub(crate) fn tombstones(&self) -> u64 {
         self.footer.tombstones
@@ -532,6 +589,18 @@ impl<R: Runtime> Run<R> {
     /// Marks the run as replaced in the manifest. Its file is deleted with its last reference.
     pub(crate) fn retire(&self) {
         self.retired.set(true);
+    }
+}
+
+/// Removes a block from [`Run::reading`] when its read ends or is dropped.
+struct ReadingEntry<R: Runtime> {
+    run: Rc<Run<R>>,
+    block: u32,
+}
+
+impl<R: Runtime> Drop for ReadingEntry<R> {
+    fn drop(&mut self) {
+        self.run.reading.borrow_mut().remove(&self.block);
     }
 }
 

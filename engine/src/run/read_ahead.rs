@@ -117,16 +117,10 @@ impl<R: Runtime> ReadAhead<R> {
         let (position, length) = self.run.place(block)?;
         let end = usize::try_from(position - base).ok().map(|offset| (offset, offset.saturating_add(length)));
         let Some((offset, end)) = end.filter(|(_, end)| *end <= self.buffer.len()) else { return Ok(None) };
-        let bytes = self.buffer.slice(offset..end);
-        self.run.check_data(block, &bytes)?;
-        match self.purpose {
-            // Cache a copy: a block must not keep its neighbours in memory.
-            Use::Scan => {
-                let bytes = Bytes::copy_from_slice(&bytes);
-                self.run.caches.keep(self.run.block_key(block), bytes.clone());
-                Ok(Some(bytes))
-            }
-            Use::Merge => Ok(Some(bytes)),
+        let bytes = self.run.open_data(block, &self.buffer[offset..end])?;
+        if self.purpose == Use::Scan {
+            self.run.caches.keep(self.run.block_key(block), bytes.clone());
         }
+        Ok(Some(bytes))
     }
 }

@@ -135,7 +135,7 @@ impl<R: Runtime> Run<R> {
 
     /// The bytes of all keys and values, hidden or not. Without a sample, this includes the file's overhead.
     pub(crate) fn data_bytes(&self) -> u64 {
-        let stored = || self.footer.data_bytes + self.segments.values().sum::<u64>();
+        let stored = || self.footer.plain_bytes + self.segments.values().sum::<u64>();
         self.sample.borrow().as_ref().map_or_else(stored, |sample| sample.bytes)
     }
 
@@ -156,8 +156,8 @@ impl<R: Runtime> Run<R> {
         for block in (0..self.blocks.count()).step_by(step as usize) {
             let (position, length) = self.place(block)?;
             let bytes = self.source.read(TaskClass::Background, position, length).await?;
-            self.check_data(block, &bytes)?;
-            read_bytes += length as u64;
+            let bytes = self.open_data(block, &bytes)?;
+            read_bytes += bytes.len() as u64;
             let mut cursor = BlockCursor::new(bytes);
             while let Some(entry) = cursor.next().map_err(|Malformed| self.malformed(block))? {
                 sampler.add(cursor.key(), &entry);
@@ -167,7 +167,7 @@ impl<R: Runtime> Run<R> {
             }
         }
         // The run's bytes in the log are known exactly, so only the inline values are extrapolated.
-        let inline = u128::from(sampler.bytes - log_bytes) * u128::from(self.footer.data_bytes);
+        let inline = u128::from(sampler.bytes - log_bytes) * u128::from(self.footer.plain_bytes);
         let bytes = (inline / u128::from(read_bytes.max(1))) as u64 + self.segments.values().sum::<u64>();
         Ok(Sample { bytes, ..sampler.finish() })
     }

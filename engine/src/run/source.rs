@@ -100,11 +100,11 @@ impl<R: Runtime> RunFile<R> {
             // A read should hold at least one complete block. If it does not, `check` reports corruption.
             while offset < bytes.len() {
                 let rest = &bytes[offset..];
-                let whole = claimed_bytes(rest).is_some_and(|claimed| claimed <= rest.len());
+                let here = position + offset as u64;
+                let whole = claimed_bytes(rest, here).is_some_and(|claimed| claimed <= rest.len());
                 if offset > 0 && !whole && length == WALK_BYTES {
                     break;
                 }
-                let here = position + offset as u64;
                 let block = self.check(rest, here, walk.seed)?;
                 each(here, &block).map_err(|what| self.damaged(here, what))?;
                 offset += block.bytes.len();

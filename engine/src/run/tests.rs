@@ -20,19 +20,22 @@ const DIRECTORY: &str = "/data/log0";
 const IDENTITY: RunIdentity =
     RunIdentity { log: LogId(3), shard: ShardId(7), space: Space::DATA, number: 42, nonce: 0x5eed };
 
+const FORMATS: [RunFormat; 2] = [RunFormat::Plain, RunFormat::Compressed];
+
 type Model = BTreeMap<Bytes, Entry>;
 type SimRun = Rc<Run<SimRuntime>>;
 
 struct World {
     simulation: Simulation,
     host: HostId,
+    format: RunFormat,
 }
 
 impl World {
     fn new(seed: u64) -> Self {
         let simulation = Simulation::new(seed, SimulationOptions::default());
         let host = simulation.add_host("node1");
-        let world = Self { simulation, host };
+        let world = Self { simulation, host, format: RunFormat::Plain };
         world.run(|runtime| async move { runtime.create_directory(Path::new(DIRECTORY)).await }).unwrap();
         world
     }
@@ -47,10 +50,10 @@ impl World {
     }
 
     fn write(&self, identity: RunIdentity, model: &Model, items_expected: u64) -> RunRecord {
-        let model = model.clone();
+        let (model, format) = (model.clone(), self.format);
         let write = move |runtime: SimRuntime| async move {
             let directory = Path::new(DIRECTORY);
-            let mut writer = RunWriter::create(&runtime, directory, identity, items_expected).await?;
+            let mut writer = RunWriter::create(&runtime, directory, identity, format, items_expected).await?;
             for (key, entry) in &model {
                 writer.add(key, entry).await?;
             }
@@ -250,7 +253,7 @@ proptest! {
         seed in any::<u64>(),
     ) {
         let model: Model = model.into_iter().map(with_checksum).collect();
-        let world = World::new(seed);
+        let world = World { format: FORMATS[seed as usize % 2], ..World::new(seed) };
         let record = world.write(IDENTITY, &model, expected);
         prop_assert_eq!(record.length, world.bytes().len() as u64);
         let caches = RunCaches::new(64 << 10, filter_bytes);
@@ -289,7 +292,7 @@ proptest! {
                 let key_bytes = if number == 0 { key.len() as u64 } else { 0 };
                 *segments.entry(extent.segment).or_default() += u64::from(extent.length) + key_bytes;
                 let large = many.entry(extent.segment).or_default();
-                if slot.extents().len() > 1 && large.last().is_none_or(|(last, _)| last != key) {
+                if (slot.extents().len() > 1 || (world.format == RunFormat::Compressed && slot.content.is_large())) && large.last().is_none_or(|(last, _)| last != key) {
                     large.push((key.clone(), slot.clone()));
                 }
             }
@@ -314,7 +317,7 @@ proptest! {
         key in keys(),
     ) {
         let mut bytes = Vec::new();
-        let content = envelope::Envelope { kind: BlockKind::Data, count, version: 5, payload: &payload };
+        let content = envelope::Envelope { count, ..envelope::Envelope::part(BlockKind::Data, &payload) };
         envelope::seal(&mut bytes, 0, &IDENTITY, 1, &content);
         let _ = block::search(&bytes, &key);
         let bytes = Bytes::from(bytes);
@@ -325,7 +328,7 @@ proptest! {
         let mut cursor = BlockCursor::new(bytes);
         let _ = cursor.seek(Bound::Included(&key));
         while let Ok(Some(_)) = cursor.next() {}
-        let mut decoder = BlocksDecoder::new(payload.clone());
+        let mut decoder = BlocksDecoder::new(payload.clone(), FORMATS[key.len() % 2]);
         while decoder.as_mut().and_then(|decoder| decoder.step(3)).unwrap_or(false) {}
         let blocks = decoder.and_then(|decoder| decoder.finish(u64::from(count) * BLOCK_SIZE as u64));
         let _ = blocks.map(|blocks| blocks.find(&key));
@@ -344,10 +347,10 @@ proptest! {
         let mut builder = blocks::BlocksBuilder::default();
         let mut before: Option<&Bytes> = None;
         for block in keys.chunks(per_block) {
-            builder.add(before.map(|key| &key[..]), &block[0], BLOCK_SIZE);
+            builder.add(before.map(|key| &key[..]), &block[0], 1);
             before = block.last();
         }
-        let mut decoder = BlocksDecoder::new(builder.encode(keys.last().unwrap())).unwrap();
+        let mut decoder = BlocksDecoder::new(builder.encode(keys.last().unwrap()), RunFormat::Plain).unwrap();
         while decoder.step(7).unwrap() {}
         let count = keys.len().div_ceil(per_block);
         let blocks = decoder.finish((count * BLOCK_SIZE) as u64).unwrap();
@@ -582,11 +585,15 @@ fn assert_correct_or_corrupt(world: &World, record: RunRecord, model: &Model, wh
 
 #[test]
 fn corruption_of_any_byte_of_a_run_is_detected() {
-    let world = World::new(8);
+    FORMATS.into_iter().for_each(flip_each_byte);
+}
+
+fn flip_each_byte(format: RunFormat) {
+    let world = World { format, ..World::new(8) };
     let model = model(300);
     let record = world.write(IDENTITY, &model, 300);
     let length = world.bytes().len() as u64;
-    assert!((6..12).contains(&(length / BLOCK_SIZE as u64)), "{length}");
+    assert!((5..12).contains(&(length / BLOCK_SIZE as u64)), "{length}");
     let disk = world.simulation.disk(world.host);
     for at in (0..length).filter(|at| at % 4096 < 64 || at % 7 == 0) {
         disk.flip_bit(path(), at, (at % 8) as u8);
@@ -661,7 +668,8 @@ fn io_errors_are_not_corruption() {
     disk.fail_writes(1);
     let failed = world.run(move |runtime| async move {
         let directory = Path::new(DIRECTORY);
-        let mut writer = RunWriter::create(&runtime, directory, other, 1).await.unwrap();
+        let mut writer =
+            RunWriter::create(&runtime, directory, other, RunFormat::Compressed, 1).await.unwrap();
         writer.add(b"key", &put(1)).await.unwrap();
         let failed = writer.finish().await;
         remove_failed(&runtime, directory, &other).await;

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use bytes::Bytes;
 use krita_runtime::{Runtime, TaskClass};
 
 use super::block::{BlockCursor, Malformed};
@@ -69,7 +68,8 @@ impl<R: Runtime> Run<R> {
         if block.content.kind != BlockKind::Data || place != Some((position, block.bytes.len())) {
             return Err("a data block does not match the block index");
         }
-        let mut cursor = BlockCursor::new(Bytes::copy_from_slice(block.bytes));
+        let plain = self.caches.decompressor.borrow_mut().expand(block);
+        let mut cursor = BlockCursor::new(plain.map_err(|Malformed| "cannot decompress a block")?);
         while let Some(entry) = cursor.next().map_err(|Malformed| "cannot parse the items of a block")? {
             let key = cursor.key();
             if sums.last_key.as_deref().is_some_and(|last| last >= key) {

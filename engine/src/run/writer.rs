@@ -6,18 +6,22 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use krita_runtime::{File, OpenOptions, Runtime};
+use krita_runtime::{BLOCK_SIZE, File, OpenOptions, Runtime};
 
 use super::block::{BlockBuilder, Built, put_varint};
 use super::blocks::BlocksBuilder;
-use super::envelope::{BlockKind, Envelope, PART_BYTES, content_seed, fold, seal};
+use super::codec::Compressor;
+use super::envelope::{BlockKind, Codec, Envelope, PART_BYTES, content_seed, fold, seal};
 use super::filter::{Filter, LINE_BYTES};
 use super::footer::Footer;
-use super::{Entry, RunIdentity, RunRecord, count_segments};
+use super::{Entry, RunFormat, RunIdentity, RunRecord, count_segments};
+use crate::format::{COMPRESSED_VERSION, FORMAT_VERSION};
 use crate::types::{SPACE_KEY_BYTES_MAX, SegmentId};
 
 /// Finished blocks are buffered up to this many bytes before they are written.
 const WRITE_BYTES: usize = 256 << 10;
+/// How many bytes are compressed between two pauses.
+const SLICE_BYTES: u64 = 64 << 10;
 /// Lines of the filter in one block.
 const FILTER_PART_LINES: usize = PART_BYTES / LINE_BYTES;
 
@@ -34,6 +38,10 @@ pub(crate) struct RunWriter<R: Runtime> {
     root: u64,
     footer: Footer,
     block: BlockBuilder,
+    /// `None` for a plain run.
+    compressor: Option<Compressor>,
+    /// The footer's `plain_bytes` at the last pause.
+    paused_at: u64,
     /// The last key of the last closed block.
     before: Option<Vec<u8>>,
     blocks: BlocksBuilder,
@@ -50,6 +58,7 @@ impl<R: Runtime> RunWriter<R> {
         runtime: &R,
         directory: &Path,
         identity: RunIdentity,
+        format: RunFormat,
         items_expected: u64,
     ) -> io::Result<Self> {
         let path = identity.path(directory);
@@ -71,7 +80,9 @@ impl<R: Runtime> RunWriter<R> {
             written: 0,
             collected: Vec::new(),
             root: identity.nonce,
-            footer: Footer { salt, ..Footer::default() },
+            footer: Footer { salt, format, shortest_in_log: u64::MAX, ..Footer::default() },
+            compressor: (format == RunFormat::Compressed).then(Compressor::new).transpose()?,
+            paused_at: 0,
             block: BlockBuilder::default(),
             before: None,
             blocks: BlocksBuilder::default(),
@@ -96,13 +107,19 @@ impl<R: Runtime> RunWriter<R> {
             Entry::Tombstone(_) => self.footer.tombstones += 1,
             Entry::Put(slot) => {
                 count_segments(&mut self.segments, key, slot);
-                if slot.extents().len() > 1 {
+                if !slot.extents().is_empty() {
+                    self.footer.shortest_in_log = self.footer.shortest_in_log.min(slot.value_length());
+                }
+                if slot.extents().len() > 1 || (self.compressor.is_some() && slot.content.is_large()) {
                     self.add_large(key, entry);
                 }
             }
         }
         if self.collected.len() >= WRITE_BYTES {
             self.flush().await?;
+        } else if self.compressor.is_some() && self.footer.plain_bytes >= self.paused_at + SLICE_BYTES {
+            self.paused_at = self.footer.plain_bytes;
+            self.runtime.pause().await;
         }
         Ok(())
     }
@@ -124,11 +141,27 @@ impl<R: Runtime> RunWriter<R> {
             return;
         }
         let block = self.block.take();
-        let bytes = self.seal(block.envelope(BlockKind::Data));
-        self.blocks.add(self.before.as_deref(), self.block.first_key(), bytes);
+        let plain = block.envelope(BlockKind::Data);
+        let frame = self.compressor.as_mut().and_then(|compressor| compressor.compress(plain.payload));
+        let (codec, payload) = frame.as_deref().map_or((Codec::None, plain.payload), |it| (Codec::Zstd, it));
+        let bytes =
+            self.seal(Envelope { codec, payload, version: plain.version.max(self.version()), ..plain });
+        self.footer.plain_bytes += (bytes + plain.payload.len() - payload.len()) as u64;
+        // Neighbouring blocks compress alike, and a wide block that does not compress only makes lookups read more.
+        self.block.is_wide = frame.is_some();
+        let units = bytes as u64 / self.footer.format.unit_bytes();
+        self.blocks.add(self.before.as_deref(), self.block.first_key(), units);
         let before = self.before.get_or_insert_default();
         before.clear();
         before.extend_from_slice(self.block.last_key());
+    }
+
+    /// The lowest format version of the data blocks and the footer.
+    fn version(&self) -> u16 {
+        match self.footer.format {
+            RunFormat::Plain => FORMAT_VERSION,
+            RunFormat::Compressed => COMPRESSED_VERSION,
+        }
     }
 
     /// Appends a block and returns its length in the file.
@@ -147,15 +180,17 @@ impl<R: Runtime> RunWriter<R> {
         self.collected.len() - before
     }
 
+    /// Writes the complete pages of the buffer.
     async fn flush(&mut self) -> io::Result<()> {
-        if self.collected.is_empty() {
+        let length = self.collected.len() / BLOCK_SIZE * BLOCK_SIZE;
+        if length == 0 {
             return Ok(());
         }
-        let mut buffer = self.file.buffer(self.collected.len());
-        buffer.copy_from_slice(&self.collected);
+        let mut buffer = self.file.buffer(length);
+        buffer.copy_from_slice(&self.collected[..length]);
         let position = self.written;
-        self.written += self.collected.len() as u64;
-        self.collected.clear();
+        self.written += length as u64;
+        self.collected.drain(..length);
         self.file.write_at(buffer, position).await
     }
 
@@ -191,7 +226,9 @@ impl<R: Runtime> RunWriter<R> {
         let index = self.blocks.encode(self.last_key());
         self.footer.index_bytes = self.part(BlockKind::Index, &index).await?;
         let footer = self.footer.encode();
-        self.seal(Envelope::part(BlockKind::Footer, &footer));
+        let bytes =
+            self.seal(Envelope { version: self.version(), ..Envelope::part(BlockKind::Footer, &footer) });
+        assert_eq!(bytes, BLOCK_SIZE, "the footer is the last page");
         self.flush().await?;
         self.file.sync_data().await?;
         self.runtime.sync_directory(&self.directory).await?;

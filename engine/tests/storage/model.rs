@@ -239,6 +239,10 @@ impl Driver {
                 // Small values that were written before inline values are enabled stay in the log until compaction
                 // moves them.
                 21 if self.random.chance(0.1) => self.store.enable_inline_values().await.unwrap(),
+                22 if self.random.chance(0.05) => self.store.enable_compression().await.unwrap(),
+                23 => {
+                    self.store.retain_entries(id, self.store.applied(id).filter(|_| self.random.chance(0.5)))
+                }
                 _ => self.write(id, &known).await,
             }
         }

@@ -111,7 +111,7 @@ const fn integer(min: u64, max: u64, unit: &'static str) -> Kind {
 
 /// Every key, in the order of the documentation.
 #[rustfmt::skip]
-pub const KEYS: [Key; 53] = [
+pub const KEYS: [Key; 54] = [
     key("cluster_name", Kind::Name, None,
         "Name of the cluster. Nodes and clients that use a different name are rejected."),
     key("node_id", Kind::Name, None,
@@ -211,8 +211,12 @@ pub const KEYS: [Key; 53] = [
         "Memory for the filters that avoid disk reads for missing keys, about 10 bits per key. Total for all cores. \
          auto: 1/16 of the machine's memory, at least 16 MiB."),
     key("value_cache_bytes", Kind::BytesOrAuto { min: 0, max: 1024 * GIB }, Some("auto"),
-        "Memory for caching values. Total for all cores. auto: 1/8 of the machine's memory, at least 16 MiB."),
-    key("checkpoint_after_bytes", Kind::Bytes { min: MIB, max: 1024 * GIB }, Some("256MiB"),
+        "Memory for caching values longer than inline_value_bytes. Total for all cores. auto: 1/8 of the machine's \
+         memory, at least 16 MiB."),
+    key("inline_value_bytes", Kind::Bytes { min: 512, max: 32 * 1024 }, Some("32KiB"),
+        "Longest value that is stored in key order and compressed. A longer one stays in the log, so it is rewritten \
+         less often. Lower this only for values that do not compress and are not scanned."),
+key("checkpoint_after_bytes", Kind::Bytes { min: MIB, max: 1024 * GIB }, Some("256MiB"),
         "Log growth after which a core writes checkpoints. A larger value means fewer checkpoints and longer crash \
          recovery."),
     key("scrub_bytes_per_second", Kind::Bytes { min: 0, max: 1024 * GIB }, Some("8MiB"),

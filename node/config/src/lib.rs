@@ -112,6 +112,8 @@ pub struct Config {
     pub value_cache_bytes: u64,
     /// A core writes checkpoints once its log has grown by this much.
     pub checkpoint_after_bytes: u64,
+    /// The longest value that is stored in runs.
+    pub inline_value_bytes: u64,
     /// The rate of the background scrub, over all cores of the node; 0 = only on request.
     pub scrub_bytes_per_second: u64,
     /// Whether the node shares `peers` or `join` with all other nodes, and replaces an unusable data directory itself.
@@ -411,6 +413,7 @@ fn assemble(values: &Values<'_>, errors: &mut Errors<'_>, warnings: &mut Vec<Str
         filter_bytes: values.budget("filter_bytes"),
         value_cache_bytes: values.budget("value_cache_bytes"),
         checkpoint_after_bytes: values.bytes("checkpoint_after_bytes"),
+        inline_value_bytes: values.bytes("inline_value_bytes"),
         scrub_bytes_per_second: values.bytes("scrub_bytes_per_second"),
         console: values.boolean("console"),
         cors_origins: split_addresses(values.text("cors_origins")),

@@ -34,7 +34,7 @@ fn metadata(state: &MetaState) -> Vec<u8> {
 }
 
 fn options(config: &Config) -> Vec<v1::NamedValue> {
-    let options: [(&str, &dyn ToString); 21] = [
+    let options: [(&str, &dyn ToString); 22] = [
         ("advertised_address", &config.advertised_address),
         ("bind_address", &config.bind_address),
         ("peers", &config.peers.join(" ")),
@@ -53,6 +53,7 @@ fn options(config: &Config) -> Vec<v1::NamedValue> {
         ("filter_bytes", &config.filter_bytes),
         ("value_cache_bytes", &config.value_cache_bytes),
         ("checkpoint_after_bytes", &config.checkpoint_after_bytes),
+        ("inline_value_bytes", &config.inline_value_bytes),
         ("scrub_bytes_per_second", &config.scrub_bytes_per_second),
         ("connections_max", &config.connections_max),
         ("log_level", &config.log_level),

@@ -8,7 +8,7 @@
 //! | `plan` | Decides what a shard needs: reconciles its indexes with shard 0, and lists its other jobs |
 //! | `worker` | The task of one shard |
 //! | `builder` | Indexes the keys that existed before an index was added |
-//! | `cleaner` | Removes stale entries, and those of dropped indexes |
+//! | `cleaner` | Removes the entries of dropped indexes, and stale ones until checkpoints take that over |
 //! | `view` | Reads values from a pinned view, and computes their entries |
 //! | `inspect` | Serves `IndexProgress` and `VerifyIndex` |
 
@@ -99,6 +99,7 @@ impl<R: Runtime> Indexer<R> {
             now,
             is_disk_full: self.disk_space.rejection_of_values(replica).is_some(),
             may_sweep: self.sweep_limiter.delay(now).is_zero(),
+            may_hand_over: self.meta.feature() >= Feature::CheckpointCleaning.version(),
         };
         plan::jobs(catalog, indexes, cleaning, conditions)
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use krita_node_machine::command::index::IndexStep;
+use krita_node_machine::command::index::{CLEANED_BY_CHECKPOINTS, CLEANING_ENDS, IndexStep};
 use krita_node_machine::indexes::{IndexId, Indexes};
 use krita_node_meta::IndexCatalog;
 use krita_node_replica::replica::indexing::Cleaning;
@@ -33,6 +33,8 @@ pub(super) struct Conditions {
     pub(super) is_disk_full: bool,
     /// True if the core's sweeps are within their rate limit.
     pub(super) may_sweep: bool,
+    /// True if every replica can remove stale entries in its checkpoints.
+    pub(super) may_hand_over: bool,
 }
 
 /// The jobs of one round, at most one of each kind, so that none starves another.
@@ -40,14 +42,25 @@ pub(super) fn jobs<R: Runtime>(
     catalog: &IndexCatalog,
     indexes: &Indexes,
     cleaning: &Cleaning<R>,
-    Conditions { now, is_disk_full, may_sweep }: Conditions,
+    Conditions { now, is_disk_full, may_sweep, may_hand_over }: Conditions,
 ) -> Vec<Job> {
+    // A checkpoint finds only the stale entries of its own writes, so the leader must finish its window and its sweep.
+    // Under load it would never be finished, so it first leaves the new writes to checkpoints.
+    if may_hand_over && indexes.cleaned_through() != CLEANED_BY_CHECKPOINTS && indexes.last_id() > IndexId(0)
+    {
+        if cleaning.idle_since(indexes).is_some() {
+            return vec![Job::Propose(IndexStep::Cleaned(CLEANED_BY_CHECKPOINTS))];
+        } else if !indexes.is_cleaned_by_checkpoints() {
+            return vec![Job::Propose(IndexStep::Cleaned(CLEANING_ENDS))];
+        }
+    }
     if let Some(step) = reconcile(catalog, indexes) {
         return vec![Job::Propose(step)];
     }
     let building = indexes.live().iter().find(|index| index.is_building());
     let is_idle = cleaning.idle_since(indexes).is_some_and(|since| now >= since + IDLE);
-    let is_newly_clean = is_idle && indexes.cleaned_through() < indexes.last_write();
+    let is_newly_clean =
+        is_idle && !indexes.is_cleaned_by_checkpoints() && indexes.cleaned_through() < indexes.last_write();
     let jobs = [
         is_newly_clean.then(|| Job::Propose(IndexStep::Cleaned(indexes.last_write()))),
         cleaning.is_window_due(now).then_some(Job::Clean),

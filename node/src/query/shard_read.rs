@@ -175,7 +175,7 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
             let mut slots = self.reader.slots(&looked_up).await?.into_iter();
             for nominee in now {
                 let found = if needs_lookup(nominee) { slots.next().flatten() } else { None };
-                let work = usize::from(!nominee.is_counted);
+                let (work, matches) = (usize::from(!nominee.is_counted), turn.matches);
                 turn.examined += work;
                 self.examined += work;
                 // Several entries can nominate a key, if the index is on elements or they are stale.
@@ -185,10 +185,13 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
                         self.end = Some(nominee.sort_key.clone());
                     }
                     turn.redeemed += usize::from(nominee.is_counted);
-match nominee.slot.as_ref().or(found.as_ref()) {
+                    match nominee.slot.as_ref().or(found.as_ref()) {
                         Some(slot) => self.examine(nominee, slot, narrower, turn).await?,
                         None => turn.stale += 1,
                     }
+                }
+                if turn.matches == matches && needs_lookup(nominee) {
+                    self.reader.record_miss(nominee.key());
                 }
                 self.charged += usize::from(self.end.is_some());
                 if self.is_complete() {

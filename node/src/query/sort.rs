@@ -181,11 +181,17 @@ impl<R: Runtime> Sorter<'_, R> {
             }
             let keys: Vec<&[u8]> = group.iter().map(Nominee::key).collect();
             for (nominee, slot) in group.iter().zip(self.reader.slots(&keys).await?) {
-                let (key, Some(slot)) = (nominee.key(), slot) else { continue };
+                let (key, Some(slot)) = (nominee.key(), slot) else {
+                    self.reader.record_miss(nominee.key());
+                    continue;
+                };
                 if !self.reader.is_visible(key, &slot)? {
                     continue;
                 }
                 let term = self.reader.with_value(key, &slot, self.query.filter_bytes, term_of_match).await?;
+                if term.is_none() {
+                    self.reader.record_miss(key);
+                }
                 let nominee =
                     term.map(|term| Nominee::new(term.as_bytes(), nominee.sort_key.clone()).counted());
                 if let Some(nominee) = nominee.filter(|nominee| self.progress.is_ahead(&nominee.sort_key)) {

@@ -44,6 +44,11 @@ impl<R: Runtime> ViewReader<'_, R> {
         self.source.runtime.now()
     }
 
+    /// Reports that an index entry has led to a key that does not match. A checkpoint removes it if it is stale.
+    pub(super) fn record_miss(&self, key: &[u8]) {
+        self.source.store.record_stale_lookup(self.source.shard, key);
+    }
+
     /// Reads the first `wanted` items of a range of the data keys, or else of the index entries.
     pub(super) async fn read(
         &self,
@@ -68,10 +73,11 @@ impl<R: Runtime> ViewReader<'_, R> {
             (page.items.into_iter().map(|entry| (entry, None)).collect(), page.examined_to)
         };
         let is_last = examined_to.is_none();
-        let skipped = if !is_last && items.len() < wanted { TOMBSTONE_RUN_KEYS } else { 0 };
+        let tombstone = examined_to.filter(|last| items.last().is_none_or(|(item, _)| item != last));
+        let skipped = if tombstone.is_some() { TOMBSTONE_RUN_KEYS } else { 0 };
         self.slice.charge_keys(skipped);
         // Like a stale entry, a deleted one harms no result. It carries the position past the tombstones.
-        if let Some(last) = examined_to.filter(|last| items.last().is_none_or(|(item, _)| item != last)) {
+        if let Some(last) = tombstone {
             items.push((last, None));
         }
         Ok(Chunk { items, is_last, skipped })

@@ -177,7 +177,10 @@ impl<R: Runtime> Leadership<R> {
             key: Bytes::copy_from_slice(key),
             version: slot.version.0,
             deadline_ms: slot.deadline.at_ms,
-            value: slot.inline_value(key).map(Bytes::copy_from_slice),
+            value: slot
+                .inline_value(key)
+                .filter(|it| it.len() <= CACHED_BYTES_MAX)
+                .map(Bytes::copy_from_slice),
         });
         Ok((items.collect(), next))
     }

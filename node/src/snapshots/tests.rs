@@ -241,7 +241,7 @@ impl Fixture {
     /// The live keys and values of a view of shard 1.
     async fn contents(&self, scan_id: u64, version: u64) -> String {
         let (view, mut items) = (self.view(scan_id, version), Vec::new());
-        for (key, slot) in view.keys.scan(b"", None, 100).await.unwrap() {
+        for (key, slot) in view.keys.scan(b"", None, 100).await.unwrap().items {
             assert!(slot.version.0 <= version);
             let value = self.context.store().value(ShardId(1), &key, &slot).await.unwrap();
             if view.time.is_live(&key, slot.deadline).unwrap() {

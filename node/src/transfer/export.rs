@@ -146,26 +146,30 @@ impl<R: Runtime> Exporter<R> {
             items.ok_or_else(|| Failure::unavailable("an item of the transfer's journal is malformed"))?;
         let mut read = JournalRead { next: start, is_at_end: items.len() < items_max };
         let keys: Vec<&Bytes> = items.iter().filter_map(|(_, named)| data_key(named)).collect();
-        let mut slots = self.view.get_many(&keys).await.map_err(failure)?.into_iter();
-        let (view, record_keys) = (&self.view, items.iter().filter_map(|(_, named)| record_key(named)));
+        // Slots hold their inline values, so they are looked up only until the budget is used up.
+        let view = &self.view;
+        let mut slots = stream::iter(keys.chunks(1)).map(|key| view.get_many(key)).buffered(READS_AT_ONCE);
+        let record_keys = items.iter().filter_map(|(_, named)| record_key(named));
         let mut records = stream::iter(record_keys).map(|key| read_record(view, key)).buffered(READS_AT_ONCE);
         let (mut selected, mut seen, mut budget) =
             (Vec::new(), BTreeSet::new(), ByteBudget::new(pages * PAGE_BYTES_MAX));
         for (position, named) in &items {
             let is_admitted = match named {
-                Journaled::Key(key) => match slots.next().expect("every key has a result") {
-                    _ if !seen.insert(key) => true,
-                    Some(slot) => budget
-                        .admit(key.len() + slot.value_length() as usize)
-                        .then(|| selected.push((key.clone(), slot)))
-                        .is_some(),
-                    None if budget.admit(key.len()) => {
-                        self.keys += 1;
-                        self.batch.delete(key.clone());
-                        true
+                Journaled::Key(key) => {
+                    match slots.next().await.expect("every key has a result").map_err(failure)?.remove(0) {
+                        _ if !seen.insert(key) => true,
+                        Some(slot) => budget
+                            .admit(key.len() + slot.value_length() as usize)
+                            .then(|| selected.push((key.clone(), slot)))
+                            .is_some(),
+                        None if budget.admit(key.len()) => {
+                            self.keys += 1;
+                            self.batch.delete(key.clone());
+                            true
+                        }
+                        None => false,
                     }
-                    None => false,
-                },
+                }
                 Journaled::IdempotencyRecord(_) => {
                     let record = records.next().await.expect("every record has a result")?;
                     record.is_none_or(|record| {
@@ -190,7 +194,7 @@ impl<R: Runtime> Exporter<R> {
             }
             read.next = position.next();
         }
-        drop(records);
+        drop((slots, records));
         self.add_values(selected).await?;
         Ok(read)
     }

@@ -94,9 +94,11 @@ impl<R: Runtime> KeyView<R> {
         keys: &[Bytes],
         indexes: &[Definition],
     ) -> Result<Vec<KeyState>, Failure> {
-        let slots = self.keys.get_many(keys).await.map_err(failure)?;
-        let reads =
-            stream::iter(keys.iter().zip(&slots)).map(|(key, slot)| self.state(key, slot.as_ref(), indexes));
+        // Each slot is dropped after its use, because it can hold a long value.
+        let reads = stream::iter(keys).map(async |key| {
+            let slots = self.keys.get_many(&[key]).await.map_err(failure)?;
+            self.state(key, slots[0].as_ref(), indexes).await
+        });
         reads.buffered(READS_AT_ONCE).collect::<Vec<_>>().await.into_iter().collect()
     }
 

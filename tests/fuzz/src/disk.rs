@@ -76,11 +76,11 @@ async fn fill(store: &Store<SimRuntime>) {
             },
         };
         store.apply(SHARD, index, vec![change]);
-        // The first run points to its values in the log, and the second stores them inline.
+        // The first run points to its values in the log, and the second stores them inline and compressed.
         if [KEYS / 2, KEYS * 3 / 4].contains(&number) {
             let meta = CheckpointMeta { applied: index, term, ..meta.clone() };
             store.checkpoint(SHARD, meta).await.expect("the disk has no faults");
-            store.enable_inline_values().await.expect("the disk has no faults");
+            store.enable_compression().await.expect("the disk has no faults");
         }
     }
 }

@@ -19,6 +19,8 @@ pub(crate) struct Plan {
     pub(crate) has_uneven_timeouts: bool,
     pub(crate) segment_bytes: u64,
     pub(crate) checkpoint_after_bytes: u64,
+    /// The longest inline value. It is mostly far below the default, so that small values exercise the log too.
+    pub(crate) inline_value_bytes: u64,
     pub(crate) block_cache_bytes: u64,
     pub(crate) value_cache_bytes: u64,
     pub(crate) clients: usize,
@@ -48,6 +50,7 @@ impl Plan {
             has_uneven_timeouts: false,
             segment_bytes: 256 << 10,
             checkpoint_after_bytes: (24 << 10) << random.below(3),
+            inline_value_bytes: 512,
             block_cache_bytes: 128 << 20,
             value_cache_bytes: [0, 64 << 10, 16 << 20][random.index(3)],
             clients: usize::try_from(random.between(3, 5)).expect("the number is small"),
@@ -60,8 +63,11 @@ impl Plan {
             calm_mean: Duration::from_millis(random.between(1_500, 4_000)),
             wall_clock_error_max: SimulationOptions::default().wall_clock_error_max,
         };
-        // Derive this from another field, because an extra random draw would change the run of every existing seed.
+        // Derive these from other fields, because an extra random draw would change the run of every existing seed.
         plan.has_uneven_timeouts = plan.call_timeout.as_millis().is_multiple_of(4);
+        if plan.attempt_timeout.as_millis().is_multiple_of(3) {
+            plan.inline_value_bytes = krita_engine::INLINE_DATA_BYTES_MAX as u64;
+        }
         plan
     }
 

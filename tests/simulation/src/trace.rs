@@ -33,6 +33,8 @@ struct Counts {
     sweeping: BTreeMap<(u64, u64), Skipped>,
     /// The term of each shard's last complete sweep, and what that sweep skipped.
     swept: BTreeMap<u64, (u64, Skipped)>,
+    /// The entries that checkpoints could not check because of corrupt values, by shard.
+    unchecked_entries: BTreeMap<u64, u64>,
     releases_of_held_adds: u64,
     /// How many times each replica was created empty. Creating it a second time would lose its votes and entries.
     opened: BTreeMap<u64, u32>,
@@ -70,13 +72,12 @@ impl EventLog {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The entries of an index that the shard's last complete sweep skipped because of corrupt values.
+    /// The entries of an index that the shard's last complete sweep or its checkpoints may have skipped because of
+    /// corrupt values.
     pub(crate) fn unchecked_index_entries(&self, shard: u32, index: u64) -> u64 {
-        self.lock()
-            .swept
-            .get(&shard.into())
-            .and_then(|(_, skipped)| skipped.get(&index).copied())
-            .unwrap_or(0)
+        let counts = self.lock();
+        let swept = counts.swept.get(&shard.into()).and_then(|(_, skipped)| skipped.get(&index));
+        swept.into_iter().chain(counts.unchecked_entries.get(&shard.into())).sum()
     }
 
     /// The entries that wrote adds which had waited in escrow for another transaction.
@@ -116,6 +117,9 @@ impl Counts {
             events::INDEX_PAGE_SKIPPED => {
                 let skipped = self.sweeping.entry((fields.shard, fields.term)).or_default();
                 *skipped.entry(fields.index).or_default() += fields.entries;
+            }
+            krita_engine::ENTRIES_UNCHECKED => {
+                *self.unchecked_entries.entry(fields.shard).or_default() += fields.entries
             }
             events::INDEXES_SWEPT => {
                 let skipped = self.sweeping.remove(&(fields.shard, fields.term)).unwrap_or_default();

@@ -99,9 +99,9 @@ metrics! {
         "Secondary indexes that are being built, summed over the shards that this node leads.";
     IndexKeysBuilt, Counter, "krita_secondary_index_keys_built_total", [], "Keys that this node has examined to build secondary indexes.";
     IndexEntriesRemoved, Counter, "krita_secondary_index_entries_removed_total", [],
-        "Entries of secondary indexes that were stale or dropped, and removed one by one, on the shards that this node leads.";
+        "Entries of secondary indexes that were stale or dropped, and that this node has removed one by one.";
     IndexSweeps, Counter, "krita_secondary_index_sweeps_total", [],
-        "Sweeps of a shard's secondary indexes for stale entries. One starts after an election, or if cleaning falls behind the writes.";
+        "Sweeps of a shard's secondary indexes for stale entries. Below feature version 21, one starts after an election, or if cleaning falls behind the writes.";
     UniqueViolations, Counter, "krita_unique_violations_total", [], "Writes for which this node has found a value of a unique index taken.";
     UniqueClaimsRegistered, Counter, "krita_unique_claims_registered_total", [],
         "Claims on values of unique indexes that were stored on the shards that this node leads.";
@@ -190,6 +190,9 @@ metrics! {
     ManifestFrames, Counter, "krita_manifest_frames_total", [], "Frames appended to manifest files.";
     IndexRuns, Gauge, "krita_index_runs", [], "Sorted runs (SSTables) in the indexes.";
     IndexRunBytes, Gauge, "krita_index_run_bytes", [], "Size of the sorted runs on disk.";
+    IndexRunPlainBytes, Gauge, "krita_index_run_uncompressed_bytes", [], "Size of the sorted runs before compression.";
+    MigrationPendingBytes, Gauge, "krita_migration_pending_bytes", [], "Stored data that has yet to be converted to the current disk format.";
+    LogRetainedBytes, Gauge, "krita_log_retained_bytes", [], "Log space that is retained for replicas that lag or are down.";
     IndexWritten, Counter, "krita_index_written_bytes_total", [], "Bytes written to sorted runs by checkpoints, merges and Raft snapshots.";
     IndexMerges, Counter, "krita_index_merges_total", [], "Merges (compactions) of sorted runs.";
     IndexMemory, Gauge, "krita_index_memory_bytes", ["part"], "Memory used by the indexes, by part: memtables, filters or block_indexes.";

@@ -26,6 +26,12 @@ use crate::indexes::{Definition, IndexId, POSITION_BYTES_MAX, entry_prefix, put_
 /// The most entries in one step.
 pub const STEP_ENTRIES_MAX: usize = 1024;
 
+/// The argument of [`IndexStep::Cleaned`] that ends the leader's cleaning permanently. From feature version 21.
+pub const CLEANED_BY_CHECKPOINTS: u64 = u64::MAX;
+
+/// Like [`CLEANED_BY_CHECKPOINTS`], but the leader has yet to finish with the earlier writes.
+pub const CLEANING_ENDS: u64 = u64::MAX - 1;
+
 /// The step numbers of [`IndexStep`].
 pub(super) const STEPS: RangeInclusive<u8> = ADD..=CLEANED;
 
@@ -54,7 +60,8 @@ pub enum IndexStep {
         /// The entries.
         entries: Vec<Bytes>,
     },
-    /// Records that no stale index entries remain from the writes up to this log index.
+    /// Records that no stale index entries remain from the writes up to this log index. With [`CLEANED_BY_CHECKPOINTS`],
+    /// it leaves those of all later writes to the replicas' checkpoints.
     Cleaned(u64),
 }
 

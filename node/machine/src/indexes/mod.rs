@@ -13,11 +13,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Change;
 use krita_proto::routing::KEY_BYTES_MAX;
 
-use crate::command::index::{BuildBatch, IndexStep};
+use crate::command::index::{BuildBatch, CLEANING_ENDS, IndexStep};
 use crate::command::{CommandError, Reader};
 use crate::spaces::INDEXES;
 use crate::{Applied, Changes, Machine, MachineError, OperationOutcome, Outcome};
 
+mod derivation;
 mod entry;
 mod last_inserts;
 mod live;
@@ -151,7 +152,12 @@ impl Indexes {
     /// The log index up to which the stale entries of all writes have been removed. Only performance depends on this
     /// value.
     pub fn cleaned_through(&self) -> u64 {
-        self.cleaned_through
+        if self.cleaned_through == CLEANING_ENDS { 0 } else { self.cleaned_through }
+    }
+
+    /// Whether checkpoints remove the stale entries of new writes, and not the leader.
+    pub fn is_cleaned_by_checkpoints(&self) -> bool {
+        self.cleaned_through >= CLEANING_ENDS
     }
 
     /// Whether some index covers the key.
@@ -298,6 +304,10 @@ impl Machine {
             IndexStep::Forget(id) => indexes.dropped.retain(|dropped| dropped != id),
             IndexStep::Remove { checked, entries } => {
                 applied.outcome = Outcome::Applied(indexes.remove(*checked, entries, &mut applied.changes));
+            }
+            // A shard that never had an index does not store this state, so its replicas could come to disagree.
+            IndexStep::Cleaned(stage @ CLEANING_ENDS..) if indexes.last_id > IndexId(0) => {
+                indexes.cleaned_through = indexes.cleaned_through.max(*stage);
             }
             IndexStep::Cleaned(through) => {
                 indexes.cleaned_through = indexes.cleaned_through.max(indexes.last_write.min(*through));

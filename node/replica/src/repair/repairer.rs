@@ -108,7 +108,7 @@ impl<R: Runtime> Repairer<R> {
                             &corruption.to_string(),
                         );
                     }
-                    replica.lifecycle().has_valid_state().then(|| replica.checkpoint_meta())
+                    replica.lifecycle().has_valid_state().then(|| replica.checkpoint())
                 });
                 let Some(meta) = meta.flatten() else { return };
                 // After the checkpoint, recovery does not read the corrupt entries.

@@ -236,6 +236,7 @@ impl<R: Runtime> Replica<R> {
                 }
                 if let Some(role) = &mut self.role
                     && machine.indexes().last_write() == entry.index.0
+                    && !machine.indexes().is_cleaned_by_checkpoints()
                 {
                     if entry.term == self.group.raft().term() {
                         role.cleaning.record(source, machine.indexes(), &applied.changes);

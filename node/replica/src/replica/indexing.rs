@@ -1,7 +1,8 @@
 //! The leader's part of a shard's secondary indexes: it remembers recent writes for the cleaner.
 //! `krita_node::indexing` drives it, on the replica's core.
 //!
-//! Nothing here affects what a query returns. If it is lost, stale entries stay until a sweep finds them.
+//! Nothing here affects what a query returns. If it is lost, stale entries stay until a sweep finds them. From feature
+//! version 21, checkpoints take over, and nothing is recorded here.
 
 use std::time::Duration;
 

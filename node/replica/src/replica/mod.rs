@@ -45,6 +45,7 @@ use crate::replica::unconfirmed::UnconfirmedReads;
 
 mod accessors;
 pub mod applying;
+mod batch_slots;
 pub mod blocked;
 pub mod cuts;
 pub mod expiry;
@@ -196,15 +197,17 @@ impl<R: Runtime> Replica<R> {
         self.proposals.record_written(began, ended, self.group.raft().durable_through());
     }
 
-    /// The metadata of a checkpoint at the applied index.
-    pub fn checkpoint_meta(&self) -> CheckpointMeta {
-        CheckpointMeta {
+    /// Describes a checkpoint at the applied index.
+    pub fn checkpoint(&self) -> krita_engine::Checkpoint {
+        let meta = CheckpointMeta {
             applied: krita_engine::Index(self.state.applied.0),
             term: krita_engine::Term(self.state.applied_term.0),
             configuration: self.raft().applied_membership().encode().into(),
             machine: self.state.machine.encode(),
             generation: self.log.generation(),
-        }
+        };
+        let derivation = self.state.machine.data().and_then(krita_node_machine::Machine::index_derivation);
+        krita_engine::Checkpoint { meta, derivation }
     }
 
     /// Reports to Raft where the log on disk begins.

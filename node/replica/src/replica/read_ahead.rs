@@ -38,7 +38,10 @@ use touched::Touched;
 const WINDOW_ENTRIES_MAX: usize = 256;
 const WINDOW_KEY_BYTES_MAX: usize = 1 << 20;
 
-/// The bytes that a pinned slot, or a key of a sweep, adds to the window besides the key.
+/// The bytes that a pinned slot adds to the window. Its inline value is usually shorter, and at most 8 times as long.
+const PINNED_SLOT_BYTES: usize = 4096;
+
+/// The bytes that a key of a sweep adds to the window besides the key.
 const SLOT_BYTES: usize = 512;
 
 /// After this many reads for one entry, the key versions that it needs are kept in the read-ahead, because they may not
@@ -196,7 +199,7 @@ impl ReadAhead {
                     counters.push(key.clone());
                 }
                 if operation.action.keeps_value() {
-                    bytes += key.len() + SLOT_BYTES;
+                    bytes += key.len() + PINNED_SLOT_BYTES;
                     slots.push(key.clone());
                 }
             }
@@ -265,25 +268,22 @@ impl Wanted {
     pub async fn read<R: Runtime>(self, store: &Store<R>, shard: ShardId) -> Result<Fetched, ReadError> {
         let versions = match self.scope {
             Scope::Window => store.prefetch(shard, self.versions).await.map(|()| None)?,
-            Scope::NextEntry => {
-                let slots = slots_of(store, shard, self.versions).await?;
-                Some(
-                    slots
-                        .map(|(key, slot)| (key, slot.map(|slot| (slot.version.0, slot.deadline))))
-                        .collect(),
-                )
-            }
+            Scope::NextEntry => Some(
+                look_up(store, shard, self.versions, |slot| (slot.version.0, slot.deadline)).await?.collect(),
+            ),
         };
         if !self.slots.is_empty() {
             store.prefetch_slots(shard, self.slots).await?;
         }
-        let slots = slots_of(store, shard, self.counters).await?;
-        let reads = slots.filter_map(|(key, slot)| Some((key, slot?))).map(|(key, slot)| async move {
-            let value = match is_too_long(&slot) {
-                true => None,
-                false => counter::parse(&store.value(shard, &key, &slot).await?),
+        let keep = |slot: Slot| (slot.version.0, (!is_too_long(&slot)).then_some(slot));
+        let found =
+            look_up(store, shard, self.counters, keep).await?.filter_map(|(key, kept)| Some((key, kept?)));
+        let reads = found.map(|(key, (version, slot))| async move {
+            let value = match slot {
+                None => None,
+                Some(slot) => counter::parse(&store.value(shard, &key, &slot).await?),
             };
-            Ok::<_, ReadError>((key, Counter { version: slot.version.0, value }))
+            Ok::<_, ReadError>((key, Counter { version, value }))
         });
         let counters = stream::iter(reads).buffered(READS_AT_ONCE).try_collect().await?;
         let reads = self
@@ -352,13 +352,16 @@ fn is_too_long(slot: &Slot) -> bool {
     slot.value_length() > COUNTER_BYTES_MAX as u64
 }
 
-async fn slots_of<R: Runtime>(
+/// Returns each key with what `keep` selects of its slot.
+async fn look_up<R: Runtime, T>(
     store: &Store<R>,
     shard: ShardId,
     keys: Vec<Bytes>,
-) -> Result<impl Iterator<Item = (Bytes, Option<Slot>)> + use<R>, ReadError> {
-    let slots = store.get_many(shard, &keys.iter().map(|key| &key[..]).collect::<Vec<_>>()).await?;
-    Ok(keys.into_iter().zip(slots))
+    keep: fn(Slot) -> T,
+) -> Result<impl Iterator<Item = (Bytes, Option<T>)> + use<R, T>, ReadError> {
+    let borrowed: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+    let kept = store.get_many_as(shard, &borrowed, |_, slot| keep(slot)).await?;
+    Ok(keys.into_iter().zip(kept))
 }
 
 #[cfg(test)]

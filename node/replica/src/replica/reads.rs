@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_engine::{Deadline, Index, ReadError, Slot};
+use krita_engine::{Deadline, Index, ReadError};
 use krita_node_api::request::{Scan, Write};
 use krita_node_api::responder::Responder;
 use krita_node_base::budget::Share;
@@ -24,6 +24,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 
+use crate::replica::batch_slots::BatchSlots;
 use crate::replica::blocked::Blocked;
 use crate::replica::expiry::live_keys::PageError;
 use crate::replica::expiry::{Postponed, ReadTime};
@@ -374,6 +375,7 @@ async fn value_for<R: Runtime>(
     if let Some(slot) = source.store.slot_now(source.shard, key)
         && slot.deadline.is_none()
         && slot.extents().is_empty()
+        && slot.value_length() <= READING_COUNTED
         && let Ok(value) = source.store.value(source.shard, key, &slot).await
     {
         return Ok(Some(Stored { value, version: slot.version.0, deadline: slot.deadline }));
@@ -398,16 +400,8 @@ async fn values_of<R: Runtime>(
         as_of.check(source)?;
         keys.iter().try_for_each(|key| source.owned.check_key(key))?;
         // Look up all slots before reading any value: the replica continues to apply entries during a disk read.
-        let mut slots: Vec<Option<Slot>> =
-            source.store.get_many(source.shard, keys).await.map_err(|error| index_failure(&error))?;
-        for (key, slot) in keys.iter().zip(&mut slots) {
-            if let Some(Slot { deadline, .. }) = slot
-                && !time.is_live(key, *deadline).map_err(Stopped::Postponed)?
-            {
-                *slot = None;
-            }
-        }
-        let bytes = slots.iter().flatten().map(|slot| slot.value_length() + FOUND_BYTES).sum::<u64>();
+        let slots = BatchSlots::look_up(&source.store, source.shard, time, keys).await?;
+        let bytes = slots.value_bytes + slots.found * FOUND_BYTES;
         if bytes > ENTRY_BYTES_MAX as u64 {
             return Err(Failure::invalid(
                 "the values read by the batch are too large for one response: get fewer keys",
@@ -426,6 +420,7 @@ async fn values_of<R: Runtime>(
         if responder.is_some_and(|responder| !responder.is_wanted()) {
             return Err(Failure::unavailable("the client is no longer waiting for the response").into());
         }
+        let slots = slots.load(keys).await.map_err(|error| index_failure(&error))?;
         let mut values = Vec::with_capacity(keys.len());
         for (key, slot) in keys.iter().zip(slots) {
             let Some(slot) = slot else {

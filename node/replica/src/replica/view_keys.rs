@@ -52,26 +52,30 @@ impl<R: Runtime> ViewKeys<R> {
         self.pinned.applied()
     }
 
-    /// Up to `items_max` keys in order. Fewer keys mean that the range is finished.
+    /// Like [`Self::page`] in ascending order, but no number of tombstones ends the page. It ends at an item, or at the
+    /// end of the range.
     pub async fn scan(
         &self,
         start: &[u8],
         end: Option<&[u8]>,
         items_max: usize,
-    ) -> Result<Vec<(Bytes, Slot)>, ReadError> {
-        if self.writes.is_empty() {
-            return self.pinned.scan(start, end, items_max).await;
-        }
-        let (mut items, mut start) = (Vec::new(), Bytes::copy_from_slice(start));
-        while items.len() < items_max {
-            let range = ScanRange { start: &start, end, direction: Direction::Forward };
+    ) -> Result<ScanPage<(Bytes, Slot)>, ReadError> {
+        let direction = Direction::Forward;
+        let mut page = self.page(ScanRange { start, end, direction }, items_max).await?;
+        while page.items.len() < items_max
+            && let Some(last) =
+                page.examined_to.take_if(|last| page.items.last().is_none_or(|(key, _)| key != last))
+        {
+            let start = successor(&last);
             // Boxed, so that this rare path does not enlarge the future of every scan.
-            let page = Box::pin(self.page(range, items_max - items.len())).await?;
-            items.extend(page.items);
-            let Some(last) = page.examined_to else { break };
-            start = successor(&last);
+            let next = Box::pin(
+                self.page(ScanRange { start: &start, end, direction }, items_max - page.items.len()),
+            )
+            .await?;
+            page.items.extend(next.items);
+            page.examined_to = next.examined_to;
         }
-        Ok(items)
+        Ok(page)
     }
 
     /// The first keys of a range, in its direction.

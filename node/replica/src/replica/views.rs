@@ -38,7 +38,7 @@ const AGE_MAX_SHORT: Duration = Duration::from_secs(2);
 const PRESSURE_TIGHT: f64 = 1.0;
 const PRESSURE_SHORT: f64 = 2.0;
 
-/// The lowest value of the limit on the memory that a core's views may pin. Otherwise the limit equals that of the
+/// The lowest value of the limit on the memory that a core's views may pin. Otherwise the limit is twice that of the
 /// core's memtables, since a view pins the memtables that existed when it was taken.
 const PINNED_BYTES_MIN: usize = 64 << 20;
 
@@ -109,7 +109,8 @@ impl<R: Runtime> Default for Views<R> {
 impl<R: Runtime> Views<R> {
     /// Adjusts the limit on pinned memory to the size limit of the core's memtables.
     pub fn set_memtable_bytes(&self, memtable_bytes: usize) {
-        self.pinned_bytes_max.set(memtable_bytes.max(PINNED_BYTES_MIN));
+        // A checkpoint starts only once the memtables exceed their budget, and one view may pin all of them.
+        self.pinned_bytes_max.set(memtable_bytes.saturating_mul(2).max(PINNED_BYTES_MIN));
     }
 
     /// Whether [`Self::find`] would find a view.

@@ -1,6 +1,7 @@
 //! Checkpoints the shards of one core: when their log asks for it, for a manual compaction, and before a clean
 //! shutdown.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,12 +13,13 @@ use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_meta::node_of;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
-use krita_raft::Suspicion;
+use krita_raft::{Index, Suspicion};
 use krita_runtime::{Backoff, Runtime};
 
 use crate::context::ReplicaSet;
 use crate::peers::Peers;
 use crate::replica::Replica;
+use crate::replication::retention::{Laggards, Member};
 use crate::replication::suspects::SuspectTracker;
 
 /// How often a log is asked whether a checkpoint is due.
@@ -44,6 +46,7 @@ pub struct Checkpointer<R: Runtime> {
     meta: Rc<MetaView>,
     peers: Rc<Peers<R>>,
     suspects: Rc<SuspectTracker<R>>,
+    laggards: RefCell<Laggards>,
 }
 
 impl<R: Runtime> Checkpointer<R> {
@@ -55,7 +58,7 @@ impl<R: Runtime> Checkpointer<R> {
         peers: Rc<Peers<R>>,
         suspects: Rc<SuspectTracker<R>>,
     ) -> Self {
-        Self { runtime, lifecycle, replicas, meta, peers, suspects }
+        Self { runtime, lifecycle, replicas, meta, peers, suspects, laggards: RefCell::default() }
     }
 
     /// Takes the due checkpoints, until the core shuts down. It does not pause while more are due, because a
@@ -130,9 +133,9 @@ impl<R: Runtime> Checkpointer<R> {
     async fn checkpoint_log(&self, log: usize) -> Vec<bool> {
         let store = self.replicas.serving().as_ref().map(|serving| serving.logs[log].store.clone());
         let Some(store) = store else { return Vec::new() };
-        if !store.inlines_values() && self.meta.feature() >= Feature::InlineValues.version() {
-            // The next round retries. If the log is poisoned, the node shuts down.
-            let upgraded = store.enable_inline_values().await;
+        self.retain_entries(&store);
+        // After a failure, the next round retries. If the log is poisoned, the node shuts down.
+        if let Some(upgraded) = self.upgrade_format(&store).await {
             self.replicas.task_failures().record(
                 self.runtime.now(),
                 "upgrade the format of a log",
@@ -155,6 +158,42 @@ impl<R: Runtime> Checkpointer<R> {
         join_all(taken).await.iter().map(Result::is_ok).collect()
     }
 
+    /// Converts the log to the newest format that all members can read; `None` if it has that format.
+    async fn upgrade_format(&self, store: &Store<R>) -> Option<Result<(), LogError>> {
+        let has = |feature: Feature| self.meta.feature() >= feature.version();
+        if has(Feature::CompressedRuns) && !store.compresses() {
+            Some(store.enable_compression().await)
+        } else if has(Feature::InlineValues) && !store.inlines_values() {
+            Some(store.enable_inline_values().await)
+        } else {
+            None
+        }
+    }
+
+    /// Reports to the log which entries the other members of its shards may need. A report that has become outdated
+    /// only retains more than necessary.
+    fn retain_entries(&self, store: &Store<R>) {
+        let (mut laggards, now) = (self.laggards.borrow_mut(), self.runtime.now());
+        for shard in store.shards() {
+            let first = Index(store.first_index(shard).unwrap_or_default().0);
+            self.replicas.inspect_stored(ShardNumber(shard.0), |replica| {
+                let (followers, configuration) =
+                    (replica.raft().status().followers, replica.raft().configuration());
+                let members = configuration.all_voters().chain(configuration.learners.iter().copied());
+                let needed = members.filter(|id| *id != replica.id()).filter_map(|id| {
+                    let member = match followers.iter().find(|it| it.id == id).map(|it| it.matched) {
+                        None if self.peers.is_connected(node_of(id).0) => Member::Reachable,
+                        None | Some(Index(0)) => Member::Unreachable,
+                        Some(index) => Member::Matched(index),
+                    };
+                    laggards.needed((replica.shard(), id), member, first, now)
+                });
+                store.retain_entries(shard, needed.map(|index| krita_engine::Index(index.0)));
+            });
+        }
+        laggards.expire(now);
+    }
+
     fn may_checkpoint(&self, shard: ShardId) -> bool {
         self.replicas.inspect_stored(ShardNumber(shard.0), |replica| replica.lifecycle().may_checkpoint())
             == Some(true)
@@ -162,7 +201,7 @@ impl<R: Runtime> Checkpointer<R> {
 
     /// Checkpoints a shard at its applied index. A failure is logged here.
     async fn checkpoint_shard(&self, store: &Store<R>, shard: ShardId) -> Result<(), LogError> {
-        let meta = self.replicas.inspect_stored(ShardNumber(shard.0), Replica::checkpoint_meta);
+        let meta = self.replicas.inspect_stored(ShardNumber(shard.0), Replica::checkpoint);
         let meta = meta.ok_or(LogError::UnknownShard(shard))?;
         let written = store.checkpoint(shard, meta).await;
         self.replicas.task_failures().record(

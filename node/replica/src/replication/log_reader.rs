@@ -157,7 +157,7 @@ impl<R: Runtime> LogReader<R> {
         let exists = has_checkpoint_through(store, shard, through);
         let meta = self.replicas.inspect(shard, |replica| {
             let is_possible = replica.lifecycle().has_valid_state() && through <= replica.applied();
-            (is_possible && !exists).then(|| replica.checkpoint_meta())
+            (is_possible && !exists).then(|| replica.checkpoint())
         });
         if let Some(meta) = meta.flatten()
             && let Err(error) = store.checkpoint(ShardId(shard.0), meta).await

@@ -36,6 +36,7 @@ pub mod membership;
 pub mod metadata;
 pub mod node_removal;
 pub mod rebuilder;
+mod retention;
 pub mod snapshot_receiver;
 pub mod snapshot_sender;
 pub mod suspects;

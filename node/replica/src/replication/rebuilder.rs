@@ -189,9 +189,10 @@ impl<R: Runtime> Rebuilder<R> {
         let Config { disk_reserve_bytes, segment_bytes, .. } = *self.node.config();
         let (free_bytes, cores) = (self.peers.own_space().free_bytes, u64::from(self.cores));
         let logs = serving.logs.iter().map(|log| log.store.statistics());
-        // Even an empty log has a head and a spare segment, and a disk is full until two more fit.
+        // Even an empty log has a head and a spare segment, and a disk is full until two more fit. Runs count before
+        // compression, as the sizes of shards do.
         let stored: u64 =
-            logs.map(|log| log.segments.saturating_sub(2) * segment_bytes + log.run_bytes).sum();
+            logs.map(|log| log.segments.saturating_sub(2) * segment_bytes + log.run_plain_bytes).sum();
         Capacity {
             bytes: (stored + free_bytes / cores)
                 .saturating_sub((disk_reserve_bytes + 2 * segment_bytes) / cores),

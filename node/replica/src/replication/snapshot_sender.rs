@@ -157,7 +157,7 @@ impl<R: Runtime> SnapshotSender<R> {
         let Transfer { shard, to, is_urgent, .. } = transfer;
         let about = self.replicas.inspect(shard, |replica| {
             let is_learner = replica.raft().configuration().learners.contains(&to);
-            (replica.id(), replica.raft().term(), replica.checkpoint_meta(), is_learner)
+            (replica.id(), replica.raft().term(), replica.checkpoint(), is_learner)
         });
         let Some((from, term, fresh, is_learner)) = about else {
             return Err("the shard is no longer open on this node".to_owned());

@@ -126,7 +126,7 @@ impl Fixture {
     async fn offer_snapshot(&self, to: ReplicaId) {
         self.replica(|replica| replica.raft_mut().step(self.now(), heartbeat(id(1, 0))));
         self.emit();
-        let meta = self.replica(|replica| replica.checkpoint_meta());
+        let meta = self.replica(|replica| replica.checkpoint().meta);
         let begin = v1::SnapshotBegin {
             shard: SHARD.0,
             from: id(2, 0).0,
@@ -205,7 +205,7 @@ fn replay_applies_an_add_whose_entry_and_counter_are_both_only_on_disk() {
     run(1, async |node| {
         node.elect().await;
         node.write(Operation::put("k".into(), "40".into(), Condition::None)).await;
-        let meta = node.replica(|replica| replica.checkpoint_meta());
+        let meta = node.replica(|replica| replica.checkpoint());
         node.context.store().checkpoint(ShardId(SHARD.0), meta).await.unwrap();
         node.write(Operation::add("k".into(), Addition::new(2, None, None))).await;
 

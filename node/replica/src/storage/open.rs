@@ -50,6 +50,8 @@ pub(crate) fn log_options(config: &Config, log: u16, logs_total: u16) -> krita_e
     options.reserve_bytes = config.disk_reserve_bytes;
     options.regions_of = Some(regions_of);
     options.checkpoint_after_bytes = config.checkpoint_after_bytes;
+    options.inline_value_bytes =
+        usize::try_from(config.inline_value_bytes).expect("bounded by the configuration");
     // Small segments need small batches, and a batch must hold two chunks and a block.
     options.batch_bytes_max = options.batch_bytes_max.min(options.segment_bytes / 4);
     options.chunk_bytes = options.chunk_bytes.min(options.batch_bytes_max / 4);

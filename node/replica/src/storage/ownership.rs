@@ -465,6 +465,9 @@ async fn fill_log<R: Runtime>(
     if sources.iter().any(|(source, _)| source.inlines_values()) {
         target.enable_inline_values().await.map_err(|error| format!("log {to}: {error}"))?;
     }
+    if sources.iter().any(|(source, _)| source.compresses()) {
+        target.enable_compression().await.map_err(|error| format!("log {to}: {error}"))?;
+    }
     let mut is_complete = true;
     for Handoff { shard, from, .. } in growth.handoffs.iter().filter(|handoff| handoff.to == to) {
         let (source, shards) = &sources[usize::from(*from)];

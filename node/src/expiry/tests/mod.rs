@@ -333,7 +333,7 @@ impl Fixture {
 
     /// Moves all keys from memory to disk.
     pub(crate) async fn checkpoint(&self) {
-        let meta = self.replica(|replica| replica.checkpoint_meta());
+        let meta = self.replica(|replica| replica.checkpoint());
         self.context.store().checkpoint(ShardId(SHARD.0), meta).await.unwrap();
     }
 

@@ -160,3 +160,29 @@ fn sweep_removes_stale_entries_after_the_cleaning_window_overflows() {
         fixture.assert_exact_after(3 * SECOND).await;
     });
 }
+
+#[test]
+fn checkpoints_take_over_after_the_last_sweep_and_need_no_log_entry() {
+    run(async |fixture| {
+        let checkpoint = async || {
+            let (shard, checkpoint) =
+                fixture.replica(|replica| (replica.engine_shard(), replica.checkpoint()));
+            fixture.context.store().checkpoint(shard, checkpoint).await.unwrap();
+        };
+        fixture.create_and_build("f").await;
+        fixture.write([put(1, 1), put(2, 1), put(3, 1)]).await;
+        fixture.write([put(1, 2)]).await;
+        checkpoint().await;
+        fixture.elect().await;
+        fixture.change_metadata(|state| state.feature = super::Feature::CheckpointCleaning.version());
+        fixture.assert_exact_after(2 * SECOND).await;
+
+        fixture.write([put(2, 2), Operation::delete(key(3), Condition::None)]).await;
+        fixture.elect().await;
+        let log_length = fixture.log_length();
+        fixture.sleep(20 * SECOND).await;
+        assert_eq!((fixture.missing_and_stale().await, fixture.log_length()), ((0, 2), log_length));
+        checkpoint().await;
+        assert_eq!(fixture.missing_and_stale().await, (0, 0));
+    });
+}

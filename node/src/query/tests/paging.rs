@@ -102,7 +102,7 @@ fn pages_advance_through_deleted_keys() {
     run(async |fixture| {
         let key = |number| Bytes::from(format!("d/{number:05}"));
         fixture.write(1, (0..4_500).map(|number| put(key(number), ""))).await;
-        let meta = fixture.replica(1, |replica| replica.checkpoint_meta());
+        let meta = fixture.replica(1, |replica| replica.checkpoint());
         fixture.context.store().checkpoint(krita_engine::ShardId(1), meta).await.unwrap();
         fixture.write(1, (1..4_499).map(|number| Operation::delete(key(number), Condition::None))).await;
         assert_eq!(fixture.keys(v1::Query { items_max: 1, ..all() }).await, "00000 04499");

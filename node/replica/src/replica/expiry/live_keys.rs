@@ -8,6 +8,7 @@ use bytes::Bytes;
 use krita_engine::{ReadError, Slot};
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::ring::HashRange;
+use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_runtime::{Instant, Runtime};
 
 use crate::replica::expiry::Postponed;
@@ -50,7 +51,7 @@ pub(crate) struct LiveKeys {
     pub more: bool,
 }
 
-/// Reads up to `items_max` live keys of one part of the ring.
+/// Reads up to `items_max` live keys of one part of the ring, and no more than fill a page with their inline values.
 pub(crate) async fn live_keys<R: Runtime>(
     runtime: &R,
     view: &ShardView<R>,
@@ -59,23 +60,29 @@ pub(crate) async fn live_keys<R: Runtime>(
     items_max: usize,
     effort: Effort,
 ) -> Result<LiveKeys, PageError> {
+    if items_max == 0 {
+        return Ok(LiveKeys { slots: Vec::new(), more: false });
+    }
     let end = (!range.end.is_empty()).then_some(&range.end[..]);
     let mut start = after_skipped(&view.skipped.borrow(), part, &range.start);
     let filter = view.filter(part);
     let expected = items_max.saturating_mul(view.keys_per_match(part, range)).min(FILTERED_CHUNK_KEYS_MAX);
     let (mut live, mut examined, mut chunk_keys) = (Vec::new(), 0, items_max.max(expected));
+    let mut inline_bytes = 0;
     loop {
         let chunk = view.keys.scan(&start, end, chunk_keys).await.map_err(PageError::Index)?;
-        let last = chunk.last().filter(|_| chunk.len() == chunk_keys).map(|(key, _)| key.clone());
-        examined += chunk.len();
+        let (chunk, last) = (chunk.items, chunk.examined_to);
+        // A kilobyte of inline values costs about as much as a key.
+        examined += chunk.iter().map(|(_, slot)| 1 + slot.content.inline_bytes() / 1024).sum::<usize>();
         live.reserve(chunk.len().min(items_max - live.len()));
         for (key, slot) in chunk {
             if filter.is_none_or(|part| part.contains_key(&key))
                 && view.time.is_live(&key, slot.deadline).map_err(PageError::Postponed)?
             {
+                inline_bytes += slot.content.inline_bytes();
                 live.push((key, slot));
             }
-            if live.len() == items_max {
+            if live.len() == items_max || inline_bytes >= PAGE_BYTES_MAX {
                 return Ok(LiveKeys { slots: live, more: true });
             }
         }

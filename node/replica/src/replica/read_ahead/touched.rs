@@ -93,9 +93,10 @@ pub(super) async fn read<R: Runtime>(
         let slot = store.get(shard, &key).await?.filter(|slot| slot.value_length() <= bytes_max);
         Ok::<_, ReadError>(slot.map(|slot| (key, slot)))
     });
-    let slots: Vec<_> = stream::iter(lookups).buffered(READS_AT_ONCE).try_collect().await?;
+    let mut slots = stream::iter(lookups).buffered(READS_AT_ONCE);
     let (mut values, mut copied, mut bytes) = (Vec::new(), Vec::new(), 0);
-    for (key, slot) in slots.into_iter().flatten() {
+    while let Some(found) = slots.try_next().await? {
+        let Some((key, slot)) = found else { continue };
         if bytes + slot.value_length() <= WINDOW_BYTES_MAX {
             bytes += slot.value_length();
             copied.push((key, slot));

@@ -1,0 +1,240 @@
+//! Removes the stale entries of a derived key space, such as the secondary indexes, while a checkpoint is written.
+//!
+//! A put inserts the entries of its value without reading the value that it replaces, whose entries become *stale*. A
+//! checkpoint has a fixed state and the sorted list of the keys that have changed, so it can find them all:
+//!
+//! 1. The entries of a changed key's previous value, which is in the runs.
+//! 2. The entries that were inserted since the last checkpoint. These include those of values that never reached a run.
+//!
+//! Those that the key's present value does not need get a tombstone in the checkpoint's own runs. So if one checkpoint
+//! has no stale entry, neither has the next: a crash or a Raft snapshot loses no work, and each replica cleans alone. A
+//! later put that needs an entry again inserts it into a newer memtable, which takes precedence.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use krita_runtime::Runtime;
+
+use crate::error::ReadError;
+use crate::index::{IndexView, Memtable, MergeCursor};
+use crate::inner::Inner;
+use crate::run::Entry;
+use crate::shard::Shard;
+use crate::store::Store;
+use crate::types::{Index, ShardId, Slot, Space};
+
+/// The name of the event that reports entries which stay because their key's value is unreadable.
+pub const ENTRIES_UNCHECKED: &str = "derived_entries_unchecked";
+
+/// Keys are checked in this many concurrent lanes. Each lane takes consecutive keys one by one, so that a
+/// block which holds several of them is read once.
+const LANES: usize = 8;
+const LANE_KEYS: usize = 32;
+
+/// A lane yields after this much work, counted in bytes of values. A key adds [`KEY_WORK`].
+const SLICE_WORK: u64 = 16 << 10;
+const KEY_WORK: u64 = 256;
+
+/// Defines a key space whose keys, the *entries*, are a function of the data. It is fixed for one checkpoint.
+pub trait Derivation {
+    /// The space of the entries, which is not a queue.
+    fn space(&self) -> Space;
+
+    /// Whether this data key can have entries.
+    fn covers(&self, key: &[u8]) -> bool;
+
+    /// The entries that a key with this value needs, sorted.
+    fn entries_of(&self, key: &[u8], value: &[u8]) -> Vec<Bytes>;
+
+    /// The part of an entry that is its data key; `None` if the entry must be left alone.
+    fn key_of<'a>(&self, entry: &'a [u8]) -> Option<&'a [u8]>;
+}
+
+impl<R: Runtime> Store<R> {
+    /// Reports that a derived entry led a reader to `key` in vain. If the key has changed since the last checkpoint,
+    /// the entry may be stale, and the next checkpoint is due sooner.
+    pub fn record_stale_lookup(&self, shard: ShardId, key: &[u8]) {
+        if let Some(state) = self.inner.shards.borrow_mut().get_mut(&shard) {
+            state.index.record_stale_lookup(key);
+        }
+    }
+}
+
+/// Finds the stale entries of one checkpoint.
+pub(crate) struct Cleaner<R: Runtime> {
+    inner: Rc<Inner<R>>,
+    shard: ShardId,
+    derivation: Rc<dyn Derivation>,
+    /// The checkpoint's state. The view also keeps the previous values that are in the log.
+    data: IndexView<R>,
+    entries: IndexView<R>,
+    /// The inserted entries that have yet to be checked, by key.
+    inserted: RefCell<BTreeMap<Bytes, Vec<Bytes>>>,
+    /// The changed keys whose previous value is unreadable.
+    unknown: RefCell<BTreeSet<Bytes>>,
+    /// Tombstones for inserted entries. The memtable that has those entries bounds their size.
+    for_inserted: Rc<Memtable>,
+    /// Tombstones for entries in the runs.
+    for_flushed: Rc<Memtable>,
+    work: Cell<u64>,
+}
+
+impl<R: Runtime> Cleaner<R> {
+    /// Captures the state of a shard whose memtables were just frozen. `None` if the space is not in use.
+    pub(crate) fn new(
+        inner: &Rc<Inner<R>>,
+        shard: ShardId,
+        state: &mut Shard<R>,
+        derivation: Rc<dyn Derivation>,
+    ) -> Option<Self> {
+        let index = state.index_mut(derivation.space())?;
+        // Deletes insert no entry, but their tombstones need a memtable whose flush publishes them.
+        if index.freeze_for_checkpoint().is_empty() {
+            index.freeze();
+        }
+        let (entries, data) = (index.view(), state.index.view());
+        Some(Self {
+            inner: inner.clone(),
+            shard,
+            derivation,
+            data,
+            entries,
+            inserted: RefCell::default(),
+            unknown: RefCell::default(),
+            for_inserted: Rc::new(Memtable::new()),
+            for_flushed: Rc::new(Memtable::new()),
+            work: Cell::new(0),
+        })
+    }
+
+    pub(crate) fn space(&self) -> Space {
+        self.derivation.space()
+    }
+
+    /// Returns the tombstones to write above the space's frozen memtables. A short key can have many entries, so
+    /// `spill` is called with those that do not fit into memory; they belong below the newest frozen memtable.
+    pub(crate) async fn run<E>(
+        mut self,
+        mut spill: impl AsyncFnMut(Rc<Memtable>) -> Result<(), E>,
+    ) -> Result<[Rc<Memtable>; 2], E> {
+        self.group_inserted().await;
+        let mut changed = self.data.unflushed();
+        loop {
+            let keys = self.next_keys(&mut changed).await;
+            if keys.is_empty() {
+                break;
+            }
+            let lanes = keys.chunks(LANE_KEYS).map(async |keys| {
+                for key in keys {
+                    self.check(key, self.previous_entries(key).await).await;
+                }
+            });
+            join_all(lanes).await;
+            if self.for_flushed.bytes() > self.inner.budgets.get().memtable / 2 {
+                spill(std::mem::replace(&mut self.for_flushed, Rc::new(Memtable::new()))).await?;
+            }
+        }
+        if let Err(error) = self.check_unknown().await {
+            self.inner.report_index(self.shard, &error);
+        }
+        Ok([self.for_inserted, self.for_flushed])
+    }
+
+    async fn group_inserted(&mut self) {
+        let mut cursor = self.entries.unflushed();
+        while let Some((entry, item)) = cursor.next().await.expect("memtables need no I/O") {
+            if let (Some(key), Entry::Put(_)) = (self.derivation.key_of(&entry), item) {
+                self.inserted.get_mut().entry(entry.slice_ref(key)).or_default().push(entry.clone());
+            }
+        }
+    }
+
+    /// The next keys to check; empty at the end.
+    async fn next_keys(&self, changed: &mut MergeCursor<R>) -> Vec<Bytes> {
+        let mut keys = Vec::new();
+        while keys.len() < LANES * LANE_KEYS
+            && let Some((key, _)) = changed.next().await.expect("memtables need no I/O")
+        {
+            keys.extend(self.derivation.covers(&key).then_some(key));
+        }
+        // The build of an index inserts entries for keys that have not changed.
+        if keys.is_empty() {
+            keys.extend(self.inserted.borrow().keys().take(LANES * LANE_KEYS).cloned());
+        }
+        keys
+    }
+
+    /// The entries of a changed key's previous value. A read error must not fail the checkpoint, because only a
+    /// checkpoint makes the replacement of a corrupt value durable.
+    async fn previous_entries(&self, key: &Bytes) -> Vec<Bytes> {
+        let Some(change) = self.data.in_memtables(key) else { return Vec::new() };
+        let slot = self.data.get_flushed(key).await;
+        // A renewal, a repair or garbage collection changes the slot, but not the value.
+        let identity = |slot: &Slot| (slot.version, slot.checksum);
+        if let (Ok(Some(old)), Entry::Put(new)) = (&slot, change)
+            && identity(old) == identity(&new)
+        {
+            return Vec::new();
+        }
+        let entries = self.entries_of(key, slot).await;
+        self.unknown.borrow_mut().extend(entries.is_none().then(|| key.clone()));
+        entries.unwrap_or_default()
+    }
+
+    /// Checks a key's inserted entries, and `suspects` from the runs.
+    async fn check(&self, key: &[u8], suspects: Vec<Bytes>) {
+        let inserted = self.inserted.borrow_mut().remove(key).unwrap_or_default();
+        let entries = suspects.len() + inserted.len();
+        if entries == 0 {
+            return;
+        }
+        let Some(needed) = self.entries_of(key, self.data.get(key).await).await else {
+            let shard = self.shard.0;
+            tracing::warn!(name: ENTRIES_UNCHECKED, shard, entries, "cannot check the index entries of a value");
+            return;
+        };
+        for (suspects, tombstones) in [(suspects, &self.for_flushed), (inserted, &self.for_inserted)] {
+            for entry in suspects.iter().filter(|entry| needed.binary_search(entry).is_err()) {
+                tombstones.set(entry, Entry::Tombstone(Index(0)));
+                self.inner.statistics.borrow_mut().stale_entries_removed += 1;
+            }
+        }
+    }
+
+    /// Walks the runs of the space for the entries of the keys whose previous value is unreadable.
+    async fn check_unknown(&self) -> Result<(), ReadError> {
+        let unknown = self.unknown.take();
+        if unknown.is_empty() {
+            return Ok(());
+        }
+        let mut cursor = MergeCursor::over_runs(&self.inner.runtime, self.entries.runs(), &[]);
+        while let Some((entry, item)) = cursor.next().await? {
+            let key = self.derivation.key_of(&entry).filter(|key| unknown.contains(*key));
+            if let (Some(key), Entry::Put(_)) = (key, item) {
+                self.check(key, vec![entry.clone()]).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// The entries that the result of a lookup needs; `None` if the slot or its value is unreadable.
+    async fn entries_of(&self, key: &[u8], slot: Result<Option<Slot>, ReadError>) -> Option<Vec<Bytes>> {
+        let Some(slot) = slot.inspect_err(|error| self.inner.report_index(self.shard, error)).ok()? else {
+            return Some(Vec::new());
+        };
+        self.work.update(|work| work + KEY_WORK + slot.value_length());
+        // Other lanes continue while one pauses, so the count is reset only afterwards.
+        if self.work.get() >= SLICE_WORK {
+            self.inner.runtime.pause().await;
+            self.work.set(0);
+        }
+        if let Some(value) = slot.inline_value(key) {
+            return Some(self.derivation.entries_of(key, value));
+        }
+        let (_, value) = self.inner.read_value(self.shard, key, &slot).await.ok()?;
+        Some(self.derivation.entries_of(key, &value))
+    }
+}
