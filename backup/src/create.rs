@@ -55,6 +55,11 @@ pub fn create(folder: &Folder, options: CreateOptions, client: &Client) -> Resul
     // The lock comes before the choice of a base, so that pruning cannot delete that base.
     let lock = folder.lock(LOCK, "backup")?;
     let cluster = require_snapshots(client)?;
+    if let Some(state) = crate::unfinished_restore(client)? {
+        let reason =
+            format!("cannot create a backup: the restore of {state} is unfinished; see `kritactl status`");
+        return Err(BackupError::Refused(reason));
+    }
     let cluster_id = hex::encode(&cluster.cluster_id);
     let (resumed, manifest) = starting_point(folder, &cluster_id, is_full, &lock)?;
     let manifest = manifest.unwrap_or_else(|| Manifest::new(cluster.cluster_name, cluster_id, 0));

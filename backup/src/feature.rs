@@ -1,11 +1,11 @@
-//! Checks, before a backup starts, that the cluster's feature version supports snapshots.
+//! Waits for the feature version that a backup or a restore needs.
 
 use std::time::{Duration, Instant};
 
-use krita_proto::feature::Feature;
+use krita_proto::feature::{FEATURE_MAX, Feature};
 use kritaclient::admin::member_name;
 use kritaclient::blocking::Client;
-use kritaclient::v1;
+use kritaclient::{Error, v1};
 
 use crate::BackupError;
 
@@ -32,6 +32,26 @@ pub(super) fn require_snapshots(client: &Client) -> Result<v1::MetaSnapshot, Bac
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Waits a few seconds at most until a new or upgraded cluster has reached the version that all its members support.
+pub(super) fn await_rise(client: &Client) -> Result<(), BackupError> {
+    let began = Instant::now();
+    while began.elapsed() < RISES_WITHIN {
+        match client.read_cluster(true) {
+            Ok(state) if may_rise(&state) => std::thread::sleep(POLL_INTERVAL),
+            // Such a token restores no metadata.
+            Ok(_) | Err(Error::Denied(_)) => break,
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
+
+fn may_rise(state: &v1::MetaSnapshot) -> bool {
+    let reported = state.members.iter().filter(|member| member.state != RETIRED && member.version != 0);
+    let supported = reported.filter_map(|member| Some(member.node.as_ref()?.feature_max));
+    state.feature < supported.fold(FEATURE_MAX, u32::min)
 }
 
 /// Returns the members whose reported feature version is too low for snapshots. A founding member with `version` 0 has
@@ -73,6 +93,8 @@ mod tests {
         };
         let members =
             vec![member(1, 0, 2, 1), member(2, 9, 2, 2), member(3, 9, RETIRED, 2), member(4, 9, 2, 6)];
+        let at = |feature| v1::MetaSnapshot { feature, members: members.clone(), ..Default::default() };
+        assert!(may_rise(&at(1)) && !may_rise(&at(2)));
         assert_eq!(holding_back(&v1::MetaSnapshot { members, ..Default::default() }), ["n2"]);
     }
 }

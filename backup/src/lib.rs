@@ -53,9 +53,10 @@ pub use observer::{Observer, Progress, Total};
 use part::PartReader;
 pub use restore::prefix::{PrefixPlan, Prefixes};
 pub use restore::reconcile::Counts as KeyCounts;
+pub use restore::record::{abandon_restore, unfinished_restore};
 pub use restore::source::{Choice, choose};
 pub use restore::time::{At, parse_time_ms};
-pub use restore::{Mode, RestoreOptions, Restored, restore_all};
+pub use restore::{Mode, RestoreOptions, Restored, Risk, restore_all};
 pub use storage::{Error as StorageError, ErrorKind as StorageErrorKind, Folder, Keys, Location};
 
 /// The number of shards that are restored concurrently.

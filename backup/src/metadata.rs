@@ -30,6 +30,9 @@ pub(super) struct Metadata {
     indexes: BTreeMap<String, Index>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     quotas: Vec<Quota>,
+    /// Whether continuous backup was enabled.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) continuous_backup: bool,
     /// The source cluster's feature version; 0 if the metadata was read from a backup.
     #[serde(skip)]
     feature: u32,
@@ -117,6 +120,10 @@ pub(super) struct Plan {
     pub(super) changes: Vec<Change>,
     /// One message for each object in the backup that is not restored.
     pub(super) skipped: Vec<String>,
+    /// Whether one of those is an index, or has no counterpart of the same name in the cluster.
+    pub(super) is_incomplete: bool,
+    /// The tokens to restore that the cluster does not have yet.
+    pub(super) new_tokens: Vec<String>,
 }
 
 /// How many objects of each kind a restore adds.
@@ -173,6 +180,7 @@ impl Metadata {
                 .map(|quota| Quota { prefix: Base64(quota.prefix), limit_bytes: quota.limit_bytes })
                 .collect(),
             feature: state.feature,
+            continuous_backup: state.archive.is_some(),
             roles: state.roles.into_iter().map(|role| (role.name, grants_from_wire(role.grants))).collect(),
             tokens: state
                 .tokens
@@ -209,9 +217,11 @@ impl Metadata {
                 }
                 None => {
                     plan.changes.push(Change::RestoreToken(token.to_wire(name)));
+                    plan.new_tokens.extend((!present.tokens.contains_key(name)).then(|| name.clone()));
                     continue;
                 }
             };
+            plan.is_incomplete |= !present.tokens.contains_key(name);
             plan.skipped.push(format!("token {name:?} is not restored: {reason}"));
         }
         for (name, value) in &self.settings {
@@ -226,6 +236,7 @@ impl Metadata {
                     continue;
                 }
             };
+            plan.is_incomplete |= !present.settings.contains_key(name);
             plan.skipped.push(format!("setting {name} = {value} is not restored: {reason}"));
         }
         for Feed { prefix, retain_ms } in &self.feeds {
@@ -248,6 +259,7 @@ impl Metadata {
     fn plan_quotas(&self, present: &Self, plan: &mut Plan) {
         for quota @ Quota { prefix: Base64(prefix), limit_bytes } in &self.quotas {
             let reason = if present.feature < Feature::StorageQuotas.version() {
+                plan.is_incomplete = true;
                 "quotas require feature version 19; upgrade the cluster, then set it"
             } else if present.quotas.iter().any(|other| other.prefix == quota.prefix && other != quota) {
                 "it has another limit in this cluster"
@@ -283,17 +295,13 @@ impl Metadata {
                 }));
                 continue;
             };
+            plan.is_incomplete = true;
             plan.skipped.push(format!("index {name:?} is not restored: {reason}"));
         }
     }
 }
 
 impl Plan {
-    /// Whether the plan creates a unique index, which admits duplicates until it is built.
-    pub(super) fn has_unique_index(&self) -> bool {
-        self.changes.iter().any(|change| matches!(change, Change::CreateIndex(index) if index.unique))
-    }
-
     pub(super) fn counts(&self) -> Counts {
         let count =
             |is_kind: fn(&Change) -> bool| self.changes.iter().filter(|change| is_kind(change)).count();
@@ -424,7 +432,10 @@ mod tests {
             Change::RestoreToken(token(1)),
             Change::Setting(v1::ClusterSetting { setting: 5, value: 9 }),
         ];
-        assert_eq!(plan, Plan { changes: expected.to_vec(), skipped: vec![] });
+        assert_eq!(
+            plan,
+            Plan { changes: expected.to_vec(), new_tokens: vec!["app".to_owned()], ..Plan::default() }
+        );
     }
 
     #[test]
@@ -460,6 +471,7 @@ mod tests {
     #[test]
     fn existing_tokens_and_settings_are_not_replaced() {
         let plan = backed_up().plan(&metadata(vec![role(b"a/\xff")], vec![token(2)], Some(3)));
+        assert!(!plan.is_incomplete && plan.new_tokens.is_empty());
         assert_eq!(
             (plan.counts(), plan.skipped.len()),
             (Counts { roles: 1, tokens: 0, settings: 0, feeds: 0, indexes: 0, quotas: 0 }, 2)
@@ -535,8 +547,8 @@ mod tests {
             serde_json::from_value::<Metadata>(json.clone()).unwrap().plan(&cluster(feature, vec![]))
         };
         assert_eq!(plan(&json, Feature::CompoundIndexes).changes, [Change::CreateIndex(index)]);
-        assert!(plan(&json, Feature::CompoundIndexes).has_unique_index());
-        assert!(!plan(&json, Feature::HashTags).has_unique_index());
+        assert!(!plan(&json, Feature::CompoundIndexes).is_incomplete);
+        assert!(plan(&json, Feature::HashTags).is_incomplete);
         assert_eq!(plan(&json, Feature::HashTags).skipped.len(), 1);
         // This is all that an older kritactl reads or writes.
         json["indexes"]["i"].as_object_mut().unwrap().retain(|name, _| name == "prefix" || name == "field");

@@ -1,7 +1,7 @@
 //! `backup restore`: restores all keys and the metadata into a new cluster, or one prefix into a live cluster.
 //!
 //! The target is checked first, and then every file that is needed. A restore of all keys then advances the cluster's
-//! versions, writes the keys, and adds the metadata.
+//! versions, writes the keys, adds the metadata, waits for the indexes, and finally adds the tokens.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -9,7 +9,8 @@
 //! | [`source`] | chooses and verifies the backup and the archived changes |
 //! | [`state`] | applies the changes to the backup's keys |
 //! | [`sorter`] | sorts in bounded memory |
-//! | [`resume`] | marks an unfinished restore, and checks `--resume` against it |
+//! | [`mod@record`] | the record of a restore in shard 0 |
+//! | [`resume`] | tracks an unfinished restore, and checks `--resume` against it |
 //! | [`prefix`] | restores a prefix |
 //! | [`reconcile`] | finds and writes the differences from a live cluster |
 //! | [`queues`] | pauses queues, and keeps their order |
@@ -17,6 +18,7 @@
 pub(super) mod prefix;
 mod queues;
 pub(super) mod reconcile;
+pub(super) mod record;
 mod resume;
 mod sorter;
 pub(super) mod source;
@@ -24,24 +26,31 @@ mod state;
 pub(super) mod time;
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use krita_proto::restore::{Phase, Progress, Request};
 use krita_toolkit::chunks::{self, OnTimeout};
 use kritaclient::admin::all_settings;
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
 use kritaclient::{Error, ScanOptions, v1};
 
-use crate::metadata::{Counts, Metadata, Plan};
+use crate::feature::await_rise;
+use crate::metadata::{Counts, Inaccessible, Metadata, Plan};
 use crate::part::Record;
 use crate::{BackupError, Observer, Total};
 use queues::Pauses;
+use record::RestoreRecord;
+use resume::{Remaining, Tracker};
 use source::{Choice, Source};
 use state::State;
 
 /// How many times a restore tries to advance the versions of an unavailable cluster. Each attempt lasts a few seconds.
 const ADVANCE_ATTEMPTS: u32 = 5;
+
+/// A restore fails if the build of an index makes no progress for this long.
+const INDEX_STALL_MAX: Duration = Duration::from_secs(600);
 
 /// The options of a restore.
 #[derive(Clone, Copy, Debug)]
@@ -52,6 +61,17 @@ pub struct RestoreOptions {
     pub dry_run: bool,
     /// Whether to retry a write that has timed out.
     pub on_timeout: OnTimeout,
+    /// Finish a restore of all keys although some metadata cannot be restored, or a unique index has duplicates.
+    pub allow_incomplete: bool,
+}
+
+/// What the operator must accept before a restore of all keys changes the cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Risk<'a> {
+    /// The cluster has keys, which those of the same name in the backup replace.
+    OverwritesKeys,
+    /// These tokens may have been revoked since an earlier restore.
+    RevivesTokens(&'a [String]),
 }
 
 /// What was restored, or would be.
@@ -95,55 +115,183 @@ fn check_cluster(client: &Client, mode: Mode) -> Result<bool, BackupError> {
 }
 
 /// Restores all keys, and the metadata if the backup has it and the token may add it. This is not atomic: an error
-/// says how many keys were written, and how to continue.
+/// says how many keys were written, and how to continue. If `confirm` fails, nothing is changed.
 pub fn restore_all(
     choice: Choice,
     options: RestoreOptions,
     client: &Client,
+    confirm: impl Fn(Risk<'_>) -> Result<(), BackupError>,
 ) -> Result<Restored<Option<Counts>>, BackupError> {
-    let RestoreOptions { mode, dry_run, on_timeout } = options;
+    let RestoreOptions { mode, dry_run, .. } = options;
     // Verifying can take hours, so the target is checked both before and after it.
     check_cluster(client, mode)?;
     let source = &Source::open(choice, options).map_err(nothing_restored)?;
-    let (is_empty, observer) = (check_cluster(client, mode)?, source.observer());
-    let mut state = source.state(Bytes::new()).map_err(nothing_restored)?;
-    if mode == Mode::Resume && !is_empty {
-        resume::check(source, &mut state, client).map_err(nothing_restored)?;
-    }
-    if !dry_run {
-        // Advancing the versions also waits until a new cluster has raised its feature version.
-        advance_versions(client, version_floor(source.version_max(), SystemTime::now()), observer)?;
-    }
-    let plan = plan_metadata(source, mode, client)?;
-    let keys = match (dry_run, source.has_changes()) {
-        (true, false) => source.manifest.keys,
-        (true, true) => state.read(source.times(client)?, |_| Ok(()))?.keys,
-        (false, _) => {
-            let is_marked = mode != Mode::Mix && resume::mark(source, client, on_timeout)?;
-            let restore = source.report();
-            record(client, observer, restore);
-            let (done, pauses) = (AtomicU64::new(0), Pauses::new(client, on_timeout));
-            let written = put_all(source, &mut state, client, on_timeout, &pauses, &done).and_then(|()| {
-                // Tokens come last, so that applications cannot connect to a partly restored cluster.
-                let mut changes = plan.iter().flat_map(|plan| &plan.changes);
-                changes.try_for_each(|change| client.change_cluster(change.clone()).map(drop))?;
-                pauses.end()?;
-                if is_marked {
-                    resume::unmark(client, on_timeout)?;
-                }
-                Ok(())
-            });
-            let (done, time) = (done.into_inner(), source.has_changes().then(|| source.time()));
-            let next_mode = if is_marked { Mode::Resume } else { Mode::Mix };
-            written.map_err(|failure| interrupted(failure, done, next_mode, time))?;
-            record(client, observer, v1::ClusterRestore { keys: Some(done), ..restore });
-            if mode == Mode::Resume && !is_empty {
-                warn_about_other_keys(client, done, observer);
-            }
-            done
-        }
+    let (mut state, observer) = (source.state(Bytes::new()).map_err(nothing_restored)?, source.observer());
+    await_rise(client)?;
+    let present = Metadata::read(client)?;
+    let query = Request { keys_only: present.is_err(), ..source.query() };
+    let (record, is_empty) = (RestoreRecord::read(client, query)?, check_cluster(client, mode)?);
+    let remaining = match mode == Mode::Resume && !is_empty {
+        true => resume::check(record.as_ref(), source, &mut state, client).map_err(nothing_restored)?,
+        false => Remaining::Everything,
     };
+    if remaining == Remaining::Nothing {
+        observer.note("this restore has already finished, so nothing is changed");
+        return Ok(source.restored(count_keys(source, &mut state, client)?, None));
+    }
+    let plan = plan_metadata(source, present, options, client).map_err(nothing_restored)?;
+    let keys = if dry_run {
+        count_keys(source, &mut state, client)?
+    } else {
+        let has_ended = record
+            .as_ref()
+            .is_some_and(|it| matches!(it.progress, Progress::Finished | Progress::OtherEnded));
+        let may_repeat = remaining == Remaining::PerhapsMetadata || mode == Mode::Resume && has_ended;
+        if mode == Mode::Mix && !is_empty {
+            confirm(Risk::OverwritesKeys)?;
+        } else if let Some(plan) = plan.as_ref().filter(|plan| may_repeat && !plan.new_tokens.is_empty()) {
+            confirm(Risk::RevivesTokens(&plan.new_tokens))?;
+        }
+        let changes = plan.as_ref().map_or(&[][..], |plan| &plan.changes);
+        let keys = Writer { source, client, options, remaining }.run(record, &mut state, changes)?;
+        if mode == Mode::Resume && !is_empty {
+            warn_about_other_keys(client, keys, observer);
+        }
+        keys
+    };
+    if query.needs_archiver
+        && mode != Mode::Mix
+        && !client.read_cluster(true).is_ok_and(|it| it.archive.is_some())
+    {
+        observer.note(
+            "the source had a continuous backup; run `kritactl backup continuous` for this cluster too",
+        );
+    }
     Ok(source.restored(keys, plan.map(|plan| note_metadata(&plan, options, observer))))
+}
+
+fn count_keys(source: &Source, state: &mut State<'_>, client: &Client) -> Result<u64, BackupError> {
+    match source.has_changes() {
+        true => Ok(state.read(source.times(client)?, |_| Ok(()))?.keys),
+        false => Ok(source.manifest.keys),
+    }
+}
+
+/// The steps of a restore of all keys that change the cluster.
+struct Writer<'a> {
+    source: &'a Source,
+    client: &'a Client,
+    options: RestoreOptions,
+    remaining: Remaining,
+}
+
+impl Writer<'_> {
+    /// Returns the number of restored keys.
+    fn run(
+        &self,
+        found: Option<RestoreRecord<'_>>,
+        state: &mut State<'_>,
+        changes: &[Change],
+    ) -> Result<u64, BackupError> {
+        let Self { source, client, options: RestoreOptions { mode, on_timeout, .. }, remaining } = *self;
+        let (observer, event) = (source.observer(), source.report());
+        let tracker = match mode {
+            Mode::Mix => Tracker::Nowhere,
+            Mode::IntoEmpty | Mode::Resume => Tracker::begin(found, remaining, source, client, on_timeout)?,
+        };
+        record(client, observer, event);
+        let (done, pauses) = (AtomicU64::new(0), Pauses::new(client, on_timeout));
+        let written = self.put_all(state, &pauses, &done).and_then(|()| {
+            tracker.enter(Phase::Indexes)?;
+            self.add_metadata(changes)?;
+            pauses.end()?;
+            Ok(tracker.finish(client, on_timeout)?)
+        });
+        let (done, time) = (done.into_inner(), source.has_changes().then(|| source.time()));
+        let next_mode = if matches!(tracker, Tracker::Nowhere) { Mode::Mix } else { Mode::Resume };
+        written.map_err(|failure| interrupted(failure, done, next_mode, time))?;
+        record(client, observer, v1::ClusterRestore { keys: Some(done), ..event });
+        Ok(done)
+    }
+
+    /// Writes all keys that have not expired, unless an earlier run has, and counts them in `done`.
+    fn put_all(
+        &self,
+        state: &mut State<'_>,
+        pauses: &Pauses<'_>,
+        done: &AtomicU64,
+    ) -> Result<(), BackupError> {
+        let (Self { source, client, options, .. }, writes) = (self, self.remaining == Remaining::Everything);
+        if writes {
+            advance_versions(
+                client,
+                version_floor(source.version_max(), SystemTime::now()),
+                source.observer(),
+            )?;
+        }
+        let listed = source.manifest.keys;
+        let total = if source.has_changes() { Total::EstimatedKeys(listed) } else { Total::Keys(listed) };
+        let progress = source.observer().begin("restoring", total);
+        let totals = state.read(source.times(client)?, |mut chunk| {
+            // A backup has a marker if it was taken during a restore.
+            chunk.retain(|record| record.key != resume::MARKER_KEY && !pauses.add(&record.key));
+            let count = chunk.len() as u64;
+            let put = |it: Record| (it.key, it.value.unwrap_or_default(), chunks::expiry_at(it.deadline_ms));
+            if writes {
+                pauses.begin()?;
+                chunks::put(client, chunk.into_iter().map(put).collect(), options.on_timeout)?;
+            }
+            progress(done.fetch_add(count, Ordering::Relaxed) + count);
+            Ok(())
+        })?;
+        drop(progress);
+        if totals.in_backup != listed {
+            return Err(BackupError::Refused(format!(
+                "the backup has {} keys, but its manifest lists {listed}: it changed during the restore",
+                totals.in_backup
+            )));
+        }
+        note_expired(totals.expired, source.observer());
+        Ok(())
+    }
+
+    fn add_metadata(&self, changes: &[Change]) -> Result<(), BackupError> {
+        // Tokens come last, because a cluster without the record does not reject applications.
+        let (tokens, others): (Vec<_>, Vec<_>) =
+            changes.iter().partition(|it| matches!(it, Change::RestoreToken(_)));
+        let apply = |change: &Change| self.client.change_cluster(change.clone()).map(drop);
+        others.into_iter().try_for_each(apply)?;
+        for change in changes {
+            if let Change::CreateIndex(index) = change {
+                self.await_index(&index.name)?;
+            }
+        }
+        Ok(tokens.into_iter().try_for_each(apply)?)
+    }
+
+    fn await_index(&self, name: &str) -> Result<(), BackupError> {
+        let observer = self.source.observer();
+        let (progress, mut built) = (observer.begin("indexing", Total::PerMille), (0, 0));
+        loop {
+            let before = built;
+            let waited = self.client.wait_for_index_with(name, INDEX_STALL_MAX, |index| {
+                built = (index.keys_built, index.progress_per_mille);
+                progress(index.progress_per_mille.into());
+            });
+            match waited {
+                Err(Error::Unavailable(_)) if built != before => continue,
+                Err(error @ Error::IndexBuildFailed { .. }) if self.options.allow_incomplete => {
+                    observer.warn(&error.to_string());
+                }
+                Err(error @ Error::IndexBuildFailed { .. }) => {
+                    let advice = "to do without the index, add --allow-incomplete";
+                    return Err(BackupError::Refused(format!("{error}; {advice}")));
+                }
+                waited => drop(waited?),
+            }
+            return Ok(());
+        }
+    }
 }
 
 /// Reports and counts the restored metadata.
@@ -156,14 +304,7 @@ fn note_metadata(plan: &Plan, options: RestoreOptions, observer: &dyn Observer) 
              indexes: {indexes}, quotas: {quotas}"
         ));
     }
-    if indexes > 0 && !options.dry_run {
-        observer.note("the indexes are being built; follow them with `kritactl index list`");
-    }
-    if plan.has_unique_index() && !options.dry_run {
-        observer
-            .note("a unique index can admit duplicates until it is ready; wait for that before you write");
-    }
-    if tokens > 0 {
+    if !plan.new_tokens.is_empty() {
         observer.note("this includes tokens that were revoked after the backup; revoke those again");
     }
     counts
@@ -210,21 +351,36 @@ fn warn_about_settings(plan: &Plan, client: &Client, observer: &dyn Observer) ->
 }
 
 /// Plans which roles, tokens and settings to restore, or returns `None` if only keys are restored. Notes what is left
-/// out, and why.
-fn plan_metadata(source: &Source, mode: Mode, client: &Client) -> Result<Option<Plan>, BackupError> {
+/// out, and why. Fails if the cluster would lack some of the metadata.
+fn plan_metadata(
+    source: &Source,
+    present: Result<Metadata, Inaccessible>,
+    options: RestoreOptions,
+    client: &Client,
+) -> Result<Option<Plan>, BackupError> {
     let observer = source.observer();
-    let reason = match (&source.metadata, mode) {
-        (_, Mode::Mix) => "--mix never restores them",
-        (None, Mode::IntoEmpty | Mode::Resume) => "the backup does not contain them",
-        (Some(metadata), Mode::IntoEmpty | Mode::Resume) => match Metadata::read(client)? {
-            Ok(present) => {
-                let plan = metadata.plan(&present);
-                plan.skipped.iter().for_each(|skipped| observer.warn(skipped));
-                warn_about_settings(&plan, client, observer)?;
-                return Ok(Some(plan));
+    let omit = |reason: &str| match options.allow_incomplete {
+        true => Ok(()),
+        false => Err(BackupError::Refused(format!(
+            "cannot restore all metadata: {reason}, or add --allow-incomplete"
+        ))),
+    };
+    let reason = match (&source.metadata, present) {
+        _ if options.mode == Mode::Mix => "--mix never restores them",
+        (None, _) => "the backup does not contain them",
+        (Some(metadata), Ok(present)) => {
+            let plan = metadata.plan(&present);
+            plan.skipped.iter().for_each(|skipped| observer.warn(skipped));
+            if plan.is_incomplete {
+                omit("resolve the warnings")?;
             }
-            Err(inaccessible) => inaccessible.reason(),
-        },
+            warn_about_settings(&plan, client, observer)?;
+            return Ok(Some(plan));
+        }
+        (Some(_), Err(cause @ Inaccessible::NotAdmin)) => cause.reason(),
+        (Some(_), Err(cause @ Inaccessible::OlderRelease)) => {
+            omit(cause.reason()).map(|()| cause.reason())?
+        }
     };
     observer.note(&format!("restoring keys only, no roles, tokens or settings: {reason}"));
     Ok(None)
@@ -260,42 +416,9 @@ fn advance_versions(client: &Client, floor: u64, observer: &dyn Observer) -> Res
                 return Ok(());
             }
             Err(_) if attempts < ADVANCE_ATTEMPTS => {}
-            Err(error) => return Err(nothing_restored(error.into())),
+            Err(error) => return Err(error.into()),
         }
     }
-}
-
-/// Writes all keys that have not expired, and counts them in `done`.
-fn put_all(
-    source: &Source,
-    state: &mut State<'_>,
-    client: &Client,
-    on_timeout: OnTimeout,
-    pauses: &Pauses<'_>,
-    done: &AtomicU64,
-) -> Result<(), BackupError> {
-    let listed = source.manifest.keys;
-    let total = if source.has_changes() { Total::EstimatedKeys(listed) } else { Total::Keys(listed) };
-    let progress = source.observer().begin("restoring", total);
-    let totals = state.read(source.times(client)?, |mut chunk| {
-        // A backup has a marker if it was taken during a restore.
-        chunk.retain(|record| record.key != resume::MARKER_KEY && !pauses.add(&record.key));
-        pauses.begin()?;
-        let count = chunk.len() as u64;
-        let put = |it: Record| (it.key, it.value.unwrap_or_default(), chunks::expiry_at(it.deadline_ms));
-        chunks::put(client, chunk.into_iter().map(put).collect(), on_timeout)?;
-        progress(done.fetch_add(count, Ordering::Relaxed) + count);
-        Ok(())
-    })?;
-    drop(progress);
-    if totals.in_backup != listed {
-        return Err(BackupError::Refused(format!(
-            "the backup has {} keys, but its manifest lists {listed}: it changed during the restore",
-            totals.in_backup
-        )));
-    }
-    note_expired(totals.expired, source.observer());
-    Ok(())
 }
 
 /// Extends an error with how far the restore got, and how to resume it. `time` is the time in a recovery window.

@@ -62,7 +62,8 @@ kinds! {
     "schema": IndexCreated "index_created", IndexDropped "index_dropped", FeedChanged "feed_changed",
         FeedDeleted "feed_deleted";
     "backup": BackupFinished "backup_finished", RestoreStarted "restore_started", RestoreFinished "restore_finished",
-        ContinuousBackupChanged "continuous_backup_changed", ContinuousBackupGap "continuous_backup_gap";
+        RestoreAbandoned "restore_abandoned", ContinuousBackupChanged "continuous_backup_changed",
+        ContinuousBackupGap "continuous_backup_gap";
     "upgrade": NodeUpgraded "node_upgraded", FeatureRaised "feature_raised";
     "leadership": LeaderPinned "leader_pinned";
 }
@@ -132,6 +133,12 @@ pub fn format_time(ms: u64) -> impl Display {
     // The formatter fails for years above 9999.
     const SECONDS_MAX: u64 = 253_402_300_799;
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs((ms / 1000).min(SECONDS_MAX)))
+}
+
+/// Like [`format_time`], with milliseconds.
+pub fn format_time_ms(ms: u64) -> impl Display {
+    const MS_MAX: u64 = 253_402_300_799_999;
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms.min(MS_MAX)))
 }
 
 /// Formats milliseconds as `350ms` or `2m 5s`. From 10 s on, it omits the milliseconds.

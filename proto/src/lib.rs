@@ -25,6 +25,7 @@ pub mod pinning;
 pub mod placement;
 pub mod queue;
 pub mod queue_restore;
+pub mod restore;
 pub mod ring;
 pub mod routing;
 pub mod settings;

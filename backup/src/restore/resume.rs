@@ -1,11 +1,12 @@
-//! Decides whether `--resume` may continue a restore of all keys.
+//! Tracks a restore of all keys in its cluster, and decides whether `--resume` may continue it.
 //!
-//! A restore writes a **marker** before its first key, and deletes it last. The marker is an ordinary key, so it needs
-//! no feature version or further permission, and disappears if the operator deletes the partly restored data.
+//! Normally shard 0 has the [record](super::record). If the feature version or the token does not allow that, the
+//! restore writes a **marker** instead: an ordinary key, which it deletes last.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use krita_proto::restore::{Phase, Progress};
 use krita_toolkit::chunks::{self, OnTimeout};
 use krita_toolkit::shown;
 use kritaclient::blocking::Client;
@@ -13,6 +14,7 @@ use kritaclient::{Error, Expiry, ScanOptions};
 use serde::{Deserialize, Serialize};
 
 use super::reconcile::{Cluster, is_equal};
+use super::record::RestoreRecord;
 use super::source::Source;
 use super::state::State;
 use crate::{BackupError, Total};
@@ -38,49 +40,116 @@ impl Marker {
     }
 }
 
-/// Writes the marker. Returns false if the token may write only the restored prefixes.
-pub(super) fn mark(source: &Source, client: &Client, on_timeout: OnTimeout) -> Result<bool, Error> {
-    let value = Bytes::from(serde_json::to_vec(&Marker::of(source)).expect("its keys are text"));
-    match chunks::put(client, vec![(MARKER_KEY.into(), value, Expiry::Never)], on_timeout) {
-        Err(Error::Denied(_)) => Ok(false),
-        written => written.map(|()| true),
+/// What is left to do.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Remaining {
+    Everything,
+    /// All keys are written.
+    Metadata,
+    /// All keys are written, but no record shows whether the metadata has been restored before.
+    PerhapsMetadata,
+    Nothing,
+}
+
+/// Where the progress of a running restore is stored.
+pub(super) enum Tracker<'a> {
+    Record(RestoreRecord<'a>),
+    Marker,
+    /// With `--mix`, or if the token may write only the restored prefixes.
+    Nowhere,
+}
+
+impl<'a> Tracker<'a> {
+    pub(super) fn begin(
+        record: Option<RestoreRecord<'a>>,
+        remaining: Remaining,
+        source: &Source,
+        client: &Client,
+        on_timeout: OnTimeout,
+    ) -> Result<Self, Error> {
+        if let Some(record) = record {
+            let has_begun = record.progress == Progress::Indexes && remaining == Remaining::Metadata;
+            match if has_begun { Ok(()) } else { record.begin() } {
+                Err(Error::Denied(_)) => {}
+                begun => return begun.map(|()| Self::Record(record)),
+            }
+        }
+        let value = Bytes::from(serde_json::to_vec(&Marker::of(source)).expect("its keys are text"));
+        match chunks::put(client, vec![(MARKER_KEY.into(), value, Expiry::Never)], on_timeout) {
+            Err(Error::Denied(_)) => Ok(Self::Nowhere),
+            written => written.map(|()| Self::Marker),
+        }
+    }
+
+    pub(super) fn enter(&self, phase: Phase) -> Result<(), Error> {
+        match self {
+            Self::Record(record) => record.enter(phase),
+            Self::Marker | Self::Nowhere => Ok(()),
+        }
+    }
+
+    pub(super) fn finish(&self, client: &Client, on_timeout: OnTimeout) -> Result<(), Error> {
+        // With a record, an earlier attempt may still have left a marker.
+        if !matches!(self, Self::Nowhere) && client.get(MARKER_KEY)?.is_some() {
+            chunks::delete(client, vec![MARKER_KEY.into()], on_timeout).left.map_or(Ok(()), Err)?;
+        }
+        self.enter(Phase::Finished)
     }
 }
 
-pub(super) fn unmark(client: &Client, on_timeout: OnTimeout) -> Result<(), Error> {
-    chunks::delete(client, vec![MARKER_KEY.into()], on_timeout).left.map_or(Ok(()), Err)
-}
-
-/// Fails unless the cluster, which has keys, holds an unfinished restore of this state, and completing it replaces no
-/// value. Changes nothing.
-///
-/// A restore of only the keys leaves no marker, but still lacks the metadata. It counts as unfinished for as long as
-/// the cluster has exactly the restored keys.
-pub(super) fn check(source: &Source, state: &mut State<'_>, client: &Client) -> Result<(), BackupError> {
-    let refused = |reason: &str| BackupError::Refused(format!("cannot resume: {reason}"));
-    let not_interrupted = || {
-        refused(
-            "the cluster has keys, but no interrupted restore; restore into a new cluster, or use --prefix to \
-             restore some keys, or --mix to overwrite keys of the same name",
-        )
+/// Fails unless the cluster, which has keys, holds a restore of this state, and completing it replaces no value. After
+/// the restore has ended, the cluster must have exactly the restored keys. Changes nothing.
+pub(super) fn check(
+    record: Option<&RestoreRecord<'_>>,
+    source: &Source,
+    state: &mut State<'_>,
+    client: &Client,
+) -> Result<Remaining, BackupError> {
+    let of_other = |state: &str| {
+        let advice = "name that backup, or pass that time to --at";
+        refused(&format!("the interrupted restore was of another state, that of {state}; {advice}"))
     };
     let wanted = Marker::of(source);
-    let found = client.get(MARKER_KEY)?.and_then(|it| serde_json::from_slice::<Marker>(&it.value).ok());
-    let is_marked = match found {
-        Some(found) if found == wanted => true,
-        Some(Marker { source_cluster_id, as_of, backup_version }) => {
-            let advice = if backup_version.is_some() { "name that backup" } else { "pass that time to --at" };
-            return Err(refused(&format!(
-                "the interrupted restore was of another state, that of cluster {} as of {}; {advice}",
-                shown(source_cluster_id.as_bytes()),
-                shown(as_of.as_bytes())
-            )));
+    let marker = client.get(MARKER_KEY)?.and_then(|it| serde_json::from_slice::<Marker>(&it.value).ok());
+    let (progress, recorded) = record.map_or((Progress::Unrecorded, ""), |it| (it.progress, &it.recorded));
+    let remaining = match (progress, marker) {
+        // The operator may have changed keys, to remove the duplicates of a unique index.
+        (Progress::Indexes, _) => return Ok(Remaining::Metadata),
+        (Progress::Keys, _) => Remaining::Everything,
+        (Progress::Finished, _) => Remaining::Nothing,
+        (Progress::OtherUnfinished, _) => return Err(of_other(recorded)),
+        (_, Some(marker)) if marker == wanted => Remaining::Everything,
+        (_, Some(Marker { source_cluster_id, as_of, .. })) => {
+            let (id, as_of) = (shown(source_cluster_id.as_bytes()), shown(as_of.as_bytes()));
+            return Err(of_other(&format!("cluster {id} as of {as_of}")));
         }
-        None if hex::encode(client.cluster_id()?) == wanted.source_cluster_id => {
-            return Err(not_interrupted());
+        (Progress::KeysOnly, None) => Remaining::Metadata,
+        (Progress::Unrecorded, None) if hex::encode(client.cluster_id()?) != wanted.source_cluster_id => {
+            Remaining::PerhapsMetadata
         }
-        None => false,
+        (Progress::Unrecorded | Progress::OtherEnded, None) => return Err(not_interrupted()),
     };
+    compare(remaining, source, state, client).map(|()| remaining)
+}
+
+fn refused(reason: &str) -> BackupError {
+    BackupError::Refused(format!("cannot resume: {reason}"))
+}
+
+fn not_interrupted() -> BackupError {
+    refused(
+        "the cluster has keys, but no interrupted restore; restore into a new cluster, or use --prefix to \
+         restore some keys, or --mix to overwrite keys of the same name",
+    )
+}
+
+fn compare(
+    remaining: Remaining,
+    source: &Source,
+    state: &mut State<'_>,
+    client: &Client,
+) -> Result<(), BackupError> {
+    let must_be_equal = remaining != Remaining::Everything;
     let (progress, compared) = (source.observer().begin("comparing", Total::UnknownKeys), AtomicU64::new(0));
     state.read(source.times(client)?, |mut chunk| {
         chunk.retain(|record| record.key != MARKER_KEY);
@@ -88,7 +157,7 @@ pub(super) fn check(source: &Source, state: &mut State<'_>, client: &Client) -> 
         for (record, live) in chunk.iter().zip(Cluster::read(client, keys)) {
             match live? {
                 live if is_equal(record, live.as_ref()) => {}
-                _ if !is_marked => return Err(not_interrupted()),
+                _ if must_be_equal => return Err(not_interrupted()),
                 None => {}
                 Some(_) => {
                     return Err(refused(&format!(
@@ -103,7 +172,7 @@ pub(super) fn check(source: &Source, state: &mut State<'_>, client: &Client) -> 
         progress(compared.fetch_add(count, Ordering::Relaxed) + count);
         Ok(())
     })?;
-    if !is_marked && client.count(ScanOptions::default())? > compared.into_inner() {
+    if must_be_equal && client.count(ScanOptions::default())? > compared.into_inner() {
         return Err(not_interrupted());
     }
     Ok(())

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use krita_proto::restore::Request;
 use kritaclient::blocking::Client;
 
 use super::state::{State, Times};
@@ -67,6 +68,19 @@ impl Source {
     pub(super) fn report(&self) -> kritaclient::v1::ClusterRestore {
         let as_of_ms = super::time::parse_time_ms(&self.time()).unwrap_or(0);
         kritaclient::v1::ClusterRestore { as_of_ms, of_prefix: false, keys: None }
+    }
+
+    /// The query for the record of this state's restore.
+    pub(super) fn query(&self) -> Request {
+        let id = self.manifest.cluster_id.get(..8).and_then(|start| u64::from_str_radix(start, 16).ok());
+        let version = if self.has_changes() { 0 } else { self.version_max() as u32 };
+        Request {
+            as_of_ms: self.report().as_of_ms,
+            source: (id.unwrap_or(0) << 32) | u64::from(version),
+            needs_archiver: self.has_changes()
+                || self.metadata.as_ref().is_some_and(|it| it.continuous_backup),
+            ..Request::default()
+        }
     }
 
     /// An upper bound on the versions of all keys in the state, including deleted ones.

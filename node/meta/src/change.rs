@@ -5,6 +5,7 @@ use krita_node_machine::versions::CLOCK_MAX;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
+use krita_proto::restore;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change as Wire;
 use krita_proto::v1::cluster_trial::Change as Trial;
@@ -66,6 +67,8 @@ pub enum MetaChange {
     RecordBackup,
     /// Records that a restore has started or finished.
     RecordRestore(v1::ClusterRestore),
+    /// Reads or changes the restore record.
+    Restore(restore::Request),
     /// Enables continuous backup with this retention in milliseconds, or disables it with 0.
     SetArchive(u64),
     /// Records the progress of continuous backup.
@@ -136,7 +139,10 @@ impl MetaChange {
                 Err(Failure::invalid(format!("the version to advance to must be between 1 and {CLOCK_MAX}")))
             }
             Wire::RecordBackup(_) => Ok(Self::RecordBackup),
-            Wire::RecordRestore(restore) => Ok(Self::RecordRestore(restore)),
+            Wire::RecordRestore(report) => {
+                let request = restore::Request::from_wire(report).map_err(Failure::invalid)?;
+                Ok(request.map_or(Self::RecordRestore(report), Self::Restore))
+            }
             Wire::SetArchive(retain_ms) => Ok(Self::SetArchive(retain_ms)),
             Wire::ReportArchive(progress) => Ok(Self::ReportArchive(progress)),
             Wire::CreateFeed(feed) => Ok(Self::Feed(FeedChange::Create(Feed::from_wire(feed)))),
@@ -168,6 +174,7 @@ impl MetaChange {
             | Self::AdvanceVersions(_)
             | Self::RecordBackup
             | Self::RecordRestore(_)
+            | Self::Restore(_)
             | Self::SetArchive(_)
             | Self::ReportArchive(_)
             | Self::Feed(_)
@@ -211,6 +218,17 @@ impl MetaChange {
                 .then_some(Command::RecordBackup { at_ms: now_ms })),
             Self::RecordRestore(restore) => {
                 Ok(state.records_events().then_some(Command::RecordRestore(*restore)))
+            }
+            &Self::Restore(restore::Request { phase, as_of_ms, source, keys_only, needs_archiver }) => {
+                let next = v1::MetaRestore {
+                    phase: 0,
+                    as_of_ms,
+                    source,
+                    keys_only,
+                    needs_archiver,
+                    since_ms: now_ms,
+                };
+                Ok(phase.map(|phase| Command::Restore(v1::MetaRestore { phase: phase as u32, ..next })))
             }
             Self::SetArchive(retain_ms) => {
                 Ok(Some(Command::SetArchive { retain_ms: *retain_ms, at_ms: now_ms }))

@@ -204,6 +204,8 @@ pub enum Command {
     },
     /// Records that a restore has started or finished. It changes nothing but the events.
     RecordRestore(v1::ClusterRestore),
+    /// Begins, advances or ends a restore of all keys.
+    Restore(v1::MetaRestore),
     /// Records the processes in which members run, so that the leader notices the next restart.
     RecordProcesses(Vec<v1::MetaProcess>),
     /// Enables or disables continuous backup.
@@ -341,6 +343,7 @@ impl Command {
             Self::UseToken { .. } => Feature::TokenTerms.version(),
             Self::RecordBackup { .. } => Feature::BackupTime.version(),
             Self::RecordRestore(_) | Self::RecordProcesses(_) => Feature::Events.version(),
+            Self::Restore(_) => Feature::RestoreRecord.version(),
             Self::SetTagPhase { .. } => Feature::HashTags.version(),
             Self::SetArchive { .. } | Self::ReportArchive { .. } => Feature::ContinuousBackup.version(),
             Self::FailTransfer { .. } => Feature::TransferFailures.version(),

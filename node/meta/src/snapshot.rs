@@ -23,6 +23,7 @@ use crate::job::{Change, Job, JobKind, JobState, Reason};
 use crate::map::{Replica, Role, Shard, ShardMap};
 use crate::member::{Member, MemberState, Tombstone};
 use crate::quotas::Quotas;
+use crate::restore::RestoreRecord;
 use crate::settings::{Setting, Settings};
 use crate::state::MetaState;
 use crate::transfer::{PastTransfer, Transfer};
@@ -59,7 +60,8 @@ impl From<CommandError> for SnapshotError {
 impl MetaState {
     /// The state's bytes, at most [`META_BYTES_MAX`].
     pub fn encode(&self) -> Bytes {
-        let bytes = v1::MetaSnapshot { events: self.events.to_wire(), ..to_wire(self) }.encode_to_vec();
+        let mut bytes = v1::MetaSnapshot { events: self.events.to_wire(), ..to_wire(self) }.encode_to_vec();
+        bytes.extend(v1::MetaSnapshotExtension { restore: self.restore.to_wire() }.encode_to_vec());
         assert!(bytes.len() <= META_BYTES_MAX, "every list is bounded");
         bytes.into()
     }
@@ -93,7 +95,9 @@ impl MetaState {
         if message.format != FORMAT || message.feature > FEATURE_MAX {
             return Err(SnapshotError("its format or feature version is unknown to this version"));
         }
-        let state = from_wire(message)?;
+        let extension = v1::MetaSnapshotExtension::decode(bytes)
+            .map_err(|_| SnapshotError("cannot decode its extension"))?;
+        let state = from_wire(message, extension)?;
         if let Some(fault) = state.fault() {
             return Err(SnapshotError(fault));
         }
@@ -169,7 +173,7 @@ fn to_wire(state: &MetaState) -> v1::MetaSnapshot {
     }
 }
 
-fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
+fn from_wire(m: v1::MetaSnapshot, extension: v1::MetaSnapshotExtension) -> Result<MetaState, SnapshotError> {
     let slice_count = match m.slice_count {
         0 => m.shards.len().saturating_sub(1) as u32,
         count => count,
@@ -230,6 +234,8 @@ fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
         tokens,
         last_backup_ms: m.last_backup_ms,
         archive: Archive::from_wire(m.archive).ok_or(SnapshotError("its archive exceeds a limit"))?,
+        restore: RestoreRecord::from_wire(extension.restore)
+            .ok_or(SnapshotError("its restore is invalid"))?,
         feeds,
         quotas: Quotas::from_wire(m.quotas).ok_or(SnapshotError("its quotas are invalid"))?,
         recent_transfers: recent_transfers.ok_or(INVALID_TRANSFER)?,

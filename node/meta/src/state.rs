@@ -22,6 +22,7 @@ use crate::member::{Member, MemberState, NodeDescription, Tombstone, WEIGHT_DEFA
 use crate::placement::ShardPlacement;
 use crate::quotas::Quotas;
 use crate::refusal::{Effect, Outcome, Refusal};
+use crate::restore::RestoreRecord;
 use crate::settings::{Setting, Settings};
 use crate::transfer::PastTransfer;
 use crate::types::{FEATURE_MIN, JOBS_ENDED_MAX, JobNumber, META_SHARD, NodeNumber, Version, replica_id};
@@ -69,6 +70,8 @@ pub struct MetaState {
     pub quotas: Quotas,
     /// The state of continuous backup.
     pub archive: Archive,
+    /// The last restore of all keys.
+    pub restore: RestoreRecord,
     /// The declarations of the secondary indexes.
     pub indexes: IndexCatalog,
     /// The last transfers that changed the ring, oldest first; at most RECENT_TRANSFERS_MAX.
@@ -142,6 +145,7 @@ impl MetaState {
             feeds: Feeds::default(),
             quotas: Quotas::default(),
             archive: Archive::default(),
+            restore: RestoreRecord::default(),
             indexes: IndexCatalog::default(),
             recent_transfers: Vec::new(),
             tag_switch: TagSwitch::default(),
@@ -215,7 +219,14 @@ impl MetaState {
             Command::PutToken { name, expected, terms } => self.put_token(at, name, *expected, terms),
             Command::DeleteToken { name, expected } => self.delete_token(name, *expected),
             Command::UseToken { name, expected, at_ms } => self.use_token(at, name, *expected, *at_ms),
-            Command::SetArchive { retain_ms, at_ms } => self.archive.set(*retain_ms, *at_ms),
+            Command::SetArchive { retain_ms, at_ms } => {
+                let effect = self.archive.set(*retain_ms, *at_ms)?;
+                Ok(if self.restore.stop_awaiting_archiver() { Effect::Changed } else { effect })
+            }
+            Command::Restore(next) => {
+                let needs_archiver = next.needs_archiver && self.archive.state().is_none();
+                self.restore.apply(krita_proto::v1::MetaRestore { needs_archiver, ..*next })
+            }
             Command::ReportArchive { recovery_point_ms, last_gap_ms } => {
                 Ok(self.archive.report(*recovery_point_ms, *last_gap_ms))
             }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use krita_node_machine::indexes::IndexId;
 use krita_proto::v1;
 use krita_proto::v1::meta_command::Command as Wire;
+use krita_proto::v1::meta_command_extension::Command as Extension;
 use krita_proto::v1::meta_start_change::Enters as WireEnters;
 use krita_raft::ReplicaId;
 use prost::Message;
@@ -53,7 +54,12 @@ use CommandError::Unknown;
 impl Command {
     /// The command's bytes.
     pub fn encode(&self) -> Bytes {
-        v1::MetaCommand { feature: self.feature(), command: Some(to_wire(self)) }.encode_to_vec().into()
+        let mut bytes = v1::MetaCommand { feature: self.feature(), command: None }.encode_to_vec();
+        match to_wire(self) {
+            Encoded::Plain(command) => command.encode(&mut bytes),
+            Encoded::Extended(command) => command.encode(&mut bytes),
+        }
+        bytes.into()
     }
 
     /// Reads a command.
@@ -69,7 +75,7 @@ impl Command {
         if message.feature > FEATURE_MAX {
             return Err(CommandError::Newer(message.feature));
         }
-        let command = from_wire(message.command.ok_or(Unknown("unknown command kind"))?)?;
+        let command = message.command.map_or_else(|| from_extension(bytes), from_wire)?;
         if command.encode() != bytes {
             return Err(Unknown("it has fields that are unknown to this version"));
         }
@@ -77,8 +83,23 @@ impl Command {
     }
 }
 
-fn to_wire(command: &Command) -> Wire {
-    match command.clone() {
+/// A command as a field of `MetaCommand`, or of its extension.
+#[allow(clippy::large_enum_variant, reason = "it is encoded at once")]
+enum Encoded {
+    Plain(Wire),
+    Extended(Extension),
+}
+
+fn from_extension(bytes: &[u8]) -> Result<Command, CommandError> {
+    let extension = v1::MetaCommandExtension::decode(bytes).ok().and_then(|it| it.command);
+    Ok(match extension.ok_or(Unknown("unknown command kind"))? {
+        Extension::Restore(restore) => Command::Restore(restore),
+    })
+}
+
+fn to_wire(command: &Command) -> Encoded {
+    Encoded::Plain(match command.clone() {
+        Command::Restore(restore) => return Encoded::Extended(Extension::Restore(restore)),
         Command::Join(join) => Wire::Join(v1::MetaJoin {
             cluster_name: join.cluster_name,
             cluster_id: join.cluster_id.map(ClusterId::to_bytes).unwrap_or_default(),
@@ -106,7 +127,7 @@ fn to_wire(command: &Command) -> Wire {
             Wire::SetSetting(v1::MetaSetSetting { setting: setting.number(), value, expected: expected.0 })
         }
         Command::KeepLeader { balance: value, expected, .. } => {
-            to_wire(&Command::SetSetting { setting: Setting::Balance, value, expected })
+            return to_wire(&Command::SetSetting { setting: Setting::Balance, value, expected });
         }
         Command::RaiseFeature { to, expected } => {
             Wire::RaiseFeature(v1::MetaRaiseFeature { to, expected: expected.0 })
@@ -211,7 +232,7 @@ fn to_wire(command: &Command) -> Wire {
         Command::UseToken { name, expected, at_ms } => {
             Wire::UseToken(v1::MetaUseToken { name, expected: expected.0, at_ms })
         }
-    }
+    })
 }
 
 fn from_wire(wire: Wire) -> Result<Command, CommandError> {

@@ -138,6 +138,13 @@ impl<R: Runtime> MetaService<R> {
                 let has_moved = self.leader_transfers.complete(host, shard).await?;
                 v1::ClusterChangeReply { changed: reply.changed || has_moved, ..reply }
             }
+            MetaChange::Restore(query) if query.phase.is_none() => {
+                host.read_barrier(self.runtime.now() + BARRIER_TIMEOUT).await?;
+                let (_, state) = host
+                    .leader_state()
+                    .ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
+                state.restore.reply(query)
+            }
             MetaChange::Join(_) => self.admit(host, &change).await?,
             MetaChange::Trial(_) => {
                 let reply = self.commit(host, &change).await?;

@@ -23,6 +23,7 @@ use krita_node_replica::replica::source::Counters;
 use krita_node_replica::replication::copies::{Copies, copies, follower_copies, under_replicated};
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardRing, SliceNumber};
+use krita_proto::waits::WAITS_MAX;
 use krita_proto::{condition, v1};
 use krita_raft::RoleKind;
 use krita_runtime::{CoreId, Runtime};
@@ -152,6 +153,7 @@ impl<R: Runtime> StatusReporter<R> {
             status.replication_factor_target = factor::target(&cluster.state) as u32;
             status.archive = cluster.state.archive.status(self.clock.now_ms());
             status.waits = self.waits(&cluster);
+            status.problems.extend(cluster.state.restore.problem());
             status.problems.extend(self.clock.problem(&self.peers));
             status.problems.extend(self.meta.gossip_view().problems(self.runtime.now()));
         }
@@ -284,7 +286,11 @@ impl<R: Runtime> StatusReporter<R> {
         let is_led = age == Some(Duration::ZERO);
         match explain::without_quorum(&cluster.state, is_reachable, waited_ms).filter(|_| !is_led) {
             Some(wait) => vec![wait],
-            None => self.meta.waits().report(&cluster.state, self.clock.now_ms()),
+            None => {
+                let now_ms = self.clock.now_ms();
+                let planned = self.meta.waits().report(&cluster.state, now_ms);
+                cluster.state.restore.wait(now_ms).into_iter().chain(planned).take(WAITS_MAX).collect()
+            }
         }
     }
 

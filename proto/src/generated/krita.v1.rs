@@ -3451,6 +3451,49 @@ pub mod meta_command {
         ReportArchive(super::MetaArchiveProgress),
     }
 }
+/// The commands that MetaCommand cannot gain; see docs/internals/client_compatibility.md. Since feature version 21.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaCommandExtension {
+    #[prost(oneof = "meta_command_extension::Command", tags = "70")]
+    pub command: ::core::option::Option<meta_command_extension::Command>,
+}
+/// Nested message and enum types in `MetaCommandExtension`.
+pub mod meta_command_extension {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Command {
+        /// Begins, advances or ends a restore.
+        #[prost(message, tag = "70")]
+        Restore(super::MetaRestore),
+    }
+}
+/// The fields that MetaSnapshot cannot gain. Since feature version 21.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaSnapshotExtension {
+    #[prost(message, optional, tag = "70")]
+    pub restore: ::core::option::Option<MetaRestore>,
+}
+/// The last restore of all keys into this cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaRestore {
+    /// 1 writing keys, 2 building indexes, 3 finished, 4 abandoned.
+    #[prost(uint32, tag = "1")]
+    pub phase: u32,
+    /// The time of the restored state, in milliseconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub as_of_ms: u64,
+    /// The upper half is the start of the source cluster's id. The lower half distinguishes backups of one second.
+    #[prost(fixed64, tag = "3")]
+    pub source: u64,
+    /// The restore's token lacks the admin permission, so it restores only keys.
+    #[prost(bool, tag = "4")]
+    pub keys_only: bool,
+    /// The source had a continuous backup, and this cluster has neither enabled nor declined one.
+    #[prost(bool, tag = "5")]
+    pub needs_archiver: bool,
+    /// The log time at which the phase began.
+    #[prost(uint64, tag = "6")]
+    pub since_ms: u64,
+}
 /// A key prefix whose changes are recorded whether or not it is watched.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaFeed {
@@ -3908,6 +3951,8 @@ pub struct MetaRecordBackup {
     pub at_ms: u64,
 }
 /// Reports that a restore has started or finished. Since feature version 19.
+/// From feature version 21, it is a request about the restore record if the highest byte of `as_of_ms` is not 0; see
+/// proto/src/restore.rs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterRestore {
     /// The time of the restored state, in milliseconds since 1970.

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 const OK: i32 = 0;
 const FAILED: i32 = 1;
+const USAGE: i32 = 2;
 const DENIED: i32 = 4;
 
 /// A cluster with an application: a role, a token, a setting, an index and a key that was written twice.
@@ -96,6 +97,7 @@ fn admin_restore_includes_metadata_and_assigns_new_versions() {
     );
     let index = target.control(1, &["index", "list", "-o", "json"]).expect(OK).json_lines().remove(0);
     assert_eq!([&index["name"], &index["prefix"], &index["field"]], ["by_x", "app/", "x"]);
+    assert_eq!(index["state"], "ready", "{index}");
     let found: Value =
         serde_json::from_str(&target.client(1, &["get", "app/balance", "-o", "json"]).text()).unwrap();
     assert!(found["version"].as_u64().unwrap() > source.stale_version.parse::<u64>().unwrap() + 1, "{found}");
@@ -116,6 +118,69 @@ fn non_admin_or_mix_restore_skips_metadata_until_an_admin_resumes_it() {
     }
     target.control(1, &["backup", "restore", &backup, "--resume"]).expect(OK);
     source.app_reads(&target).expect(OK);
+
+    target.control(1, &["token", "revoke", "app", "--yes"]).expect(OK);
+    let repeated = target.control(1, &["backup", "restore", &backup, "--resume", "--yes"]).expect(OK);
+    assert!(repeated.stderr.contains("already finished"), "{repeated:?}");
+    source.app_reads(&target).expect(DENIED);
+}
+
+#[test]
+fn restore_with_a_failed_unique_index_stays_unfinished_until_it_is_abandoned_or_repaired() {
+    let source = SourceCluster::start();
+    for key in ["user/1", "user/2"] {
+        source.cluster.client(1, &["put", key, r#"{"email": "a"}"#]).expect(OK);
+    }
+    let words = |line: &'static str| line.split(' ').collect::<Vec<_>>();
+    source
+        .cluster
+        .control(1, &words("index create email --prefix user/ --field email --unique --no-wait"))
+        .expect(OK);
+    let (source, target) = (source.into_backup(), empty_cluster());
+    let early = token(&target, &["early", "--read=", "--write="]);
+    let early_reads = || {
+        run(
+            &mut target.client_command(1, target.cluster_name(), &early, &words("get user/1 --timeout 1s")),
+            &[],
+        )
+    };
+    let restore = |flags: &[&str]| target.control(1, &[&["backup", "restore", &source.path], flags].concat());
+
+    assert!(restore(&[]).expect(FAILED).stderr.contains("--allow-incomplete"));
+    let status = target.control(1, &["status"]);
+    assert!(status.code != Some(OK) && status.text().contains("build the indexes"), "{status:?}");
+    assert!(early_reads().stderr.contains("being restored"));
+    source.app_reads(&target).expect(DENIED);
+    let backup = target.control(1, &["backup", "create", &format!("{}-partial", source.path)]);
+    assert!(backup.expect(FAILED).stderr.contains("unfinished"));
+
+    target.control(1, &words("backup abandon-restore")).expect(USAGE);
+    target.control(1, &words("backup abandon-restore --yes")).expect(OK);
+    early_reads().expect(OK);
+    assert!(restore(&["--resume"]).expect(FAILED).stderr.contains("no interrupted restore"));
+
+    target.client(1, &["delete", "--prefix", "", "--yes"]).expect(OK);
+    target.control(1, &words("index drop email --yes")).expect(OK);
+    restore(&[]).expect(FAILED);
+    target.client(1, &words("delete user/2")).expect(OK);
+    target.control(1, &words("index drop email --yes")).expect(OK);
+    restore(&["--resume"]).expect(OK);
+    source.app_reads(&target).expect(OK);
+    assert!(target.client(1, &["put", "user/2", r#"{"email": "a"}"#]).stderr.contains("UNIQUE_VIOLATION"));
+}
+
+#[test]
+fn older_cluster_needs_consent_to_omit_metadata_or_to_revive_a_token() {
+    let source = SourceCluster::start();
+    source.cluster.control(1, &["quota", "set", "app/", "1GiB"]).expect(OK);
+    let source = source.into_backup();
+    let target = Cluster::start_empty_with(1, 1, 3, &[("KRITA_FEATURE_VERSION_MAX", "18")]);
+    let restore = |flags: &[&str]| target.control(1, &[&["backup", "restore", &source.path], flags].concat());
+    assert!(restore(&[]).expect(FAILED).stderr.contains("nothing was restored"));
+    restore(&["--allow-incomplete"]).expect(OK);
+    target.control(1, &["token", "revoke", "app", "--yes"]).expect(OK);
+    assert!(restore(&["--allow-incomplete", "--resume"]).expect(USAGE).stderr.contains("revoked"));
+    source.app_reads(&target).expect(DENIED);
 }
 
 #[test]

@@ -24,7 +24,7 @@ use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use prost::Message as _;
 
-use crate::access::{Caller, Idempotency};
+use crate::access::{Caller, Idempotency, restore};
 use crate::operation::{KeyAccess, OperationKind};
 use crate::request::KeyOperationExt as _;
 use crate::request::index::IndexRequest;
@@ -136,7 +136,11 @@ impl Authorizer {
                 self.authorize_receipt(caller, &request.body)?;
                 self.check(caller, |permissions| {
                     self.check_rate_escape(caller, permissions, request)?;
-                    self.check_request(permissions, request)
+                    self.check_request(permissions, request)?;
+                    match request.operation {
+                        ShardOperation::MetaRead { .. } | ShardOperation::MetaChange(_) => Ok(()),
+                        _ => restore::admit(self.state.borrow().as_deref(), permissions),
+                    }
                 })
             }
         }
@@ -170,13 +174,17 @@ impl Authorizer {
                 .enumerate()
                 .filter(|(_, it)| !it.is_on_job())
                 .filter_map(|(at, it)| Some((at, KeyAccess::of_wire(it)?)));
-            accesses.try_for_each(|(index, access)| check_operation(permissions, index, access))
+            accesses.try_for_each(|(index, access)| check_operation(permissions, index, access))?;
+            restore::admit(self.state.borrow().as_deref(), permissions)
         })
     }
 
     /// Authorizes one operation that spans all shards, such as a scan, before any shard is contacted.
     pub fn authorize_access(&self, caller: &Caller, access: KeyAccess<'_>) -> Result<(), Failure> {
-        self.check(caller, |permissions| check_access(permissions, access))
+        self.check(caller, |permissions| {
+            check_access(permissions, access)?;
+            restore::admit(self.state.borrow().as_deref(), permissions)
+        })
     }
 
     /// Requires a permission on all keys.
@@ -420,6 +428,12 @@ impl Authorizer {
             MetaChange::Trial(change) => self.check_meta_change(permissions, change),
             MetaChange::RecordBackup => check_range(permissions, Rights::READ, &[], &[]),
             MetaChange::RecordRestore(_) => check_range(permissions, Rights::WRITE, &[], &[]),
+            MetaChange::Restore(request) => match request.phase {
+                None if permissions.may_everywhere(Rights::MONITOR) => Ok(()),
+                None => check_range(permissions, Rights::READ, &[], &[]),
+                Some(_) if request.keys_only => check_range(permissions, Rights::WRITE, &[], &[]),
+                Some(_) => check_everywhere(permissions, Rights::ADMINISTER),
+            },
             MetaChange::AdvanceVersions(floor) if !is_far_ahead(*floor, (self.now_ms)()) => {
                 match permissions.may_everywhere(Rights::WRITE) {
                     true => Ok(()),

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use krita_node_base::audit::AuditEvent;
 use krita_node_meta::{MetaState, NodeNumber, Rights, Setting};
 use krita_proto::frame::FrameKind;
+use krita_proto::restore::{self, Phase};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::cluster_trial::Change as Trial;
@@ -174,8 +175,17 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
         }
         Some(Change::AdvanceVersions(floor)) => changing("advance versions", floor.to_string()),
         Some(Change::RecordBackup(_)) => changing("backup create", ""),
-        Some(Change::RecordRestore(restore)) => {
-            changing("backup restore", if restore.keys.is_some() { "finished" } else { "started" })
+        Some(Change::RecordRestore(report)) => {
+            match restore::Request::from_wire(report).map(|it| it.map(|it| it.phase)) {
+                Ok(None) => {
+                    changing("backup restore", if report.keys.is_some() { "finished" } else { "started" })
+                }
+                Ok(Some(Some(Phase::Abandoned))) => changing("backup abandon-restore", ""),
+                Ok(Some(Some(Phase::Keys))) => changing("backup restore", "reject applications"),
+                Ok(Some(Some(Phase::Indexes))) => changing("backup restore", "build indexes"),
+                Ok(Some(Some(Phase::Finished))) => changing("backup restore", "admit applications"),
+                Ok(Some(None)) | Err(_) => reading(changing("progress of a restore", "")),
+            }
         }
         Some(Change::SetArchive(0)) => changing("backup continuous", "disable"),
         Some(Change::SetArchive(retain_ms)) => {

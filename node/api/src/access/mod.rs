@@ -7,6 +7,7 @@ mod auditor;
 mod authorizer;
 mod caller;
 pub mod events;
+mod restore;
 pub mod testing;
 
 pub use auditor::Auditor;

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use krita_proto::admin::SETTINGS;
 use krita_proto::events::{EventKind as Kind, format_duration, format_time};
+use krita_proto::restore::Phase;
 use krita_proto::settings::format_bytes;
 use krita_proto::v1;
 
@@ -81,6 +82,9 @@ pub fn describe(state: &MetaState, command: &Command, now_ms: u64) -> Option<v1:
         }
         Command::RecordBackup { .. } => Event::new(Kind::BackupFinished, "a backup has finished"),
         Command::RecordRestore(restore) => restored(restore),
+        Command::Restore(next) if next.phase == Phase::Abandoned as u32 => {
+            Event::new(Kind::RestoreAbandoned, "an unfinished restore was abandoned").warning()
+        }
         Command::SetArchive { retain_ms: 0, .. } => {
             Event::new(Kind::ContinuousBackupChanged, "continuous backup was disabled")
         }
@@ -133,6 +137,7 @@ pub fn describe(state: &MetaState, command: &Command, now_ms: u64) -> Option<v1:
         | Command::RemoveShard { .. }
         | Command::SetTagPhase { .. }
         | Command::ReportArchive { .. }
+        | Command::Restore(_)
         | Command::Quota(QuotaCommand::RecordUsage(_))
         | Command::RebuildIndex(_) => return None,
         // Only administrators may see permissions. The audit log has their changes.

@@ -151,7 +151,7 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
     let backups = world.file("backups");
     let backup = json_of(&world.ctl(&["backup", "create", &backups, "-o", "json"]).expect(OK));
     let backup = backup["backup"].as_str().expect("its folder").to_owned();
-    let rows: [Row<'_>; 65] = [
+    let rows: [Row<'_>; 66] = [
         ("locks", vec!["locks"], b"", OK),
         ("status", vec!["status"], b"", OK),
         ("doctor", vec!["doctor"], b"", OK),
@@ -195,6 +195,7 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         ("backup-list", vec!["backup", "list", &backups], b"", OK),
         ("backup-verify", vec!["backup", "verify", &backups], b"", OK),
         ("backup-restore", vec!["backup", "restore", &backup, "--mix", "--dry-run"], b"", OK),
+        ("backup-abandon-restore", vec!["backup", "abandon-restore"], b"", OK),
         ("backup-prune", vec!["backup", "prune", &backups, "--keep", "30d"], b"", OK),
         // Only this form ends by itself; see `continuous_backup.rs`.
         ("backup-continuous", vec!["backup", "continuous", "--disable"], b"", OK),

@@ -124,7 +124,8 @@ The files are verified first. `backup list` shows the times that can be restored
 
 Without --prefix, the cluster must have no keys, unless --mix or --resume is given. It can have any number of nodes and
 shards. Restored keys get new versions, above all versions in the backup. With an admin token, roles, tokens, cluster
-settings, feeds, indexes and quotas are restored too; existing ones are never replaced.
+settings, feeds, indexes and quotas are restored too; existing ones are never replaced. Except with --mix, the
+cluster rejects applications until all indexes are built.
 
 With --prefix, only keys are restored, and the token needs read and write permission only on the prefix that is written.
 A restore in place shows what it would change, and asks first. It leaves leases and unchanged keys alone. It is not
@@ -137,6 +138,14 @@ Examples:
   kritactl backup restore s3://bucket/krita --at '10m ago' --prefix acct/ --into recovered/acct/
   kritactl backup restore s3://bucket/krita --at '10m ago' --prefix acct/")]
     Restore(restore::RestoreArguments),
+    /// End an interrupted restore of all keys without completing it, and admit applications again.
+    #[command(after_help = "\
+The keys that were written stay. Other keys, indexes and tokens may be missing. Stop the restore first if it still runs.
+
+Examples:
+  kritactl backup abandon-restore --dry-run
+  kritactl backup abandon-restore")]
+    AbandonRestore(restore::AbandonArguments),
 }
 
 /// The flags of a command that writes backups.
@@ -206,6 +215,7 @@ pub(super) fn run(command: &Backup, target: impl Fn() -> Result<Target>, print: 
         Backup::Verify { location, decryption } => {
             report::verify(&open(location, decryption.keys()?)?, print)
         }
+        Backup::AbandonRestore(arguments) => restore::abandon(arguments, &target()?, print),
         Backup::Restore(arguments) => restore::run(arguments, &target()?, print),
     }
 }

@@ -1,11 +1,13 @@
 //! `kritactl backup restore`: its arguments, its confirmation and its output.
 
 use clap::Args;
-use krita_backup::{At, Folder, KeyCounts, Location, Mode, PrefixPlan, Prefixes, RestoreOptions, Restored};
+use krita_backup::{
+    At, BackupError, Folder, KeyCounts, Location, Mode, PrefixPlan, Prefixes, RestoreOptions, Restored, Risk,
+};
 use serde_json::{Value, json};
 
 use super::{DecryptionOptions, Terminal, client, location_parser};
-use crate::confirm::confirm;
+use crate::confirm::{can_ask, confirm};
 use crate::connection::Target;
 use crate::data::arguments::key_bytes;
 use crate::failure::{Failure, Result};
@@ -38,10 +40,13 @@ pub struct RestoreArguments {
     /// Continue an interrupted restore of the same state, into a cluster or the prefix of --into.
     #[arg(long, conflicts_with = "mix")]
     resume: bool,
+    /// Finish although some metadata cannot be restored, or a unique index has duplicates.
+    #[arg(long, conflicts_with_all = ["mix", "prefix"])]
+    allow_incomplete: bool,
     /// Verify the backup and show what would be restored; change nothing.
     #[arg(long)]
     dry_run: bool,
-    /// Change the keys of a prefix without asking for confirmation.
+    /// Change existing data without asking for confirmation.
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -49,7 +54,7 @@ pub struct RestoreArguments {
 }
 
 pub(super) fn run(given: &RestoreArguments, target: &Target, print: &mut Printer<'_>) -> Result {
-    let RestoreArguments { at, base64, mix, resume, dry_run, yes, .. } = *given;
+    let RestoreArguments { at, base64, mix, resume, dry_run, yes, allow_incomplete, .. } = *given;
     if resume && matches!(at, At::Ago(_)) {
         let reason = "--resume needs the exact time in --at; the interrupted restore has printed it";
         return Err(Failure::Usage(reason.to_owned()));
@@ -60,7 +65,7 @@ pub(super) fn run(given: &RestoreArguments, target: &Target, print: &mut Printer
         (false, true) => Mode::Resume,
         (false, false) => Mode::IntoEmpty,
     };
-    let options = RestoreOptions { mode, dry_run, on_timeout: target.on_timeout() };
+    let options = RestoreOptions { mode, dry_run, allow_incomplete, on_timeout: target.on_timeout() };
     let decode = |text: &Option<String>| text.as_ref().map(|text| key_bytes(text, base64)).transpose();
     let (from, into) = (decode(&given.prefix)?, decode(&given.into)?);
     let prefixes = from.clone().map(|from| Prefixes::new(from, into.clone())).transpose()?;
@@ -69,7 +74,13 @@ pub(super) fn run(given: &RestoreArguments, target: &Target, print: &mut Printer
     let verb = if dry_run { "would restore" } else { "restored" };
 
     let Some((prefixes, from)) = prefixes.zip(from) else {
-        let done = krita_backup::restore_all(choice, options, &client)?;
+        let done =
+            krita_backup::restore_all(
+                choice,
+                options,
+                &client,
+                |risk| if yes { Ok(()) } else { accept(risk) },
+            )?;
         return Ok(print.result(
             |out| writeln!(out, "{verb} {} keys as of {}", done.keys, done.taken_at),
             || to_json(&done, options, "metadata", json!(done.counts)),
@@ -88,6 +99,53 @@ pub(super) fn run(given: &RestoreArguments, target: &Target, print: &mut Printer
     insert_bytes(fields, "prefix", &from);
     insert_bytes(fields, "into", &into.unwrap_or(from));
     Ok(print.result(|out| writeln!(out, "{verb} {keys} {place} {}", changes(&done)), || object)?)
+}
+
+fn accept(risk: Risk<'_>) -> Result<(), BackupError> {
+    let what = match risk {
+        // Scripts for released versions pass no --yes.
+        Risk::OverwritesKeys if !can_ask() => {
+            note::say("note: --mix overwrites every key of this cluster that the backup also has");
+            return Ok(());
+        }
+        Risk::OverwritesKeys => "overwrite EVERY key of this cluster that the backup also has".to_owned(),
+        Risk::RevivesTokens(names) => {
+            format!("add tokens that may have been revoked since an earlier restore ({})", names.join(", "))
+        }
+    };
+    confirm(&what).map_err(|failure| match failure {
+        Failure::Usage(reason) => BackupError::Invalid(reason),
+        _declined => BackupError::Refused("cancelled; nothing was changed".to_owned()),
+    })
+}
+
+/// The arguments of `backup abandon-restore`.
+#[derive(Args, Debug)]
+pub struct AbandonArguments {
+    /// Show the unfinished restore; change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation.
+    #[arg(short, long)]
+    yes: bool,
+}
+
+pub(super) fn abandon(given: &AbandonArguments, target: &Target, print: &mut Printer<'_>) -> Result {
+    let client = target.client()?;
+    let state = krita_backup::unfinished_restore(client)?;
+    let text = match &state {
+        None => "no restore is unfinished".to_owned(),
+        Some(state) if given.dry_run => format!("would abandon the restore of {state}"),
+        Some(state) => {
+            if !given.yes {
+                confirm(&format!("abandon the restore of {state}, and serve incomplete data"))?;
+            }
+            krita_backup::abandon_restore(client)?;
+            format!("abandoned the restore of {state}")
+        }
+    };
+    Ok(print
+        .result(|out| writeln!(out, "{text}"), || json!({ "restore": state, "dry_run": given.dry_run }))?)
 }
 
 fn to_json<C>(done: &Restored<C>, options: RestoreOptions, counted: &str, counts: Value) -> Value {

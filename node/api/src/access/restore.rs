@@ -1,0 +1,74 @@
+//! Access control during a restore of all keys: applications must neither read nor write incomplete data.
+
+use krita_node_base::failure::Failure;
+use krita_node_meta::MetaState;
+use krita_node_meta::permissions::Permissions;
+
+/// Rejects an access to keys while a restore is unfinished, unless the token could be that of the restore.
+#[inline]
+pub(super) fn admit(state: Option<&MetaState>, permissions: &Permissions) -> Result<(), Failure> {
+    match state.and_then(|state| state.restore.required_rights()) {
+        Some(required) if !permissions.may_everywhere(required) => Err(Failure::not_ready(
+            "the cluster is being restored from a backup; retry once that has finished",
+        )),
+        Some(_) | None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use krita_node_base::auth::TokenDigest;
+    use krita_node_meta::testing::apply;
+    use krita_node_meta::{Command, Rights};
+    use krita_proto::error::ErrorCode;
+    use krita_proto::frame::FrameMessage;
+    use krita_proto::restore::{Phase, Request};
+    use krita_proto::v1;
+
+    use crate::access::Authorizer;
+    use crate::access::testing::{shard_request, state_with_tokens};
+    use crate::operation::{KeyAccess, OperationKind};
+
+    fn restoring(keys_only: bool) -> Authorizer {
+        let mut state = state_with_tokens(&[
+            ("tenant", "a/", Rights::ADMINISTER),
+            ("writer", "", Rights::READ.and(Rights::WRITE)),
+            ("operator", "", Rights::ADMINISTER),
+        ]);
+        let begin = v1::MetaRestore { phase: Phase::Keys as u32, keys_only, ..Default::default() };
+        apply(Arc::make_mut(&mut state), &Command::Restore(begin)).unwrap();
+        let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || 0);
+        authorizer.follow(&state);
+        authorizer
+    }
+
+    fn allowed(authorizer: &Authorizer, message: &impl FrameMessage) -> [bool; 3] {
+        let callers = ["tenant", "writer", "operator"].map(|token| authorizer.authenticate(token).unwrap());
+        callers.map(|caller| authorizer.authorize(&caller, &mut shard_request(message)).is_ok())
+    }
+
+    #[test]
+    fn keys_are_accessible_only_with_the_permissions_of_the_restore() {
+        let (get, authorizer) = (v1::Get { key: "a/1".into(), ..Default::default() }, restoring(false));
+        assert_eq!(allowed(&authorizer, &get), [false, false, true]);
+        assert_eq!(allowed(&restoring(true), &get), [false, true, true]);
+        let (tenant, access) =
+            (authorizer.authenticate("tenant").unwrap(), KeyAccess::key(OperationKind::Get, &get.key));
+        for result in [authorizer.authorize_access(&tenant, access), authorizer.authorize_batch(&tenant, &[])]
+        {
+            assert_eq!(result.unwrap_err().code, ErrorCode::NotReady);
+        }
+    }
+
+    #[test]
+    fn record_is_changed_only_with_a_permission_on_all_keys() {
+        for keys_only in [false, true] {
+            let request = Request { phase: Some(Phase::Finished), keys_only, ..Request::default() };
+            let change = Some(v1::cluster_change::Change::RecordRestore(request.to_wire()));
+            let change = v1::ClusterChange { change, timeout_ms: 0 };
+            assert_eq!(allowed(&restoring(false), &change), [false, keys_only, true]);
+        }
+    }
+}
