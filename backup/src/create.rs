@@ -16,8 +16,8 @@ use crate::change_log::ChangeLog;
 use crate::copying::{Copying, PageSource};
 use crate::draft::{self, Draft};
 use crate::feature::require_snapshots;
-use crate::inspect::Summary;
-use crate::listing::{backups_in, has_backup_name, require_location};
+use crate::inspect::{Summary, Verifier};
+use crate::listing::{DAMAGED, backups_in, has_backup_name, mark_damaged, require_location};
 use crate::live::{AllChanges, SuccessiveSnapshots};
 use crate::manifest::{Manifest, ShardCopy, has_all};
 use crate::merged::Merged;
@@ -61,6 +61,7 @@ pub fn create(folder: &Folder, options: CreateOptions, client: &Client) -> Resul
         return Err(BackupError::Refused(reason));
     }
     let cluster_id = hex::encode(&cluster.cluster_id);
+    let was_damaged = folder.has(DAMAGED)?;
     let (resumed, manifest) = starting_point(folder, &cluster_id, is_full, &lock)?;
     let manifest = manifest.unwrap_or_else(|| Manifest::new(cluster.cluster_name, cluster_id, 0));
     let unfinished = resumed.map_or_else(|| draft::new_folder(folder, SystemTime::now()), Ok)?;
@@ -82,6 +83,8 @@ pub fn create(folder: &Folder, options: CreateOptions, client: &Client) -> Resul
             "{last} has a later timestamp than this backup, so a clock was wrong; \
              the newest backup is not the last one in name order"
         ));
+    } else if was_damaged && let Err(error) = folder.remove(vec![DAMAGED.to_owned()]) {
+        observer.note(&format!("the next backup verifies its base again: {error}"));
     }
     Ok(Summary { is_encrypted: folder.keys().encrypts(), ..Summary::of(&complete, &manifest) })
 }
@@ -172,6 +175,8 @@ fn resumable(backup: &Folder, stored: Manifest, is_full: bool) -> Result<Usable,
         Err("a backup that it depends on is missing")
     } else if !has_all(backup, stored.own_parts())? {
         Err("some of its files are missing or truncated")
+    } else if is_corrupt(backup, &stored)? {
+        Err("one of its files is corrupt")
     } else if !draft::can_complete(backup)? {
         Err("it was copied from another place")
     } else {
@@ -185,9 +190,17 @@ fn extensible(backup: &Folder, stored: Manifest) -> Result<Usable, storage::Erro
         Err("the chain of incremental backups has reached its limit")
     } else if !has_all(backup, stored.parts())? {
         Err("files of the last backup are missing")
+    } else if is_corrupt(backup, &stored)? {
+        Err("a file of the last backup is corrupt")
     } else {
         readable(backup, stored)?
     })
+}
+
+/// Verifies a backup's checksums, but only if damage has been found in its location, because that reads every file.
+fn is_corrupt(backup: &Folder, stored: &Manifest) -> Result<bool, storage::Error> {
+    Ok(backup.parent().has(DAMAGED)?
+        && !Verifier::default().problems_of_files(&backup.silent(), stored)?.is_empty())
 }
 
 /// Checks that this command can read an earlier backup's keys, and that the recipients can read its values.
@@ -237,6 +250,12 @@ impl BackupRun<'_> {
                 Err(BackupError::Cluster(error)) => error,
                 Err(failure @ (BackupError::Denied(_) | BackupError::Unavailable(_))) => {
                     return Err(self.interrupted(failure));
+                }
+                // The copy may have read a corrupt file of the earlier backup.
+                Err(failure @ BackupError::Refused(_))
+                    if mark_damaged(&self.draft.folder.parent()).is_ok() =>
+                {
+                    return Err(failure.with_outcome("the next run verifies the files that it builds on"));
                 }
                 copied => return copied,
             };

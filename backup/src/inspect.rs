@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::archive::{Archive, Window};
 use crate::draft;
-use crate::listing::{Backups, backups_in, has_backup_name, is_backup, resolve_links};
-use crate::manifest::{CATALOG, MANIFEST, Manifest};
+use crate::listing::{Backups, backups_in, has_backup_name, is_backup, mark_damaged, resolve_links};
+use crate::manifest::{CATALOG, MANIFEST, Manifest, missing_files};
 use crate::storage::{Error, ErrorKind, Folder, StoredFile, in_parallel};
 use crate::{BackupError, Total};
 
@@ -55,11 +55,11 @@ impl Summary {
 /// An item of [`list`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Listed {
-    /// A backup whose manifest is intact. Only [`verify`] checks its other files.
+    /// A backup whose manifest is intact, and whose files exist. Only [`verify`] checks their contents.
     Complete(Summary),
     /// A backup that is running, or was interrupted.
     Unfinished(Summary),
-    /// The name of a backup whose manifest cannot be read.
+    /// The name of a backup whose manifest cannot be read, or that lacks a file.
     Unreadable(String, Error),
     /// The times that a timeline can restore.
     Window(Window),
@@ -72,14 +72,14 @@ pub enum Listed {
 /// Lists the backups of a location, oldest first, and then its timelines. An error means that the storage has failed.
 pub fn list(folder: &Folder) -> Result<impl Iterator<Item = Result<Listed, Error>>, Error> {
     let Backups { complete, unfinished, inaccessible } = backups_in(folder)?;
-    let timelines = Archive::open(folder)?.list();
+    let timelines = Archive::open(folder)?.list()?;
     let is_empty = complete.is_empty() && unfinished.is_empty() && timelines.is_empty();
     inaccessible.filter(|_| is_empty).map_or(Ok(()), Err)?;
     let item = |backup: &Folder, read: Result<Manifest, Error>, state: fn(Summary) -> Listed| match read {
         Err(error) if error.is_about_file() => Ok(Listed::Unreadable(backup.name(), error)),
         read => Ok(state(Summary::of(backup, &read?))),
     };
-    let complete = complete.into_iter().map(move |it| item(&it, Manifest::read(&it), Listed::Complete));
+    let complete = complete.into_iter().map(move |it| item(&it, read_if_all_exist(&it), Listed::Complete));
     let unfinished = unfinished.into_iter().map(move |it| item(&it, draft::read(&it), Listed::Unfinished));
     Ok(complete.chain(unfinished).chain(timelines.into_iter().map(Ok)))
 }
@@ -102,7 +102,17 @@ pub fn verify(location: &Folder, mut report: impl FnMut(&str, &[Error])) -> Resu
     let location = resolve_links(location)?;
     let backups = backups_at(&location)?;
     let archive = Error::unless_unusable(Archive::open(&location))?.unwrap_or_default();
-    for result in backups.iter().map(|it| Ok((it.name(), checked.problems_of(it)?))).chain(archive.verify()) {
+    let check = |backup: &Folder| {
+        let problems = checked.problems_of(backup)?;
+        if has_backup_name(&backup.name())
+            && problems.iter().any(Error::is_about_file)
+            && let Err(error) = mark_damaged(&backup.parent())
+        {
+            location.observer().note(&format!("the next backup will not know of the damage: {error}"));
+        }
+        Ok((backup.name(), problems))
+    };
+    for result in backups.iter().map(check).chain(archive.verify()) {
         let (name, problems) = result?;
         is_corrupt |= problems.iter().any(Error::is_about_file);
         wrong_key = wrong_key.or(problems.iter().find(|problem| problem.kind() == ErrorKind::Key).cloned());
@@ -133,6 +143,16 @@ pub(super) fn verified_for_restore(backup: &Folder) -> Result<Manifest, Error> {
         }
     }
     Ok(manifest)
+}
+
+/// Reads a backup's manifest, and checks that the files that a restore needs exist with the right lengths.
+pub(super) fn read_if_all_exist(backup: &Folder) -> Result<Manifest, Error> {
+    let manifest = Manifest::read(backup)?;
+    let missing = missing_files(&resolve_links(backup)?, manifest.parts())?;
+    match missing.iter().find(|file| !file.name().starts_with(CATALOG)) {
+        Some(file) => Err(Error::new(ErrorKind::NotFound, format!("{file} is missing or truncated"))),
+        None => Ok(manifest),
+    }
 }
 
 /// The backup at `location`, or all complete backups there.
@@ -200,7 +220,7 @@ impl Verifier {
         Ok(self.problems_of_files(backup, &manifest)?.into_iter().map(|(_, problem)| problem).collect())
     }
 
-    fn problems_of_files(
+    pub(super) fn problems_of_files(
         &mut self,
         backup: &Folder,
         manifest: &Manifest,

@@ -16,6 +16,16 @@ pub(super) const MARKER: &str = ".unfinished";
 /// The file that names the backups that `backup prune` is deleting, one per line. They are not listed any more.
 pub(super) const DELETING: &str = ".deleting";
 
+/// The file that shows that damage was found in a location. The next backup then verifies what it builds on.
+pub(super) const DAMAGED: &str = ".damaged";
+
+pub(super) fn mark_damaged(location: &Folder) -> Result<(), Error> {
+    location.replace(
+        DAMAGED,
+        "The next backup verifies the files that it builds on, and removes this one.\n".into(),
+    )
+}
+
 /// The backups in a location, oldest first.
 pub(super) struct Backups {
     /// These claim to be complete, but may have lost files.

@@ -260,17 +260,30 @@ impl Manifest {
 
 /// Whether the files of these parts exist with the right lengths. Does not verify checksums.
 pub(super) fn has_all<'p>(backup: &Folder, parts: impl Iterator<Item = &'p Part>) -> Result<bool, Error> {
+    Ok(missing_files(backup, parts)?.is_empty())
+}
+
+/// The files of these parts that are missing, or have the wrong length.
+pub(super) fn missing_files<'p>(
+    backup: &Folder,
+    parts: impl Iterator<Item = &'p Part>,
+) -> Result<Vec<Folder>, Error> {
+    let mut missing = Vec::new();
     let mut by_owner: BTreeMap<Option<&str>, Vec<&Part>> = BTreeMap::new();
     parts.for_each(|part| by_owner.entry(part.owner()).or_default().push(part));
     for parts in by_owner.into_values() {
-        let entries = Error::unless_unusable(parts[0].folder(backup).list())?.unwrap_or_default();
+        let folder = parts[0].folder(backup);
+        let entries = Error::unless_unusable(folder.list())?.unwrap_or_default();
         let lengths: BTreeMap<String, _> =
             entries.into_iter().map(|entry| (entry.name, entry.bytes)).collect();
-        if !parts.into_iter().flat_map(Part::files).all(|it| lengths.get(&it.file) == Some(&Some(it.bytes))) {
-            return Ok(false);
-        }
+        let files = parts.into_iter().flat_map(Part::files);
+        missing.extend(
+            files
+                .filter(|it| lengths.get(&it.file) != Some(&Some(it.bytes)))
+                .map(|it| folder.child(&it.file)),
+        );
     }
-    Ok(true)
+    Ok(missing)
 }
 
 pub(super) fn corrupt(file: &Folder, reason: &str) -> Error {

@@ -140,6 +140,8 @@ features! {
     CheckpointCleaning = 21,
     /// Shard 0 records a restore of all keys, and nodes reject applications until it has ended.
     RestoreRecord = 21,
+    /// The recovery point can go back, after damage to the archive or the correction of a clock.
+    RecoveryPointResets = 21,
 }
 
 /// The lowest feature version that this release supports.

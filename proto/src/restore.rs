@@ -12,6 +12,10 @@
 
 use crate::v1;
 
+/// As the recovery point of a [`v1::MetaArchiveProgress`]: the reported point can no longer be restored. A cluster
+/// below feature version 21 takes this for a late report.
+pub const WITHDRAWN_POINT_MS: u64 = 1;
+
 const TIME_MS_MAX: u64 = (1 << 48) - 1;
 const KEYS_ONLY: u64 = 1 << 48;
 const NEEDS_ARCHIVER: u64 = 1 << 49;

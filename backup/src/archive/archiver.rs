@@ -2,12 +2,15 @@
 //!
 //! The location is the archiver's only state, so it can be killed at any time. It continues the newest timeline while
 //! the cluster still has the changes after that timeline's end. Otherwise it reports a gap, and starts a new timeline.
+//! If an audit finds damage, it withdraws the recovery point until it has taken a new base.
 
 use std::time::Duration;
 
+use krita_proto::restore::WITHDRAWN_POINT_MS;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, v1};
 
+use super::audit::Auditor;
 use super::recorder::Recorder;
 use super::recovery::is_far_ahead;
 use super::source::{Cluster, Source};
@@ -15,7 +18,7 @@ use super::timeline::{Base, DESCRIPTION, Description, Timeline};
 use super::{Archive, FOLDER, Point, VERSIONS_PER_MS};
 use crate::BackupError;
 use crate::change_log::Change;
-use crate::listing::{backups_in, require_location};
+use crate::listing::{backups_in, mark_damaged, require_location};
 use crate::manifest::Manifest;
 use crate::metadata::Metadata;
 use crate::storage::{self, ErrorKind, Folder, Lock};
@@ -125,9 +128,25 @@ struct Run {
     /// When the timeline was last found in the location.
     found_ms: u64,
     base: NextBase,
+    auditor: Auditor,
+    integrity: Integrity,
     /// The stored metadata, and the state from which a change to it can be detected.
     metadata: Option<(Metadata, v1::MetaSnapshot)>,
     metadata_index: u64,
+}
+
+/// What is known about the files of the recovery point.
+#[derive(Clone, Copy)]
+enum Integrity {
+    Intact,
+    /// An audit is running. The timeline had this many bases when it started.
+    Auditing {
+        bases: usize,
+    },
+    /// Damage was found at this time, and no base has been taken since.
+    Damaged {
+        found_ms: u64,
+    },
 }
 
 enum NextBase {
@@ -225,6 +244,8 @@ impl<S: Source> Archiver<S> {
             },
             metadata_index: timeline.head.metadata_index,
             recorder: Recorder::new(timeline),
+            auditor: Auditor::new(self.source.now_ms()),
+            integrity: Integrity::Intact,
             is_following,
             is_paused: false,
             goal: None,
@@ -249,6 +270,7 @@ impl<S: Source> Archiver<S> {
             self.source.follow(Some(run.recorder.end().version))?;
             run.is_following = true;
         }
+        self.tend_audit(run)?;
         self.tend_base(run);
         // Storing comes before reading, so that changes do not pile up in memory while the location fails.
         self.store(run)?;
@@ -319,7 +341,7 @@ impl<S: Source> Archiver<S> {
         if run.metadata.as_ref().is_none_or(|(_, known)| *known != state) {
             let metadata = self.source.metadata()?;
             if run.metadata.as_ref().is_none_or(|(stored, _)| *stored != metadata) {
-                run.recorder.timeline().add_metadata(time_ms, &metadata)?;
+                run.recorder.timeline_mut().add_metadata(time_ms, &metadata)?;
             }
             run.metadata = Some((metadata, state));
         }
@@ -348,6 +370,9 @@ impl<S: Source> Archiver<S> {
         }
         if let NextBase::Waiting(base) = &run.base {
             recorder.timeline_mut().add_base(base.clone())?;
+            if let Integrity::Damaged { .. } = run.integrity {
+                run.integrity = Integrity::Intact;
+            }
             let Base { backup, usable_from, .. } = base;
             match recorder.timeline().bases.len() {
                 1 => self.location.observer().note(&format!("the recovery window starts at {usable_from}")),
@@ -356,14 +381,19 @@ impl<S: Source> Archiver<S> {
             run.base = NextBase::Due { at_ms: usable_from.time_ms.saturating_add(self.base_interval_ms) };
         }
         run.goal = None;
-        self.report(recorder.timeline())
+        self.report(recorder.timeline(), run.integrity)
     }
 
-    fn report(&mut self, timeline: &Timeline) -> Result<(), Problem> {
+    fn report(&mut self, timeline: &Timeline, integrity: Integrity) -> Result<(), Problem> {
         let Description { start, gap, .. } = &timeline.description;
-        let progress = v1::MetaArchiveProgress {
-            recovery_point_ms: timeline.window().map_or(0, |window| window.to.time_ms),
-            last_gap_ms: gap.as_ref().map_or(0, |_| start.time_ms),
+        let progress = match integrity {
+            Integrity::Damaged { found_ms } => {
+                v1::MetaArchiveProgress { recovery_point_ms: WITHDRAWN_POINT_MS, last_gap_ms: found_ms }
+            }
+            Integrity::Intact | Integrity::Auditing { .. } => v1::MetaArchiveProgress {
+                recovery_point_ms: timeline.window().map_or(0, |window| window.to.time_ms),
+                last_gap_ms: gap.as_ref().map_or(0, |_| start.time_ms),
+            },
         };
         match self.source.report(progress).map_err(Problem::from) {
             Err(Problem::Transient(reason)) => {
@@ -375,6 +405,41 @@ impl<S: Source> Archiver<S> {
                     .note(&format!("the archive is complete up to {}", timeline.head.end));
             }
             reported => reported?,
+        }
+        Ok(())
+    }
+
+    /// Starts an audit if one is due, and collects one that has ended.
+    fn tend_audit(&mut self, run: &mut Run) -> Result<(), Problem> {
+        let (now_ms, timeline) = (self.source.now_ms(), run.recorder.timeline_mut());
+        if let Integrity::Intact = run.integrity
+            && let Some(audit) = run.auditor.due(timeline, now_ms)
+        {
+            self.source.start_audit(audit);
+            run.integrity = Integrity::Auditing { bases: timeline.bases.len() };
+        }
+        let Integrity::Auditing { bases } = run.integrity else { return Ok(()) };
+        let Some(result) = self.source.ended_audit() else { return Ok(()) };
+        run.integrity = Integrity::Intact;
+        match result {
+            Ok(extent) => run.auditor.passed(extent),
+            // The audited base is no longer the last one, so it may have been pruned.
+            Err(_) if bases != timeline.bases.len() => {}
+            Err(error) if error.is_about_file() => {
+                self.location
+                    .observer()
+                    .warn(&format!("the archive is damaged: {error}; taking a new base backup"));
+                mark_damaged(&self.location)?;
+                timeline.rewrite()?;
+                if let Some((metadata, _)) = &run.metadata {
+                    timeline.add_metadata(timeline.head.metadata_ms, metadata)?;
+                }
+                // A backup that is already running may build on the damaged one, so it does not count.
+                (run.base, run.metadata) = (NextBase::Due { at_ms: 0 }, None);
+                run.integrity = Integrity::Damaged { found_ms: now_ms };
+                self.report(timeline, run.integrity)?;
+            }
+            Err(error) => self.warn(&format!("cannot check the archived files: {error}")),
         }
         Ok(())
     }

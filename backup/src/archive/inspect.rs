@@ -2,32 +2,81 @@
 
 use super::recovery::Chain;
 use super::timeline::Timeline;
-use super::{Archive, chunk};
+use super::{Archive, Point, Window, chunk};
 use crate::Total;
-use crate::inspect::Listed;
+use crate::inspect::{Listed, read_if_all_exist};
 use crate::storage::{Error, ErrorKind, in_parallel};
 
 /// The most problems that are reported for one timeline.
 const PROBLEMS_MAX: usize = 100;
 
 impl Archive {
-    /// Returns one item for each window. A timeline that has none is only mentioned if it is the newest.
-    pub(crate) fn list(self) -> Vec<Listed> {
-        let windows = self.windows().into_iter().map(Listed::Window);
-        let last = self.timelines.last().filter(|it| it.window().is_none());
-        let starting = last.map(|it| Listed::Starting(it.folder.name(), it.description.cluster_name.clone()));
-        let unreadable =
-            self.unreadable.into_iter().map(|(name, error)| Listed::UnreadableTimeline(name, error));
-        windows.chain(starting).chain(unreadable).collect()
+    /// Returns one item for each range of times whose files exist. A timeline that has none is only mentioned if it is
+    /// the newest.
+    pub(crate) fn list(self) -> Result<Vec<Listed>, Error> {
+        let mut items = Vec::new();
+        for (position, timeline) in self.timelines.iter().enumerate() {
+            let (windows, name) = (unbroken_windows(timeline)?, timeline.folder.name());
+            if windows.is_empty() && position + 1 == self.timelines.len() {
+                let missing =
+                    || Error::new(ErrorKind::NotFound, format!("{}: it lacks files", timeline.folder));
+                items.push(match timeline.head.has_base {
+                    true => Listed::UnreadableTimeline(name, timeline.loss().unwrap_or_else(missing)),
+                    false => Listed::Starting(name, timeline.description.cluster_name.clone()),
+                });
+            }
+            items.extend(windows.into_iter().map(Listed::Window));
+        }
+        items
+            .extend(self.unreadable.into_iter().map(|(name, error)| Listed::UnreadableTimeline(name, error)));
+        Ok(items)
     }
 
     /// Checks every timeline, but not its bases. Returns each timeline's name and problems. Fails if the storage does.
     pub(crate) fn verify(&self) -> impl Iterator<Item = Result<(String, Vec<Error>), Error>> {
-        let readable =
-            self.timelines.iter().map(|it| Ok((format!("timeline {}", it.folder.name()), problems_of(it)?)));
+        let last_window = self.timelines.iter().rposition(|it| it.window().is_some());
+        let readable = self.timelines.iter().enumerate().map(move |(position, it)| {
+            let mut problems = problems_of(it)?;
+            // An interrupted `backup prune` leaves older timelines without their bases.
+            problems.extend(it.loss().filter(|_| Some(position) > last_window || !it.bases.is_empty()));
+            Ok((format!("timeline {}", it.folder.name()), problems))
+        });
         readable.chain(
             self.unreadable.iter().map(|(name, error)| Ok((format!("timeline {name}"), vec![error.clone()]))),
         )
+    }
+}
+
+/// The parts of a timeline's window for which a base and all chunks exist. It reads only listings and manifests.
+fn unbroken_windows(timeline: &Timeline) -> Result<Vec<Window>, Error> {
+    let Some(whole) = timeline.window() else { return Ok(Vec::new()) };
+    let bases = timeline.bases.iter().filter(|base| base.usable_from.version <= whole.to.version);
+    let bases = in_parallel(bases.collect(), |base| {
+        Error::unless_unusable(read_if_all_exist(&timeline.backup_of(base))).map(|found| found.map(|_| base))
+    })?;
+    let ends = bases.iter().flatten().skip(1).map(|next| next.usable_from).chain([whole.to]);
+    let ranges = in_parallel(bases.iter().flatten().zip(ends).collect(), |(base, end)| {
+        reach(timeline, base.after, end).map(|to| (base.usable_from, to))
+    })?;
+    let mut windows: Vec<Window> = Vec::new();
+    for (from, to) in ranges.into_iter().filter(|(from, to)| from.version <= to.version) {
+        match windows.last_mut() {
+            Some(last) if last.to == from => last.to = to,
+            Some(_) | None => windows.push(Window { from, to, ..whole.clone() }),
+        }
+    }
+    Ok(windows)
+}
+
+/// How far toward `end` the chunks after a version reach without a gap.
+fn reach(timeline: &Timeline, after: u64, end: Point) -> Result<Point, Error> {
+    let (mut chain, mut reached) = (Chain::new(timeline, after, end.version)?, Point::default());
+    loop {
+        match Error::unless_missing(chain.next())? {
+            Some(Some((_, chunk))) => reached = chunk.end,
+            Some(None) => return Ok(end),
+            None => return Ok(reached),
+        }
     }
 }
 
@@ -39,9 +88,7 @@ fn problems_of(timeline: &Timeline) -> Result<Vec<Error>, Error> {
         let read = if can_read { chunk::read_named } else { chunk::read_stored };
         problems.extend(problem_of(read(folder, stored))?);
     }
-    if timeline.window().is_none() {
-        problems.push(Error::new(ErrorKind::NotFound, format!("{folder}: its last changes are missing")));
-    }
+    problems.extend(timeline.check_metadata(u64::MAX).err());
     let mut chain = Chain::new(timeline, base.after, timeline.head.end.version)?;
     let progress = folder.observer().begin("verifying changes", Total::PerMille);
     while problems.len() < PROBLEMS_MAX {

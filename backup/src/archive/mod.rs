@@ -11,10 +11,12 @@
 //! | [`recovery`] | reads the state at one point |
 //! | [`recorder`] | appends to a timeline |
 //! | [`source`] | the cluster, as the archiver sees it |
+//! | [`audit`] | checks that the recovery point can still be restored |
 //! | [`archiver`] | `backup continuous` |
 //! | [`inspect`], [`prune`] | the archive's part of `backup list` and `backup verify`, and `backup prune` |
 
 pub(super) mod archiver;
+mod audit;
 mod chunk;
 pub(super) mod inspect;
 pub(super) mod prune;
@@ -132,6 +134,12 @@ impl Archive {
             return Err(Error::new(error.kind(), format!("{error}; {advice}")));
         }
         Ok(last.map(|(timeline, window)| Recovery::new(timeline, window.to)))
+    }
+
+    /// The timelines after the last window that have lost theirs, each with its end.
+    pub(super) fn losses(&self) -> impl Iterator<Item = (Point, Error)> {
+        let newer = self.timelines.iter().rev().take_while(|it| it.window().is_none());
+        newer.filter_map(|it| Some((it.head.end, it.loss()?)))
     }
 
     /// The corruption that may have shortened or hidden a window, with the name of its timeline.

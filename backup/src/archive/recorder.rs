@@ -68,9 +68,9 @@ impl Recorder {
     /// Extends the timeline to a point whose version is resolved. After an error, it can be called again.
     pub(super) fn store_through(&mut self, point: Point, metadata_index: u64) -> Result<(), Error> {
         assert!(point.version <= self.resolved, "a chunk ends at a resolved version");
-        let Head { after, end, metadata_index: known_index } = self.timeline.head;
+        let Head { after, end, metadata_index: known_index, .. } = self.timeline.head;
         let end = Point { version: point.version.max(end.version), time_ms: point.time_ms.max(end.time_ms) };
-        let mut head = Head { after, end, metadata_index: metadata_index.max(known_index) };
+        let mut head = Head { end, metadata_index: metadata_index.max(known_index), ..self.timeline.head };
         let count = self.pending.partition_point(|record| record.version <= end.version);
         if count > 0 {
             Chunk::write(&self.timeline.folder, after, end, &encode_part(self.pending.range(..count)))?;

@@ -58,6 +58,12 @@ impl Recovery {
         self.timeline.backup_of(&self.base)
     }
 
+    /// Switches to the previous base, which gives the same state with more changes. Returns false if there is none.
+    pub(crate) fn use_earlier_base(&mut self) -> bool {
+        let earlier = self.timeline.bases.iter().take_while(|base| **base != self.base).last().cloned();
+        earlier.map(|base| self.base = base).is_some()
+    }
+
     /// The changes from the base to the point, in version order.
     pub(crate) fn changes(&self) -> Result<Changes, Error> {
         let chain = Chain::new(&self.timeline, self.base.after, self.point.version)?;
@@ -67,7 +73,7 @@ impl Recovery {
     /// The roles, tokens, settings, feeds, indexes and quotas at the point; `None` if the timeline has none.
     pub(crate) fn metadata(&self) -> Result<Option<Metadata>, Error> {
         let folder = &self.timeline.folder;
-        let Some(stored) = self.metadata_file() else { return Ok(None) };
+        let Some(stored) = self.metadata_file()? else { return Ok(None) };
         let parsed = serde_json::from_slice(&chunk::read_named(folder, stored)?);
         parsed.map(Some).map_err(|error| corrupt(&folder.child(&stored.file), &error.to_string()))
     }
@@ -81,14 +87,15 @@ impl Recovery {
     /// Like [`Recovery::verify`], but decrypts nothing, and so needs no key.
     pub(super) fn verify_checksums(&self) -> Result<(), Error> {
         let folder = &self.timeline.folder;
-        self.metadata_file().map(|stored| chunk::read_stored(folder, stored)).transpose()?;
+        self.metadata_file()?.map(|stored| chunk::read_stored(folder, stored)).transpose()?;
         self.verify_chunks(|chunk| chunk::read_stored(&chunk.folder(folder), &chunk.stored).map(drop))
     }
 
-    fn metadata_file(&self) -> Option<&StoredFile> {
+    fn metadata_file(&self) -> Result<Option<&StoredFile>, Error> {
+        self.timeline.check_metadata(self.point.time_ms)?;
         let metadata = &self.timeline.metadata;
         let applicable = metadata.iter().rfind(|(from_ms, _)| *from_ms <= self.point.time_ms);
-        applicable.or(metadata.first()).map(|(_, stored)| stored)
+        Ok(applicable.or(metadata.first()).map(|(_, stored)| stored))
     }
 
     fn verify_chunks(&self, verify: impl Fn(&Chunk) -> Result<(), Error> + Sync) -> Result<(), Error> {
@@ -174,7 +181,7 @@ impl Chain {
         Ok((!batch.is_empty()).then_some(batch))
     }
 
-    fn next(&mut self) -> Result<Option<(u64, Chunk)>, Error> {
+    pub(super) fn next(&mut self) -> Result<Option<(u64, Chunk)>, Error> {
         // The head vouches for the versions after `head.after`.
         if self.covered >= self.through.min(self.head.after) {
             return Ok(None);

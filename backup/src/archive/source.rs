@@ -10,12 +10,13 @@ use kritaclient::v1::cluster_change::Change as ClusterChange;
 use kritaclient::{Error, ErrorCode, WatchFrom, WatchOptions, v1};
 
 use super::Point;
+use super::audit::{Audit, Extent};
 use crate::BackupError;
 use crate::change_log::Change;
 use crate::create::create;
 use crate::live;
 use crate::metadata::Metadata;
-use crate::storage::Folder;
+use crate::storage::{self, Folder};
 
 /// How long a request for changes waits if there are none.
 const POLL_WAIT: Duration = Duration::from_secs(1);
@@ -64,6 +65,12 @@ pub(super) trait Source {
 
     /// Returns the name of the backup, once it has ended.
     fn ended_backup(&mut self) -> Option<Result<String, BackupError>>;
+
+    /// Starts an audit in the background. The result of an earlier one is discarded.
+    fn start_audit(&mut self, audit: Audit);
+
+    /// Returns the result of the audit, once it has ended.
+    fn ended_audit(&mut self) -> Option<Result<Extent, storage::Error>>;
 }
 
 pub(super) struct Cluster {
@@ -74,6 +81,7 @@ pub(super) struct Cluster {
     /// The cluster's time at an instant.
     clock: (u64, Instant),
     backup: Option<JoinHandle<Result<String, BackupError>>>,
+    audit: Option<JoinHandle<Result<Extent, storage::Error>>>,
 }
 
 impl Cluster {
@@ -96,7 +104,14 @@ impl Cluster {
             thread::sleep(Duration::from_millis(500));
         }
         let clock = (client.cluster_status()?.log_time_ms, Instant::now());
-        Ok(Self { client: client.with_timeout(TIMEOUT), patient: client, watch: None, clock, backup: None })
+        Ok(Self {
+            client: client.with_timeout(TIMEOUT),
+            patient: client,
+            watch: None,
+            clock,
+            backup: None,
+            audit: None,
+        })
     }
 
     fn watch(&mut self) -> &mut Watch {
@@ -168,5 +183,13 @@ impl Source for Cluster {
 
     fn ended_backup(&mut self) -> Option<Result<String, BackupError>> {
         Some(self.backup.take_if(|backup| backup.is_finished())?.join().expect("a backup does not panic"))
+    }
+
+    fn start_audit(&mut self, audit: Audit) {
+        self.audit = Some(thread::spawn(move || audit.run()));
+    }
+
+    fn ended_audit(&mut self) -> Option<Result<Extent, storage::Error>> {
+        Some(self.audit.take_if(|audit| audit.is_finished())?.join().expect("an audit does not panic"))
     }
 }

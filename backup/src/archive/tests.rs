@@ -1,5 +1,7 @@
 //! Runs the archiver against a fake cluster with a fake clock, and reads and prunes what it stores.
 
+mod damage;
+
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -7,6 +9,7 @@ use std::time::Duration;
 use kritaclient::{Error as ClusterError, ErrorCode, v1};
 
 use super::archiver::{Archiver, lock};
+use super::audit::{Audit, Extent};
 use super::chunk::{Chunk, Chunks};
 use super::source::{Page, Source};
 use super::*;
@@ -35,6 +38,9 @@ struct World {
     applied_index: u64,
     setting: u64,
     reported: v1::MetaArchiveProgress,
+    withdrawals: u32,
+    /// Replaces `BASE_INTERVAL`.
+    base_interval: Option<Duration>,
 }
 
 #[derive(Clone)]
@@ -42,6 +48,7 @@ struct Fake {
     world: Rc<RefCell<World>>,
     position: u64,
     backup: Option<String>,
+    audited: Option<Result<Extent, Error>>,
 }
 
 impl World {
@@ -104,6 +111,8 @@ impl Source for Fake {
 
     fn report(&mut self, progress: v1::MetaArchiveProgress) -> Result<(), ClusterError> {
         let mut world = self.world.borrow_mut();
+        world.withdrawals +=
+            u32::from(progress.recovery_point_ms == krita_proto::restore::WITHDRAWN_POINT_MS);
         (world.reported, world.applied_index) = (progress, world.applied_index + 1);
         Ok(())
     }
@@ -114,6 +123,14 @@ impl Source for Fake {
 
     fn ended_backup(&mut self) -> Option<Result<String, BackupError>> {
         self.backup.take().map(Ok)
+    }
+
+    fn start_audit(&mut self, audit: Audit) {
+        self.audited = Some(audit.run());
+    }
+
+    fn ended_audit(&mut self) -> Option<Result<Extent, Error>> {
+        self.audited.take()
     }
 }
 
@@ -160,10 +177,11 @@ impl Scene {
 
     /// Runs a new archiver for some seconds, and then kills it. `each_step` changes the cluster.
     fn archive(&self, seconds: u64, each_step: impl Fn(&mut World)) {
-        let fake = Fake { world: self.world.clone(), position: 0, backup: None };
+        let fake = Fake { world: self.world.clone(), position: 0, backup: None, audited: None };
         let until_ms = fake.now_ms() + seconds * 1_000;
+        let interval = self.world.borrow().base_interval.unwrap_or(BASE_INTERVAL);
         let mut archiver =
-            Archiver::new(self.location.clone(), lock(&self.location).unwrap(), fake, BASE_INTERVAL);
+            Archiver::new(self.location.clone(), lock(&self.location).unwrap(), fake, interval);
         while self.world.borrow().now_ms < until_ms {
             each_step(&mut self.world.borrow_mut());
             archiver.step().unwrap();

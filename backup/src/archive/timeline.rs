@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{FOLDER, Point, Window, chunk, names_in};
 use crate::manifest::corrupt;
 use crate::metadata::Metadata;
-use crate::storage::{Error, Folder, StoredFile, sha256_of, unique_id};
+use crate::storage::{Error, ErrorKind, Folder, StoredFile, sha256_of, unique_id};
 
 /// The format version that this release writes.
 const FORMAT: u32 = 1;
@@ -37,12 +37,18 @@ pub(super) struct Description {
 
 /// The contents of `head.json`: no key changed after version `after` until `end`. It stands for an empty chunk, so that
 /// an idle cluster adds no files.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub(super) struct Head {
     pub(super) after: u64,
     pub(super) end: Point,
     /// An index that shard 0 has applied. A cluster that is behind it has been rolled back.
     pub(super) metadata_index: u64,
+    /// Whether a base has been recorded. It tells a lost base from one that is yet to be taken.
+    #[serde(default)]
+    pub(super) has_base: bool,
+    /// The time of the last copy of the metadata, so that its loss shows; 0 if it is unknown.
+    #[serde(default)]
+    pub(super) metadata_ms: u64,
 }
 
 /// A backup that contains every change up to version `after`, and none beyond `usable_from`.
@@ -110,6 +116,7 @@ impl Timeline {
             return Err(corrupt(&folder, "the timeline has a newer format; use a newer release"));
         }
         let mut timeline = Self::empty(folder, description);
+        let has_base = entries.iter().any(|entry| is_base(&entry.name));
         for entry in entries {
             if is_base(&entry.name) {
                 let base = timeline.read_optional::<Base>(&entry.name)?;
@@ -121,6 +128,7 @@ impl Timeline {
             }
         }
         timeline.head = timeline.read_optional(HEAD)?.unwrap_or(timeline.head);
+        timeline.head.has_base |= has_base;
         if let Some(last) = chunk::last_before(&timeline.folder, u64::MAX)?
             && last.end.version > timeline.head.end.version
         {
@@ -141,6 +149,27 @@ impl Timeline {
         })
     }
 
+    /// The error of a timeline that has had a window, but has none now.
+    pub(super) fn loss(&self) -> Option<Error> {
+        let lost = if self.bases.is_empty() { "its base backup is" } else { "its last changes are" };
+        let message = format!("{}: {lost} missing", self.folder);
+        (self.head.has_base && self.window().is_none()).then(|| Error::new(ErrorKind::NotFound, message))
+    }
+
+    /// Fails if the copy of the metadata that applies at a time is known to be lost.
+    pub(super) fn check_metadata(&self, time_ms: u64) -> Result<(), Error> {
+        let last_ms = self.head.metadata_ms;
+        let is_lost = (1..=time_ms).contains(&last_ms) && self.metadata.iter().all(|it| it.0 < last_ms);
+        let message = format!("{}: its last copy of the roles, tokens and settings is missing", self.folder);
+        if is_lost { Err(Error::new(ErrorKind::NotFound, message)) } else { Ok(()) }
+    }
+
+    /// Writes the description and the last base's record again, in case they are damaged.
+    pub(super) fn rewrite(&self) -> Result<(), Error> {
+        write_checked(&self.folder, DESCRIPTION, &self.description)?;
+        self.bases.last().map_or(Ok(()), |base| write_checked(&self.folder, &base.file(), base))
+    }
+
     pub(super) fn is_encrypted(&self) -> bool {
         !self.description.recipients.is_empty()
     }
@@ -159,18 +188,20 @@ impl Timeline {
     /// Records a base. The timeline must have reached `base.usable_from`.
     pub(super) fn add_base(&mut self, base: Base) -> Result<(), Error> {
         write_checked(&self.folder, &base.file(), &base)?;
+        self.write_head(Head { has_base: true, ..self.head })?;
         self.bases.push(base);
         Ok(())
     }
 
     /// Stores the metadata that applies from a time on.
-    pub(super) fn add_metadata(&self, time_ms: u64, metadata: &Metadata) -> Result<(), Error> {
+    pub(super) fn add_metadata(&mut self, time_ms: u64, metadata: &Metadata) -> Result<(), Error> {
         let text = serde_json::to_vec(metadata).expect("its keys are text");
-        chunk::write_named(&self.folder, &format!("{METADATA}{time_ms:015}"), &text)
+        chunk::write_named(&self.folder, &format!("{METADATA}{time_ms:015}"), &text)?;
+        self.write_head(Head { metadata_ms: time_ms, ..self.head })
     }
 
     fn empty(folder: Folder, description: Description) -> Self {
-        let head = Head { after: description.start.version, end: description.start, metadata_index: 0 };
+        let head = Head { after: description.start.version, end: description.start, ..Head::default() };
         Self { folder, description, head, bases: Vec::new(), metadata: Vec::new(), problems: Vec::new() }
     }
 

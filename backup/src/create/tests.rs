@@ -153,3 +153,16 @@ fn redacted_manifest_cannot_be_changed_even_with_matching_checksums() {
     backup.replace(MANIFEST, text).unwrap();
     assert_eq!(verified_for_restore(&backup).unwrap_err().kind(), ErrorKind::Corrupt);
 }
+
+#[test]
+fn backup_does_not_build_on_one_that_has_failed_verification() {
+    let location = in_memory(Keys::default());
+    let lock = location.lock(LOCK, "test").unwrap();
+    let draft = begin(&location, &lock);
+    put(&draft, "first");
+    let (manifest, backup) = complete(draft).unwrap();
+    let part = manifest.parts().next().unwrap().data();
+    backup.replace(&part.file, vec![0; part.bytes as usize].into()).unwrap();
+    assert_eq!(crate::verify(&location, |_, _| ()).unwrap(), crate::Verdict::Corrupt);
+    assert!(matches!(starting_point(&location, CLUSTER, false, &lock), Ok((None, None))));
+}

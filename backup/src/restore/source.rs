@@ -11,7 +11,7 @@ use super::time::parse_time_ms;
 use super::{RestoreOptions, Restored, nothing_restored};
 use crate::archive::{Archive, Outside, Recovery, format_time};
 use crate::inspect::verified_for_restore;
-use crate::listing::{backup_to_restore, backups_in, is_backup, resolve_links};
+use crate::listing::{backup_to_restore, backups_in, has_backup_name, is_backup, resolve_links};
 use crate::manifest::Manifest;
 use crate::metadata::Metadata;
 use crate::storage::{Error, Folder};
@@ -30,10 +30,19 @@ pub(super) struct Source {
 impl Source {
     /// Verifies the chosen files, which reads all of them.
     pub(super) fn open(
-        Choice(backup, recovery): Choice,
+        Choice(mut backup, mut recovery): Choice,
         options: RestoreOptions,
     ) -> Result<Self, BackupError> {
-        let mut manifest = verified_for_restore(&backup)?;
+        let mut verified = verified_for_restore(&backup);
+        while let (Err(error), Some(recovery)) = (&verified, &mut recovery)
+            && error.is_about_file()
+            && recovery.use_earlier_base()
+        {
+            backup = recovery.base();
+            backup.observer().warn(&format!("{error}; restoring the same time from the base {backup}"));
+            verified = verified_for_restore(&backup);
+        }
+        let mut manifest = verified?;
         let archived = match &recovery {
             Some(recovery) => recovery.verify().and_then(|()| recovery.metadata())?,
             None => None,
@@ -120,8 +129,20 @@ pub fn choose(location: &Folder, time_ms: Option<u64>) -> Result<Choice, BackupE
 }
 
 fn choose_latest(location: &Folder) -> Result<Choice, BackupError> {
-    let recovery = if is_backup(location)? { None } else { Archive::open(location)?.latest()? };
+    let archive = if is_backup(location)? { Archive::default() } else { Archive::open(location)? };
+    let recovery = archive.latest()?;
+    for (end, error) in archive.losses() {
+        if dated_backups(location)?.iter().all(|it| it.version < end.version) {
+            return Err(newest_is_damaged(&error));
+        }
+    }
     let Some(recovery) = recovery else { return Ok(Choice(backup_to_restore(location)?, None)) };
+    // The name of an unreadable backup still shows that it is newer.
+    let window_end = recovery.point().to_string().replace(':', "-");
+    let last = backups_in(location)?.complete.into_iter().rfind(|it| has_backup_name(&it.name()));
+    if let Some(last) = last.filter(|it| it.name() > window_end) {
+        Manifest::read(&last).map_err(|error| newest_is_damaged(&error))?;
+    }
     // Every window starts at a backup, so the backups name all clusters. The newest state may be that of an empty
     // replacement, whose backup job started before the restore.
     let mut backups = dated_backups(location)?;
@@ -139,6 +160,11 @@ fn choose_latest(location: &Folder) -> Result<Choice, BackupError> {
         }
         None => Ok(Choice(recovery.base(), Some(recovery))),
     }
+}
+
+fn newest_is_damaged(error: &Error) -> BackupError {
+    let advice = "to restore older data, name a backup or pass a time that `kritactl backup list` shows";
+    Error::new(error.kind(), format!("cannot restore the latest state: {error}; {advice}")).into()
 }
 
 fn choose_at(location: &Folder, time_ms: u64) -> Result<Choice, BackupError> {
@@ -162,6 +188,7 @@ fn choose_at(location: &Folder, time_ms: u64) -> Result<Choice, BackupError> {
 
 struct DatedBackup {
     time_ms: u64,
+    version: u64,
     cluster_id: String,
     backup: Folder,
 }
@@ -173,7 +200,12 @@ fn dated_backups(location: &Folder) -> Result<Vec<DatedBackup>, Error> {
     for backup in backups {
         let Some(manifest) = Error::unless_unusable(Manifest::read(&backup))? else { continue };
         if let Ok(time_ms) = parse_time_ms(&manifest.taken_at) {
-            dated.push(DatedBackup { time_ms, cluster_id: manifest.cluster_id, backup });
+            dated.push(DatedBackup {
+                time_ms,
+                version: manifest.version_max(),
+                cluster_id: manifest.cluster_id,
+                backup,
+            });
         }
     }
     dated.sort_by_key(|it| it.time_ms);

@@ -106,6 +106,11 @@ impl Folder {
         Self { place, shared: Arc::new(shared) }
     }
 
+    /// The same folder without keys, whose operations report nothing.
+    pub(super) fn silent(&self) -> Self {
+        Self::new(self.place.clone(), Keys::default(), ())
+    }
+
     pub(super) fn observer(&self) -> &dyn Observer {
         &*self.shared.observer
     }

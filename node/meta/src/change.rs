@@ -233,11 +233,9 @@ impl MetaChange {
             Self::SetArchive(retain_ms) => {
                 Ok(Some(Command::SetArchive { retain_ms: *retain_ms, at_ms: now_ms }))
             }
-            // A time in the future would hide a stalled archiver.
-            Self::ReportArchive(progress) => Ok(Some(Command::ReportArchive {
-                recovery_point_ms: progress.recovery_point_ms.min(now_ms),
-                last_gap_ms: progress.last_gap_ms.min(now_ms),
-            })),
+            Self::ReportArchive(progress) => {
+                Ok(Some(state.archive.command(*progress, state.feature, now_ms)))
+            }
             Self::Move { shard, from, to } => move_command(state, *shard, *from, *to),
             Self::Trial(change) => change.command(state, now_ms),
             Self::Member(number, to) => {

@@ -222,6 +222,8 @@ pub enum Command {
         /// When the archiver last lost changes; 0 if it has not.
         last_gap_ms: u64,
     },
+    /// Replaces the progress of continuous backup, even with earlier times.
+    ResetArchive(v1::MetaArchiveProgress),
     /// Creates a feed, or changes its retention.
     PutFeed(Feed),
     /// Deletes a feed.
@@ -344,6 +346,7 @@ impl Command {
             Self::RecordBackup { .. } => Feature::BackupTime.version(),
             Self::RecordRestore(_) | Self::RecordProcesses(_) => Feature::Events.version(),
             Self::Restore(_) => Feature::RestoreRecord.version(),
+            Self::ResetArchive(_) => Feature::RecoveryPointResets.version(),
             Self::SetTagPhase { .. } => Feature::HashTags.version(),
             Self::SetArchive { .. } | Self::ReportArchive { .. } => Feature::ContinuousBackup.version(),
             Self::FailTransfer { .. } => Feature::TransferFailures.version(),

@@ -230,6 +230,7 @@ impl MetaState {
             Command::ReportArchive { recovery_point_ms, last_gap_ms } => {
                 Ok(self.archive.report(*recovery_point_ms, *last_gap_ms))
             }
+            Command::ResetArchive(progress) => Ok(self.archive.reset(*progress)),
             Command::PutFeed(feed) => self.feeds.put(feed),
             Command::DeleteFeed { prefix } => self.feeds.delete(prefix),
             Command::Quota(command) => self.quotas.apply(index, command),

@@ -94,12 +94,14 @@ fn from_extension(bytes: &[u8]) -> Result<Command, CommandError> {
     let extension = v1::MetaCommandExtension::decode(bytes).ok().and_then(|it| it.command);
     Ok(match extension.ok_or(Unknown("unknown command kind"))? {
         Extension::Restore(restore) => Command::Restore(restore),
+        Extension::ResetArchive(progress) => Command::ResetArchive(progress),
     })
 }
 
 fn to_wire(command: &Command) -> Encoded {
     Encoded::Plain(match command.clone() {
         Command::Restore(restore) => return Encoded::Extended(Extension::Restore(restore)),
+        Command::ResetArchive(progress) => return Encoded::Extended(Extension::ResetArchive(progress)),
         Command::Join(join) => Wire::Join(v1::MetaJoin {
             cluster_name: join.cluster_name,
             cluster_id: join.cluster_id.map(ClusterId::to_bytes).unwrap_or_default(),

@@ -3454,7 +3454,7 @@ pub mod meta_command {
 /// The commands that MetaCommand cannot gain; see docs/internals/client_compatibility.md. Since feature version 21.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaCommandExtension {
-    #[prost(oneof = "meta_command_extension::Command", tags = "70")]
+    #[prost(oneof = "meta_command_extension::Command", tags = "70, 71")]
     pub command: ::core::option::Option<meta_command_extension::Command>,
 }
 /// Nested message and enum types in `MetaCommandExtension`.
@@ -3464,6 +3464,9 @@ pub mod meta_command_extension {
         /// Begins, advances or ends a restore.
         #[prost(message, tag = "70")]
         Restore(super::MetaRestore),
+        /// Replaces both times, even with earlier ones or 0.
+        #[prost(message, tag = "71")]
+        ResetArchive(super::MetaArchiveProgress),
     }
 }
 /// The fields that MetaSnapshot cannot gain. Since feature version 21.
@@ -4028,6 +4031,7 @@ pub struct MetaSetArchive {
     pub at_ms: u64,
 }
 /// An archiver's report. The fields are those of MetaArchive; 0 leaves a field unchanged.
+/// From feature version 21, a recovery point of 1 withdraws the stored one.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaArchiveProgress {
     #[prost(uint64, tag = "1")]

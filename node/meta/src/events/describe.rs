@@ -92,9 +92,14 @@ pub fn describe(state: &MetaState, command: &Command, now_ms: u64) -> Option<v1:
             Kind::ContinuousBackupChanged,
             format!("continuous backup was enabled, for outages of up to {}", format_duration(*retain_ms)),
         ),
-        Command::ReportArchive { last_gap_ms, .. } if *last_gap_ms > state.archive.state()?.last_gap_ms => {
+        Command::ReportArchive { last_gap_ms, .. }
+        | Command::ResetArchive(v1::MetaArchiveProgress { last_gap_ms, .. })
+            if *last_gap_ms > state.archive.state()?.last_gap_ms =>
+        {
             Event::new(Kind::ContinuousBackupGap, "continuous backup has a gap")
-                .because("the cluster dropped changes before they were archived")
+                .because(
+                    "changes or archived files were lost, or the clock went back; see the archiver's log",
+                )
                 .warning()
         }
         Command::PutFeed(feed) => {
@@ -138,6 +143,7 @@ pub fn describe(state: &MetaState, command: &Command, now_ms: u64) -> Option<v1:
         | Command::SetTagPhase { .. }
         | Command::ReportArchive { .. }
         | Command::Restore(_)
+        | Command::ResetArchive(_)
         | Command::Quota(QuotaCommand::RecordUsage(_))
         | Command::RebuildIndex(_) => return None,
         // Only administrators may see permissions. The audit log has their changes.

@@ -1,0 +1,90 @@
+//! Checks periodically that the recovery point can still be restored: its base, its chunks and its metadata.
+//!
+//! Most audits only list files. Some also read them, and verify their checksums. Both intervals grow with the archive,
+//! which bounds the average rate of requests and of bytes. An audit needs no key, and runs on a thread of its own.
+
+use std::collections::BTreeSet;
+
+use super::recovery::{Chain, Recovery};
+use super::timeline::Timeline;
+use crate::inspect::{Verifier, read_if_all_exist};
+use crate::storage::{Error, ErrorKind};
+
+const LIST_INTERVAL_MS: u64 = 10_000;
+const LIST_MS_PER_FILE: u64 = 5;
+
+const READ_INTERVAL_MS: u64 = 20_000;
+const READ_MS_PER_FILE: u64 = 250;
+const READ_BYTES_PER_MS: u64 = 100;
+
+/// One check of the files that the archiver has written.
+pub(super) struct Audit {
+    /// The timeline as the archiver knows it.
+    expected: Timeline,
+    reads_files: bool,
+}
+
+/// The files that a restore of the recovery point needs.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct Extent {
+    files: u64,
+    bytes: u64,
+}
+
+/// Decides when an audit is due.
+pub(super) struct Auditor {
+    listed_ms: u64,
+    read_ms: u64,
+    /// `None` until an audit has passed.
+    extent: Option<Extent>,
+}
+
+impl Auditor {
+    pub(super) fn new(now_ms: u64) -> Self {
+        Self { listed_ms: 0, read_ms: now_ms, extent: None }
+    }
+
+    /// Returns the audit to start now, if any.
+    pub(super) fn due(&mut self, timeline: &Timeline, now_ms: u64) -> Option<Audit> {
+        let Extent { files, bytes } = self.extent.unwrap_or_default();
+        if now_ms.abs_diff(self.listed_ms) < LIST_INTERVAL_MS + files * LIST_MS_PER_FILE {
+            return None;
+        }
+        let read_interval_ms = READ_INTERVAL_MS + files * READ_MS_PER_FILE + bytes / READ_BYTES_PER_MS;
+        let reads_files = self.extent.is_some() && now_ms.abs_diff(self.read_ms) >= read_interval_ms;
+        (self.listed_ms, self.read_ms) = (now_ms, if reads_files { now_ms } else { self.read_ms });
+        Some(Audit { expected: timeline.clone(), reads_files })
+    }
+
+    pub(super) fn passed(&mut self, extent: Extent) {
+        self.extent = Some(extent);
+    }
+}
+
+impl Audit {
+    /// An error for which [`Error::is_about_file`] holds means damage.
+    pub(super) fn run(self) -> Result<Extent, Error> {
+        let Timeline { folder, head, bases, .. } = &self.expected;
+        let Some(base) = bases.last() else { return self.expected.loss().map_or(Ok(Extent::default()), Err) };
+        let location = folder.parent().parent().silent();
+        let found = Timeline::read(&location, &folder.name(), &BTreeSet::from([base.backup.clone()]))?;
+        let found =
+            found.filter(|it| it.bases.contains(base) && base.usable_from.version <= head.end.version);
+        let lost = || Error::new(ErrorKind::NotFound, format!("{folder}: its last base is not usable"));
+        // The stored head may be older than a chunk that is lost.
+        let timeline = Timeline { head: *head, ..found.ok_or_else(lost)? };
+        timeline.check_metadata(u64::MAX)?;
+        let (backup, mut extent) = (timeline.backup_of(base), Extent::default());
+        let mut count = |bytes: u64| extent = Extent { files: extent.files + 1, bytes: extent.bytes + bytes };
+        read_if_all_exist(&backup)?.parts().for_each(|part| count(part.bytes));
+        let mut chain = Chain::new(&timeline, base.after, head.end.version)?;
+        while let Some((_, chunk)) = chain.next()? {
+            count(chunk.stored.bytes);
+        }
+        if self.reads_files {
+            Verifier::default().check_restorable(&backup)?;
+            Recovery::new(&timeline, head.end).verify_checksums()?;
+        }
+        Ok(extent)
+    }
+}
