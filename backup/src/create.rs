@@ -13,6 +13,7 @@ use kritaclient::v1::cluster_change::Change;
 use kritaclient::{Error, ScanOptions};
 
 use crate::change_log::ChangeLog;
+use crate::clock::ClusterClock;
 use crate::copying::{Copying, PageSource};
 use crate::draft::{self, Draft};
 use crate::feature::require_snapshots;
@@ -64,9 +65,10 @@ pub fn create(folder: &Folder, options: CreateOptions, client: &Client) -> Resul
     let was_damaged = folder.has(DAMAGED)?;
     let (resumed, manifest) = starting_point(folder, &cluster_id, is_full, &lock)?;
     let manifest = manifest.unwrap_or_else(|| Manifest::new(cluster.cluster_name, cluster_id, 0));
-    let unfinished = resumed.map_or_else(|| draft::new_folder(folder, SystemTime::now()), Ok)?;
+    let clock = ClusterClock::read(client, observer)?;
+    let unfinished = resumed.map_or_else(|| draft::new_folder(folder, clock.now()), Ok)?;
     let draft = Draft::begin(unfinished, manifest, &lock, Instant::now())?;
-    let backup = BackupRun { client, draft, is_full };
+    let backup = BackupRun { client, clock, draft, is_full };
     let time = backup.copy(cluster.feature)?;
     let metadata = Metadata::read(client)?;
     if let Err(inaccessible) = &metadata {
@@ -224,6 +226,7 @@ fn readable(backup: &Folder, stored: Manifest) -> Result<Usable, storage::Error>
 /// A backup that is being made.
 struct BackupRun<'r> {
     client: &'r Client,
+    clock: ClusterClock,
     draft: Draft<'r>,
     /// Whether `--full` was given. With that flag, an interrupted backup is never resumed.
     is_full: bool,
@@ -282,7 +285,7 @@ impl BackupRun<'_> {
     }
 
     fn copy_one_snapshot(&self, progress: &Progress, steps: &AtomicU64) -> Result<SystemTime, BackupError> {
-        let taken_at = SystemTime::now();
+        let taken_at = self.clock.now();
         let snapshot = self.client.complete_snapshot(Default::default())?;
         self.copy_shards(&snapshot, &Versions::of(&snapshot), progress, steps)?;
         Ok(taken_at)
@@ -309,9 +312,9 @@ impl BackupRun<'_> {
             copying.join().expect("a worker does not panic")
         })?;
         drop(snapshots);
-        let mut taken_at = SystemTime::now();
+        let mut taken_at = self.clock.now();
         let take_snapshot = || {
-            taken_at = SystemTime::now();
+            taken_at = self.clock.now();
             self.client.complete_snapshot(Default::default())
         };
         let mut manifest = self.draft.manifest();

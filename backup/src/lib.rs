@@ -21,6 +21,7 @@
 
 mod archive;
 mod change_log;
+mod clock;
 mod copying;
 mod create;
 mod draft;
@@ -41,8 +42,10 @@ mod versions;
 use std::io;
 
 pub use archive::archiver::{Schedule, archive_continuously, disable_archiving};
-pub use archive::prune::{PruneOptions, Pruned, prune};
+pub use archive::doubt::OnDoubt;
+pub use archive::prune::{PruneOptions, Pruned, prune, retention_start_ms};
 pub use archive::{Point, Window, format_time};
+pub use clock::confirmed_time_ms;
 pub use create::{CreateOptions, create};
 pub use error::BackupError;
 pub use inspect::{Listed, Summary, UNFINISHED, Verdict, list, verify};

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::time::SystemTime;
 use std::{fs, io};
 
+use crate::clock::{Dated, local_ms, newest};
 use crate::manifest::{MANIFEST, Manifest, PART, SUMS, has_all};
+use crate::parse_time_ms;
 use crate::storage::{Error, ErrorKind, Folder};
 
 /// The suffix of a local backup's directory until the backup is complete.
@@ -142,11 +144,12 @@ pub(super) fn backup_to_restore(location: &Folder) -> Result<Folder, Error> {
     }
     let Backups { complete, inaccessible, .. } = backups_in(&location)?;
     let mut clusters = BTreeSet::new();
-    let mut newest = None;
+    let mut dated = Vec::new();
     for backup in &complete {
         let Some(manifest) = Error::unless_unusable(Manifest::read(backup))? else { continue };
+        let time_ms = parse_time_ms(&manifest.taken_at).unwrap_or(0);
+        dated.push(Dated { time_ms, version: manifest.version_max(), state: backup });
         clusters.insert(manifest.cluster_id);
-        newest = newest.max(Some((manifest.taken_at, backup.name())));
     }
     let invalid =
         |reason: &str| Error::new(ErrorKind::Invalid, format!("cannot restore {location}: {reason}"));
@@ -159,7 +162,8 @@ pub(super) fn backup_to_restore(location: &Folder) -> Result<Folder, Error> {
     }
     // A copy may have been renamed, so that names and times disagree.
     let is_last_readable = Error::unless_unusable(Manifest::read(last))?.is_some();
-    let backup = newest.filter(|_| is_last_readable).map_or(last.clone(), |(_, name)| location.child(&name));
+    let backup =
+        newest(dated, 0, local_ms(), location.observer())?.filter(|_| is_last_readable).unwrap_or(last);
     location.observer().note(&format!("the last complete backup is {backup}"));
-    resolve_links(&backup)
+    resolve_links(backup)
 }

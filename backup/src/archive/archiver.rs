@@ -11,6 +11,7 @@ use kritaclient::blocking::Client;
 use kritaclient::{Error, v1};
 
 use super::audit::Auditor;
+use super::doubt::Doubt;
 use super::recorder::Recorder;
 use super::recovery::is_far_ahead;
 use super::source::{Cluster, Source};
@@ -18,6 +19,7 @@ use super::timeline::{Base, DESCRIPTION, Description, Timeline};
 use super::{Archive, FOLDER, Point, VERSIONS_PER_MS};
 use crate::BackupError;
 use crate::change_log::Change;
+use crate::clock::{SKEW_MS_MAX, skew};
 use crate::listing::{backups_in, mark_damaged, require_location};
 use crate::manifest::Manifest;
 use crate::metadata::Metadata;
@@ -319,6 +321,7 @@ impl<S: Source> Archiver<S> {
     /// Chooses the present as the next goal, and stores the metadata if it has changed.
     fn choose_goal(&mut self, run: &mut Run) -> Result<(), Problem> {
         let goal = self.source.current_point()?;
+        self.check_clock(run.recorder.timeline_mut(), goal)?;
         match self.store_metadata(run, goal.time_ms) {
             // Changes to keys are archived even while shard 0 is unavailable.
             Err(Problem::Transient(reason)) if run.metadata.is_some() => self.warn(&reason),
@@ -328,6 +331,23 @@ impl<S: Source> Archiver<S> {
             run.base = NextBase::Waiting(Base { backup: backup.clone(), after: *after, usable_from: goal });
         }
         run.goal = Some(goal);
+        Ok(())
+    }
+
+    /// Ends the timeline if the cluster's clock has gone back, because its times only rise. Records any doubt.
+    fn check_clock(&self, timeline: &mut Timeline, goal: Point) -> Result<(), Problem> {
+        let end = timeline.head.end;
+        if goal.time_ms + SKEW_MS_MAX < end.time_ms {
+            return Err(Problem::Gap(format!("the cluster's clock has gone back to {goal}")));
+        }
+        // The request for the goal may have been slow.
+        let local_ms =
+            self.source.local_ms().saturating_sub(self.source.now_ms().saturating_sub(goal.time_ms));
+        if let Some(doubt) = Doubt::before(timeline.doubts.last().copied(), end, goal, local_ms) {
+            timeline.put_doubt(doubt)?;
+            let warning = skew(goal.time_ms, local_ms).map(|skew| format!("{skew}; correct the wrong one"));
+            self.location.observer().warn(&warning.unwrap_or_else(|| doubt.to_string()));
+        }
         Ok(())
     }
 
@@ -464,7 +484,7 @@ impl<S: Source> Archiver<S> {
 
     fn warn(&mut self, reason: &str) {
         let now_ms = self.source.now_ms();
-        if self.warned_ms.is_none_or(|warned_ms| now_ms >= warned_ms + WARNING_INTERVAL_MS) {
+        if self.warned_ms.is_none_or(|warned_ms| now_ms.abs_diff(warned_ms) >= WARNING_INTERVAL_MS) {
             self.location.observer().warn(&format!("archiving is delayed, and will be retried: {reason}"));
             self.warned_ms = Some(now_ms);
         }

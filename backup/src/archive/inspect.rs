@@ -1,5 +1,6 @@
 //! The archive's part of `backup list` and `backup verify`.
 
+use super::doubt::Doubt;
 use super::recovery::Chain;
 use super::timeline::Timeline;
 use super::{Archive, Point, Window, chunk};
@@ -24,6 +25,11 @@ impl Archive {
                     true => Listed::UnreadableTimeline(name, timeline.loss().unwrap_or_else(missing)),
                     false => Listed::Starting(name, timeline.description.cluster_name.clone()),
                 });
+            }
+            let is_listed =
+                |doubt: &&Doubt| windows.iter().any(|it| doubt.covers(it.from.time_ms.max(doubt.from_ms)));
+            for doubt in timeline.doubts.iter().filter(is_listed) {
+                timeline.folder.observer().warn(&format!("timeline {}: {doubt}", timeline.folder.name()));
             }
             items.extend(windows.into_iter().map(Listed::Window));
         }

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`chunk`] | the files of changes |
 //! | [`timeline`] | the other files of a timeline |
+//! | [`doubt`] | the periods in which a clock was wrong |
 //! | [`recovery`] | reads the state at one point |
 //! | [`recorder`] | appends to a timeline |
 //! | [`source`] | the cluster, as the archiver sees it |
@@ -18,6 +19,7 @@
 pub(super) mod archiver;
 mod audit;
 mod chunk;
+pub(super) mod doubt;
 pub(super) mod inspect;
 pub(super) mod prune;
 mod recorder;
@@ -33,7 +35,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-use crate::storage::{Error, Folder};
+use crate::storage::{Error, ErrorKind, Folder};
+use doubt::OnDoubt;
 pub(super) use recovery::Recovery;
 use timeline::Timeline;
 
@@ -110,11 +113,28 @@ impl Archive {
     }
 
     /// The state at a time, in milliseconds since 1970. It has every write that was acknowledged a second earlier.
-    pub(super) fn at_time(&self, time_ms: u64) -> Result<Result<Recovery, Outside>, Error> {
-        let mut windows = self.timelines.iter().rev().filter_map(|it| Some((it, it.window()?)));
-        if let Some((timeline, window)) =
-            windows.find(|(_, it)| (it.from.time_ms..=it.to.time_ms).contains(&time_ms))
-        {
+    pub(super) fn at_time(
+        &self,
+        time_ms: u64,
+        on_doubt: OnDoubt,
+    ) -> Result<Result<Recovery, Outside>, Error> {
+        let windows = self.timelines.iter().filter_map(|it| Some((it, it.window()?)));
+        let (mut reliable, mut doubtful): (Vec<_>, Vec<_>) = windows
+            .filter(|(_, it)| (it.from.time_ms..=it.to.time_ms).contains(&time_ms))
+            .partition(|(it, _)| it.doubt_at(time_ms).is_none());
+        if let Some((timeline, window)) = reliable.pop().or(doubtful.pop()) {
+            let is_repeated =
+                reliable.iter().any(|(it, _)| it.description.cluster_id == timeline.description.cluster_id);
+            let repeated =
+                is_repeated.then(|| "the cluster's clock went back, and showed that time twice".to_owned());
+            let reason = timeline.doubt_at(time_ms).map(|doubt| doubt.to_string()).or(repeated);
+            if let Some(reason) = reason.filter(|_| on_doubt == OnDoubt::Refuse) {
+                let (time, advice) = (format_time(time_ms), "choose another time, or add --trust-clock");
+                return Err(Error::new(
+                    ErrorKind::Invalid,
+                    format!("cannot restore to {time}: {reason}; {advice}"),
+                ));
+            }
             return Recovery::at_time(timeline, &window, time_ms).map(Ok);
         }
         let ends = || self.windows().into_iter().flat_map(|window| [window.from, window.to]);

@@ -22,6 +22,9 @@ use crate::{BackupError, Observer};
 
 const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long after a location's newest data the local clock is still believed.
+const UNCONFIRMED_MS_MAX: u64 = 3_600_000;
+
 /// What was deleted, or would be.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Pruned {
@@ -51,6 +54,19 @@ pub fn prune(location: &Folder, options: PruneOptions) -> Result<Pruned, BackupE
     let lock = if options.dry_run { None } else { Some(wait_for_lock(location)?) };
     prune_locked(location, options.since_ms, lock.as_ref())
         .map_err(|error| BackupError::from(error).with_outcome("no retained backup was changed"))
+}
+
+/// The start of a retention period that ends at `now_ms`, or an hour after the location's newest data if that is
+/// earlier. So neither a clock that is ahead nor a stopped backup job makes all data look old.
+pub fn retention_start_ms(location: &Folder, keep: Duration, now_ms: u64) -> Result<u64, BackupError> {
+    let mut times: Vec<u64> =
+        Archive::open(location)?.timelines.iter().map(|it| it.head.end.time_ms).collect();
+    for backup in backups_in(location)?.complete {
+        let manifest = Error::unless_unusable(Manifest::read(&backup))?;
+        times.extend(manifest.and_then(|it| crate::parse_time_ms(&it.taken_at).ok()));
+    }
+    let end_ms = times.into_iter().max().map_or(now_ms, |last_ms| now_ms.min(last_ms + UNCONFIRMED_MS_MAX));
+    Ok(end_ms.saturating_sub(u64::try_from(keep.as_millis()).unwrap_or(u64::MAX)))
 }
 
 fn wait_for_lock(location: &Folder) -> Result<Lock, Error> {

@@ -1,6 +1,7 @@
 //! Reads the state at one point of a window: a base, overridden by the last archived change of each key.
 
 use super::chunk::{self, Chunk, Chunks};
+use super::doubt::Doubt;
 use super::timeline::{Base, Head, Timeline};
 use super::{Point, VERSIONS_PER_MS, Window};
 use crate::Total;
@@ -51,6 +52,11 @@ impl Recovery {
 
     pub(crate) fn point(&self) -> Point {
         self.point
+    }
+
+    /// Why the point's time may be wrong.
+    pub(crate) fn doubt(&self) -> Option<Doubt> {
+        self.timeline.doubt_at(self.point.time_ms)
     }
 
     /// The backup to which the changes apply. It may already contain some of them.

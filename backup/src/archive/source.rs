@@ -26,7 +26,7 @@ const PAGE_CHANGES: u32 = 10_000;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the difference between the cluster's clock and the local one is reused.
-const CLOCK_INTERVAL: Duration = Duration::from_secs(30);
+const CLOCK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The next changes.
 pub(super) struct Page {
@@ -41,6 +41,9 @@ pub(super) struct Page {
 pub(super) trait Source {
     /// The cluster's time, in milliseconds since 1970.
     fn now_ms(&self) -> u64;
+
+    /// This machine's time, in the same unit.
+    fn local_ms(&self) -> u64;
 
     fn sleep(&mut self, duration: Duration);
 
@@ -122,6 +125,10 @@ impl Cluster {
 impl Source for Cluster {
     fn now_ms(&self) -> u64 {
         self.clock.0 + self.clock.1.elapsed().as_millis() as u64
+    }
+
+    fn local_ms(&self) -> u64 {
+        crate::clock::local_ms()
     }
 
     fn sleep(&mut self, duration: Duration) {

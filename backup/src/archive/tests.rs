@@ -1,5 +1,6 @@
 //! Runs the archiver against a fake cluster with a fake clock, and reads and prunes what it stores.
 
+mod clocks;
 mod damage;
 
 use std::cell::RefCell;
@@ -30,6 +31,8 @@ const PART: &str = "shard-1";
 #[derive(Default)]
 struct World {
     now_ms: u64,
+    /// How far the cluster's clock is ahead of the archiver's.
+    skew_ms: i64,
     /// The highest version issued or promised.
     clock: u64,
     history: Vec<Record>,
@@ -67,6 +70,10 @@ impl World {
 impl Source for Fake {
     fn now_ms(&self) -> u64 {
         self.world.borrow().now_ms
+    }
+
+    fn local_ms(&self) -> u64 {
+        self.now_ms().saturating_add_signed(-self.world.borrow().skew_ms)
     }
 
     fn sleep(&mut self, duration: Duration) {
@@ -201,7 +208,7 @@ impl Scene {
     /// Checks that a time can be restored with exactly the changes from its base up to that time.
     fn check(&self, time_ms: u64) {
         let archive = self.open();
-        let recovery = archive.at_time(time_ms).unwrap().unwrap();
+        let recovery = archive.at_time(time_ms, OnDoubt::Refuse).unwrap().unwrap();
         recovery.verify().unwrap();
         assert!(Manifest::read(&recovery.base()).is_ok());
         let mut bases = archive.timelines.iter().flat_map(|timeline| &timeline.bases);
@@ -235,8 +242,8 @@ fn restarts_leave_one_window_in_which_every_time_can_be_restored() {
     assert_eq!(scene.world.borrow().reported.recovery_point_ms, to.time_ms);
     assert!(scene.open().timelines[0].bases.len() > 1 && scene.problems().is_empty());
     (from.time_ms..=to.time_ms).step_by(1_777).chain([to.time_ms]).for_each(|time_ms| scene.check(time_ms));
-    let outside =
-        [from.time_ms - 1, to.time_ms + 1].map(|time_ms| scene.open().at_time(time_ms).unwrap().err());
+    let outside = [from.time_ms - 1, to.time_ms + 1]
+        .map(|time_ms| scene.open().at_time(time_ms, OnDoubt::Refuse).unwrap().err());
     let nearest = [Outside { before: None, after: Some(from) }, Outside { before: Some(to), after: None }];
     assert_eq!(outside, nearest.map(Some));
 }
@@ -267,7 +274,7 @@ fn lost_history_and_a_rollback_each_start_a_timeline_and_are_reported() {
         let [first, second] = &scene.open().windows()[..] else { panic!("two windows") };
         assert!(scene.world.borrow().reported.last_gap_ms > first.to.time_ms);
         let outside = Outside { before: Some(first.to), after: Some(second.from) };
-        assert_eq!(scene.open().at_time(first.to.time_ms + 1).unwrap().err(), Some(outside));
+        assert_eq!(scene.open().at_time(first.to.time_ms + 1, OnDoubt::Refuse).unwrap().err(), Some(outside));
         scene.check(second.to.time_ms);
     }
 }
@@ -278,7 +285,10 @@ fn versions_that_are_far_ahead_are_found_by_the_times_of_the_chunks() {
     scene.world.borrow_mut().clock = (START_MS + 60_000) * VERSIONS_PER_MS;
     scene.archive(12, World::write);
     let end = scene.chunks()[3].end;
-    assert_eq!(scene.open().at_time(end.time_ms + 500).unwrap().unwrap().point().version, end.version);
+    assert_eq!(
+        scene.open().at_time(end.time_ms + 500, OnDoubt::Refuse).unwrap().unwrap().point().version,
+        end.version
+    );
 }
 
 #[test]
@@ -292,7 +302,7 @@ fn time_of_the_latest_state_still_gives_that_state_after_the_window_has_grown() 
     let point = scene.open().latest().unwrap().unwrap().point();
     scene.archive(7, write_ahead);
     assert!(scene.open().windows()[0].to.time_ms > point.time_ms);
-    assert_eq!(scene.open().at_time(point.time_ms).unwrap().unwrap().point(), point);
+    assert_eq!(scene.open().at_time(point.time_ms, OnDoubt::Refuse).unwrap().unwrap().point(), point);
 }
 
 #[test]
@@ -308,7 +318,7 @@ fn corrupt_base_file_is_an_error_and_not_an_empty_archive() {
 fn metadata_is_that_of_the_requested_time() {
     let scene = Scene::new(in_memory(Keys::default()));
     scene.archive(18, |world| world.setting = u64::from(world.now_ms > START_MS + 8_000));
-    let at = |ms| scene.open().at_time(START_MS + ms).unwrap().unwrap().metadata().unwrap();
+    let at = |ms| scene.open().at_time(START_MS + ms, OnDoubt::Refuse).unwrap().unwrap().metadata().unwrap();
     assert_eq!([at(7_000), at(13_000)], [Some(metadata(0)), Some(metadata(1))]);
     assert_eq!(scene.open().timelines[0].metadata.len(), 2);
 }

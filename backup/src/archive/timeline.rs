@@ -1,13 +1,14 @@
 //! A timeline's folder: its description, its head, its bases and its copies of the metadata.
 //!
-//! Every file states a fact that stays true, whichever process writes it and however late. Only the head is ever
-//! replaced, and an outdated head merely shortens the window.
+//! Every file states a fact that stays true, whichever process writes it and however late. Only the head and an
+//! open doubt ever change, and an outdated one merely leaves fewer times that can be restored.
 
 use std::collections::BTreeSet;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::doubt::Doubt;
 use super::{FOLDER, Point, Window, chunk, names_in};
 use crate::manifest::corrupt;
 use crate::metadata::Metadata;
@@ -19,6 +20,7 @@ const FORMAT: u32 = 1;
 pub(super) const DESCRIPTION: &str = "timeline.json";
 const HEAD: &str = "head.json";
 const BASE: &str = "base-";
+const DOUBT: &str = "doubt-";
 const METADATA: &str = "metadata-";
 
 /// The contents of `timeline.json`.
@@ -70,6 +72,8 @@ pub(super) struct Timeline {
     pub(super) bases: Vec<Base>,
     /// The copies of the metadata, oldest first, each with the time from which it applies.
     pub(super) metadata: Vec<(u64, StoredFile)>,
+    /// The periods with unreliable times, oldest first.
+    pub(super) doubts: Vec<Doubt>,
     /// The damage that only shortens the window.
     pub(super) problems: Vec<Error>,
 }
@@ -121,6 +125,9 @@ impl Timeline {
             if is_base(&entry.name) {
                 let base = timeline.read_optional::<Base>(&entry.name)?;
                 timeline.bases.extend(base.filter(|base| backups.contains(&base.backup)));
+            } else if let Some(from_ms) = Self::start_of_doubt(&entry.name) {
+                let doubt = timeline.read_optional(&entry.name)?;
+                timeline.doubts.push(doubt.unwrap_or(Doubt { from_ms, until_ms: None }));
             } else if let Some((label, stored)) = chunk::parse_named(entry)
                 && let Some(time_ms) = label.strip_prefix(METADATA).and_then(|time| time.parse().ok())
             {
@@ -200,9 +207,33 @@ impl Timeline {
         self.write_head(Head { metadata_ms: time_ms, ..self.head })
     }
 
+    /// Stores a doubt, in place of one with the same start.
+    pub(super) fn put_doubt(&mut self, doubt: Doubt) -> Result<(), Error> {
+        write_checked(&self.folder, &format!("{DOUBT}{:015}.json", doubt.from_ms), &doubt)?;
+        self.doubts.retain(|other| other.from_ms != doubt.from_ms);
+        self.doubts.push(doubt);
+        Ok(())
+    }
+
+    pub(super) fn doubt_at(&self, time_ms: u64) -> Option<Doubt> {
+        self.doubts.iter().copied().find(|doubt| doubt.covers(time_ms))
+    }
+
+    fn start_of_doubt(file: &str) -> Option<u64> {
+        file.strip_prefix(DOUBT)?.strip_suffix(".json")?.parse().ok()
+    }
+
     fn empty(folder: Folder, description: Description) -> Self {
         let head = Head { after: description.start.version, end: description.start, ..Head::default() };
-        Self { folder, description, head, bases: Vec::new(), metadata: Vec::new(), problems: Vec::new() }
+        Self {
+            folder,
+            description,
+            head,
+            bases: Vec::new(),
+            metadata: Vec::new(),
+            doubts: Vec::new(),
+            problems: Vec::new(),
+        }
     }
 
     /// Reads a file without which the rest of the timeline is still usable.

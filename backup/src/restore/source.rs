@@ -10,12 +10,13 @@ use super::state::{State, Times};
 use super::time::parse_time_ms;
 use super::{RestoreOptions, Restored, nothing_restored};
 use crate::archive::{Archive, Outside, Recovery, format_time};
+use crate::clock::{Dated, SKEW_MS_MAX, local_ms, newest};
 use crate::inspect::verified_for_restore;
 use crate::listing::{backup_to_restore, backups_in, has_backup_name, is_backup, resolve_links};
 use crate::manifest::Manifest;
 use crate::metadata::Metadata;
 use crate::storage::{Error, Folder};
-use crate::{BackupError, Observer, Total};
+use crate::{BackupError, Observer, OnDoubt, Total};
 
 /// What a restore reads. All its files have been verified.
 pub(super) struct Source {
@@ -50,6 +51,9 @@ impl Source {
         let metadata = archived.or(manifest.metadata.take());
         if let Some(recovery) = recovery.as_ref().filter(|_| !options.dry_run) {
             backup.observer().note(&format!("restoring to {}", recovery.point()));
+            if let Some(doubt) = recovery.doubt() {
+                backup.observer().warn(&doubt.to_string());
+            }
         }
         Ok(Self { backup, manifest, recovery, metadata })
     }
@@ -124,8 +128,10 @@ impl Source {
 pub struct Choice(Folder, Option<Recovery>);
 
 /// Finds the state at a time in milliseconds since 1970, or else the latest state. Reads no keys.
-pub fn choose(location: &Folder, time_ms: Option<u64>) -> Result<Choice, BackupError> {
-    time_ms.map_or_else(|| choose_latest(location), |at| choose_at(location, at)).map_err(nothing_restored)
+pub fn choose(location: &Folder, time_ms: Option<u64>, on_doubt: OnDoubt) -> Result<Choice, BackupError> {
+    time_ms
+        .map_or_else(|| choose_latest(location), |at| choose_at(location, at, on_doubt))
+        .map_err(nothing_restored)
 }
 
 fn choose_latest(location: &Folder) -> Result<Choice, BackupError> {
@@ -145,7 +151,7 @@ fn choose_latest(location: &Folder) -> Result<Choice, BackupError> {
     }
     // Every window starts at a backup, so the backups name all clusters. The newest state may be that of an empty
     // replacement, whose backup job started before the restore.
-    let mut backups = dated_backups(location)?;
+    let backups = dated_backups(location)?;
     if backups.iter().map(|it| &it.cluster_id).collect::<BTreeSet<_>>().len() > 1 {
         return Err(BackupError::Refused(format!(
             "cannot restore {location}: it holds backups of several clusters; name one that `kritactl backup list` \
@@ -153,8 +159,14 @@ fn choose_latest(location: &Folder) -> Result<Choice, BackupError> {
         )));
     }
     // Backups may have continued after the continuous backup was stopped.
-    match backups.pop().filter(|it| it.time_ms > recovery.point().time_ms) {
-        Some(DatedBackup { backup, .. }) => {
+    let end = Dated { time_ms: recovery.point().time_ms, version: recovery.point().version, state: None };
+    let states = backups.into_iter().map(|it| Dated {
+        time_ms: it.time_ms,
+        version: it.version,
+        state: Some(it.backup),
+    });
+    match newest(states.chain([end]).collect(), SKEW_MS_MAX, local_ms(), location.observer())?.flatten() {
+        Some(backup) => {
             location.observer().note(&format!("the backup {backup} is newer than the continuous backup"));
             Ok(Choice(backup, None))
         }
@@ -167,9 +179,9 @@ fn newest_is_damaged(error: &Error) -> BackupError {
     Error::new(error.kind(), format!("cannot restore the latest state: {error}; {advice}")).into()
 }
 
-fn choose_at(location: &Folder, time_ms: u64) -> Result<Choice, BackupError> {
+fn choose_at(location: &Folder, time_ms: u64, on_doubt: OnDoubt) -> Result<Choice, BackupError> {
     let archive = Archive::open(location)?;
-    let Outside { before, after } = match archive.at_time(time_ms)? {
+    let Outside { before, after } = match archive.at_time(time_ms, on_doubt)? {
         Ok(recovery) => return Ok(Choice(recovery.base(), Some(recovery))),
         Err(outside) => outside,
     };

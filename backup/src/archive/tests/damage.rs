@@ -80,7 +80,7 @@ fn lost_base_is_an_error_although_an_older_backup_remains() {
                 timeline.backup_of(base).remove([PART, MANIFEST, SUMS].map(String::from).to_vec()).unwrap()
             }
         }
-        assert!(choose(&scene.location, None).is_err());
+        assert!(choose(&scene.location, None, OnDoubt::Refuse).is_err());
         assert_eq!((scene.problems(), listed(&scene)), (vec![ErrorKind::NotFound], vec![]));
     }
 }
@@ -93,7 +93,7 @@ fn unreadable_backup_after_the_window_is_an_error() {
         .child(&back_up(&scene.location, MUCH_LATER_MS, None))
         .replace(MANIFEST, "{}".into())
         .unwrap();
-    assert!(choose(&scene.location, None).is_err());
+    assert!(choose(&scene.location, None, OnDoubt::Refuse).is_err());
 }
 
 #[test]

@@ -206,9 +206,10 @@ pub(super) fn run(command: &Backup, target: impl Fn() -> Result<Target>, print: 
             Ok(krita_backup::archive_continuously(&folder, schedule, client(&target)?)?)
         }
         Backup::Prune { location, keep, dry_run } => {
-            let since_ms = unix_time().saturating_sub(*keep).as_millis() as u64;
+            let folder = open(location, Keys::default())?;
+            let since_ms = krita_backup::retention_start_ms(&folder, *keep, unix_time().as_millis() as u64)?;
             let options = PruneOptions { since_ms, dry_run: *dry_run };
-            let pruned = krita_backup::prune(&open(location, Keys::default())?, options)?;
+            let pruned = krita_backup::prune(&folder, options)?;
             Ok(report::pruned(&pruned, options, print)?)
         }
         Backup::List { location } => report::list(&open(location, Keys::default())?, print),

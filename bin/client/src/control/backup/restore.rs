@@ -2,7 +2,8 @@
 
 use clap::Args;
 use krita_backup::{
-    At, BackupError, Folder, KeyCounts, Location, Mode, PrefixPlan, Prefixes, RestoreOptions, Restored, Risk,
+    At, BackupError, Folder, KeyCounts, Location, Mode, OnDoubt, PrefixPlan, Prefixes, RestoreOptions,
+    Restored, Risk,
 };
 use serde_json::{Value, json};
 
@@ -23,6 +24,9 @@ pub struct RestoreArguments {
     /// Restore the state at this time: RFC 3339 with an offset, an age such as '10m ago', or 'latest'.
     #[arg(long, value_name = "TIME", default_value = "latest")]
     at: At,
+    /// Go by the cluster's clock even for a time at which the archiver has found a clock to be wrong.
+    #[arg(long)]
+    trust_clock: bool,
     /// Restore only the keys with this prefix, into a cluster that is in use. Without --into or --mix, also delete the
     /// prefix's newer keys.
     #[arg(long)]
@@ -59,7 +63,12 @@ pub(super) fn run(given: &RestoreArguments, target: &Target, print: &mut Printer
         let reason = "--resume needs the exact time in --at; the interrupted restore has printed it";
         return Err(Failure::Usage(reason.to_owned()));
     }
-    let time_ms = at.time_ms(krita_toolkit::unix_time().as_millis() as u64);
+    let time_ms = match at {
+        At::Latest => None,
+        At::Time(time_ms) => Some(time_ms),
+        At::Ago(_) => at.time_ms(krita_backup::confirmed_time_ms(target.client()?)?),
+    };
+    let on_doubt = if given.trust_clock { OnDoubt::TrustCluster } else { OnDoubt::Refuse };
     let mode = match (mix, resume) {
         (true, _) => Mode::Mix,
         (false, true) => Mode::Resume,
@@ -70,7 +79,7 @@ pub(super) fn run(given: &RestoreArguments, target: &Target, print: &mut Printer
     let (from, into) = (decode(&given.prefix)?, decode(&given.into)?);
     let prefixes = from.clone().map(|from| Prefixes::new(from, into.clone())).transpose()?;
     let folder = Folder::open(&given.location, given.decryption.keys()?, Terminal)?;
-    let (choice, client) = (krita_backup::choose(&folder, time_ms)?, client(target)?);
+    let (choice, client) = (krita_backup::choose(&folder, time_ms, on_doubt)?, client(target)?);
     let verb = if dry_run { "would restore" } else { "restored" };
 
     let Some((prefixes, from)) = prefixes.zip(from) else {
