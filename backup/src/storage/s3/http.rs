@@ -297,3 +297,31 @@ impl fmt::Display for Rejection {
         details.try_for_each(|detail| write!(out, ": {}", detail.trim_end_matches('.')))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_bad_request_without_a_known_cause_may_concern_the_checksum() {
+        let concerns = |status, code: &str| {
+            Rejection { status, code: code.to_owned(), message: String::new(), region: None }
+                .may_concern_checksum()
+        };
+        for code in ["InvalidRequest", "MissingContentMD5", "InvalidArgument", ""] {
+            assert!(concerns(400, code), "{code}");
+            assert!([403, 404, 412, 500].iter().all(|status| !concerns(*status, code)), "{code}");
+        }
+        for code in [
+            "RequestTimeout",
+            "ExpiredToken",
+            "TokenRefreshRequired",
+            "XMinioAdminBucketQuotaExceeded",
+            "KMS.DisabledException",
+            "kms:KeyNotFound",
+            "IncompleteBody",
+        ] {
+            assert!(!concerns(400, code), "{code}");
+        }
+    }
+}
