@@ -13,10 +13,12 @@
 //! | [`resume`] | tracks an unfinished restore, and checks `--resume` against it |
 //! | [`prefix`] | restores a prefix |
 //! | [`reconcile`] | finds and writes the differences from a live cluster |
+//! | [`quotas`] | frees space first, so that a storage quota admits the other writes |
 //! | [`queues`] | pauses queues, and keeps their order |
 
 pub(super) mod prefix;
 mod queues;
+mod quotas;
 pub(super) mod reconcile;
 pub(super) mod record;
 mod resume;

@@ -17,7 +17,8 @@ use kritaclient::v1::ClusterRestore;
 use kritaclient::{BatchOperation, Error, ReadOptions, Record as Live, ScanOptions};
 
 use super::queues::Pauses;
-use super::reconcile::{Cluster, Counts, Policy, Postponed, Step, apply, compare};
+use super::quotas::{Budgets, Pass, Retrying};
+use super::reconcile::{Cluster, Counts, Policy, Postponed, apply, compare};
 use super::sorter::{Sorted, Sorter};
 use super::source::{Choice, Source};
 use super::{Mode, RestoreOptions, Restored, note_expired, nothing_restored, record};
@@ -90,6 +91,7 @@ impl Prefixes {
 pub struct PrefixPlan<'a> {
     restore: PrefixRestore<'a>,
     wanted: Sorted,
+    budgets: Budgets,
     report: Restored<Counts>,
 }
 
@@ -121,12 +123,12 @@ impl<'a> PrefixPlan<'a> {
 
     /// Compares again and writes the differences, unless this is a dry run. It is not atomic, but safe to repeat.
     pub fn apply(self) -> Result<Restored<Counts>, BackupError> {
-        let Self { restore, mut wanted, mut report } = self;
+        let Self { restore, mut wanted, budgets, mut report } = self;
         let (client, observer) = (restore.client, restore.source.observer());
         if !restore.options.dry_run && report.counts.writes() > 0 {
             let event = ClusterRestore { of_prefix: true, ..restore.source.report() };
             record(client, observer, event);
-            report.counts = restore.write(&mut wanted, report.counts.total())?;
+            report.counts = restore.write(&mut wanted, budgets, report.counts.total())?;
             record(client, observer, ClusterRestore { keys: Some(report.keys), ..event });
         } else if !restore.options.dry_run {
             // An earlier restore may have been killed after its last key, with queues still paused.
@@ -178,9 +180,18 @@ impl<'a> PrefixRestore<'a> {
             }
             observer.warn(&format!("{reason}, so the restore only deletes keys"));
         }
+        let quotas = match self.client.storage_quotas() {
+            // A cluster without support for quotas shows its metadata only to some tokens.
+            Err(Error::Denied(_)) => Vec::new(),
+            quotas => quotas?,
+        };
+        let mut budgets = Budgets::new(quotas, to);
         let (progress, mut counts) = (observer.begin("comparing", Total::UnknownKeys), Counts::default());
         compare(wanted.read()?, self.scan(), self.policy(), &mut counts, |steps, counts| {
-            steps.iter().for_each(|step| counts.add(step));
+            for step in &steps {
+                counts.add(step);
+                budgets.add(step);
+            }
             progress(counts.total());
             Ok(())
         })?;
@@ -189,7 +200,8 @@ impl<'a> PrefixRestore<'a> {
                 .prefixes
                 .not_empty(&format!("has {} keys that this restore has not written", counts.kept), ""));
         }
-        Ok(PrefixPlan { wanted, report: self.source.restored(keys, counts), restore: self })
+        budgets.check(observer)?;
+        Ok(PrefixPlan { wanted, budgets, report: self.source.restored(keys, counts), restore: self })
     }
 
     /// Returns the keys to restore under their new names, and their number.
@@ -216,25 +228,56 @@ impl<'a> PrefixRestore<'a> {
         Ok((sorted, totals.keys))
     }
 
-    fn write(&self, wanted: &mut Sorted, total: u64) -> Result<Counts, BackupError> {
-        let (progress, mut counts) =
-            (self.source.observer().begin("restoring", Total::Keys(total)), Counts::default());
-        let (mut postponed, on_timeout) = (Postponed::default(), self.options.on_timeout);
-        let write = |steps: Vec<Step>, counts: &mut Counts| {
-            apply(self.client, steps, on_timeout, counts, &mut postponed)?;
+    fn write(&self, wanted: &mut Sorted, mut budgets: Budgets, total: u64) -> Result<Counts, BackupError> {
+        let mut passes: Vec<_> = budgets.passes().into_iter().map(|pass| (pass, Counts::default())).collect();
+        let mut counts = Counts::default();
+        let written = self.pauses.begin().map_err(BackupError::from).and_then(|()| {
+            for (pass, counts) in &mut passes {
+                self.free_space(*pass, wanted, &mut budgets, counts)?;
+            }
+            self.write_differences(wanted, total, &mut counts)?;
+            Ok(self.pauses.end()?)
+        });
+        for (pass, written) in passes {
+            pass.correct(written, &mut counts);
+        }
+        written.map(|()| counts).map_err(|failure| {
+            let (done, flags) = (counts.writes(), self.flags_to_repeat());
+            failure.with_outcome(&format!("{done} keys were changed; run the command again with {flags}"))
+        })
+    }
+
+    fn free_space(
+        &self,
+        pass: Pass,
+        wanted: &mut Sorted,
+        budgets: &mut Budgets,
+        counts: &mut Counts,
+    ) -> Result<(), BackupError> {
+        let progress = self.source.observer().begin("freeing space", Total::UnknownKeys);
+        compare(wanted.read()?, self.scan(), self.policy(), counts, |steps, counts| {
+            let steps = steps.into_iter().filter_map(|step| budgets.select(pass, step)).collect();
+            // The ordinary pass finds the postponed writes again.
+            apply(&Retrying(self.client), steps, self.options.on_timeout, counts, &mut Postponed::default())?;
+            progress(counts.writes());
+            Ok(())
+        })
+    }
+
+    fn write_differences(
+        &self,
+        wanted: &mut Sorted,
+        total: u64,
+        counts: &mut Counts,
+    ) -> Result<(), BackupError> {
+        let progress = self.source.observer().begin("restoring", Total::Keys(total));
+        let (cluster, mut postponed) = (Retrying(self.client), Postponed::default());
+        compare(wanted.read()?, self.scan(), self.policy(), counts, |steps, counts| {
+            apply(&cluster, steps, self.options.on_timeout, counts, &mut postponed)?;
             progress(counts.total());
             Ok(())
-        };
-        let (wanted, paused) = (wanted.read()?, self.pauses.begin().map_err(BackupError::from));
-        let compared = paused.and_then(|()| compare(wanted, self.scan(), self.policy(), &mut counts, write));
-        let finish = |()| postponed.finish(self.client, on_timeout, &mut counts).map_err(BackupError::from);
-        compared.and_then(finish).and_then(|()| self.pauses.end().map_err(BackupError::from)).map_err(
-            |failure| {
-                let (done, flags) = (counts.writes(), self.flags_to_repeat());
-                failure.with_outcome(&format!("{done} keys were changed; run the command again with {flags}"))
-            },
-        )?;
-        Ok(counts)
+        })?;
+        Ok(postponed.finish(&cluster, self.options.on_timeout, counts)?)
     }
 
     /// Reads the cluster's keys, except those that pause queues. Adds the partitions that it finds to `pauses`.

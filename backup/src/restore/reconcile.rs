@@ -60,6 +60,8 @@ pub(super) struct Step {
     wanted: Record,
     /// The key's version in the cluster; 0 if it is absent.
     version: u64,
+    /// The bytes of the key and its value in the cluster; 0 if it is absent.
+    live_bytes: u64,
 }
 
 /// The writes that a unique index has rejected. A key that is restored later may free their values.
@@ -174,7 +176,13 @@ pub(super) fn compare(
             Some(_) if !may_change => counts.kept += 1,
             Some(_) | None => {
                 batch_bytes += bytes;
-                batch.push(Step { wanted: record, version: found.map_or(0, |found| found.version) });
+                let live_bytes =
+                    found.as_ref().map_or(0, |found| record.key.len() + found.value.len()) as u64;
+                batch.push(Step {
+                    wanted: record,
+                    live_bytes,
+                    version: found.map_or(0, |found| found.version),
+                });
             }
         }
     }
@@ -232,6 +240,19 @@ pub(super) fn apply(
 }
 
 impl Step {
+    pub(super) fn key(&self) -> &[u8] {
+        &self.wanted.key
+    }
+
+    /// What the key counts toward a storage quota before and after the write; 0 if it is absent.
+    pub(super) fn sizes(&self) -> (u64, u64) {
+        (self.live_bytes, self.wanted.value.as_ref().map_or(0, |value| self.key().len() + value.len()) as u64)
+    }
+
+    pub(super) fn into_delete(self) -> Self {
+        Self { wanted: Record::removed(self.wanted.key, 0), ..self }
+    }
+
     fn is_duplicate(&self, error: &Error) -> bool {
         matches!(error, Error::UniqueViolation { key, .. } if *key == self.wanted.key)
     }

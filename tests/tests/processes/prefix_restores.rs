@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
-use krita_tests::process::{Cluster, CommandResult, TestDirectory, run};
+use krita_tests::process::{Cluster, CommandResult, TestDirectory, run, wait_until};
 use kritaclient::blocking::Client;
 use kritaclient::{Bytes, ScanOptions, WatchOptions};
 
@@ -159,4 +159,18 @@ fn repeated_restore_ends_the_pause_of_a_queue_even_if_no_key_differs() {
     world.restore(&["--prefix", "mail/", "--yes"]).expect(OK);
     let mut receiver = queue.receive(kritaclient::ReceiveOptions::default());
     assert_eq!(receiver.next_batch(10, Duration::from_secs(10)).unwrap().len(), 1);
+}
+
+#[test]
+fn tenant_over_its_quota_restores_keys_that_have_grown() {
+    let world = World::start("acct/");
+    for key in ["acct/a", "acct/b", "acct/c", "acct/junk"] {
+        world.client.put(key, vec![0; 1_000]).unwrap();
+    }
+    world.cluster.control(1, &["quota", "set", "acct/", "2KiB"]).expect(OK);
+    let is_measured = || (world.client.storage_quotas().unwrap()[0].used_bytes > 4_000).then_some(());
+    wait_until("the quota is exceeded", Duration::from_secs(60), is_measured).unwrap();
+    let restored = world.restore(&["--prefix", "acct/", "--yes"]).expect(OK);
+    assert!(restored.text().contains("0 created, 3 overwritten, 1 deleted, 1 unchanged"), "{restored:?}");
+    assert!(world.contents().values().map(|(value, _)| value).eq(["old"; 5]));
 }

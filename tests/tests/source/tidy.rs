@@ -16,7 +16,7 @@ const WIDTH_MAX: usize = 120;
 const TABLE_WIDTH_MAX: usize = 150;
 
 /// Files that may call `sleep`, each with its reason.
-const MAY_SLEEP: [(&str, &str); 19] = [
+const MAY_SLEEP: [(&str, &str); 20] = [
     ("bin/server/src/layout.rs", "it tries a busy port once more, because a killed node releases it late"),
     ("backup/src/archive/source.rs", "the archiver paces its reads and its retries"),
     ("backup/src/archive/prune.rs", "a command that waits for a running backup to end"),
@@ -28,6 +28,7 @@ const MAY_SLEEP: [(&str, &str); 19] = [
         "a command that polls the members until the surplus ones are removed",
     ),
     ("bin/client/src/control/may_stop.rs", "a command that waits up to a second for replicas to catch up"),
+    ("backup/src/restore/quotas.rs", "waits for the cluster to measure freed space"),
     ("backup/src/feature.rs", "it polls a new cluster's feature version, within a bound"),
     ("backup/src/storage/lock.rs", "it polls another process's lease, within a bound"),
     ("bin/client/src/control/by_hand.rs", "a command that polls nodes until they serve, within a bound"),
