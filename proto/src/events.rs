@@ -66,6 +66,7 @@ kinds! {
         ContinuousBackupGap "continuous_backup_gap";
     "upgrade": NodeUpgraded "node_upgraded", FeatureRaised "feature_raised";
     "leadership": LeaderPinned "leader_pinned";
+    "data": RangeDeleted "range_deleted";
 }
 
 /// Selects events. An event must meet every condition that is set.

@@ -142,6 +142,8 @@ features! {
     RestoreRecord = 21,
     /// The recovery point can go back, after damage to the archive or the correction of a clock.
     RecoveryPointResets = 21,
+    /// A range delete is recorded as an event.
+    RangeDeleteEvents = 21,
 }
 
 /// The lowest feature version that this release supports.

@@ -30,6 +30,7 @@ const CATEGORIES = {
   backup: { title: 'Backups and restores', icon: 'backups' },
   upgrade: { title: 'Upgrades', icon: 'upgrades' },
   leadership: { title: 'Pinned leaders', icon: 'shards' },
+  data: { title: 'Range deletes', icon: 'keys' },
 };
 
 /**

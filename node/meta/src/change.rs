@@ -67,6 +67,8 @@ pub enum MetaChange {
     RecordBackup,
     /// Records that a restore has started or finished.
     RecordRestore(v1::ClusterRestore),
+    /// Records a range delete as an event.
+    RangeDeleted(v1::MetaRangeDeletion),
     /// Reads or changes the restore record.
     Restore(restore::Request),
     /// Enables continuous backup with this retention in milliseconds, or disables it with 0.
@@ -162,7 +164,7 @@ impl MetaChange {
     /// Whether only nodes may request the change.
     pub fn is_between_nodes(&self) -> bool {
         match self {
-            Self::ReportRates(_) | Self::Describe(_) | Self::Join(_) => true,
+            Self::ReportRates(_) | Self::Describe(_) | Self::RangeDeleted(_) | Self::Join(_) => true,
             Self::Access(change) => change.is_between_nodes(),
             Self::Setting(..)
             | Self::Move { .. }
@@ -230,6 +232,7 @@ impl MetaChange {
                 };
                 Ok(phase.map(|phase| Command::Restore(v1::MetaRestore { phase: phase as u32, ..next })))
             }
+            Self::RangeDeleted(deletion) => Ok(Some(Command::RangeDeleted(deletion.clone()))),
             Self::SetArchive(retain_ms) => {
                 Ok(Some(Command::SetArchive { retain_ms: *retain_ms, at_ms: now_ms }))
             }

@@ -224,6 +224,8 @@ pub enum Command {
     },
     /// Replaces the progress of continuous backup, even with earlier times.
     ResetArchive(v1::MetaArchiveProgress),
+    /// Records a range delete. It changes nothing but the events.
+    RangeDeleted(v1::MetaRangeDeletion),
     /// Creates a feed, or changes its retention.
     PutFeed(Feed),
     /// Deletes a feed.
@@ -347,6 +349,7 @@ impl Command {
             Self::RecordRestore(_) | Self::RecordProcesses(_) => Feature::Events.version(),
             Self::Restore(_) => Feature::RestoreRecord.version(),
             Self::ResetArchive(_) => Feature::RecoveryPointResets.version(),
+            Self::RangeDeleted(_) => Feature::RangeDeleteEvents.version(),
             Self::SetTagPhase { .. } => Feature::HashTags.version(),
             Self::SetArchive { .. } | Self::ReportArchive { .. } => Feature::ContinuousBackup.version(),
             Self::FailTransfer { .. } => Feature::TransferFailures.version(),

@@ -244,7 +244,7 @@ impl MetaState {
             Command::SetTagPhase { phase, attempt, at_ms } => {
                 self.set_tag_phase(at, *phase, *attempt, *at_ms)
             }
-            Command::RecordRestore(_) => Ok(Effect::Changed),
+            Command::RecordRestore(_) | Command::RangeDeleted(_) => Ok(Effect::Changed),
             Command::RecordProcesses(processes) => Ok(self.record_processes(processes)),
             Command::RecordBackup { at_ms } => {
                 self.last_backup_ms = *at_ms;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use krita_node_api::range::delete::RangeDelete;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
+use krita_proto::events::format_time_ms;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
@@ -30,8 +31,25 @@ pub(super) fn serve<R: Runtime>(
     }
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "delete-range", async move {
-        responder.result(owned.range_deleter.delete_page(&owned, &request, timeout).await);
+        let began_ms = owned.clock.now_ms();
+        let result = owned.range_deleter.delete_page(&owned, &request, timeout).await;
+        let deletion = owned.range_deleter.events().of_page(&request, &result, began_ms);
+        // The reply comes first, so that deletes do not depend on shard 0.
+        responder.result(result);
+        if let Some(deletion) = deletion {
+            record(&owned, deletion).await;
+        }
     });
+}
+
+/// Records a range delete as an event, or else in this node's log.
+async fn record<R: Runtime>(core: &Core<R>, deletion: v1::MetaRangeDeletion) {
+    let change = v1::ClusterChangeExtension { range_deleted: Some(deletion.clone()) };
+    if core.meta.feature() < Feature::RangeDeleteEvents.version() || core.router.ask(&change).await.is_err() {
+        let v1::MetaRangeDeletion { caller, start, deleted, complete, before_ms, .. } = deletion;
+        let (key, restore_at) = (start.escape_ascii(), format_time_ms(before_ms));
+        tracing::info!(caller, %key, deleted, complete, %restore_at, "a range was deleted");
+    }
 }
 
 impl<R: Runtime> Requests for Rc<Core<R>> {

@@ -290,6 +290,14 @@ pub trait RequestMessage: FrameMessage {
     type Reply: FrameMessage;
 }
 
+impl FrameMessage for v1::ClusterChangeExtension {
+    const KIND: FrameKind = FrameKind::ClusterChange;
+}
+
+impl RequestMessage for v1::ClusterChangeExtension {
+    type Reply = v1::ClusterChangeReply;
+}
+
 macro_rules! requests {
     ($($request:ident => $reply:ident,)*) => {
         $(impl RequestMessage for v1::$request {

@@ -3452,14 +3452,14 @@ pub mod meta_command {
     }
 }
 /// The commands that MetaCommand cannot gain; see docs/internals/client_compatibility.md. Since feature version 21.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaCommandExtension {
-    #[prost(oneof = "meta_command_extension::Command", tags = "70, 71")]
+    #[prost(oneof = "meta_command_extension::Command", tags = "70, 71, 72")]
     pub command: ::core::option::Option<meta_command_extension::Command>,
 }
 /// Nested message and enum types in `MetaCommandExtension`.
 pub mod meta_command_extension {
-    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Command {
         /// Begins, advances or ends a restore.
         #[prost(message, tag = "70")]
@@ -3467,7 +3467,29 @@ pub mod meta_command_extension {
         /// Replaces both times, even with earlier ones or 0.
         #[prost(message, tag = "71")]
         ResetArchive(super::MetaArchiveProgress),
+        #[prost(message, tag = "72")]
+        RangeDeleted(super::MetaRangeDeletion),
     }
+}
+/// The first page of a range delete, which is recorded as an event.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaRangeDeletion {
+    /// The caller's name, as in the audit log.
+    #[prost(string, tag = "1")]
+    pub caller: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub start: ::prost::bytes::Bytes,
+    /// Exclusive; empty = unbounded.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub end: ::prost::bytes::Bytes,
+    /// The number of keys that are known to be deleted, and whether those are all.
+    #[prost(uint64, tag = "4")]
+    pub deleted: u64,
+    #[prost(bool, tag = "5")]
+    pub complete: bool,
+    /// A log time at which the keys still existed.
+    #[prost(uint64, tag = "6")]
+    pub before_ms: u64,
 }
 /// The fields that MetaSnapshot cannot gain. Since feature version 21.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4473,6 +4495,13 @@ pub mod cluster_change {
         #[prost(message, tag = "41")]
         ReportArchive(super::MetaArchiveProgress),
     }
+}
+/// The changes that ClusterChange cannot gain. It is sent in the same kind of frame. Since feature version 21.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClusterChangeExtension {
+    /// Only between nodes.
+    #[prost(message, optional, tag = "70")]
+    pub range_deleted: ::core::option::Option<MetaRangeDeletion>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterSetting {

@@ -102,6 +102,14 @@ fn single_node_records_backups_and_restarts_hides_prefixes_and_limits_warnings()
 
     control(&cluster, "feed create secret/ --retain 1h");
     assert_eq!(await_events(&cluster, "--kind schema", 1)[0]["prefix"], "secret/");
+    cluster.client(1, &["put", "secret/1", "1"]).expect(0);
+    cluster.client(1, &["delete", "--prefix", "secret/", "--yes"]).expect(0);
+    let deleted = &await_events(&cluster, "--kind range_deleted", 1)[0];
+    assert_eq!(deleted["prefix"], "secret/");
+    assert!(
+        deleted["message"].as_str().unwrap().starts_with("admin deleted a prefix with 1 keys"),
+        "{deleted}"
+    );
     let token = |line: &str| {
         let token = cluster.control(1, &line.split(' ').collect::<Vec<_>>()).expect(0).text();
         await_token(&cluster, &token);

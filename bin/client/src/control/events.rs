@@ -37,7 +37,7 @@ pub struct EventsArguments {
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "follow")]
     until: Option<u64>,
     /// Show only these kinds, such as node_lost, or categories: health, membership, sharding, move, setting, schema,
-    /// backup, upgrade, leadership.
+    /// backup, upgrade, leadership, data.
     #[arg(long, value_delimiter = ',', value_parser = parse_kind)]
     kind: Vec<String>,
     /// Show only events of the node with this name (node_id).

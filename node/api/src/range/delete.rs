@@ -27,6 +27,8 @@ pub struct RangeDelete {
     /// The cursor of the query that lists the keys to delete.
     pub position: String,
     pub tenant: Tenant,
+    /// The caller's name, for the cluster's events.
+    pub caller: String,
     pub timeout: Duration,
 }
 
@@ -58,7 +60,13 @@ impl RangeDelete {
             0 => timeout_default,
             milliseconds => Duration::from_millis(milliseconds.min(TIMEOUT_MS_MAX).into()),
         };
-        Ok(Self { range, position: position.to_owned(), tenant: caller.tenant(), timeout })
+        Ok(Self {
+            range,
+            position: position.to_owned(),
+            tenant: caller.tenant(),
+            caller: authorizer.name_of(caller),
+            timeout,
+        })
     }
 
     /// The request's own timeout, or the default if it has none.
@@ -74,7 +82,7 @@ mod tests {
     use krita_proto::error::ErrorCode;
 
     use super::*;
-    use crate::access::testing::{encode, state_with_tokens};
+    use crate::access::testing::{encode, shard_request, state_with_tokens};
 
     fn authorize(token: &str, request: v1::DeleteRange) -> Result<KeyRange, ErrorCode> {
         let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || 0);
@@ -108,6 +116,12 @@ mod tests {
         ] {
             assert_eq!(authorize(token, request), Err(ErrorCode::PermissionDenied), "{token}");
         }
+    }
+
+    #[test]
+    fn only_nodes_may_report_a_range_delete() {
+        let report = v1::ClusterChangeExtension { range_deleted: Some(v1::MetaRangeDeletion::default()) };
+        assert!(shard_request(&report).is_between_nodes());
     }
 
     #[test]

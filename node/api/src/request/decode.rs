@@ -377,7 +377,12 @@ fn decode_meta_read(body: &Bytes) -> Decoded {
 fn decode_meta_change(body: &Bytes) -> Decoded {
     let change = v1::ClusterChange::decode(body.clone()).map_err(malformed)?;
     let timeout_ms = change.timeout_ms;
-    let operation = ShardOperation::MetaChange(Box::new(MetaChange::from_wire(change)?));
+    let extension = v1::ClusterChangeExtension::decode(body.clone()).map_err(malformed)?;
+    let change = match extension.range_deleted {
+        Some(deletion) => MetaChange::RangeDeleted(deletion),
+        None => MetaChange::from_wire(change)?,
+    };
+    let operation = ShardOperation::MetaChange(Box::new(change));
     Ok(Checked::new(Route::META, operation, timeout_ms))
 }
 

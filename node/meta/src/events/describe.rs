@@ -5,7 +5,8 @@
 
 use bytes::Bytes;
 use krita_proto::admin::SETTINGS;
-use krita_proto::events::{EventKind as Kind, format_duration, format_time};
+use krita_proto::events::{EventKind as Kind, format_duration, format_time, format_time_ms};
+use krita_proto::keys::prefix_end;
 use krita_proto::restore::Phase;
 use krita_proto::settings::format_bytes;
 use krita_proto::v1;
@@ -82,6 +83,7 @@ pub fn describe(state: &MetaState, command: &Command, now_ms: u64) -> Option<v1:
         }
         Command::RecordBackup { .. } => Event::new(Kind::BackupFinished, "a backup has finished"),
         Command::RecordRestore(restore) => restored(restore),
+        Command::RangeDeleted(deletion) => range_deleted(deletion),
         Command::Restore(next) if next.phase == Phase::Abandoned as u32 => {
             Event::new(Kind::RestoreAbandoned, "an unfinished restore was abandoned").warning()
         }
@@ -395,6 +397,24 @@ fn transfer_reason(state: &MetaState, TransferReason { cause, bytes, load }: Tra
         TransferCause::Idle => "both shards were small and idle".to_owned(),
         TransferCause::Balance => "the nodes held unequal shares of the data".to_owned(),
     }
+}
+
+fn range_deleted(deletion: &v1::MetaRangeDeletion) -> Event {
+    let v1::MetaRangeDeletion { caller, start, end, deleted, complete, before_ms } = deletion;
+    // A restore takes a prefix, so the event has the longest one that covers the range.
+    let covers = |prefix: &&[u8]| {
+        let limit = prefix_end(prefix);
+        limit.is_empty() || !end.is_empty() && *end <= limit
+    };
+    let mut prefixes = (0..=start.len().min(PREFIX_BYTES_MAX)).rev().map(|length| &start[..length]);
+    let prefix = prefixes.find(covers).unwrap_or_default();
+    let range =
+        if start == prefix && *end == prefix_end(prefix) { "a prefix" } else { "a range within a prefix" };
+    let (bound, time) = (if *complete { "" } else { "at least " }, format_time_ms(*before_ms));
+    let message = format!(
+        "{caller} deleted {range} with {bound}{deleted} keys; to undo that, restore with --at {time}"
+    );
+    Event::new(Kind::RangeDeleted, message).prefix(prefix)
 }
 
 fn restored(restore: &v1::ClusterRestore) -> Event {

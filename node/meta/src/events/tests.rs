@@ -208,3 +208,22 @@ fn state_without_events_is_encoded_as_before() {
     raise_feature(&mut state);
     assert!(state.records_events() && state.check_proposal(&process(1, 1, "1")).is_ok());
 }
+
+#[test]
+fn range_delete_names_the_longest_prefix_that_covers_it() {
+    let state = crate::testing::formed(1, 1, 1);
+    for (start, end, prefix, is_exact) in [
+        ("a/", "a0", "a/", true),
+        ("a/5", "a0", "a/", false),
+        ("a/13", "a/17", "a/1", false),
+        ("a", "", "", false),
+    ] {
+        let deletion = v1::MetaRangeDeletion { start: start.into(), end: end.into(), ..Default::default() };
+        let event = describe(&state, &Command::decode(&Command::RangeDeleted(deletion).encode()).unwrap(), 0)
+            .unwrap();
+        assert_eq!(
+            (event.prefix, event.message.contains("deleted a prefix")),
+            (Some(prefix.into()), is_exact)
+        );
+    }
+}

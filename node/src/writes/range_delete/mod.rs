@@ -4,6 +4,7 @@
 //! is conditional on the listed version. A batch can be applied after its request has failed, and without the condition
 //! it could then delete a key that the client wrote after the range delete had finished.
 
+mod events;
 #[cfg(test)]
 mod tests;
 
@@ -25,6 +26,8 @@ use krita_proto::routing::SCAN_ITEMS_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
+
+use events::DeleteEvents;
 
 /// The maximum number of keys in one log entry. A shard applies an entry without yielding.
 const BATCH_KEYS_MAX: usize = 256;
@@ -56,6 +59,7 @@ pub(crate) struct RangeDeleter<R: Runtime> {
     runtime: R,
     metrics: Rc<CoreMetrics>,
     in_progress: Quota,
+    events: DeleteEvents,
 }
 
 /// Keys of one shard, ascending, each with the version that it had when it was listed.
@@ -69,7 +73,11 @@ struct Batch {
 
 impl<R: Runtime> RangeDeleter<R> {
     pub(crate) fn new(runtime: R, metrics: Rc<CoreMetrics>) -> Self {
-        Self { runtime, metrics, in_progress: Quota::new(REQUESTS_MAX) }
+        Self { runtime, metrics, in_progress: Quota::new(REQUESTS_MAX), events: DeleteEvents::default() }
+    }
+
+    pub(crate) fn events(&self) -> &DeleteEvents {
+        &self.events
     }
 
     /// Deletes one page, within `timeout`. If some batches fail, the cursor repeats the page.
