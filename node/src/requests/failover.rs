@@ -24,7 +24,11 @@ const LOST_AFTER: Duration = Duration::from_secs(5);
 
 /// Whether most of a shard's voters are down.
 pub(super) fn is_lost(cluster: &Cluster, view: &View, shard: ShardNumber, now: Instant) -> bool {
-    let down_since = |node| view.standing(cluster.member(node)?.node_uuid)?.down_since();
+    // A member that gossip has never met has been down since gossip started.
+    let down_since = |node| match view.standing(cluster.member(node)?.node_uuid) {
+        Some(standing) => standing.down_since(),
+        None => view.started_at,
+    };
     let voters = cluster.voting_nodes(shard);
     let down = voters.iter().filter_map(|node| down_since(*node)).filter(|since| *since + LOST_AFTER <= now);
     // A node that misses half of the cluster may be the one that is cut off.

@@ -438,7 +438,9 @@ fn down_members(status: &v1::ClusterStatusReply) -> Vec<u32> {
     if 2 * members().filter(|node| node.state == "alive").count() <= status.members.len() {
         return Vec::new();
     }
-    let down = members().filter(|node| matches!(&*node.state, "dead" | "left") && node.for_ms >= DOWN_MS_MIN);
+    // Gossip never declares a member dead if no running node has met it, as after a restart of the whole cluster.
+    let down = members()
+        .filter(|node| matches!(&*node.state, "dead" | "left" | "unknown") && node.for_ms >= DOWN_MS_MIN);
     down.map(|node| node.node_number).collect()
 }
 
@@ -608,7 +610,8 @@ mod tests {
     fn shard_is_lost_only_if_a_majority_and_the_client_agree_that_its_nodes_are_down() {
         let is_lost = |dead: &[u32], for_ms, failed: &[u32]| {
             let sighting = |node_number| {
-                let state = if dead.contains(&node_number) { "dead" } else { "alive" }.to_owned();
+                let down = if node_number == 2 { "unknown" } else { "dead" };
+                let state = if dead.contains(&node_number) { down } else { "alive" }.to_owned();
                 v1::NodeSighting { node_number, state, for_ms, ..Default::default() }
             };
             let status = v1::ClusterStatusReply {
