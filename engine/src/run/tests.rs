@@ -292,7 +292,8 @@ proptest! {
                 let key_bytes = if number == 0 { key.len() as u64 } else { 0 };
                 *segments.entry(extent.segment).or_default() += u64::from(extent.length) + key_bytes;
                 let large = many.entry(extent.segment).or_default();
-                if (slot.extents().len() > 1 || (world.format == RunFormat::Compressed && slot.content.is_large())) && large.last().is_none_or(|(last, _)| last != key) {
+                let is_listed = world.format == RunFormat::Compressed && slot.content.is_large();
+                if (is_listed || slot.extents().len() > 1) && large.last().is_none_or(|(last, _)| last != key) {
                     large.push((key.clone(), slot.clone()));
                 }
             }

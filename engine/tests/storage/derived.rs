@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join;
 use krita_engine::{Change, Checkpoint, CheckpointMeta, Derivation, Index, LogError, Space, Term};
+use krita_runtime::Clock as _;
 use krita_runtime::sim::Random;
 
 use crate::common::*;
@@ -123,7 +124,7 @@ fn checkpoint_also_cleans_what_failed_ones_have_left() {
     let world = World::new(1);
     let (store, random, disk) =
         (world.with_shard(), world.simulation.random(), world.simulation.disk(world.host));
-    world.run(async move {
+    world.simulation.block_on(world.host, async move |runtime| {
         for failures in [0, 1, 12] {
             for _ in 0..failures {
                 write_randomly(&store, &random).await;
@@ -131,6 +132,8 @@ fn checkpoint_also_cleans_what_failed_ones_have_left() {
                 disk.set_capacity(Some(0));
                 checkpoint(&store).await.unwrap_err();
                 disk.set_capacity(Some(1 << 30));
+                // The store measures its free space again only after a while.
+                runtime.sleep(Duration::from_secs(1)).await;
             }
             write_randomly(&store, &random).await;
             checkpoint(&store).await.unwrap();

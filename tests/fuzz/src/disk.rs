@@ -162,10 +162,20 @@ fn seal(file: &mut [u8], nonce: u64) {
             sum(file, start, start + 8, start + length(52), u64::from_be_bytes(*b"kritamf1"));
         } else if named(8) == Some(b"KCHK") {
             sum(file, start, start + 8, start + 48 + length(40), nonce);
-        } else if named(8) == Some(b"KRUN") {
-            let end = start + (48 + length(40)).next_multiple_of(BLOCK);
-            sum(file, start, start + 8, end, if start == footer { nonce } else { content });
         }
+    }
+    // The data blocks of a compressed run are not padded, so each block's length leads to the next.
+    let mut start = 0;
+    while start + 48 <= file.len() {
+        if &file[start + 8..start + 12] != b"KRUN" {
+            start = (start + 1).next_multiple_of(BLOCK);
+            continue;
+        }
+        let end = start + 48 + number(file, start + 40).min(file.len());
+        let end =
+            if file[start + 12] >= 6 && file[start + 20] == 1 { end } else { end.next_multiple_of(BLOCK) };
+        sum(file, start, start + 8, end, if start == footer { nonce } else { content });
+        start = end;
     }
 }
 

@@ -129,6 +129,8 @@ fn key(number: u32) -> Bytes {
     key_on("k", 1 + number % SHARDS, SHARDS, (number / SHARDS) as usize)
 }
 
+/// A value that does not compress.
 fn value(number: u32) -> Bytes {
-    number.to_le_bytes().repeat(VALUE_BYTES / 4).into()
+    let random = Random::new(number.into());
+    (0..VALUE_BYTES / 8).flat_map(|_| random.next().to_le_bytes()).collect()
 }

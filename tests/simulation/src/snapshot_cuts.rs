@@ -50,14 +50,19 @@ struct Chain {
 pub fn snapshot_has_a_prefix_of_consecutive_puts(seed: u64) {
     let world = World::form(seed, 3);
     let [near, far] = [0, 1].map(|node| world.cluster.nodes[node].host);
-    world.simulation.network().set_link_latency(near, far, Some(Latency::fixed(DETOUR)));
+    let (network, mut slowest) = (world.simulation.network(), Duration::ZERO);
     let keys: Vec<Bytes> = (1..=SHARDS).map(key).collect();
     let chain = world.start_chain(keys.clone());
     let undisturbed = world.longest_put(&chain, || world.simulation.run_for(Duration::from_secs(1)));
     let disturbed = world.longest_put(&chain, || {
         for slice in (1..=SHARDS).cycle().take(15) {
+            // The nodes would route around a link that stays slow.
+            network.set_link_latency(near, far, Some(Latency::fixed(DETOUR)));
+            let began = world.simulation.now();
             let snapshot =
                 world.snapshot(slice, SnapshotCoverage::Ring, "").expect("every shard is available");
+            slowest = slowest.max(world.simulation.now() - began);
+            network.set_link_latency(near, far, None);
             let numbers = keys.iter().map(|key| world.read(&snapshot, key).expect("the view is pinned"));
             let numbers: Vec<u64> = numbers.map(|number| number.expect("every key is written")).collect();
             // Let the put that was in flight return its version.
@@ -69,6 +74,7 @@ pub fn snapshot_has_a_prefix_of_consecutive_puts(seed: u64) {
             assert_eq!(numbers, expected, "seed {seed}: version {}", snapshot.version);
         }
     });
+    assert!(slowest >= DETOUR, "seed {seed}: no cut has crossed the slow link");
     assert!(disturbed <= undisturbed + 2 * DETOUR, "seed {seed}: {disturbed:?} instead of {undisturbed:?}");
 }
 

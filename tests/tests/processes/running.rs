@@ -108,7 +108,7 @@ fn fill(rest: &Rest) {
     };
     for part in 0..20 {
         let small = (0..700).map(|key| put('s', part, key, 300));
-        let large = (0..5).map(|key| put('l', part, key, 30_000));
+        let large = (0..5).map(|key| put('l', part, key, 33_000));
         let body = json!({ "operations": small.chain(large).collect::<Vec<_>>() }).to_string();
         rest.call("POST", "/v1/batch", &[("Content-Type", "application/json")], body.as_bytes()).expect(200);
     }

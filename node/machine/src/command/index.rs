@@ -60,8 +60,8 @@ pub enum IndexStep {
         /// The entries.
         entries: Vec<Bytes>,
     },
-    /// Records that no stale index entries remain from the writes up to this log index. With [`CLEANED_BY_CHECKPOINTS`],
-    /// it leaves those of all later writes to the replicas' checkpoints.
+    /// Records that no stale index entries remain from the writes up to this log index. With
+    /// [`CLEANED_BY_CHECKPOINTS`], it leaves those of all later writes to the replicas' checkpoints.
     Cleaned(u64),
 }
 

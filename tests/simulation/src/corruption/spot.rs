@@ -404,14 +404,14 @@ impl Image {
             .collect();
         names.sort_unstable();
         names.into_iter().rev().find_map(|(_, name)| {
-            let mut blocks = self.files[name].chunks(BLOCK_SIZE);
+            // A block of a compressed run can start at any byte, and its codec follows its kind.
+            let mut blocks = self.files[name].windows(24);
             let is_it = |block: &[u8]| {
                 block.get(8..12) == Some(magic)
                     && word(block, 16) == Some(target.shard)
-                    && word(block, 20) == Some(kind)
+                    && word(block, 20).map(|word| word & 0xffff) == Some(kind)
             };
-            let number = blocks.position(is_it)?;
-            self.spot(name, number as u64 * BLOCK_SIZE as u64 + 50)
+            self.spot(name, blocks.position(is_it)? as u64 + 50)
         })
     }
 }

@@ -176,6 +176,8 @@ fn pods_return_with_new_ip_addresses() {
 #[test]
 fn restarted_pod_is_not_ready_until_it_has_caught_up_once() {
     let mut pods = Pods::installed(9, 3);
+    // A hung disk that peers notice would fail the probes too, for another reason.
+    pods.list += "\nevict_when_slow: false";
     pods.kill(2);
     pods.start(2);
     // Let the pod replay its log, without probing whether it has caught up.
