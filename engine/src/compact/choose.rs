@@ -209,7 +209,10 @@ impl Ceiling {
 
     /// Like [`Sizes::pressure`], relative to the ceiling.
     pub(crate) fn pressure(&self, sizes: &Sizes) -> f64 {
-        sizes.pressure() - (self.bytes - sizes.allowed()) / sizes.span()
+        // The estimate of the live bytes varies by a segment or two, and its peaks must not raise the log's bound.
+        let excess = self.bytes - sizes.allowed();
+        let has_dropped = excess > OVERSHOOT * sizes.segment as f64;
+        sizes.pressure() - if has_dropped { excess / sizes.span() } else { 0.0 }
     }
 }
 
