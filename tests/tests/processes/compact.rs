@@ -42,6 +42,16 @@ fn every_node_frees_deleted_keys(cluster: &Cluster) {
     client.put("new", "value").expect("it is written");
     cluster.await_equal_replicas(&client, WAIT_MAX);
     compact(cluster, &[]);
+    // The first writes can precede a new log's change of format, and their migration would merge the deletes too.
+    for node in cluster.numbers() {
+        let is_converted = || {
+            let metrics = Rest::of(cluster, node).get("/metrics").expect(200);
+            let text = String::from_utf8_lossy(&metrics.body);
+            let mut pending = text.lines().filter(|line| line.starts_with("krita_migration_pending_bytes"));
+            pending.all(|line| line.ends_with(" 0")).then_some(())
+        };
+        wait_until("the migration ends", WAIT_MAX, is_converted).unwrap_or_else(|error| panic!("{error}"));
+    }
     cluster.client(1, &["delete", "--prefix", "old/", "--yes"]).expect(0);
     cluster.await_equal_replicas(&client, WAIT_MAX);
     let reports = compact(cluster, &[]);
