@@ -39,6 +39,7 @@ pub(super) fn await_rise(client: &Client) -> Result<(), BackupError> {
     let began = Instant::now();
     while began.elapsed() < RISES_WITHIN {
         match client.read_cluster(true) {
+            // No request waits for a feature version, so this polls.
             Ok(state) if may_rise(&state) => std::thread::sleep(POLL_INTERVAL),
             // Such a token restores no metadata.
             Ok(_) | Err(Error::Denied(_)) => break,

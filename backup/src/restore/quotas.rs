@@ -169,6 +169,7 @@ impl<C: Cluster> Cluster for Retrying<'_, C> {
             if rejected.is_empty() || began.elapsed() > MEASURED_WITHIN {
                 return results;
             }
+            // No event signals that the cluster has measured the freed space.
             std::thread::sleep(RETRY_PAUSE);
             let repeated = self.0.write(rejected.iter().map(|(_, operation)| (*operation).clone()).collect());
             rejected.into_iter().zip(repeated).for_each(|((result, _), repeated)| *result = repeated);
