@@ -11,12 +11,12 @@ use crate::v1;
 pub const EVENTS_MAX: usize = 2_000;
 
 macro_rules! kinds {
-    ($($category:literal: $($kind:ident $name:literal),*;)*) => {
+    ($($category:literal: $($kind:ident $name:literal $(= $number:literal)?),*;)*) => {
         /// What an event reports. The names are stable.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         #[non_exhaustive]
         pub enum EventKind {
-            $($(#[doc = concat!("`", $name, "`, in the category `", $category, "`.")] $kind,)*)*
+            $($(#[doc = concat!("`", $name, "`, in the category `", $category, "`.")] $kind $(= $number)?,)*)*
         }
 
         impl EventKind {
@@ -48,6 +48,7 @@ macro_rules! kinds {
     };
 }
 
+// Programs can cast a kind to a number, so a kind that is inserted must not renumber the later ones.
 kinds! {
     "health": NodeLost "node_lost", NodeBack "node_back", NodeRestarted "node_restarted";
     "membership": NodeJoined "node_joined", NodeActivated "node_activated", NodeChanged "node_changed",
@@ -62,7 +63,7 @@ kinds! {
     "schema": IndexCreated "index_created", IndexDropped "index_dropped", FeedChanged "feed_changed",
         FeedDeleted "feed_deleted";
     "backup": BackupFinished "backup_finished", RestoreStarted "restore_started", RestoreFinished "restore_finished",
-        RestoreAbandoned "restore_abandoned", ContinuousBackupChanged "continuous_backup_changed",
+        RestoreAbandoned "restore_abandoned" = 100, ContinuousBackupChanged "continuous_backup_changed" = 33,
         ContinuousBackupGap "continuous_backup_gap";
     "upgrade": NodeUpgraded "node_upgraded", FeatureRaised "feature_raised";
     "leadership": LeaderPinned "leader_pinned";
