@@ -128,7 +128,7 @@ impl<'a> PrefixPlan<'a> {
         if !restore.options.dry_run && report.counts.writes() > 0 {
             let event = ClusterRestore { of_prefix: true, ..restore.source.report() };
             record(client, observer, event);
-            report.counts = restore.write(&mut wanted, budgets, report.counts.total())?;
+            report.counts = restore.write(&mut wanted, &budgets, report.counts.total())?;
             record(client, observer, ClusterRestore { keys: Some(report.keys), ..event });
         } else if !restore.options.dry_run {
             // An earlier restore may have been killed after its last key, with queues still paused.
@@ -228,12 +228,12 @@ impl<'a> PrefixRestore<'a> {
         Ok((sorted, totals.keys))
     }
 
-    fn write(&self, wanted: &mut Sorted, mut budgets: Budgets, total: u64) -> Result<Counts, BackupError> {
+    fn write(&self, wanted: &mut Sorted, budgets: &Budgets, total: u64) -> Result<Counts, BackupError> {
         let mut passes: Vec<_> = budgets.passes().into_iter().map(|pass| (pass, Counts::default())).collect();
         let mut counts = Counts::default();
         let written = self.pauses.begin().map_err(BackupError::from).and_then(|()| {
             for (pass, counts) in &mut passes {
-                self.free_space(*pass, wanted, &mut budgets, counts)?;
+                self.free_space(*pass, wanted, counts)?;
             }
             self.write_differences(wanted, total, &mut counts)?;
             Ok(self.pauses.end()?)
@@ -247,16 +247,10 @@ impl<'a> PrefixRestore<'a> {
         })
     }
 
-    fn free_space(
-        &self,
-        pass: Pass,
-        wanted: &mut Sorted,
-        budgets: &mut Budgets,
-        counts: &mut Counts,
-    ) -> Result<(), BackupError> {
+    fn free_space(&self, pass: Pass, wanted: &mut Sorted, counts: &mut Counts) -> Result<(), BackupError> {
         let progress = self.source.observer().begin("freeing space", Total::UnknownKeys);
         compare(wanted.read()?, self.scan(), self.policy(), counts, |steps, counts| {
-            let steps = steps.into_iter().filter_map(|step| budgets.select(pass, step)).collect();
+            let steps = steps.into_iter().filter(|step| pass.includes(step)).collect();
             // The ordinary pass finds the postponed writes again.
             apply(&Retrying(self.client), steps, self.options.on_timeout, counts, &mut Postponed::default())?;
             progress(counts.writes());

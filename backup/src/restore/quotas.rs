@@ -1,6 +1,6 @@
 //! Orders the writes of a prefix's restore so that a storage quota admits them.
 //!
-//! A quota that is reached rejects every put, even one that shrinks its key. So if a quota could be reached, further
+//! A quota that is reached admits only deletes, and puts that shrink their key. So if a quota could be reached, further
 //! [passes](Pass) free space before the ordinary one. No limit is changed, so a tenant's own token suffices.
 
 use std::time::{Duration, Instant};
@@ -21,9 +21,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 pub(super) enum Pass {
     /// Deletes the keys that the backup lacks.
     Delete,
-    /// Deletes keys that have grown, until the quotas admit puts. The ordinary pass creates them again.
-    Evict,
-    /// Overwrites the other keys that have grown.
+    /// Overwrites the keys that have grown.
     Shrink,
 }
 
@@ -33,28 +31,12 @@ pub(super) struct Budgets(Vec<Budget>);
 #[derive(Default)]
 struct Budget {
     quota: v1::MetaQuota,
-    has_puts: bool,
+    /// Whether there are puts that do not shrink their key, and thus need free quota.
+    needs_space: bool,
     /// The bytes that deletes and smaller values free, and that the other puts add.
     deleted_bytes: u64,
     shrunk_bytes: u64,
     added_bytes: u64,
-    evicted_bytes: u64,
-}
-
-impl Budget {
-    fn used_after_deletes(&self) -> u64 {
-        self.quota.used_bytes.saturating_sub(self.deleted_bytes)
-    }
-
-    fn is_blocking(&self) -> bool {
-        self.has_puts && self.used_after_deletes() >= self.quota.limit_bytes
-    }
-
-    /// The aim is a tenth below the limit, because the measured usage lags.
-    fn needs_eviction(&self) -> bool {
-        let aim_bytes = self.quota.limit_bytes - self.quota.limit_bytes / 10;
-        self.is_blocking() && self.used_after_deletes().saturating_sub(self.evicted_bytes) >= aim_bytes
-    }
 }
 
 impl Budgets {
@@ -67,8 +49,8 @@ impl Budgets {
     /// Counts a planned write.
     pub(super) fn add(&mut self, step: &Step) {
         let (before, after) = step.sizes();
-        for budget in self.covering(step) {
-            budget.has_puts |= after > 0;
+        for budget in self.0.iter_mut().filter(|budget| step.key().starts_with(&budget.quota.prefix)) {
+            budget.needs_space |= after >= before;
             match after {
                 0 => budget.deleted_bytes += before,
                 _ if after < before => budget.shrunk_bytes += before - after,
@@ -77,28 +59,23 @@ impl Budgets {
         }
     }
 
-    /// Warns if the restored keys exceed a quota. Fails if a quota also blocks the first put, because evicted keys
-    /// might then not be created again.
+    /// Warns if the restored keys exceed a quota. Fails before the first write if a put is certain to be rejected.
     pub(super) fn check(&self, observer: &dyn Observer) -> Result<(), BackupError> {
-        let is_blocked = self.0.iter().any(Budget::is_blocking);
-        for budget in self.0.iter().filter(|it| it.has_puts) {
-            let needed_bytes =
-                budget.used_after_deletes().saturating_sub(budget.shrunk_bytes) + budget.added_bytes;
+        for budget in self.0.iter().filter(|it| it.needs_space) {
+            let least_bytes =
+                budget.quota.used_bytes.saturating_sub(budget.deleted_bytes + budget.shrunk_bytes);
+            let needed_bytes = least_bytes + budget.added_bytes;
             if needed_bytes >= budget.quota.limit_bytes {
                 let (prefix, limit_bytes) = (shown(&budget.quota.prefix), budget.quota.limit_bytes);
                 let reason = format!(
                     "the prefix \"{prefix}\" would use {needed_bytes} bytes, and its quota is {limit_bytes}; raise \
                      that with `kritactl quota set`"
                 );
-                if is_blocked {
+                if least_bytes >= limit_bytes {
                     return Err(Error::new(ErrorCode::QuotaExceeded, reason).into());
                 }
                 observer.warn(&reason);
             }
-        }
-        if is_blocked {
-            observer
-                .warn("a quota is exceeded, so some keys that have grown are absent until they are restored");
         }
         Ok(())
     }
@@ -108,46 +85,30 @@ impl Budgets {
         let tight = self
             .0
             .iter()
-            .filter(|it| it.has_puts && it.quota.used_bytes + it.added_bytes >= it.quota.limit_bytes);
+            .filter(|it| it.needs_space && it.quota.used_bytes + it.added_bytes >= it.quota.limit_bytes);
         let is_needed = |pass: &Pass| {
             tight.clone().any(|budget| match pass {
                 Pass::Delete => budget.deleted_bytes > 0,
-                Pass::Evict => budget.is_blocking(),
                 Pass::Shrink => budget.shrunk_bytes > 0,
             })
         };
-        [Pass::Delete, Pass::Evict, Pass::Shrink].into_iter().filter(is_needed).collect()
-    }
-
-    /// The write that a pass makes for a step, if any.
-    pub(super) fn select(&mut self, pass: Pass, step: Step) -> Option<Step> {
-        let (before, after) = step.sizes();
-        let has_grown = (1..before).contains(&after);
-        match pass {
-            Pass::Delete => (after == 0).then_some(step),
-            Pass::Evict if has_grown && self.covering(&step).any(|it| it.needs_eviction()) => {
-                self.covering(&step).for_each(|budget| budget.evicted_bytes += before);
-                Some(step.into_delete())
-            }
-            Pass::Evict => None,
-            Pass::Shrink => has_grown.then_some(step),
-        }
-    }
-
-    fn covering(&mut self, step: &Step) -> impl Iterator<Item = &mut Budget> {
-        self.0.iter_mut().filter(|budget| step.key().starts_with(&budget.quota.prefix))
+        [Pass::Delete, Pass::Shrink].into_iter().filter(is_needed).collect()
     }
 }
 
 impl Pass {
+    /// Whether the pass writes this step.
+    pub(super) fn includes(self, step: &Step) -> bool {
+        let (before, after) = step.sizes();
+        match self {
+            Self::Delete => after == 0,
+            Self::Shrink => (1..before).contains(&after),
+        }
+    }
     /// Corrects the counts of the ordinary pass for what this one had written before it.
     pub(super) fn correct(self, written: Counts, counts: &mut Counts) {
         match self {
             Self::Delete => counts.deleted += written.deleted,
-            Self::Evict => {
-                counts.created = counts.created.saturating_sub(written.deleted);
-                counts.overwritten += written.deleted;
-            }
             Self::Shrink => {
                 counts.unchanged = counts.unchanged.saturating_sub(written.writes());
                 counts.overwritten += written.writes();
@@ -187,10 +148,10 @@ mod tests {
     use crate::part::Record;
     use crate::restore::reconcile::{Policy, compare};
 
-    /// Plans to turn the keys `a` to `d`, of 100 bytes each, into `a` to `c` of 10 bytes.
+    /// Plans to turn the keys `a` to `d`, of 100 bytes each, into `a`, `b`, `c` and `e` of 10 bytes.
     fn plan(limit_bytes: u64) -> (Budgets, Vec<Step>) {
         let live = ["a", "b", "c", "d"].map(|key| Ok((key.into(), Live::new(vec![0; 99].into(), 1))));
-        let wanted = ["a", "b", "c"].map(|key| Ok(Record::new(key.into(), 1, vec![0; 9].into())));
+        let wanted = ["a", "b", "c", "e"].map(|key| Ok(Record::new(key.into(), 1, vec![0; 9].into())));
         let mut budgets =
             Budgets::new(vec![v1::MetaQuota { limit_bytes, used_bytes: 400, ..Default::default() }], b"");
         let mut steps = Vec::new();
@@ -210,15 +171,15 @@ mod tests {
     }
 
     #[test]
-    fn only_as_many_keys_are_evicted_as_the_quota_requires() {
-        assert_eq!([plan(401).0.passes(), plan(301).0.passes()], [vec![], vec![Pass::Delete, Pass::Shrink]]);
-        let (mut budgets, steps) = plan(250);
-        assert_eq!(budgets.passes(), [Pass::Delete, Pass::Evict, Pass::Shrink]);
-        assert_eq!(steps.into_iter().filter_map(|step| budgets.select(Pass::Evict, step)).count(), 1);
+    fn space_is_freed_first_only_if_the_quota_could_be_reached() {
+        let (budgets, steps) = plan(410);
+        assert_eq!([plan(411).0.passes(), budgets.passes()], [vec![], vec![Pass::Delete, Pass::Shrink]]);
+        let count = |pass: Pass| steps.iter().filter(|step| pass.includes(step)).count();
+        assert_eq!([Pass::Delete, Pass::Shrink].map(count), [1, 3]);
     }
 
     #[test]
-    fn no_key_is_evicted_for_a_state_that_exceeds_the_quota() {
+    fn restore_that_cannot_free_enough_is_refused() {
         assert!(plan(31).0.check(&()).is_ok() && plan(30).0.check(&()).is_err());
     }
 }

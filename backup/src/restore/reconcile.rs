@@ -249,10 +249,6 @@ impl Step {
         (self.live_bytes, self.wanted.value.as_ref().map_or(0, |value| self.key().len() + value.len()) as u64)
     }
 
-    pub(super) fn into_delete(self) -> Self {
-        Self { wanted: Record::removed(self.wanted.key, 0), ..self }
-    }
-
     fn is_duplicate(&self, error: &Error) -> bool {
         matches!(error, Error::UniqueViolation { key, .. } if *key == self.wanted.key)
     }

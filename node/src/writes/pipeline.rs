@@ -74,6 +74,8 @@ pub(crate) struct Request {
     claim: KeyClaim,
     deadline: Instant,
     registration: Option<Registration>,
+    /// Whether the write is known to only free space under the exceeded quotas.
+    is_shrinking: bool,
 }
 
 /// The write has no known outcome.
@@ -153,7 +155,7 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
         assert!(claim == KeyClaim::Done || write.receipt.is_some(), "only an idempotency key is claimed");
         let (shard, identity) = (replica.shard(), write.identity(replica.machine().placement()));
         let registration = self.stages.deduplicator.register(shard, identity);
-        Request { shard, write, claim, deadline, registration }
+        Request { shard, write, claim, deadline, registration, is_shrinking: false }
     }
 
     #[inline(never)]
@@ -213,6 +215,13 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
             Some(locked) => locked,
             None => {
                 let new = self.deduplicate(request).await?;
+                // This precedes the lock, because a write that a quota rejects must not wait for one.
+                let (admission, write) = (&self.stages.admission, &request.write);
+                if admission.exceeds_quota(write) {
+                    let source = self.inspect(request, |replica| replica.source().clone())?;
+                    request.is_shrinking =
+                        Box::pin(admission.only_shrinks(&source.store, source.shard, write)).await;
+                }
                 self.lock(request, new).await?
             }
         };
@@ -264,7 +273,7 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
         if self.inspect(request, |replica| self.needs_lock(replica, write))? {
             // A write that stage 4 would refuse now must not wait, abort a transaction, or store a claim.
             let (admission, operations) = (&self.stages.admission, write.operations.iter());
-            self.inspect(request, |replica| admission.check(replica, Origin::Write(write), operations))??;
+            self.inspect(request, |replica| admission.check(replica, request.origin(), operations))??;
             guard = Some(Box::pin(self.locks.acquire_for_write(shard, write, deadline)).await?);
         }
         Ok(Locked { write: write.clone(), guard })
@@ -317,7 +326,7 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
 
     /// Stage 4. It comes last and does not wait, so every rule still holds when the entry is appended.
     pub(super) fn admit(&self, request: &Request, resolved: &Resolved<H>) -> Result<Admitted, Failure> {
-        let (origin, operations) = (Origin::Write(&request.write), resolved.operations().iter());
+        let (origin, operations) = (request.origin(), resolved.operations().iter());
         self.inspect(request, |replica| self.stages.admission.admit(replica, origin, operations))?
     }
 
@@ -425,6 +434,10 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
 impl Request {
     pub(super) fn write(&self) -> &Write {
         &self.write
+    }
+
+    fn origin(&self) -> Origin<'_> {
+        if self.is_shrinking { Origin::Shrinking(&self.write) } else { Origin::Write(&self.write) }
     }
 }
 

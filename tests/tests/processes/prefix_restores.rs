@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use krita_tests::process::{Cluster, CommandResult, TestDirectory, run, wait_until};
 use kritaclient::blocking::Client;
-use kritaclient::{Bytes, ScanOptions, WatchOptions};
+use kritaclient::{Bytes, Condition, ScanOptions, WatchOptions, WriteOptions};
 
 const OK: i32 = 0;
 const FAILED: i32 = 1;
@@ -170,6 +170,15 @@ fn tenant_over_its_quota_restores_keys_that_have_grown() {
     world.cluster.control(1, &["quota", "set", "acct/", "2KiB"]).expect(OK);
     let is_measured = || (world.client.storage_quotas().unwrap()[0].used_bytes > 4_000).then_some(());
     wait_until("the quota is exceeded", Duration::from_secs(60), is_measured).unwrap();
+    let version = world.client.get_record("acct/a").unwrap().unwrap().version;
+    let put = |bytes, version| {
+        let options = WriteOptions { condition: Condition::IfVersion(version), timeout: None };
+        world.client.put_with("acct/a", vec![0; bytes], options)
+    };
+    for rejected in [put(1_000, version), put(999, version + 1)] {
+        assert!(matches!(rejected, Err(kritaclient::Error::QuotaExceeded(_))), "{rejected:?}");
+    }
+    put(999, version).unwrap();
     let restored = world.restore(&["--prefix", "acct/", "--yes"]).expect(OK);
     assert!(restored.text().contains("0 created, 3 overwritten, 1 deleted, 1 unchanged"), "{restored:?}");
     assert!(world.contents().values().map(|(value, _)| value).eq(["old"; 5]));

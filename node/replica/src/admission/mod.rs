@@ -5,13 +5,15 @@
 //! the same request can succeed later, and an earlier copy of it may be applied. The caller must account for that copy
 //! before it reports the refusal.
 
+use std::iter::once;
 use std::rc::Rc;
 
+use krita_engine::{ShardId, Slot, Store};
 use krita_node_api::context::MetaView;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::metrics::idempotency::Claim;
 use krita_node_api::request::transaction::Transaction;
-use krita_node_api::request::{Action, KeyOperation, KeyOperationExt as _, Write};
+use krita_node_api::request::{Action, Condition, KeyOperation, KeyOperationExt as _, Write};
 use krita_node_api::storage_quotas;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::Expiry;
@@ -32,6 +34,8 @@ use capacity::Capacity;
 pub enum Origin<'a> {
     /// A write to one shard, or a part of a batch.
     Write(&'a Write),
+    /// A write that an exceeded quota admits: see [`Admission::only_shrinks`].
+    Shrinking(&'a Write),
     /// A transaction's operations on its coordinator, which also checks the rules for the transaction as a whole.
     Coordinator(&'a Transaction),
     /// A transaction's operations on a participant.
@@ -88,6 +92,30 @@ impl<R: Runtime> Admission<R> {
         check_clock(replica, operations)
     }
 
+    /// Whether the write stores a value under an exceeded quota.
+    #[inline]
+    pub fn exceeds_quota(&self, write: &Write) -> bool {
+        storage_quotas::exceeded(&self.meta, write.operations.iter()).is_some()
+    }
+
+    /// Whether each value that the write stores under an exceeded quota replaces a given version of a longer one. That
+    /// needs neither a lock nor a quorum: a version has only one value, and the state machine checks the version.
+    pub async fn only_shrinks(&self, store: &Store<R>, shard: ShardId, write: &Write) -> bool {
+        let is_limited = |it: &&KeyOperation| storage_quotas::exceeded(&self.meta, once(*it)).is_some();
+        for KeyOperation { key, condition, action } in write.operations.iter().filter(is_limited) {
+            let (Some(Condition::Version(version)), Some(value)) = (condition, action.value()) else {
+                return false;
+            };
+            let is_longer =
+                |_: &[u8], slot: Slot| slot.version.0 == *version && slot.value_length() > value.len() as u64;
+            if !matches!(store.get_many_as(shard, &[&key[..]], is_longer).await.as_deref(), Ok([Some(true)]))
+            {
+                return false;
+            }
+        }
+        true
+    }
+
     pub fn disk_space(&self) -> &DiskSpaceMonitor<R> {
         &self.disk_space
     }
@@ -104,7 +132,7 @@ impl<R: Runtime> Admission<R> {
         operations: impl Operations<'a>,
     ) -> Result<(), Failure> {
         match origin {
-            Origin::Write(_) | Origin::Coordinator(_) | Origin::Participant => {
+            Origin::Write(_) | Origin::Shrinking(_) | Origin::Coordinator(_) | Origin::Participant => {
                 self.disk_space.rejection(replica, operations).map_or(Ok(()), Err)
             }
             Origin::QueueWorker => Ok(()),
@@ -116,7 +144,7 @@ impl<R: Runtime> Admission<R> {
         let exceeded = match origin {
             Origin::Write(write) => storage_quotas::exceeded(&self.meta, write.operations.iter()),
             Origin::Coordinator(whole) => storage_quotas::exceeded(&self.meta, whole.quota_operations()),
-            Origin::Participant | Origin::QueueWorker => None,
+            Origin::Shrinking(_) | Origin::Participant | Origin::QueueWorker => None,
         };
         exceeded.map_or(Ok(()), |quota| Err(storage_quotas::failure(&quota)))
     }
@@ -125,7 +153,7 @@ impl<R: Runtime> Admission<R> {
     #[inline]
     pub fn check_capacity(&self, replica: &Replica<R>, origin: Origin<'_>) -> Result<(), Failure> {
         let receipt = match origin {
-            Origin::Write(write) => write.receipt.as_deref(),
+            Origin::Write(write) | Origin::Shrinking(write) => write.receipt.as_deref(),
             Origin::Coordinator(transaction) => transaction.request.receipt.as_ref(),
             Origin::Participant | Origin::QueueWorker => None,
         };
@@ -148,7 +176,7 @@ impl Origin<'_> {
     #[cold]
     fn missing_feature(self, version: u32) -> Option<&'static str> {
         let uses: &[(Feature, bool, &str)] = match self {
-            Self::Write(write) => {
+            Self::Write(write) | Self::Shrinking(write) => {
                 let any = |test: fn(&KeyOperation) -> bool| write.operations.iter().any(test);
                 let has_conditions = any(KeyOperation::has_extended_condition);
                 let has_options = any(|it| matches!(it.action, Action::Patch(_, Some(_))));
@@ -206,7 +234,10 @@ pub fn check_index_entries<'a, R: Runtime>(
 /// after its writes, when it is too late to redirect the batch.
 #[inline]
 fn check_ownership<R: Runtime>(replica: &Replica<R>, origin: Origin<'_>) -> Result<(), Failure> {
-    let Origin::Write(write @ Write { is_batch: true, .. }) = origin else { return Ok(()) };
+    let (Origin::Write(write) | Origin::Shrinking(write)) = origin else { return Ok(()) };
+    if !write.is_batch {
+        return Ok(());
+    }
     let mut gets = write.operations.iter().filter(|operation| matches!(operation.action, Action::Get));
     gets.try_for_each(|get| replica.source().owned.check_key(&get.key))
 }
@@ -237,8 +268,6 @@ fn check_clock<'a, R: Runtime>(
 
 #[cfg(test)]
 mod tests {
-    use krita_node_api::request::Condition;
-
     use super::*;
 
     #[test]
