@@ -198,7 +198,15 @@ impl<'a> Race<'a> {
             let budget = (credit + streams.min().unwrap_or(0) + handicap).min(SORTED_MAX);
             let is_known = candidates.iter().any(|(_, estimate)| *estimate < cap / 2);
             if is_known || cap >= 2 * budget {
-                return Some(SortAttempt { candidates, budget });
+                // A sort reads its whole range, including what the streams have covered, so nearly finished streams
+                // continue. Their estimates can be far too low, so this postpones the sort only for a while.
+                let size = candidates.iter().map(|(_, estimate)| *estimate).min().unwrap_or(0);
+                let share = size / self.runners.len();
+                let is_nearly_done =
+                    |runner: &Runner<'a>| runner.stream.estimate(reader, progress, share) < share;
+                let may_wait = threshold != 0 && !self.must_sort && (size..2 * size).contains(&credit);
+                return (!(may_wait && self.runners.iter().any(is_nearly_done)))
+                    .then_some(SortAttempt { candidates, budget });
             }
             cap *= 4;
         }
