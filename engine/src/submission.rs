@@ -64,6 +64,13 @@ impl Batch {
         self.changes.push((shard, Change::TruncateAfter(index)));
     }
 
+    /// Adds the changes of a batch for other shards.
+    pub fn append(&mut self, mut other: Self) {
+        self.hard_states.append(&mut other.hard_states);
+        self.changes.append(&mut other.changes);
+        self.bytes += other.bytes;
+    }
+
     /// About how many bytes this adds to the log.
     pub fn bytes(&self) -> usize {
         self.bytes

@@ -356,9 +356,9 @@ impl Queued {
         bytes_length(MESSAGES, self.bytes)
     }
 
-    /// Whether it is an append, with or without entries. Appends must stay in order.
-    pub fn is_append(&self) -> bool {
-        matches!(self.message.message.body, Body::Append { .. })
+    /// The shard, if this is an append, with or without entries. One shard's appends should stay in order.
+    pub fn appending_shard(&self) -> Option<ShardNumber> {
+        matches!(self.message.message.body, Body::Append { .. }).then_some(self.message.shard)
     }
 
     fn put(&self, out: &mut BytesMut) {

@@ -1,6 +1,10 @@
-//! One log of a core, and the batch that accumulates for its next write; see `replication::group_commit`.
+//! One log of a core, and the batches that accumulate for its next writes; see `replication::group_commit`.
+//!
+//! The engine writes a large entry in chunks, and other shards' records beside each chunk. So a shard with such an
+//! entry moves to a second [`Lane`], and the others do not wait for its write.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -20,6 +24,9 @@ const BUSY_ENTRIES_MIN: usize = 8;
 /// MB/s.
 const TRANSFER_NS_PER_BYTE: u64 = 20;
 
+/// The engine writes a longer entry in chunks.
+const LARGE_ENTRY_BYTES: usize = 1 << 20;
+
 /// One log of this core.
 pub struct LogWriter<R: Runtime> {
     pub store: Store<R>,
@@ -30,6 +37,31 @@ pub struct LogWriter<R: Runtime> {
     /// True if the log's files were corrupt or missing, and were recreated at this start.
     pub(crate) was_replaced: bool,
     pub compaction: Rc<RefCell<ManualCompaction>>,
+    /// Indexed by [`Lane`].
+    lanes: [LaneState; 2],
+    /// The shards that have a ready in the bulk lane.
+    bulk_shards: BTreeSet<ShardNumber>,
+    /// How many of the ordinary lane's writes must complete before the bulk lane's next, because they may have earlier
+    /// records of its shards.
+    bulk_waits_for: u8,
+    /// Whether the bulk lane's write in flight has been rejected, and is being retried.
+    is_bulk_stalled: bool,
+    /// Since when any write has been in flight, and the total length of the earlier such periods.
+    busy_since: Option<Instant>,
+    written_for: Duration,
+    recent: RecentWrites,
+    /// The shards that hold back their appends until a write in flight completes.
+    holding: Vec<ShardNumber>,
+}
+
+/// A sequence of writes, of which one is in flight at a time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Lane {
+    Ordinary,
+    Bulk,
+}
+
+struct LaneState {
     /// The records of the next write.
     batch: Batch,
     contents: BatchContents,
@@ -37,14 +69,28 @@ pub struct LogWriter<R: Runtime> {
     readies: Vec<PendingReady>,
     /// Set while a write is in flight.
     writing_since: Option<Instant>,
-    /// The total duration of all completed writes.
-    written_for: Duration,
-    recent: RecentWrites,
     /// The numbers of entries in the next write and in the last one that began.
     next_entries: usize,
     writing_entries: usize,
-    /// The shards that hold back their appends until the write in flight completes.
-    holding: Vec<ShardNumber>,
+}
+
+impl LaneState {
+    fn new(batch: Batch) -> Self {
+        let contents = BatchContents::default();
+        Self {
+            batch,
+            contents,
+            readies: Vec::new(),
+            writing_since: None,
+            next_entries: 0,
+            writing_entries: 0,
+        }
+    }
+
+    fn include(&mut self, contents: BatchContents) {
+        self.contents.has_values |= contents.has_values;
+        self.contents.is_urgent |= contents.is_urgent;
+    }
 }
 
 /// The writes since the last call of [`LogWriter::take_write_latency`].
@@ -84,35 +130,59 @@ pub struct PendingReady {
 impl<R: Runtime> LogWriter<R> {
     pub fn new(opened: OpenedLog<R>) -> Self {
         let OpenedLog { store, number, found, was_replaced } = opened;
-        let batch = store.batch();
+        let lanes = [store.batch(), store.batch()].map(LaneState::new);
         Self {
             store,
             number,
             found,
             was_replaced,
             compaction: Rc::default(),
-            batch,
-            contents: BatchContents::default(),
-            readies: Vec::new(),
-            writing_since: None,
+            lanes,
+            bulk_shards: BTreeSet::new(),
+            bulk_waits_for: 0,
+            is_bulk_stalled: false,
+            busy_since: None,
             written_for: Duration::ZERO,
             recent: RecentWrites::default(),
-            next_entries: 0,
-            writing_entries: 0,
             holding: Vec::new(),
         }
     }
 
-    pub(crate) fn add_hard_state(&mut self, shard: ShardId, state: HardState, contents: BatchContents) {
-        self.batch.hard_state(shard, engine_hard_state(state));
-        self.include(contents);
+    /// The lane for a ready with these entries. A shard leaves the bulk lane only with all that it has there, so
+    /// its readies are written and completed in order.
+    #[inline]
+    pub(crate) fn lane_for(&self, shard: ShardNumber, entries: &[Entry<Payload>]) -> Lane {
+        let is_large = |entry: &Entry<Payload>| entry.payload.0.len() > LARGE_ENTRY_BYTES;
+        if self.bulk_shards.contains(&shard) || entries.iter().any(is_large) {
+            Lane::Bulk
+        } else {
+            Lane::Ordinary
+        }
     }
 
-    pub(crate) fn add_truncation(&mut self, shard: ShardId, after: Index) {
-        self.batch.truncate_after(shard, krita_engine::Index(after.0));
+    pub(crate) fn add_hard_state(
+        &mut self,
+        lane: Lane,
+        shard: ShardId,
+        state: HardState,
+        contents: BatchContents,
+    ) {
+        let lane = &mut self.lanes[lane as usize];
+        lane.batch.hard_state(shard, engine_hard_state(state));
+        lane.include(contents);
     }
 
-    pub(crate) fn add_entry(&mut self, shard: ShardId, entry: Entry<Payload>, contents: BatchContents) {
+    pub(crate) fn add_truncation(&mut self, lane: Lane, shard: ShardId, after: Index) {
+        self.lanes[lane as usize].batch.truncate_after(shard, krita_engine::Index(after.0));
+    }
+
+    pub(crate) fn add_entry(
+        &mut self,
+        lane: Lane,
+        shard: ShardId,
+        entry: Entry<Payload>,
+        contents: BatchContents,
+    ) {
         self.recent.bytes += entry.payload.0.len() as u64;
         let record = krita_engine::EntryRecord {
             index: krita_engine::Index(entry.index.0),
@@ -120,33 +190,54 @@ impl<R: Runtime> LogWriter<R> {
             kind: wire::kind_number(entry.kind),
             payload: entry.payload.0,
         };
-        self.batch.entry(shard, record);
-        self.next_entries += 1;
-        self.include(contents);
+        let lane = &mut self.lanes[lane as usize];
+        lane.batch.entry(shard, record);
+        lane.next_entries += 1;
+        lane.include(contents);
     }
 
-    /// Adds a ready that becomes durable with the next write.
-    pub(crate) fn add_ready(&mut self, ready: PendingReady) {
-        self.readies.push(ready);
+    /// Adds a ready that becomes durable with the lane's next write.
+    pub(crate) fn add_ready(&mut self, lane: Lane, ready: PendingReady) {
+        if lane == Lane::Bulk && self.bulk_shards.insert(ready.shard) {
+            let LaneState { writing_since, readies, .. } = &self.lanes[Lane::Ordinary as usize];
+            self.bulk_waits_for = u8::from(writing_since.is_some()) + u8::from(!readies.is_empty());
+        }
+        self.lanes[lane as usize].readies.push(ready);
+    }
+
+    /// Records that the lane's write must be retried. Each attempt at a large entry fills the current segment, so the
+    /// ordinary lane then waits too: it would keep opening new segments from the disk reserve.
+    pub(crate) fn record_rejection(&mut self, lane: Lane) {
+        self.is_bulk_stalled |= lane == Lane::Bulk;
     }
 
     pub(crate) fn is_next_batch_urgent(&self) -> bool {
-        self.contents.is_urgent
+        self.lanes.iter().any(|lane| lane.contents.is_urgent)
     }
 
-    /// Whether a ready is waiting and no write is in flight.
-    pub(crate) fn is_write_due(&self) -> bool {
-        self.writing_since.is_none() && !self.readies.is_empty()
+    /// A lane in which a ready is waiting and a write can begin.
+    #[inline]
+    pub(crate) fn lane_due(&self) -> Option<Lane> {
+        [Lane::Ordinary, Lane::Bulk].into_iter().find(|lane| {
+            let LaneState { writing_since, readies, .. } = &self.lanes[*lane as usize];
+            !readies.is_empty()
+                && writing_since.is_none()
+                && match lane {
+                    Lane::Ordinary => !self.is_bulk_stalled,
+                    Lane::Bulk => self.bulk_waits_for == 0,
+                }
+        })
     }
 
     /// Whether a write is in flight, and so many entries arrive that it pays to replicate them together.
     pub fn is_busy(&self) -> bool {
-        self.writing_since.is_some() && self.writing_entries + self.next_entries >= BUSY_ENTRIES_MIN
+        let lane = &self.lanes[Lane::Ordinary as usize];
+        lane.writing_since.is_some() && lane.writing_entries + lane.next_entries >= BUSY_ENTRIES_MIN
     }
 
     /// Records that a shard holds back its appends until the write in flight completes.
     pub(crate) fn add_holding(&mut self, shard: ShardNumber) {
-        assert!(self.writing_since.is_some(), "the end of a write ends the hold");
+        assert!(self.busy_since.is_some(), "the end of a write ends the hold");
         if !self.holding.contains(&shard) {
             self.holding.push(shard);
         }
@@ -157,29 +248,60 @@ impl<R: Runtime> LogWriter<R> {
         self.holding.pop()
     }
 
-    /// Takes the next batch and its readies. No further write is due until [`Self::end_write`].
-    pub(crate) fn begin_write(&mut self, now: Instant) -> (Batch, BatchContents, Vec<PendingReady>) {
-        self.writing_since = Some(now);
-        self.recent.count += u32::from(!self.batch.is_empty());
-        self.writing_entries = std::mem::take(&mut self.next_entries);
-        let batch = std::mem::replace(&mut self.batch, self.store.batch());
-        (batch, std::mem::take(&mut self.contents), std::mem::take(&mut self.readies))
+    /// Takes the lane's next batch and its readies. The lane is not due again until [`Self::end_write`].
+    pub(crate) fn begin_write(
+        &mut self,
+        lane: Lane,
+        now: Instant,
+    ) -> (Batch, BatchContents, Vec<PendingReady>) {
+        let lane = &mut self.lanes[lane as usize];
+        lane.writing_since = Some(now);
+        self.busy_since.get_or_insert(now);
+        self.recent.count += u32::from(!lane.batch.is_empty());
+        lane.writing_entries = std::mem::take(&mut lane.next_entries);
+        let batch = std::mem::replace(&mut lane.batch, self.store.batch());
+        (batch, std::mem::take(&mut lane.contents), std::mem::take(&mut lane.readies))
     }
 
-    /// Records that the write has succeeded, and returns when it began.
-    pub(crate) fn end_write(&mut self, now: Instant) -> Instant {
+    /// Records that the lane's write has succeeded, and returns when it began.
+    pub(crate) fn end_write(&mut self, lane: Lane, now: Instant) -> Instant {
+        let began = self.lanes[lane as usize].writing_since.take().expect("a write is in flight");
+        match lane {
+            Lane::Ordinary => self.bulk_waits_for = self.bulk_waits_for.saturating_sub(1),
+            Lane::Bulk => self.end_bulk_write(),
+        }
         self.written_for = self.write_time(now);
-        self.writing_since.take().unwrap_or(now)
+        self.busy_since = self.lanes.iter().any(|lane| lane.writing_since.is_some()).then_some(now);
+        began
     }
 
-    /// How long the current write has been in flight; zero if there is none.
+    fn end_bulk_write(&mut self) {
+        let [ordinary, bulk] = &mut self.lanes;
+        // A busy shard always has a next ready, so it returns to the ordinary lane with it. If the bulk lane waits
+        // for nothing, the ordinary lane has no record of these shards.
+        if bulk.batch.bytes() <= LARGE_ENTRY_BYTES && self.bulk_waits_for == 0 {
+            let rest = std::mem::replace(bulk, LaneState::new(self.store.batch()));
+            ordinary.batch.append(rest.batch);
+            ordinary.readies.extend(rest.readies);
+            ordinary.next_entries += rest.next_entries;
+            ordinary.include(rest.contents);
+        }
+        self.bulk_shards = bulk.readies.iter().map(|ready| ready.shard).collect();
+        self.is_bulk_stalled = false;
+    }
+
+    /// How long the oldest write has been in flight; zero if there is none.
     pub fn current_write_time(&self, now: Instant) -> Duration {
-        self.writing_since.map_or(Duration::ZERO, |since| now.since(since))
+        self.lanes
+            .iter()
+            .filter_map(|lane| lane.writing_since)
+            .min()
+            .map_or(Duration::ZERO, |since| now.since(since))
     }
 
-    /// The total duration of all writes, including the current one.
+    /// The total time for which any write has been in flight.
     pub fn write_time(&self, now: Instant) -> Duration {
-        self.written_for + self.current_write_time(now)
+        self.written_for + self.busy_since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
     /// The mean latency of the writes since the last call, including one that is still in flight; zero if there was
@@ -192,11 +314,6 @@ impl<R: Runtime> LogWriter<R> {
         // Keep a remainder, because zero would mean that there was no write.
         let waited = spent.saturating_sub(Duration::from_nanos(bytes * TRANSFER_NS_PER_BYTE)).max(spent / 16);
         waited / count.max(1)
-    }
-
-    fn include(&mut self, contents: BatchContents) {
-        self.contents.has_values |= contents.has_values;
-        self.contents.is_urgent |= contents.is_urgent;
     }
 }
 

@@ -13,7 +13,7 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
 use crate::peers::contacts::BurstChanges;
-use crate::peers::express::{LONG_BYTES, short_first};
+use crate::peers::express::{BULK_BYTES, LONG_BYTES};
 use crate::peers::links::Link;
 use crate::peers::{PeerCore, Peers};
 
@@ -56,7 +56,7 @@ impl<R: Runtime> Peers<R> {
                 match self.express_link(*peer, &link) {
                     None => self.send_all(*peer, &link, &link.connection, messages),
                     Some(express) => {
-                        let count = short_first(messages);
+                        let count = self.state.borrow_mut().express.short_first(*peer, messages);
                         let (short, rest) = messages.split_at(count);
                         self.send_all(*peer, &link, &express, short);
                         self.send_all(*peer, &link, &link.connection, rest);
@@ -157,6 +157,9 @@ impl<R: Runtime> Peers<R> {
         let length = wire::burst_length(&facts, messages);
         if length >= LONG_BYTES {
             self.open_express_link(peer);
+        }
+        if length >= BULK_BYTES {
+            self.state.borrow_mut().express.record(peer, messages);
         }
         connection
             .send_one_way_with(FrameKind::RaftBurst, length, |out| wire::put_burst(out, &facts, messages));

@@ -2,19 +2,23 @@
 //! that is queued after a value of many MiB arrives too late, and its shard loses its leader.
 //!
 //! An express link is opened when a large frame is sent, and closed a while later. It is used only while the regular
-//! link is busy.
+//! link is busy. The appends of shards without large entries use it too, so that their writes do not wait either.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use krita_net::PeerLink;
 use krita_node_base::wire::Queued;
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime};
 
 use crate::peers::PeerCore;
 
 /// A frame of this size can block a slow link for too long.
 pub(super) const LONG_BYTES: usize = 256 << 10;
+
+/// An append of this size keeps its shard off the express link, where it would delay heartbeats.
+pub(super) const BULK_BYTES: usize = 16 << 10;
 
 /// How long an express link stays open after the last large frame. That suffices to send the frame on the slowest link.
 const IDLE_MAX: Duration = Duration::from_secs(60);
@@ -34,6 +38,9 @@ struct Express<R: Runtime> {
     /// The regular link's count of bytes written, and when it last made progress.
     written: u64,
     progressed_at: Instant,
+    /// The shards whose appends stay on the regular link. A follower rejects an append that has overtaken another, and
+    /// the leader then sends both again.
+    bulk_shards: BTreeSet<ShardNumber>,
 }
 
 /// The express links of one core.
@@ -58,7 +65,34 @@ impl<R: Runtime> ExpressLinks<R> {
 
     pub(super) fn add(&mut self, peer: PeerCore, link: PeerLink<R>, now: Instant) {
         let (until, busy_until) = (now + IDLE_MAX, now + DRAIN_TIME);
-        self.0.insert(peer, Express { link, until, busy_until, written: 0, progressed_at: now });
+        self.0.insert(
+            peer,
+            Express { link, until, busy_until, written: 0, progressed_at: now, bulk_shards: BTreeSet::new() },
+        );
+    }
+
+    /// Records which shards have large appends among these messages.
+    pub(super) fn record(&mut self, peer: PeerCore, messages: &[Queued]) {
+        if let Some(express) = self.0.get_mut(&peer) {
+            let large = messages.iter().filter(|message| message.length() >= BULK_BYTES);
+            express.bulk_shards.extend(large.filter_map(Queued::appending_shard));
+        }
+    }
+
+    /// Moves the messages for the express link first, preserving the order within each group. Returns their number.
+    pub(super) fn short_first(&mut self, peer: PeerCore, messages: &mut [Queued]) -> usize {
+        self.record(peer, messages);
+        let Some(Express { bulk_shards, link, .. }) = self.0.get_mut(&peer) else { return 0 };
+        // Many short appends would delay the heartbeats too.
+        let short =
+            messages.iter().filter(|it| it.appending_shard().is_some_and(|it| !bulk_shards.contains(&it)));
+        if link.queued_bytes() + short.map(Queued::length).sum::<usize>() >= 2 * BULK_BYTES {
+            bulk_shards.extend(messages.iter().filter_map(Queued::appending_shard));
+        }
+        let is_bulk =
+            |message: &Queued| message.appending_shard().is_some_and(|it| bulk_shards.contains(&it));
+        messages.sort_by_key(is_bulk);
+        messages.partition_point(|message| !is_bulk(message))
     }
 
     /// The express link, if short messages should use it to bypass the regular link.
@@ -76,6 +110,9 @@ impl<R: Runtime> ExpressLinks<R> {
         if queued >= LONG_BYTES {
             (express.until, express.busy_until) = (now + IDLE_MAX, now + DRAIN_TIME);
         }
+        if now >= express.busy_until {
+            express.bulk_shards.clear();
+        }
         let is_useful = now < express.busy_until && now < express.progressed_at + STUCK_AFTER;
         (is_useful && express.link.is_connected()).then(|| express.link.clone())
     }
@@ -90,10 +127,4 @@ impl<R: Runtime> ExpressLinks<R> {
             stays
         });
     }
-}
-
-/// Moves the short messages before the appends, preserving the order within each group. Returns how many are short.
-pub(super) fn short_first(messages: &mut [Queued]) -> usize {
-    messages.sort_by_key(Queued::is_append);
-    messages.partition_point(|message| !message.is_append())
 }

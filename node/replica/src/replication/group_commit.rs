@@ -19,7 +19,7 @@ use krita_raft::{EntryKind, Message, Ready};
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::context::ReplicaSet;
-use crate::context::log_writer::{BatchContents, LogWriter, PendingReady};
+use crate::context::log_writer::{BatchContents, Lane, LogWriter, PendingReady};
 use crate::peers::Peers;
 use crate::replica::{Replica, raft_time};
 use crate::replication::disk_space::DiskSpaceMonitor;
@@ -43,7 +43,7 @@ pub enum Durability {
     Pending,
 }
 
-/// Runs at most one write per log at a time.
+/// Runs at most one write per log and lane at a time.
 pub struct GroupCommit<R: Runtime> {
     runtime: R,
     lifecycle: Rc<Lifecycle>,
@@ -75,14 +75,14 @@ impl<R: Runtime> GroupCommit<R> {
         ready: &mut Ready<Payload>,
     ) -> Durability {
         let has_records = ready.has_records();
-        let shard = replica.engine_shard();
+        let (shard, lane) = (replica.engine_shard(), log.lane_for(replica.shard(), &ready.entries));
         if let Some(hard_state) = ready.hard_state {
             // A crash can preserve a batch's hard state without its truncation and entries. The commit index must
             // not cover entries that are not durable yet, or recovery would treat the log's old tail as committed.
             let commit = hard_state.commit.min(ready.apply_through);
             // A hard state without entries records a vote or a new term.
             let contents = BatchContents { has_values: false, is_urgent: ready.entries.is_empty() };
-            log.add_hard_state(shard, krita_raft::HardState { commit, ..hard_state }, contents);
+            log.add_hard_state(lane, shard, krita_raft::HardState { commit, ..hard_state }, contents);
         }
         if let Some(index) = ready.truncate_after {
             tracing::info!(
@@ -91,7 +91,7 @@ impl<R: Runtime> GroupCommit<R> {
                 after = index.0,
                 "truncating uncommitted log entries from a previous leader"
             );
-            log.add_truncation(shard, index);
+            log.add_truncation(lane, shard, index);
         }
         let is_ample = self.peers.own_space().headroom == Headroom::Ample;
         for entry in std::mem::take(&mut ready.entries) {
@@ -99,6 +99,7 @@ impl<R: Runtime> GroupCommit<R> {
             let has_values =
                 is_ample || (entry.kind == EntryKind::Command && command::stores_values(&entry.payload.0));
             log.add_entry(
+                lane,
                 shard,
                 entry,
                 BatchContents { has_values, is_urgent: !has_values && replica.is_leader() },
@@ -109,7 +110,10 @@ impl<R: Runtime> GroupCommit<R> {
         let waits = has_records || replica.log().has_pending_writes();
         if waits {
             replica.log_mut().write_queued();
-            log.add_ready(PendingReady { shard: replica.shard(), number: ready.number, messages_after });
+            log.add_ready(
+                lane,
+                PendingReady { shard: replica.shard(), number: ready.number, messages_after },
+            );
             return Durability::Pending;
         }
         replica.raft_mut().durable(raft_time(self.runtime.now()), ready.number);
@@ -117,25 +121,28 @@ impl<R: Runtime> GroupCommit<R> {
         Durability::Durable
     }
 
-    /// Starts to write the log's batch, unless a write is in flight or no ready waits. `position` is the log's index
-    /// among the core's logs.
+    /// Starts the log's writes that are due. `position` is the log's index among the core's logs.
     pub fn start_write(self: &Rc<Self>, log: &mut LogWriter<R>, position: usize) {
-        if !log.is_write_due() {
-            return;
+        while let Some(lane) = log.lane_due() {
+            self.spawn_write(log, position, lane);
         }
-        let (mut batch, contents, readies) = log.begin_write(self.runtime.now());
+    }
+
+    fn spawn_write(self: &Rc<Self>, log: &mut LogWriter<R>, position: usize, lane: Lane) {
+        let (mut batch, contents, readies) = log.begin_write(lane, self.runtime.now());
         let (commit, store) = (self.clone(), log.store.clone());
         self.runtime.spawn(TaskClass::Foreground, "log-write", async move {
             let began = commit.runtime.now();
             let written = match batch.is_empty() {
                 true => Ok(()),
                 false => {
-                    let written = commit.write_with_retries(position, &store, &mut batch, contents).await;
+                    let written =
+                        commit.write_with_retries(position, lane, &store, &mut batch, contents).await;
                     commit.metrics.log_written(began);
                     written
                 }
             };
-            commit.on_written(position, readies, written);
+            commit.on_written(position, lane, readies, written);
         });
     }
 
@@ -165,6 +172,7 @@ impl<R: Runtime> GroupCommit<R> {
     async fn write_with_retries(
         &self,
         position: usize,
+        lane: Lane,
         store: &Store<R>,
         batch: &mut Batch,
         contents: BatchContents,
@@ -183,6 +191,9 @@ impl<R: Runtime> GroupCommit<R> {
                 Err(LogError::Io(reason)) if attempt < IO_ATTEMPTS_MAX => reason,
                 written => return written,
             };
+            if let Some(serving) = self.replicas.serving_mut().as_mut() {
+                serving.logs[position].record_rejection(lane);
+            }
             if attempt % LOG_EVERY == 0 {
                 tracing::warn!(reason, "cannot write to the log; retrying");
             }
@@ -198,13 +209,19 @@ impl<R: Runtime> GroupCommit<R> {
         self.replicas.serving().as_ref().is_some_and(|serving| serving.logs[position].is_next_batch_urgent())
     }
 
-    fn on_written(&self, position: usize, readies: Vec<PendingReady>, written: Result<(), LogError>) {
+    fn on_written(
+        &self,
+        position: usize,
+        lane: Lane,
+        readies: Vec<PendingReady>,
+        written: Result<(), LogError>,
+    ) {
         match written {
             Ok(()) => {}
             Err(LogError::DiskFull(_)) => return,
             Err(error) => {
                 // The contents of the disk are unknown, so these readies must never be acknowledged. The write stays
-                // in flight, which prevents any further write to this log.
+                // in flight, which prevents any further write of their shards.
                 return self.lifecycle.fail_gracefully(format!("log write failed: {error}"));
             }
         }
@@ -213,7 +230,7 @@ impl<R: Runtime> GroupCommit<R> {
         let written_at = self.runtime.now();
         let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return };
-        let began = serving.logs[position].end_write(written_at);
+        let began = serving.logs[position].end_write(lane, written_at);
         for PendingReady { shard, number, messages_after } in readies {
             let Some(replica) = serving.replicas.get_mut(shard) else { continue };
             replica.write_completed(number, began, written_at);

@@ -24,6 +24,7 @@ use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Disk as _, Mesh as _, Notify, Spawn as _, TaskClass};
 
 use super::*;
+use crate::context::log_writer::{Lane, PendingReady};
 use crate::context::testing::{self, Responses, TestContext};
 use crate::peers::free_space::FreeSpace;
 use crate::replica::applying::Applied;
@@ -246,6 +247,51 @@ fn raft_outputs_accumulate_while_a_log_write_is_in_flight() {
         node.emit();
         node.settle().await;
         assert!(!node.replica(|replica| replica.log().has_pending_writes()), "one write covers both others");
+    });
+}
+
+#[test]
+fn large_entry_keeps_its_shards_order() {
+    run(1, async |node| {
+        node.elect().await;
+        for bytes in [1, 2, 2 << 20, 3] {
+            let put = Operation::put("k".into(), vec![0; bytes].into(), Condition::None);
+            let payload = Payload(WriteCommand::new(0, RequestId::default(), vec![put]).unwrap().encode());
+            node.replica(|replica| replica.raft_mut().propose(node.now(), payload)).expect("it leads");
+            node.emit();
+        }
+        let lanes = || {
+            let serving = node.context.replicas.serving();
+            [SHARD, ShardNumber(2)].map(|shard| serving.as_ref().unwrap().logs[0].lane_for(shard, &[]))
+        };
+        assert_eq!(lanes(), [Lane::Bulk, Lane::Ordinary]);
+        node.run_rounds(6).await;
+        let slot = node.context.store().get(ShardId(SHARD.0), b"k").await.unwrap().unwrap();
+        assert_eq!((slot.value_length(), lanes()), (3, [Lane::Ordinary; 2]));
+    });
+}
+
+#[test]
+fn other_shards_write_beside_a_large_entry_until_the_disk_rejects_it() {
+    run(1, async |node| {
+        let (mut serving, now) = (node.context.replicas.serving_mut(), node.context.runtime.now());
+        let log = &mut serving.as_mut().unwrap().logs[0];
+        let ready =
+            |shard| PendingReady { shard, number: krita_raft::ReadyNumber(1), messages_after: Vec::new() };
+        log.add_ready(Lane::Bulk, ready(SHARD));
+        log.begin_write(Lane::Bulk, now);
+        log.add_ready(log.lane_for(SHARD, &[]), ready(SHARD));
+        assert_eq!(log.lane_due(), None);
+        log.add_ready(log.lane_for(ShardNumber(2), &[]), ready(ShardNumber(2)));
+        assert_eq!(log.lane_due(), Some(Lane::Ordinary));
+        log.record_rejection(Lane::Bulk);
+        assert_eq!(log.lane_due(), None);
+        log.end_write(Lane::Bulk, now);
+        assert_eq!(
+            log.begin_write(log.lane_due().unwrap(), now).2.len(),
+            2,
+            "the shard has left the bulk lane"
+        );
     });
 }
 
