@@ -7,15 +7,15 @@ use bytes::Bytes;
 use krita_runtime::Runtime;
 
 use crate::error::ReadError;
-use crate::format::{SPACES_VERSION, VALUES_VERSION};
+use crate::format::{COMPRESSED_VERSION, SPACES_VERSION, VALUES_VERSION};
 use crate::index::{Prefetched, ShardIndex};
 use crate::inner::Inner;
 use crate::shard::Shard;
 use crate::spaces::KeySpace;
 use crate::store::Store;
 use crate::types::{
-    Change, Deadline, Extents, INLINE_VALUE_BYTES_MAX, Index, KEY_BYTES_MAX, ShardId, Slot, SlotContent,
-    Space, StateNow, VALUE_CHECKSUM_BYTES,
+    Change, Deadline, Extents, INLINE_DATA_BYTES_MAX, INLINE_VALUE_BYTES_MAX, Index, KEY_BYTES_MAX, ShardId,
+    Slot, SlotContent, Space, StateNow, VALUE_CHECKSUM_BYTES,
 };
 
 impl<R: Runtime> Store<R> {
@@ -47,15 +47,11 @@ impl<R: Runtime> Store<R> {
         index: Index,
         changes: impl IntoIterator<Item = (Index, Change)>,
     ) {
-        let mut shards = self.inner.shards.borrow_mut();
-        let shard = shards.get_mut(&shard).expect("entries are applied to shards of this log");
-        assert_eq!(index, shard.applied.next(), "entries are applied one by one, in order");
-        let payload =
-            shard.entry(index).expect("an entry is durable here before it is applied").payload.clone();
-        shard.apply(index);
-        for (version, change) in changes {
-            self.inner.apply_change(shard, &payload, version, change);
-        }
+        self.inner.apply_entry(shard, index, |shard, payload| {
+            for (version, change) in changes {
+                self.inner.apply_change(shard, payload, version, change);
+            }
+        });
     }
 
     /// Returns a key's version and deadline, if they are in memory.
@@ -106,8 +102,31 @@ impl<R: Runtime> Store<R> {
 }
 
 impl<R: Runtime> Inner<R> {
+    /// Advances the shard's applied index, and calls `apply` with the location of the entry's payload.
     #[inline]
-    fn apply_change(&self, shard: &mut Shard<R>, payload: &Extents, version: Index, change: Change) {
+    pub(crate) fn apply_entry(
+        &self,
+        shard: ShardId,
+        index: Index,
+        apply: impl FnOnce(&mut Shard<R>, &Extents),
+    ) {
+        let mut shards = self.shards.borrow_mut();
+        let shard = shards.get_mut(&shard).expect("entries are applied to shards of this log");
+        assert_eq!(index, shard.applied.next(), "entries are applied one by one, in order");
+        let payload =
+            shard.entry(index).expect("an entry is durable here before it is applied").payload.clone();
+        shard.apply(index);
+        apply(shard, &payload);
+    }
+
+    #[inline]
+    pub(crate) fn apply_change(
+        &self,
+        shard: &mut Shard<R>,
+        payload: &Extents,
+        version: Index,
+        change: Change,
+    ) {
         match change {
             Change::Put { key, payload_offset, payload_length, checksum, value, should_cache, deadline } => {
                 assert!(key.len() <= KEY_BYTES_MAX && payload_length >= VALUE_CHECKSUM_BYTES);
@@ -123,11 +142,17 @@ impl<R: Runtime> Inner<R> {
                     SlotContent::InLog(region)
                 };
                 self.need_format_for(deadline);
+                shard.bulk_delete.count_put();
                 shard.index.put(&key, Slot { version, checksum, content, deadline });
             }
             Change::Computed { key, checksum, value, deadline } => {
-                assert!(key.len() <= KEY_BYTES_MAX && value.len() <= INLINE_VALUE_BYTES_MAX);
-                self.need_format(VALUES_VERSION);
+                assert!(key.len() <= KEY_BYTES_MAX && value.len() <= INLINE_DATA_BYTES_MAX);
+                self.need_format(if value.len() > INLINE_VALUE_BYTES_MAX {
+                    COMPRESSED_VERSION
+                } else {
+                    VALUES_VERSION
+                });
+                shard.bulk_delete.count_put();
                 self.need_format_for(deadline);
                 shard.index.put(
                     &key,

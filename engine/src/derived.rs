@@ -15,26 +15,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::stream::{self, StreamExt as _};
 use krita_runtime::Runtime;
 
 use crate::error::ReadError;
+use crate::format::checksum;
 use crate::index::{IndexView, Memtable, MergeCursor};
 use crate::inner::Inner;
-use crate::run::Entry;
+use crate::run::{Entry, Use};
 use crate::shard::Shard;
 use crate::store::Store;
 use crate::types::{Index, ShardId, Slot, Space};
 
-/// The name of the event that reports entries which stay because their key's value is unreadable.
+/// The name of the event for each entry that stays because its key's value is unreadable. It has the entry's first
+/// eight bytes as `index`, and a `hash` that is the same on all replicas.
 pub const ENTRIES_UNCHECKED: &str = "derived_entries_unchecked";
 
-/// Keys are checked in this many concurrent lanes. Each lane takes consecutive keys one by one, so that a
-/// block which holds several of them is read once.
-const LANES: usize = 8;
-const LANE_KEYS: usize = 32;
+/// The version of a tombstone whose delete has itself removed the entries of the previous value.
+pub(crate) const CLEANED: Index = Index(0);
 
-/// A lane yields after this much work, counted in bytes of values. A key adds [`KEY_WORK`].
+/// Keys are checked in ascending order, so that the runs are read ahead: in batches, and this many concurrently.
+const BATCH_KEYS: usize = 256;
+const KEYS_AT_ONCE: usize = 16;
+
+/// A check yields after this much work, counted in bytes of values. A key adds [`KEY_WORK`].
 const SLICE_WORK: u64 = 16 << 10;
 const KEY_WORK: u64 = 256;
 
@@ -127,12 +131,8 @@ impl<R: Runtime> Cleaner<R> {
             if keys.is_empty() {
                 break;
             }
-            let lanes = keys.chunks(LANE_KEYS).map(async |keys| {
-                for key in keys {
-                    self.check(key, self.previous_entries(key).await).await;
-                }
-            });
-            join_all(lanes).await;
+            let check = async |key: &Bytes| self.check(key, self.previous_entries(key).await).await;
+            stream::iter(&keys).for_each_concurrent(KEYS_AT_ONCE, check).await;
             if self.for_flushed.bytes() > self.inner.budgets.get().memtable / 2 {
                 spill(std::mem::replace(&mut self.for_flushed, Rc::new(Memtable::new()))).await?;
             }
@@ -155,14 +155,14 @@ impl<R: Runtime> Cleaner<R> {
     /// The next keys to check; empty at the end.
     async fn next_keys(&self, changed: &mut MergeCursor<R>) -> Vec<Bytes> {
         let mut keys = Vec::new();
-        while keys.len() < LANES * LANE_KEYS
+        while keys.len() < BATCH_KEYS
             && let Some((key, _)) = changed.next().await.expect("memtables need no I/O")
         {
             keys.extend(self.derivation.covers(&key).then_some(key));
         }
         // The build of an index inserts entries for keys that have not changed.
         if keys.is_empty() {
-            keys.extend(self.inserted.borrow().keys().take(LANES * LANE_KEYS).cloned());
+            keys.extend(self.inserted.borrow().keys().take(BATCH_KEYS).cloned());
         }
         keys
     }
@@ -170,7 +170,9 @@ impl<R: Runtime> Cleaner<R> {
     /// The entries of a changed key's previous value. A read error must not fail the checkpoint, because only a
     /// checkpoint makes the replacement of a corrupt value durable.
     async fn previous_entries(&self, key: &Bytes) -> Vec<Bytes> {
-        let Some(change) = self.data.in_memtables(key) else { return Vec::new() };
+        let Some(change) = self.data.in_memtables(key).filter(|it| *it != Entry::Tombstone(CLEANED)) else {
+            return Vec::new();
+        };
         let slot = self.data.get_flushed(key).await;
         // A renewal, a repair or garbage collection changes the slot, but not the value.
         let identity = |slot: &Slot| (slot.version, slot.checksum);
@@ -193,7 +195,12 @@ impl<R: Runtime> Cleaner<R> {
         }
         let Some(needed) = self.entries_of(key, self.data.get(key).await).await else {
             let shard = self.shard.0;
-            tracing::warn!(name: ENTRIES_UNCHECKED, shard, entries, "cannot check the index entries of a value");
+            tracing::warn!(shard, entries, "cannot check the index entries of a value");
+            for entry in suspects.iter().chain(&inserted) {
+                let (index, hash) =
+                    (entry.first_chunk().copied().map(u64::from_be_bytes), checksum(0, entry));
+                tracing::trace!(name: ENTRIES_UNCHECKED, shard, index, hash, "an index entry stays unchecked");
+            }
             return;
         };
         for (suspects, tombstones) in [(suspects, &self.for_flushed), (inserted, &self.for_inserted)] {
@@ -210,7 +217,7 @@ impl<R: Runtime> Cleaner<R> {
         if unknown.is_empty() {
             return Ok(());
         }
-        let mut cursor = MergeCursor::over_runs(&self.inner.runtime, self.entries.runs(), &[]);
+        let mut cursor = MergeCursor::over_runs(&self.inner.runtime, self.entries.runs(), &[], Use::Merge);
         while let Some((entry, item)) = cursor.next().await? {
             let key = self.derivation.key_of(&entry).filter(|key| unknown.contains(*key));
             if let (Some(key), Entry::Put(_)) = (key, item) {
@@ -226,7 +233,7 @@ impl<R: Runtime> Cleaner<R> {
             return Some(Vec::new());
         };
         self.work.update(|work| work + KEY_WORK + slot.value_length());
-        // Other lanes continue while one pauses, so the count is reset only afterwards.
+        // Other checks continue while one pauses, so the count is reset only afterwards.
         if self.work.get() >= SLICE_WORK {
             self.inner.runtime.pause().await;
             self.work.set(0);

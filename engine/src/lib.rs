@@ -82,6 +82,7 @@
 mod apply;
 mod backlog;
 mod batch;
+mod bulk_delete;
 mod cache;
 mod chain;
 mod checkpoint;
@@ -130,6 +131,7 @@ mod submission;
 mod tests_format;
 mod types;
 
+pub use bulk_delete::BULK_DELETES_MIN;
 pub use derived::{Derivation, ENTRIES_UNCHECKED};
 pub use error::{
     CorruptState, Corruption, CorruptionReport, IoFailure, LogError, OpenError, ReadError, is_unreadable,
@@ -140,7 +142,7 @@ pub use mark::LogMark;
 pub use pinned::{PinnedView, RetainedMemory};
 pub use publish::Checkpoint;
 pub use range::{Direction, ScanPage, ScanRange};
-pub use snapshot::{Installer, SnapshotSource};
+pub use snapshot::{Installer, RunPart, SnapshotSource};
 pub use statistics::Statistics;
 pub use store::{NewShard, Store, open};
 pub use submission::Batch;

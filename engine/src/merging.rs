@@ -9,8 +9,9 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_runtime::{Runtime, timeout};
+use krita_runtime::{Instant, Runtime, timeout};
 
+use crate::bulk_delete::{END_PAUSE, can_wait};
 use crate::error::LogError;
 use crate::index::{RunInput, WriteError};
 use crate::inner::{Inner, SPACE_POLL_INTERVAL};
@@ -34,13 +35,17 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
         }
         let pass = inner.merging.enter().await;
         inner.refresh_free_space().await;
-        let due = if inner.poisoned().is_some() { None } else { due(&inner, &failed) };
+        let now = inner.runtime.now();
+        let due = if inner.poisoned().is_some() { None } else { due(&inner, &failed, now) };
         let Some((shard, space, range)) = due else {
             drop(pass);
             if !inner.compaction.borrow().wants_merges() {
                 if failed.iter().any(|(_, error)| matches!(error, LogError::Io(_) | LogError::DiskFull(_))) {
                     // The merge is retried after both a notification and a timeout.
                     let _ = timeout(&inner.runtime, RETRY_AFTER_FAILURE, inner.merging_wake.notified()).await;
+                } else if inner.shards.borrow().values().any(|shard| shard.is_shrinking(now)) {
+                    // No event signals that a bulk delete has ended.
+                    let _ = timeout(&inner.runtime, END_PAUSE, inner.merging_wake.notified()).await;
                 } else {
                     inner.merging_wake.notified().await;
                 }
@@ -120,6 +125,7 @@ async fn merge_space<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId, space: Sp
 fn due<R: Runtime>(
     inner: &Inner<R>,
     failed: &[(ShardId, LogError)],
+    now: Instant,
 ) -> Option<(ShardId, Space, Range<usize>)> {
     let shards = inner.shards.borrow();
     let able = || {
@@ -134,7 +140,11 @@ fn due<R: Runtime>(
     if trimmed.is_some() {
         return trimmed;
     }
-    let indexes = able().flat_map(|(id, shard)| shard.indexes().map(|(space, index)| (*id, space, index)));
+    let indexes = able().flat_map(|(id, shard)| {
+        let is_waiting = !inner.is_disk_low.get() && shard.is_shrinking(now);
+        let urgent = shard.indexes().filter(move |(_, index)| !(is_waiting && can_wait(index)));
+        urgent.map(|(space, index)| (*id, space, index))
+    });
     let due = indexes.filter_map(|(id, space, index)| {
         let by_size = match space.is_queue() {
             true => spaces::merge_due(index, free_bytes),

@@ -37,8 +37,8 @@ const READS_MAX: usize = 16;
 /// How often the task checks whether a checkpoint has been taken.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The pause after a failure. A retry walks the shard again, so it is long.
-const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(300);
+/// The pause after a failure. A retry walks the shard again, but the status ignores failures that are much rarer.
+const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(90);
 
 impl<R: Runtime> Store<R> {
     /// Enables inline values of up to 512 bytes. An inline value needs one disk read fewer than a value in the log, and
@@ -113,9 +113,19 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
         }
         let (log, mut resume_at) = (inner.options.log, inner.runtime.now());
         for shard in outdated {
-            match convert(&inner, shard).await {
+            let converted = convert(&inner, shard).await;
+            let is_gone =
+                matches!(converted, Err(Failure::Read(ReadError::Closed | ReadError::UnknownShard(_))));
+            let error = converted.as_ref().err().filter(|_| !is_gone);
+            inner.task_failures.record(
+                inner.runtime.now(),
+                "convert data to the current format",
+                Some(shard.0),
+                error,
+            );
+            match converted {
                 Ok(()) => tracing::info!(%log, %shard, "converted a shard's data to the current format"),
-                Err(Failure::Read(ReadError::Closed | ReadError::UnknownShard(_))) => {}
+                Err(_) if is_gone => {}
                 Err(error) => {
                     tracing::warn!(%log, %shard, %error, "cannot convert a shard's data; will retry");
                     resume_at = inner.runtime.now() + RETRY_AFTER_FAILURE;

@@ -108,11 +108,12 @@ impl<R: Runtime> Store<R> {
         };
         let deleting = || {
             fitting().find(|(_, shard)| {
-                shard.indexes().any(|(space, index)| match space.is_queue() {
-                    // Trimming removes a queue's tombstones, so their density is ignored.
-                    true => index.is_checkpoint_paid_for(),
-                    false => index.is_tombstone_checkpoint_due(now),
-                })
+                shard.has_finished_shrinking(now)
+                    || shard.indexes().any(|(space, index)| match space.is_queue() {
+                        // Trimming removes a queue's tombstones, so their density is ignored.
+                        true => index.is_checkpoint_paid_for(),
+                        false => index.is_tombstone_checkpoint_due(now),
+                    })
             })
         };
         let requested = || {

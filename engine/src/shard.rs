@@ -14,6 +14,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use krita_runtime::Runtime;
 
+use crate::bulk_delete::BulkDelete;
 use crate::discard::Discard;
 use crate::error::Corruption;
 use crate::index::ShardIndex;
@@ -80,6 +81,7 @@ pub(crate) struct Shard<R: Runtime> {
     pub(crate) index: ShardIndex<R>,
     /// The secondary key spaces, each layered like `index`.
     pub(crate) spaces: Spaces<R>,
+    pub(crate) bulk_delete: BulkDelete,
     /// Pins on the segments that each run's slots point to, keyed by run number.
     run_pins: BTreeMap<u64, Pin>,
     /// For each outgoing snapshot, the index after which entries stay readable.
@@ -137,6 +139,7 @@ impl<R: Runtime> Shard<R> {
             last_queued: applied,
             index,
             spaces,
+            bulk_delete: BulkDelete::default(),
             run_pins: BTreeMap::new(),
             holds: BTreeMap::new(),
             retention: Retention::default(),

@@ -402,7 +402,7 @@ pub enum Change {
         key: Bytes,
         /// See [`value_checksum`].
         checksum: u32,
-        /// The value: at most [`INLINE_VALUE_BYTES_MAX`] bytes.
+        /// The value: at most [`INLINE_DATA_BYTES_MAX`] bytes. More than [`INLINE_VALUE_BYTES_MAX`] need format 6.
         value: Bytes,
         /// When the key expires.
         deadline: Deadline,

@@ -136,6 +136,8 @@ features! {
     Escrow = 20,
     /// Logs have disk format 6: documents are stored in compressed runs.
     CompressedRuns = 21,
+    /// The imports of a split or a merge are compressed in the log.
+    CompressedImports = 21,
     /// Each replica removes stale index entries in its checkpoints, and leaders no longer do so through the log.
     CheckpointCleaning = 21,
     /// Shard 0 records a restore of all keys, and nodes reject applications until it has ended.

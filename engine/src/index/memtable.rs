@@ -27,7 +27,7 @@ use super::key::Key;
 use super::stored::Stored;
 use super::tombstones::Counts;
 use crate::range::Direction;
-use crate::run::Entry;
+use crate::run::{DeletedItems, Entry};
 use crate::types::{Extent, Extents, SegmentId, SlotContent};
 
 /// How many of a view's old versions are freed or passed to an older view immediately when the view is dropped.
@@ -77,6 +77,8 @@ pub(crate) struct Memtable {
     hides_corruption_since: Cell<Option<Instant>>,
     /// When a checkpoint should write this memtable at the latest.
     flush_at: Cell<Option<Instant>>,
+    /// The items of the runs that bulk deletes in this memtable hide.
+    pub(super) deleted: DeletedItems,
 }
 
 struct State {
@@ -121,6 +123,7 @@ impl Memtable {
             }),
             hides_corruption_since: Cell::new(None),
             flush_at: Cell::new(None),
+            deleted: DeletedItems::default(),
         }
     }
 

@@ -68,6 +68,15 @@ pub(crate) fn hidden_inline_bytes<R: Runtime>(tombstones: u64, base: &Run<R>) ->
     if holds_values(base) { tombstones.saturating_mul(length / items.max(1)) } else { 0 }
 }
 
+/// The size of the young runs of inline values whose keys follow those of all older runs, as a sorted load writes them.
+/// They hide nothing, so they extend the base.
+pub(crate) fn appended_bytes<R: Runtime>(runs: &[Rc<Run<R>>]) -> u64 {
+    let pairs = runs.windows(2).rev();
+    let is_inline = |run: &Run<R>| holds_values(run) && run.segments().is_empty();
+    let appended = pairs.take_while(|pair| is_inline(&pair[0]) && pair[0].first_key() > pair[1].last_key());
+    appended.map(|pair| pair[0].record().length).sum()
+}
+
 /// Which neighbouring runs to merge now. Sizes are in bytes, newest first. `None` if no merge is needed.
 pub(crate) fn merge_plan(sizes: &[u64], young_bytes_max: u64) -> Option<Range<usize>> {
     let (_, young) = sizes.split_last()?;
@@ -212,9 +221,9 @@ impl<R: Runtime> MergeCursor<R> {
 
     /// A background cursor over `runs`, ordered newest first, from `start` on. Runs that end before `start` are not
     /// read.
-    pub(crate) fn over_runs(runtime: &R, runs: &[Rc<Run<R>>], start: &[u8]) -> Self {
+    pub(crate) fn over_runs(runtime: &R, runs: &[Rc<Run<R>>], start: &[u8], purpose: Use) -> Self {
         let runs = runs.iter().filter(|run| run.last_key() >= start);
-        let sources = runs.map(|run| LayerCursor::run(run.cursor(Bound::Included(start), Use::Merge)));
+        let sources = runs.map(|run| LayerCursor::run(run.cursor(Bound::Included(start), purpose)));
         Self::new(runtime, sources.collect(), Direction::Forward)
     }
 
@@ -319,7 +328,7 @@ pub(crate) async fn write_run<R: Runtime>(
         }
         RunInput::Runs(runs) => {
             let items = runs.iter().map(|run| run.record().items).sum();
-            (MergeCursor::over_runs(target.runtime, runs, target.floor), items)
+            (MergeCursor::over_runs(target.runtime, runs, target.floor, Use::Rewrite), items)
         }
     };
     let (mut writer, mut sampler) = (None, Sampler::default());

@@ -120,6 +120,19 @@ impl<R: Runtime> ShardIndex<R> {
         self.active.set(key, Entry::Tombstone(version));
     }
 
+    /// Like [`Self::delete`], for a key whose blocks are probably cached. `version_for` gets the key's slot, if that is
+    /// cached and has not changed since the last checkpoint.
+    pub(crate) fn delete_cached(&mut self, key: &[u8], version_for: impl FnOnce(Option<Slot>) -> Index) {
+        let mut newest = Now::Absent;
+        if !self.memtables().any(|memtable| memtable.contains(key)) {
+            // Older runs are visited too, because their items for the key count as deleted.
+            for found in self.runs.iter().map(|run| run.get_to_delete(key, &self.active.deleted)) {
+                newest = if newest == Now::Absent { found } else { newest };
+            }
+        }
+        self.delete(key, version_for(if let Now::Found(entry) = newest { entry.into_slot() } else { None }));
+    }
+
     /// Sets a key's deadline, and its version if one is given. The key's slot must be available from
     /// [`ShardIndex::slot_now`].
     pub(crate) fn set_deadline(&mut self, key: &[u8], deadline: Deadline, version: Option<Index>) {
@@ -271,7 +284,10 @@ impl<R: Runtime> ShardIndex<R> {
         let (last, rest) = self.frozen.split_last().expect("a flushed memtable was frozen");
         assert!(Rc::ptr_eq(last, memtable), "memtables are flushed in the order in which they were frozen");
         self.known.flushed(memtable);
-        self.runs.iter().for_each(|older| older.hide_sampled(|key| memtable.contains(key)));
+        for older in self.runs.iter() {
+            older.hide_sampled(|key| memtable.contains(key));
+            older.clear_blocks(&memtable.deleted);
+        }
         self.frozen = rest.into();
         let runs = runs.into_iter().inspect(|run| run.set_sample_checked());
         self.runs = runs.chain(self.runs.iter().cloned()).collect();
@@ -311,8 +327,12 @@ impl<R: Runtime> ShardIndex<R> {
             return merge::merge_plan(&sizes[..=damaged], u64::MAX).filter(fits);
         }
         let base = self.runs.last()?;
-        let young_bytes_max =
-            if is_short { merge::young_bytes_least(base.record()) } else { merge::young_bytes_max(base) };
+        let young_bytes_max = if is_short {
+            merge::young_bytes_least(base.record())
+        } else {
+            // Appended runs are among the young ones, and they also raise the limit as the base would.
+            merge::young_bytes_max(base) + 2 * merge::appended_bytes(&self.runs)
+        };
         let deleted: u64 = self.runs.iter().rev().skip(1).map(|run| run.tombstones()).sum();
         let due = merge::merge_plan(
             &sizes,
@@ -363,6 +383,16 @@ impl<R: Runtime> ShardIndex<R> {
         self.is_checkpoint_paid_for() || (now.since(since) >= CHECKPOINT_DELAY && makes_dense())
     }
 
+    /// Whether all layers together are dense with tombstones.
+    pub(crate) fn has_dense_tombstones(&self) -> bool {
+        self.counts().is_dense(|| self.stored_bytes_of_runs())
+    }
+
+    /// Whether scans have spent as much work on skipping tombstones in the runs as a full merge would cost.
+    pub(crate) fn is_merge_paid_for(&self) -> bool {
+        counts_of(&self.runs).is_paid_for_by(self.skips.since_full_merge)
+    }
+
     /// Whether scans have spent as much work on skipping tombstones in the memtables as a checkpoint would cost.
     pub(crate) fn is_checkpoint_paid_for(&self) -> bool {
         self.memtable_counts().is_paid_for_by(self.skips.since_checkpoint)
@@ -376,8 +406,7 @@ impl<R: Runtime> ShardIndex<R> {
                 && !runs.iter().any(|run| run.is_corrupt())
         };
         let all = counts_of(&self.runs);
-        let is_due =
-            all.is_dense(|| self.stored_bytes_of_runs()) || all.is_paid_for_by(self.skips.since_full_merge);
+        let is_due = all.is_dense(|| self.stored_bytes_of_runs()) || self.is_merge_paid_for();
         if is_due && can_merge(&self.runs) {
             return Some(0..self.runs.len());
         }

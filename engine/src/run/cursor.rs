@@ -73,6 +73,7 @@ impl<R: Runtime> RunCursor<R> {
                     Err(Malformed) => return Err(self.reader.run().malformed(self.next)),
                 }
             }
+            self.next = self.reader.first_needed(self.next);
             if self.next >= self.reader.run().blocks.count() {
                 return Ok(None);
             }

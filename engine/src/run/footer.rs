@@ -6,7 +6,7 @@ use super::RunFormat;
 use super::envelope::BlockKind;
 use crate::format::DiskFields as _;
 
-/// Length of the footer's payload. That of a compressed run has two more fields.
+/// Length of the footer's payload. That of a compressed run has more fields.
 pub(crate) const FOOTER_BYTES: usize = 72;
 
 /// The footer of a run. Lengths include padding. The parts are contiguous, in this order from byte 0, and the footer's
@@ -29,6 +29,8 @@ pub(super) struct Footer {
     pub(super) plain_bytes: u64,
     /// A lower bound of the lengths of the values that are in the log. It is exact in a compressed run.
     pub(super) shortest_in_log: u64,
+    /// The seed of the filter, if the run is a copy from another log. Otherwise that is the log's nonce.
+    pub(super) filter_seed: Option<u64>,
 }
 
 impl Footer {
@@ -48,7 +50,12 @@ impl Footer {
 
     pub(super) fn encode(&self) -> Vec<u8> {
         let more = (self.format == RunFormat::Compressed).then_some([self.plain_bytes, self.shortest_in_log]);
-        self.fields().into_iter().chain(more.into_iter().flatten()).flat_map(u64::to_le_bytes).collect()
+        self.fields()
+            .into_iter()
+            .chain(more.into_iter().flatten())
+            .chain(self.filter_seed)
+            .flat_map(u64::to_le_bytes)
+            .collect()
     }
 
     /// Decodes the footer of a file of `length` bytes. Returns `None` unless the lengths of the parts add up to the
@@ -71,6 +78,7 @@ impl Footer {
             true => (RunFormat::Plain, footer.data_bytes, 0),
             false => (RunFormat::Compressed, reader.counter()?, reader.u64()?),
         };
+        footer.filter_seed = if reader.is_empty() { None } else { Some(reader.u64()?) };
         let parts = [
             footer.data_bytes,
             footer.large_bytes,

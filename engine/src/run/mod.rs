@@ -28,14 +28,17 @@ use bytes::Bytes;
 use futures_util::future::{FutureExt as _, LocalBoxFuture, WeakShared};
 use krita_runtime::{BLOCK_SIZE, Runtime, TaskClass};
 
-use crate::cache::{BlockCache, BlockKey};
+use crate::cache::BlockKey;
 use crate::error::{Corruption, ReadError};
 use crate::range::ScanRange;
 use crate::types::{Index, KeyState, LogId, SegmentId, ShardId, Slot, Space};
 
 mod block;
 mod blocks;
+mod caches;
+mod cleared;
 mod codec;
+mod copy;
 mod cursor;
 mod envelope;
 mod filter;
@@ -48,10 +51,14 @@ mod source;
 #[cfg(test)]
 mod tests;
 mod verify;
+mod windows;
 mod writer;
 
 #[cfg(test)]
 pub(crate) use block::HAS_DEADLINE;
+pub(crate) use caches::RunCaches;
+pub(crate) use cleared::DeletedItems;
+pub(crate) use copy::{RunExport, RunImport};
 pub(crate) use cursor::RunCursor;
 #[cfg(test)]
 pub(crate) use envelope::RUN_HEADER_BYTES;
@@ -65,7 +72,8 @@ pub(crate) use writer::RunWriter;
 
 use block::{BlockCursor, Varints};
 use blocks::{Blocks, BlocksDecoder};
-use codec::Decompressor;
+use caches::FilterLease;
+use cleared::ClearedBlocks;
 use envelope::{content_seed, fold};
 use filter::Filter;
 use footer::Footer;
@@ -196,99 +204,6 @@ pub(crate) enum Now {
     Unknown,
 }
 
-/// Memory that the runs of one log share: the block cache, and the budget of the filters.
-pub(crate) struct RunCaches {
-    /// Decompressed blocks.
-    blocks: RefCell<BlockCache>,
-    decompressor: RefCell<Decompressor>,
-    hits: Cell<u64>,
-    misses: Cell<u64>,
-    filter_bytes_max: usize,
-    filter_bytes: Cell<usize>,
-    /// The number of runs opened so far, which gives each a unique ID in the cache.
-    opened: Cell<u32>,
-}
-
-impl RunCaches {
-    /// `block_bytes` bounds the block cache, `filter_bytes` all filters together.
-    pub(crate) fn new(block_bytes: usize, filter_bytes: usize) -> Rc<Self> {
-        Rc::new(Self {
-            blocks: RefCell::new(BlockCache::new(block_bytes)),
-            decompressor: RefCell::default(),
-            hits: Cell::new(0),
-            misses: Cell::new(0),
-            filter_bytes_max: filter_bytes,
-            filter_bytes: Cell::new(0),
-            opened: Cell::new(0),
-        })
-    }
-
-    /// Moves the block cache's capacity one step towards `block_bytes`. Returns true once the capacity equals
-    /// `block_bytes`.
-    pub(crate) fn approach(&self, block_bytes: usize) -> bool {
-        self.blocks.borrow_mut().approach(block_bytes)
-    }
-
-    /// Bytes of blocks in the cache.
-    pub(crate) fn block_bytes(&self) -> usize {
-        self.blocks.borrow().bytes()
-    }
-
-    /// Bytes of filters in memory, within the budget.
-    pub(crate) fn filter_bytes(&self) -> usize {
-        self.filter_bytes.get()
-    }
-
-    /// How many blocks lookups and scans have found in the cache since it was created.
-    pub(crate) fn hits(&self) -> u64 {
-        self.hits.get()
-    }
-
-    /// How many blocks lookups and scans have read from disk. A miss in [`Run::get_now`] counts only once the block is
-    /// read.
-    pub(crate) fn misses(&self) -> u64 {
-        self.misses.get()
-    }
-
-    fn cached(&self, key: BlockKey) -> Option<Bytes> {
-        let block = self.blocks.borrow().get(key)?;
-        self.hits.set(self.hits.get() + 1);
-        Some(block)
-    }
-
-    fn keep(&self, key: BlockKey, block: Bytes) {
-        self.misses.set(self.misses.get() + 1);
-        self.blocks.borrow_mut().insert(key, block);
-    }
-
-    /// Reserves `bytes` of the filter budget, if available. The filters of tables must leave half of the budget for the
-    /// filters of data runs. Every filter saves one read per lookup, whatever its size, so a table's filter must also
-    /// leave space for several smaller filters.
-    fn lease(self: &Rc<Self>, space: Space, bytes: usize) -> Option<FilterLease> {
-        let sum = self.filter_bytes.get().checked_add(bytes)?;
-        let sum_max = match space.is_table() {
-            true => (self.filter_bytes_max / 2).saturating_sub(bytes.saturating_mul(2)),
-            false => self.filter_bytes_max,
-        };
-        (sum <= sum_max).then(|| {
-            self.filter_bytes.set(sum);
-            FilterLease { caches: self.clone(), bytes }
-        })
-    }
-}
-
-/// A filter's share of the budget, returned when it is dropped.
-struct FilterLease {
-    caches: Rc<RunCaches>,
-    bytes: usize,
-}
-
-impl Drop for FilterLease {
-    fn drop(&mut self) {
-        self.caches.filter_bytes.set(self.caches.filter_bytes.get() - self.bytes);
-    }
-}
-
 /// A read of a data block that is in progress. Any of its readers can drive it, and it ends with the last.
 type BlockRead = WeakShared<LocalBoxFuture<'static, Result<Bytes, ReadError>>>;
 
@@ -304,6 +219,7 @@ pub(crate) struct Run<R: Runtime> {
     segments: BTreeMap<SegmentId, u64>,
     caches: Rc<RunCaches>,
     reading: RefCell<BTreeMap<u32, BlockRead>>,
+    cleared: ClearedBlocks,
     opened: u32,
     retired: Cell<bool>,
     /// True if a merge has found corruption in this run.
@@ -327,7 +243,8 @@ impl<R: Runtime> Run<R> {
         let filter_bytes = usize::try_from(footer.filter_bytes).ok().filter(|_| identity.uses_filter());
         let lease = filter_bytes.and_then(|bytes| caches.lease(identity.space, bytes));
         let mut parts = Parts { root: footer.data_root, ..Parts::default() };
-        let mut filter = lease.map(|lease| (Filter::empty(identity.nonce, lease.bytes), lease));
+        let mut filter = lease
+            .map(|lease| (Filter::empty(footer.filter_seed.unwrap_or(identity.nonce), lease.bytes), lease));
         let span = Walk {
             class: TaskClass::Background,
             start: footer.large_start(),
@@ -384,6 +301,7 @@ impl<R: Runtime> Run<R> {
             damaged,
             sample: RefCell::new(None),
             reading: RefCell::default(),
+            cleared: ClearedBlocks::default(),
         }))
     }
 
@@ -461,16 +379,21 @@ impl<R: Runtime> Run<R> {
         }
         // Concurrent lookups of neighbouring keys share one read.
         let joined = self.reading.borrow().get(&block).and_then(BlockRead::upgrade);
-        let read = joined.unwrap_or_else(|| {
-            let entry = ReadingEntry { run: self.clone(), block };
-            let read = async move { entry.run.read_block(entry.block).await }.boxed_local().shared();
-            self.reading.borrow_mut().extend(read.downgrade().map(|weak| (block, weak)));
-            read
-        });
+        if let Some(read) = joined {
+            // This is the block's second use, which keeps it from being evicted first.
+            return read.await.inspect(|_| drop(self.caches.touch(self.block_key(block))));
+        }
+        let entry = ReadingEntry { run: self.clone(), block };
+        let read = async move { entry.run.read_block(entry.block).await }.boxed_local().shared();
+        self.reading.borrow_mut().extend(read.downgrade().map(|weak| (block, weak)));
         read.await
     }
 
     async fn read_block(&self, block: u32) -> Result<Bytes, ReadError> {
+        self.count_miss(block);
+        if let Some(bytes) = self.read_through_window(block).await {
+            return Ok(bytes);
+        }
         let (position, length) = self.place(block)?;
         let bytes = self.source.read(TaskClass::Foreground, position, length).await?;
         let bytes = self.open_data(block, &bytes)?;

@@ -22,6 +22,8 @@ pub(crate) enum Use {
     Scan,
     /// A merge: it runs in the background, bypasses the block cache, and uses long reads.
     Merge,
+    /// Like `Merge`, for output that replaces the run. It skips [cleared](super::cleared) blocks.
+    Rewrite,
 }
 
 /// The block reader of one cursor. It keeps the run's file from being deleted.
@@ -42,7 +44,7 @@ impl<R: Runtime> ReadAhead<R> {
     pub(super) fn new(run: &Rc<Run<R>>, purpose: Use, direction: Direction) -> Self {
         let read_bytes_max = match purpose {
             Use::Scan => 0,
-            Use::Merge => MERGE_BYTES,
+            Use::Merge | Use::Rewrite => MERGE_BYTES,
         };
         let limit = match direction {
             Direction::Forward => u32::MAX,
@@ -54,6 +56,11 @@ impl<R: Runtime> ReadAhead<R> {
 
     pub(super) fn run(&self) -> &Run<R> {
         &self.run
+    }
+
+    /// The first block from `block` on that the cursor must read.
+    pub(super) fn first_needed(&self, block: u32) -> u32 {
+        if self.purpose == Use::Rewrite { self.run.cleared.skip(block) } else { block }
     }
 
     /// Sizes the first read for a scan of about `bytes`, and stops read-ahead at the key `limit`.
@@ -73,13 +80,21 @@ impl<R: Runtime> ReadAhead<R> {
         {
             return Ok(bytes);
         }
+        // A page's own buffer is lost when the page ends, whereas the next page finds the window again.
+        let is_page = self.purpose == Use::Scan && self.direction == Direction::Forward;
+        if is_page {
+            self.run.count_miss(block);
+        }
         if let Some(bytes) = self.take_buffered(block)? {
+            return Ok(bytes);
+        }
+        if is_page && let Some(bytes) = self.run.read_through_window(block).await {
             return Ok(bytes);
         }
         let (first, start, length) = self.next_read(block)?;
         let class = match self.purpose {
             Use::Scan => TaskClass::Foreground,
-            Use::Merge => TaskClass::Background,
+            Use::Merge | Use::Rewrite => TaskClass::Background,
         };
         self.buffer = self.run.source.read(class, start, length).await?;
         self.buffer_from = first;
@@ -95,7 +110,9 @@ impl<R: Runtime> ReadAhead<R> {
         let (mut first, mut last) = (block, block);
         loop {
             let neighbour = match self.direction {
-                Direction::Forward => (last < self.limit).then(|| last + 1),
+                Direction::Forward => {
+                    Some(last + 1).filter(|next| *next <= self.limit && self.first_needed(*next) == *next)
+                }
                 Direction::Backward => (first > self.limit).then(|| first - 1),
             };
             let place = neighbour.and_then(|neighbour| Some((neighbour, self.run.blocks.place(neighbour)?)));

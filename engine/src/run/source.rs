@@ -75,6 +75,17 @@ impl<R: Runtime> RunFile<R> {
         }
     }
 
+    /// Reads up to `length` bytes ahead of a request. The future may be dropped, and may outlive the run.
+    pub(super) fn try_read(
+        &self,
+        position: u64,
+        length: usize,
+    ) -> impl Future<Output = Option<Bytes>> + use<R> {
+        let (runtime, read) = (self.runtime.clone(), Box::pin(self.file.read_at(position, length)));
+        let read: std::pin::Pin<Box<dyn Future<Output = io::Result<Bytes>>>> = read;
+        async move { detached(&runtime, TaskClass::Foreground, "run read-ahead", read).await?.ok() }
+    }
+
     /// Verifies the block at the front of `bytes`, which was read from `position`.
     pub(super) fn check<'a>(
         &self,
@@ -90,10 +101,20 @@ impl<R: Runtime> RunFile<R> {
     pub(super) async fn walk(
         &self,
         walk: Walk,
+        each: impl FnMut(u64, &Checked<'_>) -> Result<(), &'static str>,
+    ) -> Result<(), ReadError> {
+        self.walk_until(walk, u64::MAX, each).await
+    }
+
+    /// Like [`Self::walk`], but starts no read at or after the position `until`.
+    pub(super) async fn walk_until(
+        &self,
+        walk: Walk,
+        until: u64,
         mut each: impl FnMut(u64, &Checked<'_>) -> Result<(), &'static str>,
     ) -> Result<(), ReadError> {
         let mut position = walk.start;
-        while position < walk.end {
+        while position < walk.end.min(until) {
             let length = usize::try_from(walk.end - position).unwrap_or(usize::MAX).min(WALK_BYTES);
             let bytes = self.read(walk.class, position, length).await?;
             let (mut offset, mut paused) = (0, 0);

@@ -225,6 +225,26 @@ impl<R: Runtime> RunWriter<R> {
         self.finish_filter().await?;
         let index = self.blocks.encode(self.last_key());
         self.footer.index_bytes = self.part(BlockKind::Index, &index).await?;
+        self.write_footer().await
+    }
+
+    /// Appends a block of another run, which has it at the same position. Do not mix this with [`Self::add`].
+    pub(super) async fn copy_block(&mut self, content: Envelope<'_>) -> io::Result<()> {
+        let is_data = content.kind == BlockKind::Data;
+        self.seal(content);
+        if is_data {
+            self.footer.data_root = self.root;
+        }
+        self.flush_full().await
+    }
+
+    /// Like [`Self::finish`], after all blocks but the footer have been copied.
+    pub(super) async fn finish_copy(mut self, original: Footer) -> io::Result<RunRecord> {
+        self.footer = Footer { salt: self.footer.salt, data_root: self.footer.data_root, ..original };
+        self.write_footer().await
+    }
+
+    async fn write_footer(mut self) -> io::Result<RunRecord> {
         let footer = self.footer.encode();
         let bytes =
             self.seal(Envelope { version: self.version(), ..Envelope::part(BlockKind::Footer, &footer) });

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join;
-use krita_engine::{Change, Checkpoint, CheckpointMeta, Derivation, Index, LogError, Space, Term};
+use krita_engine::{
+    BULK_DELETES_MIN, Change, Checkpoint, CheckpointMeta, Derivation, Index, LogError, Space, Term,
+};
 use krita_runtime::Clock as _;
 use krita_runtime::sim::Random;
 
@@ -46,11 +48,15 @@ fn apply(store: &SimStore, index: Index, payload: &Bytes, built: Option<Change>)
         Change::Put { key, value, .. } => FirstBytes.entries_of(key, value),
         _ => Vec::new(),
     });
-    store.apply(SHARD, index, entries.map(insert).chain(data.clone()).chain(built));
+    let changes = data.iter().cloned().chain(entries.map(insert)).chain(built).map(|change| (index, change));
+    match data.len() < BULK_DELETES_MIN && index.0.is_multiple_of(2) {
+        true => store.apply_versioned(SHARD, index, changes),
+        false => store.apply_deletes(SHARD, index, changes, Some(&FirstBytes)),
+    }
 }
 
 /// Writes an entry, which may also insert an index entry without reading its key, as a build does.
-async fn write(store: &SimStore, operations: &[Operation], built: Option<Change>) {
+pub async fn write(store: &SimStore, operations: &[Operation], built: Option<Change>) {
     let record = entry(store.last_index(SHARD).unwrap().0 + 1, 1, operations);
     let mut batch = store.batch();
     batch.entry(SHARD, record.clone());
@@ -72,12 +78,12 @@ async fn write_randomly(store: &SimStore, random: &Random) {
     }
 }
 
-async fn checkpoint(store: &SimStore) -> Result<(), LogError> {
+pub async fn checkpoint(store: &SimStore) -> Result<(), LogError> {
     let meta = CheckpointMeta { applied: store.applied(SHARD).unwrap(), term: Term(1), ..Default::default() };
     store.checkpoint(SHARD, Checkpoint { meta, derivation: Some(Rc::new(FirstBytes)) }).await
 }
 
-async fn missing_and_stale(store: &SimStore) -> (usize, usize) {
+pub async fn missing_and_stale(store: &SimStore) -> (usize, usize) {
     let stored = store.scan_space(SHARD, ENTRIES, &[], None, usize::MAX, usize::MAX).await.unwrap();
     let stored: BTreeSet<Bytes> = stored.into_iter().map(|(entry, _)| entry).collect();
     let data = content(store, SHARD).await;

@@ -1,5 +1,6 @@
 //! Tests of entire stores in the simulator, with crashes, torn writes and corruption.
 
+mod bulk;
 mod common;
 mod compaction;
 mod computed;

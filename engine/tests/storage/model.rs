@@ -306,7 +306,16 @@ impl Driver {
         let mut model = self.model.borrow_mut();
         let known = model.known.as_mut().unwrap();
         for entry in entries {
-            self.store.apply(id, entry.index, known.state.apply(&entry, self.random.chance(0.3)));
+            let changes = known.state.apply(&entry, self.random.chance(0.3));
+            match entry.index.0 % 2 {
+                0 => self.store.apply(id, entry.index, changes),
+                _ => self.store.apply_deletes(
+                    id,
+                    entry.index,
+                    changes.into_iter().map(|it| (entry.index, it)),
+                    None,
+                ),
+            }
             known.applied += 1;
         }
     }

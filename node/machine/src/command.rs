@@ -17,6 +17,7 @@
 //!                 6 (15): like 5, with a scope
 //!                 7 (15): like 6, with a receipt
 //!                 8 (20): only for writes: like 7, and it also claims the idempotency key
+//!                 9 (21): only for imports: after the log time, the command is compressed (see `compression`)
 //!      1     1  kind: 1 = write; 2 = step of a transaction, since feature version 5; others are reserved
 //!      2     8  log time of the leader, milliseconds since 1970
 //!     10     8  request id: session; 0 = the write is not deduplicated
@@ -64,6 +65,7 @@ use krita_proto::routing::{
     BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, value_checksum,
 };
 
+mod compression;
 pub mod digest;
 pub mod history;
 pub mod index;
@@ -83,6 +85,7 @@ pub mod unique;
 #[doc(hidden)]
 pub use released::*;
 
+pub use compression::is_compressed;
 pub use operation::{Action, Condition, Expiry, Operation, PutValue};
 pub(super) use operation::{decode_add_error, encode_add_error};
 pub(super) use reader::Reader;
@@ -117,6 +120,9 @@ const FORMAT_RECEIPT: u8 = 7;
 
 /// A format only for writes, with the layout of [`FORMAT_RECEIPT`], in which the write also claims its idempotency key.
 const FORMAT_CLAIMING: u8 = 8;
+
+/// A format that wraps an import in another format.
+const FORMAT_COMPRESSED: u8 = 9;
 
 /// The most operations in one command.
 pub const OPERATIONS_MAX: usize = BATCH_OPERATIONS_MAX;
@@ -180,7 +186,7 @@ pub struct RequestId {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
     /// The format is unknown: a newer version of Krita wrote the command.
-    #[error("command format {0} is not supported; this version supports formats up to {FORMAT_CLAIMING}")]
+    #[error("command format {0} is not supported; this version supports formats up to {FORMAT_COMPRESSED}")]
     UnknownFormat(u8),
     /// The command's kind is unknown: a newer version of Krita wrote it.
     #[error("command kind {0} is unknown to this version")]
@@ -548,7 +554,11 @@ impl WriteCommand {
         let is_known = (FORMAT_VERSION..=newest).contains(&format)
             || matches!((format, kind), (FORMAT_CLOCKED..=FORMAT_RECEIPT, _) | (FORMAT_CLAIMING, KIND_WRITE));
         if !is_known {
-            return Err(CommandError::UnknownFormat(format));
+            return if is_compressed(payload) {
+                Self::decode_compressed(payload)
+            } else {
+                Err(CommandError::UnknownFormat(format))
+            };
         }
         if kind != KIND_WRITE && kind != KIND_STEP {
             return Err(CommandError::UnknownKind(kind));

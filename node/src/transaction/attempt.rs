@@ -278,7 +278,7 @@ impl<H: Host> Attempt<'_, H> {
         unique: &UniqueValues,
     ) -> Result<Commit<H>, AttemptError> {
         let began = self.host.now();
-        let above = prepare_all(
+        let mut above = prepare_all(
             self.host,
             self.participant,
             self.request,
@@ -289,7 +289,7 @@ impl<H: Host> Attempt<'_, H> {
         )
         .await?;
         if unique.needs_claims() {
-            unique.claim(self.host, self.request).await?;
+            above = above.max(unique.claim(self.host, self.request).await?);
         }
         let results = match self.request.transaction.is_atomic_read() {
             true => self.read(self.id.number).await?,

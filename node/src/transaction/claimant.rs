@@ -32,6 +32,8 @@ pub(crate) enum Verdict {
     Free {
         /// The write itself must take a value away from one of its keys.
         moves_values: bool,
+        /// The write must commit above this version, so that it follows the writes that have freed its values.
+        above: u64,
     },
     /// Other keys have these values. There is at least one conflict, and they are in the order of the operations.
     Taken(Vec<Conflict>),
@@ -44,6 +46,8 @@ struct Handled {
     obsolete: Vec<Claim>,
     /// Claims that the write need not challenge, but that would otherwise pile up.
     crowding: Vec<Claim>,
+    /// No write that has freed one of the values has a higher version.
+    above: u64,
 }
 
 /// Claims the values that `demands` wants. The caller must have locked its keys, or have read the version for its
@@ -62,7 +66,7 @@ pub(crate) async fn claim<H: Host>(
     }
     let mut handled = Handled::default();
     let verdict = contest(host, demands, &mut handled, deadline).await;
-    let Handled { own, mut obsolete, crowding } = handled;
+    let Handled { own, mut obsolete, crowding, mut above } = handled;
     if !matches!(verdict, Ok(Verdict::Free { .. })) {
         obsolete.extend(own);
     }
@@ -70,21 +74,23 @@ pub(crate) async fn claim<H: Host>(
         // Whatever this task fails to remove is left to later claimants and to the sweeper.
         let owned = host.clone();
         host.runtime().spawn(TaskClass::Foreground, "release-claims", async move {
-            obsolete.extend(fenced(challenge(&owned, crowding, owned.now() + STEP_TIMEOUT).await));
-            exchange(&owned, ClaimAction::Release, obsolete, owned.now() + STEP_TIMEOUT).await;
+            obsolete
+                .extend(fenced(challenge(&owned, crowding, &mut above, owned.now() + STEP_TIMEOUT).await));
+            exchange(&owned, ClaimAction::Release, obsolete, &mut above, owned.now() + STEP_TIMEOUT).await;
         });
     }
     verdict
 }
 
-/// Challenges the keys of these claims, and returns each claim with its standing.
+/// Challenges the keys of these claims, and returns each claim with its standing. Raises `above` to the fences.
 pub(crate) async fn challenge(
     host: &impl Host,
     claims: Vec<Claim>,
+    above: &mut u64,
     deadline: Instant,
 ) -> Vec<(Claim, ClaimStanding)> {
     let mut standings = Vec::with_capacity(claims.len());
-    for (claims, reply) in exchange(host, ClaimAction::Challenge, claims, deadline).await {
+    for (claims, reply) in exchange(host, ClaimAction::Challenge, claims, above, deadline).await {
         let reply = reply.unwrap_or_default();
         let numbers = reply.standings.into_iter().chain(std::iter::repeat(0));
         let known =
@@ -107,7 +113,7 @@ async fn contest(
 ) -> Result<Verdict, Failure> {
     let wanted: BTreeMap<UniqueValue, &Demand> =
         demands.wanted().iter().map(|demand| (demand.value, demand)).collect();
-    let (earlier, is_truncated) = register(host, demands, &mut handled.own, deadline).await?;
+    let (earlier, is_truncated) = register(host, demands, handled, deadline).await?;
     let (mut same_key, mut replaced, mut oldest, mut others) =
         (Vec::<Claim>::new(), Vec::<Claim>::new(), Vec::new(), Vec::new());
     let mut challenged = BTreeSet::new();
@@ -125,7 +131,7 @@ async fn contest(
     let mut is_undecided = false;
     for claims in [oldest, others] {
         let mut conflicts = Vec::new();
-        for (claim, standing) in challenge(host, claims, deadline).await {
+        for (claim, standing) in challenge(host, claims, &mut handled.above, deadline).await {
             match standing {
                 ClaimStanding::Held => {
                     conflicts
@@ -159,7 +165,7 @@ async fn contest(
     if same_key.len() + replaced.len() > moved.len() * UNCHALLENGED_MAX {
         handled.crowding = [same_key, replaced].concat();
     }
-    Ok(Verdict::Free { moves_values: !moved.is_empty() })
+    Ok(Verdict::Free { moves_values: !moved.is_empty(), above: handled.above })
 }
 
 /// Registers the claims, and adds them to `own`. Returns the earlier claims on their values, oldest first for each
@@ -167,12 +173,12 @@ async fn contest(
 async fn register(
     host: &impl Host,
     demands: &Demands,
-    own: &mut Vec<Claim>,
+    Handled { own, above, .. }: &mut Handled,
     deadline: Instant,
 ) -> Result<(Vec<Claim>, bool), Failure> {
     let claims = demands.wanted().iter().map(|it| Claim { value: it.value, version: 0, key: it.key.clone() });
     let (mut earlier, mut is_truncated, mut failed) = (Vec::new(), false, None);
-    for (claims, reply) in exchange(host, ClaimAction::Register, claims.collect(), deadline).await {
+    for (claims, reply) in exchange(host, ClaimAction::Register, claims.collect(), above, deadline).await {
         match reply {
             Ok(reply) => {
                 own.extend(claims.into_iter().map(|claim| Claim { version: reply.version, ..claim }));
@@ -195,11 +201,13 @@ async fn register(
     }
 }
 
-/// Sends each claim to the shard of its key for a challenge, and otherwise to the shard of its value.
+/// Sends each claim to the shard of its key for a challenge, and otherwise to the shard of its value. The requests
+/// carry the version `above`, and the replies raise it.
 async fn exchange(
     host: &impl Host,
     action: ClaimAction,
     claims: Vec<Claim>,
+    above: &mut u64,
     deadline: Instant,
 ) -> Vec<(Vec<Claim>, Result<v1::ClaimStepReply, Failure>)> {
     let ring = match host.ring() {
@@ -216,16 +224,21 @@ async fn exchange(
     for (shard, claims) in by_shard {
         requests.extend(claims.chunks(STEP_CLAIMS_MAX).map(|chunk| (shard, chunk.to_vec())));
     }
+    let above_version = *above;
     let replies = stream::iter(requests).map(|(shard, claims)| async move {
         let step = v1::ClaimStep {
             shard: shard.0,
             timeout_ms: timeout_ms(STEP_TIMEOUT.min(deadline.since(host.now()))),
             action: action as i32,
+            above_version,
             claims: claims.iter().map(Claim::encode).collect(),
         };
         (claims, send(host, step, Tenant::default()).await)
     });
-    replies.buffer_unordered(REQUESTS_AT_ONCE).collect().await
+    let replies: Vec<_> = replies.buffer_unordered(REQUESTS_AT_ONCE).collect().await;
+    *above =
+        replies.iter().flat_map(|(_, reply)| reply).map(|reply| reply.version).fold(above_version, u64::max);
+    replies
 }
 
 fn malformed() -> Failure {

@@ -52,10 +52,10 @@ impl UniqueValues {
         self.demands.wanted().iter().map(|demand| ring.shard_at(demand.value.position))
     }
 
-    /// Claims the values. The transaction must hold the locks on all its keys.
-    pub(super) async fn claim(&self, host: &impl Host, request: &Request) -> Result<(), AttemptError> {
+    /// Claims the values, and returns the version to commit above. The transaction must hold the locks on all its keys.
+    pub(super) async fn claim(&self, host: &impl Host, request: &Request) -> Result<u64, AttemptError> {
         match claim(host, &self.demands, request.deadline).await {
-            Ok(Verdict::Free { .. }) => Ok(()),
+            Ok(Verdict::Free { above, .. }) => Ok(above),
             Ok(Verdict::Taken(conflicts)) => {
                 let demand = &conflicts[0].demand;
                 host.metrics().indexes.count_violation();

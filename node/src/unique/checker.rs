@@ -99,7 +99,9 @@ impl<R: Runtime> UniqueChecker<R> {
                 .ok_or_else(|| Setback::Retry(Failure::overloaded(busy)))?;
         }
         match claim(host, &demands, deadline).await {
-            Ok(Verdict::Free { moves_values }) => {
+            Ok(Verdict::Free { moves_values, above }) => {
+                // The caller proposes the attempt without waiting, and thus in the same term.
+                self.replicas.with_replica(shard, |replica| replica.proposer().commit_above(above));
                 Ok(Attempt { clearance: Some(Clearance { moves_values, ..clearance }), ..attempt })
             }
             Ok(Verdict::Taken(conflicts)) => {

@@ -90,9 +90,12 @@ impl<R: Runtime> ClaimService<R> {
             ClaimRequest::Challenge(claims) => {
                 let standings = self.challenge(&leader, &claims, deadline, hold).await?;
                 let standings = standings.into_iter().map(|standing| standing as i32).collect();
-                Ok(v1::ClaimStepReply { standings, ..Default::default() })
+                let version = leader.inspect(|replica| replica.machine().version())?;
+                Ok(v1::ClaimStepReply { standings, version, ..Default::default() })
             }
-            ClaimRequest::Release(claims) => {
+            ClaimRequest::Release(claims, above) => {
+                // A claimant that no longer finds these claims must still commit after their fences.
+                leader.change(|replica| replica.proposer().commit_above(above))?;
                 let count = claims.len();
                 leader.commit(Step::Unique(UniqueStep::Release(claims)), Vec::new(), deadline).await?;
                 self.metrics.indexes.count_claims_removed(count);

@@ -125,12 +125,14 @@ impl<R: Runtime> ClaimSweeper<R> {
         let (mut obsolete, live): (Vec<Claim>, Vec<Claim>) = own.into_iter().partition(|claim| {
             self.meta.state().as_ref().is_some_and(|state| state.indexes().has_dropped(claim.value.index))
         });
-        obsolete.extend(fenced(challenge(host, live, deadline).await));
+        let mut above = 0;
+        obsolete.extend(fenced(challenge(host, live, &mut above, deadline).await));
         let removed = foreign.len() + obsolete.len();
         if !foreign.is_empty() {
             leader.commit(Step::Unique(UniqueStep::Purge(foreign)), Vec::new(), deadline).await?;
         }
         if !obsolete.is_empty() {
+            leader.change(|replica| replica.proposer().commit_above(above))?;
             leader.commit(Step::Unique(UniqueStep::Release(obsolete)), Vec::new(), deadline).await?;
         }
         self.metrics.indexes.count_claims_removed(removed);

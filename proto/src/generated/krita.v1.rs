@@ -5252,12 +5252,18 @@ pub struct SnapshotChunk {
     /// This is the last chunk: install the snapshot.
     #[prost(bool, tag = "4")]
     pub last: bool,
-    /// With `last`: the number of items in all chunks.
+    /// With `last`: the number of items in all chunks, plus the number of chunks with `run_blocks`.
     #[prost(uint64, tag = "5")]
     pub items_total: u64,
     /// The next part of the state machine's metadata. Items are sent only after it is complete.
     #[prost(bytes = "bytes", tag = "6")]
     pub machine: ::prost::bytes::Bytes,
+    /// The next blocks of a run that is copied as a file, and its key space. All files precede the items. Only a node with
+    /// disk format 6 has such runs, so every receiver supports feature version 21.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub run_blocks: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "8")]
+    pub run_space: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotItem {
@@ -6035,10 +6041,13 @@ pub struct ClaimStep {
     /// 1 to 128 claims, each encoded as it is stored.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub claims: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Release: remove the claims at a version above this one, which covers their fences.
+    #[prost(uint64, tag = "5")]
+    pub above_version: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClaimStepReply {
-    /// Register: the version of the new claims.
+    /// Register: the version of the new claims. Challenge: at least that of the fence; 0 from release 0.2.0.
     #[prost(uint64, tag = "1")]
     pub version: u64,
     /// Register: the earlier claims, oldest first for each value.

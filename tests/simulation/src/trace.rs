@@ -1,7 +1,7 @@
 //! Counts the events in the nodes' logs, such as elections, snapshots and conflicts. A replay of one seed also prints
 //! the logs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -33,8 +33,8 @@ struct Counts {
     sweeping: BTreeMap<(u64, u64), Skipped>,
     /// The term of each shard's last complete sweep, and what that sweep skipped.
     swept: BTreeMap<u64, (u64, Skipped)>,
-    /// The entries that checkpoints could not check because of corrupt values, by shard.
-    unchecked_entries: BTreeMap<u64, u64>,
+    /// The hashes of the entries that checkpoints could not check because of corrupt values, by shard and index.
+    unchecked_entries: BTreeMap<(u64, u64), BTreeSet<u64>>,
     releases_of_held_adds: u64,
     /// How many times each replica was created empty. Creating it a second time would lose its votes and entries.
     opened: BTreeMap<u64, u32>,
@@ -77,7 +77,8 @@ impl EventLog {
     pub(crate) fn unchecked_index_entries(&self, shard: u32, index: u64) -> u64 {
         let counts = self.lock();
         let swept = counts.swept.get(&shard.into()).and_then(|(_, skipped)| skipped.get(&index));
-        swept.into_iter().chain(counts.unchecked_entries.get(&shard.into())).sum()
+        swept.unwrap_or(&0)
+            + counts.unchecked_entries.get(&(shard.into(), index)).map_or(0, |it| it.len() as u64)
     }
 
     /// The entries that wrote adds which had waited in escrow for another transaction.
@@ -119,7 +120,7 @@ impl Counts {
                 *skipped.entry(fields.index).or_default() += fields.entries;
             }
             krita_engine::ENTRIES_UNCHECKED => {
-                *self.unchecked_entries.entry(fields.shard).or_default() += fields.entries
+                self.unchecked_entries.entry((fields.shard, fields.index)).or_default().insert(fields.hash);
             }
             events::INDEXES_SWEPT => {
                 let skipped = self.sweeping.remove(&(fields.shard, fields.term)).unwrap_or_default();
@@ -149,6 +150,7 @@ struct Fields {
     replica: u64,
     index: u64,
     entries: u64,
+    hash: u64,
 }
 
 impl Visit for Fields {
@@ -159,6 +161,7 @@ impl Visit for Fields {
             "replica" => self.replica = value,
             "index" => self.index = value,
             "entries" => self.entries = value,
+            "hash" => self.hash = value,
             _ => {}
         }
     }
@@ -183,6 +186,7 @@ pub(crate) fn listen<T>(event_log: &EventLog, shown: bool, body: impl FnOnce() -
     let debug = ["krita_node_replica::replica", "krita_node_replica::replication"]
         .map(|target| (target, LevelFilter::DEBUG));
     let trace = [
+        "krita_engine::derived",
         "krita_node_replica::context::bundler",
         "krita_node::query",
         "krita_node::writes",

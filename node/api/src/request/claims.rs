@@ -4,6 +4,7 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::unique::STEP_CLAIMS_MAX;
 use krita_node_machine::unique::Claim;
+use krita_node_machine::versions::CLOCK_MAX;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, ClaimAction};
 use prost::Message as _;
@@ -17,8 +18,8 @@ pub enum ClaimRequest {
     Register(Vec<Claim>),
     /// Report whether each claim's key has the value, and fence the key if not.
     Challenge(Vec<Claim>),
-    /// Remove the claims.
-    Release(Vec<Claim>),
+    /// Remove the claims, at a version above this one.
+    Release(Vec<Claim>, u64),
 }
 
 /// Decodes a `ClaimStep`.
@@ -33,7 +34,7 @@ pub(super) fn decode(body: &Bytes) -> Decoded {
     let request = match message.action() {
         ClaimAction::Register => ClaimRequest::Register(claims),
         ClaimAction::Challenge => ClaimRequest::Challenge(claims),
-        ClaimAction::Release => ClaimRequest::Release(claims),
+        ClaimAction::Release => ClaimRequest::Release(claims, message.above_version.min(CLOCK_MAX)),
         ClaimAction::Unspecified => return Err(Failure::invalid("the action is not supported by this node")),
     };
     Ok(Checked::new(route, ShardOperation::UniqueClaims(Box::new(request)), message.timeout_ms))

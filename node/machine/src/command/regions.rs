@@ -24,9 +24,10 @@ pub fn log_time_of(payload: &[u8]) -> u64 {
 
 /// Whether applying the payload may store a value; see [`super::Action::stores_value`].
 pub fn stores_values(payload: &[u8]) -> bool {
-    operations_of(payload).any(|(kind, _)| {
-        matches!(kind, OPERATION_PUT | OPERATION_PUT_EXPIRING | OPERATION_ADD | OPERATION_ADD_EXPIRING)
-    })
+    super::is_compressed(payload)
+        || operations_of(payload).any(|(kind, _)| {
+            matches!(kind, OPERATION_PUT | OPERATION_PUT_EXPIRING | OPERATION_ADD | OPERATION_ADD_EXPIRING)
+        })
 }
 
 /// The kind of each operation and, for a put, the region of its key and value. Stops at the first malformed operation.

@@ -3,12 +3,12 @@
 //! Applying never waits for the disk. It stops before an entry that needs key state from the disk, and resumes
 //! once [`super::read_ahead`] has it. Other shards continue meanwhile.
 
-use krita_engine::Change;
+use krita_engine::{BULK_DELETES_MIN, Change};
 use krita_node_base::events;
 use krita_node_base::wire::Payload;
 use krita_node_machine::Machine;
-use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::Step;
+use krita_node_machine::command::{WriteCommand, is_compressed};
 use krita_node_meta::replicated::decode_entry;
 use krita_raft::{Entry, EntryKind, Index, Position, Term};
 use krita_runtime::Runtime;
@@ -199,7 +199,7 @@ impl<R: Runtime> Replica<R> {
                 if may_unblock(&command, machine) {
                     self.blocked.request_retry();
                 }
-                let applied = machine.apply(entry.index.0, &command, &versions);
+                let mut applied = machine.apply(entry.index.0, &command, &versions);
                 read_ahead.command_applied(&command);
                 read_ahead.observe(&applied.changes);
                 if machine.has_deadlines() {
@@ -246,6 +246,10 @@ impl<R: Runtime> Replica<R> {
                         role.cleaning.miss(machine.indexes());
                     }
                 }
+                if is_compressed(payload) {
+                    store_inline(&mut applied.changes);
+                }
+                let is_bulk_delete = is_bulk_delete(&applied.changes);
                 // Clients read from the leader, so only the leader caches values.
                 let is_leader = self.role.is_some();
                 let changes = applied.changes.into_iter().map(|mut change| {
@@ -257,7 +261,11 @@ impl<R: Runtime> Replica<R> {
                 let mut leading =
                     command.imported_versions().chain(applied.sums.iter().map(|sum| sum.version));
                 let mut next_version = || krita_engine::Index(leading.next().unwrap_or(applied.version));
-                store.apply_versioned(shard, index, changes.map(|change| (next_version(), change)));
+                let changes = changes.map(|change| (next_version(), change));
+                match is_bulk_delete {
+                    true => store.apply_deletes(shard, index, changes, machine.index_derivation().as_deref()),
+                    false => store.apply_versioned(shard, index, changes),
+                }
                 let version_before = source.machine_version.replace(machine.version());
                 if command.step().is_some() {
                     source.set_ownership(Some(machine.ownership()));
@@ -295,6 +303,21 @@ impl<R: Runtime> Replica<R> {
         }
         Ok(true)
     }
+}
+
+/// Makes puts independent of their entry's payload.
+fn store_inline(changes: &mut [Change]) {
+    for change in changes {
+        if let Change::Put { key, checksum, value, deadline, .. } = change.clone() {
+            *change = Change::Computed { key, checksum, value, deadline };
+        }
+    }
+}
+
+#[inline]
+fn is_bulk_delete(changes: &[Change]) -> bool {
+    let deletes = changes.iter().filter(|change| matches!(change, Change::Delete { .. }));
+    changes.len() >= BULK_DELETES_MIN && deletes.count() >= BULK_DELETES_MIN
 }
 
 /// Plans the read of the key state that `entries` need. The first of them cannot be applied without it.

@@ -67,6 +67,13 @@ pub struct Proposer<'a> {
 }
 
 impl Proposer<'_> {
+    /// Gives this term's later proposals versions above `version`, which another shard must have issued. That can take
+    /// one more entry, in the same flush.
+    pub fn commit_above(&mut self, version: u64) {
+        if let Some(history) = self.history.as_mut().filter(|_| version > self.machine.version()) {
+            history.commit_above(version);
+        }
+    }
     /// Proposes a write whose conditions are all on versions. The client gets its response once the write is applied.
     #[inline]
     pub fn propose(
@@ -157,7 +164,10 @@ impl Proposer<'_> {
             Ok(command) => command,
             Err(error) => return waiter.fail(Failure::invalid(error.to_string())),
         };
-        match self.append(now, Payload(command.encode())) {
+        let may_compress = stamp.feature >= Feature::CompressedImports.version();
+        match self
+            .append(now, Payload(if may_compress { command.encode_compressed() } else { command.encode() }))
+        {
             Ok(at) => {
                 self.log_time.proposed(now, log_time_ms);
                 if is_load {

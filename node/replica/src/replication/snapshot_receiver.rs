@@ -9,7 +9,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use krita_engine::{CheckpointMeta, Deadline, Headroom, Installer, LogError, ShardId, SnapshotItem, Space};
+use krita_engine::{
+    CheckpointMeta, Deadline, Headroom, Installer, LogError, RunPart, ShardId, SnapshotItem, Space,
+};
 use krita_node_api::responder::Responder;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
@@ -23,6 +25,7 @@ use crate::context::log_writer::engine_hard_state;
 use crate::replica::install::SnapshotOffer;
 use crate::replica::raft_time;
 use crate::replica::shard_machine::{ShardMachine, ShardMachineError, machine_bytes_max};
+use crate::replication::snapshot_sender::item_count;
 
 /// The most snapshots that a core receives at a time.
 const INCOMING_MAX: usize = 16;
@@ -231,7 +234,7 @@ impl<R: Runtime> SnapshotReceiver<R> {
                 return Err(Failure::invalid(format!("chunk {} is out of order", chunk.sequence)));
             }
             incoming.next_sequence += 1;
-            incoming.items += chunk.items.len() as u64;
+            incoming.items += item_count(&chunk);
             if incoming.machine.add(&chunk.machine).is_none() {
                 return Err(Failure::invalid("the snapshot's state machine is larger than announced"));
             }
@@ -242,11 +245,16 @@ impl<R: Runtime> SnapshotReceiver<R> {
                 .ok_or_else(|| Failure::invalid("the previous snapshot chunk is still being processed"))?;
             (incoming.shard, installer)
         };
-        let items: Vec<SnapshotItem> = chunk.items.into_iter().map(item_from_wire).collect();
-        if !items.is_empty() {
-            let added =
-                installer.add(items).await.inspect_err(|error| self.record_attempt(shard, Some(error)));
-            added.map_err(|error| Failure::unavailable(error.to_string()))?;
+        let failed = |error: LogError| {
+            self.record_attempt(shard, Some(&error));
+            Failure::unavailable(error.to_string())
+        };
+        if !chunk.run_blocks.is_empty() {
+            let part = RunPart { space: space_from_wire(chunk.run_space), blocks: chunk.run_blocks };
+            installer.add_run_part(part).await.map_err(failed)?;
+        }
+        if !chunk.items.is_empty() {
+            installer.add(chunk.items.into_iter().map(item_from_wire).collect()).await.map_err(failed)?;
         }
         if chunk.last {
             let incoming = self.incoming.borrow_mut().remove(&chunk.snapshot).ok_or_else(unknown)?;
@@ -410,10 +418,14 @@ fn undecodable_machine(error: ShardMachineError) -> Failure {
     Failure::invalid(format!("cannot decode the snapshot's state machine: {error}"))
 }
 
+/// The installer rejects an unknown key space.
+fn space_from_wire(space: u32) -> Space {
+    Space(u8::try_from(space).unwrap_or(u8::MAX))
+}
+
 fn item_from_wire(item: v1::SnapshotItem) -> SnapshotItem {
     SnapshotItem {
-        // The installer rejects an unknown key space.
-        space: Space(u8::try_from(item.space).unwrap_or(u8::MAX)),
+        space: space_from_wire(item.space),
         deadline: Deadline { at_ms: item.deadline_ms, lease_ms: item.lease_ms },
         key: item.key,
         version: krita_engine::Index(item.version),

@@ -184,6 +184,11 @@ impl<R: Runtime> SnapshotSender<R> {
             error.to_string()
         };
         let mut source = store.snapshot_source(ShardId(shard.0)).await.map_err(unreadable)?;
+        // Files include overwritten values, so a follower that is short of space gets only the live items.
+        let space = self.peers.space_of(node, shard);
+        if space.is_ample() {
+            source.prefer_files(space.free_bytes);
+        }
         let meta = source.meta().clone();
         let snapshot = self.runtime.random_u64();
         let mut machine = meta.machine.clone();
@@ -223,20 +228,14 @@ impl<R: Runtime> SnapshotSender<R> {
             if !self.transfers.is_newest(transfer) {
                 return Err("a newer snapshot transfer replaced it".to_owned());
             }
-            let part = next_part(&mut machine);
-            let items = match part.is_empty() {
-                true => source.next(PAGE_BYTES_MAX).await.map_err(unreadable)?,
-                false => Vec::new(),
-            };
-            let last = items.is_empty() && part.is_empty();
-            items_total += items.len() as u64;
+            let chunk = next_chunk(&mut machine, &mut source).await.map_err(unreadable)?;
+            let last = chunk.last;
+            items_total += item_count(&chunk);
             let chunk = v1::SnapshotChunk {
                 snapshot,
                 sequence,
-                items: items.into_iter().map(item_to_wire).collect(),
-                last,
                 items_total: if last { items_total } else { 0 },
-                machine: part,
+                ..chunk
             };
             let reply = self.send_chunk(node, shard, &chunk).await?;
             if last {
@@ -364,6 +363,28 @@ impl Throttle {
     fn pause_after(&self, now: Instant, bytes: u64) -> Duration {
         self.rate.get().map_or(Duration::ZERO, |rate| self.limiter.charge(now, rate.cost(bytes)))
     }
+}
+
+/// A part of a file counts as one item, so that a receiver which ignored it would refuse the snapshot.
+pub(super) fn item_count(chunk: &v1::SnapshotChunk) -> u64 {
+    chunk.items.len() as u64 + u64::from(!chunk.run_blocks.is_empty())
+}
+
+/// Reads the contents of the next chunk: first the rest of the state machine, then the files, and then the items.
+async fn next_chunk<R: Runtime>(
+    machine: &mut Bytes,
+    source: &mut SnapshotSource<R>,
+) -> Result<v1::SnapshotChunk, ReadError> {
+    let mut chunk = v1::SnapshotChunk::default();
+    if !machine.is_empty() {
+        chunk.machine = next_part(machine);
+    } else if let Some(part) = source.next_run_part(PAGE_BYTES_MAX).await? {
+        (chunk.run_space, chunk.run_blocks) = (part.space.0.into(), part.blocks);
+    } else {
+        chunk.items = source.next(PAGE_BYTES_MAX).await?.into_iter().map(item_to_wire).collect();
+        chunk.last = chunk.items.is_empty();
+    }
+    Ok(chunk)
 }
 
 /// Splits off the next part of an encoded state machine. The part is empty at the end.

@@ -167,7 +167,7 @@ impl Fixture {
             items: items_total.map_or(vec![item], |_| Vec::new()),
             last: items_total.is_some(),
             items_total: items_total.unwrap_or(0),
-            machine: Bytes::new(),
+            ..Default::default()
         };
         self.replication.snapshot_receiver.on_chunk(chunk, self.responses.responder());
         self.settle().await;

@@ -10,7 +10,7 @@ mod snapshots;
 mod writers;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::rc::Rc;
 
@@ -41,6 +41,8 @@ struct Board {
     /// The writes whose clients were told that nothing was applied, and those that a read has shown.
     rejected: RefCell<BTreeSet<u64>>,
     seen: RefCell<BTreeSet<u64>>,
+    /// The version of the key that was last read with an address, by the number of the index and the address.
+    held_at: RefCell<BTreeMap<(u64, u64), u64>>,
 }
 
 /// A value: an address or null, and the number of the write.

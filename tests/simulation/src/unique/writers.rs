@@ -135,8 +135,19 @@ async fn touch(client: &mut Client, key: &Bytes) {
 
 /// Returns a key's address and version; `None` if the read fails.
 pub(super) async fn read(board: &Board, client: &mut Client, key: &Bytes) -> Option<(Option<u64>, u64)> {
+    let (ready, earlier) = (board.ready.get(), board.held_at.borrow().clone());
     let reply = client.get(key).await.ok()?;
     let email = if reply.version == 0 { None } else { board.read(&reply.value).email };
+    // A key that has taken an address must have a later version than the key that had it before.
+    if let Some(address) = ready.filter(|_| board.ready.get() == ready).zip(email) {
+        if let Some(before) = earlier.get(&address).filter(|before| **before > reply.version) {
+            client.violation(format!(
+                "{key:?} has {email:?} at {}, but another key had it at {before}",
+                reply.version
+            ));
+        }
+        board.held_at.borrow_mut().insert(address, reply.version);
+    }
     Some((email, reply.version))
 }
 

@@ -165,6 +165,10 @@ impl HistoryLeader {
         }
     }
 
+    pub(super) fn commit_above(&mut self, version: u64) {
+        self.promises.raise_unlogged(version);
+    }
+
     /// Called after entries were applied.
     #[inline]
     pub(super) fn on_applied(&mut self, machine: &ShardMachine) {

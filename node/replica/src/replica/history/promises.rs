@@ -61,7 +61,7 @@ pub struct Resolved {
 pub(in crate::replica) struct Promises {
     /// The highest version that has been promised.
     promised: u64,
-    /// The highest promise if no proposed entry implies it yet; otherwise 0.
+    /// The version that the next proposal must exceed, if no proposed entry implies that yet; otherwise 0.
     unlogged: u64,
     /// Promises that wait for earlier proposals to be applied, each with the index of the last such proposal. There is
     /// at most one per unapplied entry.
@@ -79,6 +79,11 @@ impl Promises {
     #[inline]
     pub(super) fn unlogged(&self) -> Option<u64> {
         (self.unlogged != 0).then_some(self.unlogged)
+    }
+
+    /// Makes the next proposal exceed this version. That alone promises readers nothing.
+    pub(super) fn raise_unlogged(&mut self, version: u64) {
+        self.unlogged = self.unlogged.max(version);
     }
 
     /// Records that a proposal has advanced the clock to the highest promise.
@@ -107,7 +112,8 @@ impl Promises {
     pub(super) fn promise(&mut self, version: u64, log: LogState) {
         let version = version.min(log.ceiling);
         if version > self.promised.max(log.version) {
-            (self.promised, self.unlogged) = (version, version);
+            self.promised = version;
+            self.raise_unlogged(version);
             self.pending.pop_back_if(|(index, _)| *index == log.last);
             self.pending.push_back((log.last, version));
         }

@@ -1,0 +1,119 @@
+//! Copies a run to another log block by block, without decompressing or parsing its items.
+//!
+//! A block's header and checksum name its file. So the sender verifies each block and seals it for [`IN_TRANSIT`],
+//! and the receiver verifies that and seals it for its own file. The positions of the blocks stay the same.
+
+use std::io;
+use std::path::Path;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_runtime::{BLOCK_SIZE, Runtime, TaskClass};
+
+use super::envelope::{BlockKind, Envelope, check, fold, seal};
+use super::footer::Footer;
+use super::source::Walk;
+use super::{Run, RunFormat, RunIdentity, RunRecord, RunWriter, read_footer};
+use crate::error::ReadError;
+use crate::format::COMPRESSED_VERSION;
+use crate::types::{LogId, ShardId, Space};
+
+const IN_TRANSIT: RunIdentity =
+    RunIdentity { log: LogId(0), shard: ShardId(0), space: Space::DATA, number: 0, nonce: 0 };
+
+/// A run that is being read for a copy.
+pub(crate) struct RunExport<R: Runtime> {
+    run: Rc<Run<R>>,
+    position: u64,
+    /// The combined checksum of the blocks before `position`.
+    root: u64,
+}
+
+/// A copy that is being written.
+pub(crate) struct RunImport<R: Runtime> {
+    writer: RunWriter<R>,
+    position: u64,
+    footer: Option<Footer>,
+}
+
+impl<R: Runtime> RunExport<R> {
+    /// `None` if the run has an older format, or points into its log.
+    pub(crate) fn new(run: &Rc<Run<R>>) -> Option<Self> {
+        let is_portable = run.footer.format == RunFormat::Compressed && run.segments.is_empty();
+        is_portable.then(|| Self { run: run.clone(), position: 0, root: run.source.identity.nonce })
+    }
+
+    pub(crate) fn record(&self) -> &RunRecord {
+        &self.run.record
+    }
+
+    pub(crate) fn is_finished(&self) -> bool {
+        self.position == self.run.record.length
+    }
+
+    /// Reads the next blocks, until they take `bytes` or the run ends. It must not be called after an error.
+    pub(crate) async fn next(&mut self, bytes: usize) -> Result<Bytes, ReadError> {
+        let (run, start, mut out) = (&self.run, self.position, Vec::new());
+        let end = run.footer.index_end();
+        let walk = Walk { class: TaskClass::Background, start, end, seed: run.seed, bytes_per_second: None };
+        let walked = run.source.walk_until(walk, start.saturating_add(bytes as u64), |_, block| {
+            self.root = fold(self.root, block.sum);
+            seal(&mut out, start, &IN_TRANSIT, 0, &block.content);
+            Ok(())
+        });
+        walked.await?;
+        // The footer completes the copy, so it is sent only if the whole file is the one that the manifest records.
+        if start + out.len() as u64 == end {
+            let (footer, sum) = read_footer(&run.source, &run.record).await?;
+            if fold(self.root, sum) != run.record.root {
+                return Err(run.source.damaged(end, "the run file does not match the manifest"));
+            }
+            let filter_seed = footer.filter_seed.or(Some(run.source.identity.nonce));
+            let payload = Footer { filter_seed, ..footer }.encode();
+            let content =
+                Envelope { version: COMPRESSED_VERSION, ..Envelope::part(BlockKind::Footer, &payload) };
+            seal(&mut out, start, &IN_TRANSIT, 0, &content);
+        }
+        self.position += out.len() as u64;
+        Ok(out.into())
+    }
+}
+
+impl<R: Runtime> RunImport<R> {
+    pub(crate) async fn create(runtime: &R, directory: &Path, identity: RunIdentity) -> io::Result<Self> {
+        let writer = RunWriter::create(runtime, directory, identity, RunFormat::Compressed, 0).await?;
+        Ok(Self { writer, position: 0, footer: None })
+    }
+
+    /// Verifies and writes what [`RunExport::next`] has returned. The future must not be dropped.
+    pub(crate) async fn add(&mut self, mut blocks: &[u8]) -> io::Result<()> {
+        while !blocks.is_empty() {
+            let block = check(blocks, self.position, &IN_TRANSIT, 0)
+                .filter(|_| !self.is_complete())
+                .ok_or_else(invalid)?;
+            blocks = &blocks[block.bytes.len()..];
+            self.position += block.bytes.len() as u64;
+            if block.content.kind == BlockKind::Footer {
+                let footer = Footer::decode(block.content.payload, self.position);
+                let footer = footer.filter(|it| it.filter_seed.is_some() && block.bytes.len() == BLOCK_SIZE);
+                self.footer = Some(footer.ok_or_else(invalid)?);
+            } else {
+                self.writer.copy_block(block.content).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.footer.is_some()
+    }
+
+    /// The file and its directory entry are durable on return.
+    pub(crate) async fn finish(self) -> io::Result<RunRecord> {
+        self.writer.finish_copy(self.footer.ok_or_else(invalid)?).await
+    }
+}
+
+fn invalid() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "a received block is corrupt or missing")
+}
