@@ -139,6 +139,10 @@ pub struct Counts {
 }
 
 impl Metadata {
+    /// Whether it has rules that reject writes: unique indexes or quotas.
+    pub(super) fn has_constraints(&self) -> bool {
+        self.indexes.values().any(|index| index.unique) || !self.quotas.is_empty()
+    }
     /// Reads the cluster's current metadata, if the client's token and the cluster's release allow it.
     pub(super) fn read(client: &Client) -> Result<Result<Self, Inaccessible>, BackupError> {
         match client.export_cluster() {

@@ -134,7 +134,9 @@ pub fn restore_all(
     let query = Request { keys_only: present.is_err(), ..source.query() };
     let (record, is_empty) = (RestoreRecord::read(client, query)?, check_cluster(client, mode)?);
     let remaining = match mode == Mode::Resume && !is_empty {
-        true => resume::check(record.as_ref(), source, &mut state, client).map_err(nothing_restored)?,
+        true => {
+            resume::check(record.as_ref(), source, &mut state, options, client).map_err(nothing_restored)?
+        }
         false => Remaining::Everything,
     };
     if remaining == Remaining::Nothing {
@@ -197,13 +199,15 @@ impl Writer<'_> {
     ) -> Result<u64, BackupError> {
         let Self { source, client, options: RestoreOptions { mode, on_timeout, .. }, remaining } = *self;
         let (observer, event) = (source.observer(), source.report());
+        // The comparison and the confirmation may have taken long.
+        found.iter().try_for_each(|record| record.expect(record.progress)).map_err(nothing_restored)?;
         let tracker = match mode {
             Mode::Mix => Tracker::Nowhere,
             Mode::IntoEmpty | Mode::Resume => Tracker::begin(found, remaining, source, client, on_timeout)?,
         };
         record(client, observer, event);
         let (done, pauses) = (AtomicU64::new(0), Pauses::new(client, on_timeout));
-        let written = self.put_all(state, &pauses, &done).and_then(|()| {
+        let written = self.put_all(state, &tracker, &pauses, &done).and_then(|()| {
             tracker.enter(Phase::Indexes)?;
             self.add_metadata(changes)?;
             pauses.end()?;
@@ -220,6 +224,7 @@ impl Writer<'_> {
     fn put_all(
         &self,
         state: &mut State<'_>,
+        tracker: &Tracker<'_>,
         pauses: &Pauses<'_>,
         done: &AtomicU64,
     ) -> Result<(), BackupError> {
@@ -240,6 +245,7 @@ impl Writer<'_> {
             let count = chunk.len() as u64;
             let put = |it: Record| (it.key, it.value.unwrap_or_default(), chunks::expiry_at(it.deadline_ms));
             if writes {
+                tracker.check()?;
                 pauses.begin()?;
                 chunks::put(client, chunk.into_iter().map(put).collect(), options.on_timeout)?;
             }
@@ -261,14 +267,22 @@ impl Writer<'_> {
         // Tokens come last, because a cluster without the record does not reject applications.
         let (tokens, others): (Vec<_>, Vec<_>) =
             changes.iter().partition(|it| matches!(it, Change::RestoreToken(_)));
-        let apply = |change: &Change| self.client.change_cluster(change.clone()).map(drop);
-        others.into_iter().try_for_each(apply)?;
-        for change in changes {
-            if let Change::CreateIndex(index) = change {
-                self.await_index(&index.name)?;
+        let apply = |change: &Change| match self.client.change_cluster(change.clone()) {
+            // Repeating the restore would meet the same refusal.
+            Err(error @ Error::InvalidRequest(_)) if self.options.allow_incomplete => {
+                self.source.observer().warn(&format!("some metadata is not restored: {error}"));
+                Ok(false)
+            }
+            applied => applied.map(|_| true),
+        };
+        let mut indexes = Vec::new();
+        for change in others {
+            if let (true, Change::CreateIndex(index)) = (apply(change)?, change) {
+                indexes.push(&index.name);
             }
         }
-        Ok(tokens.into_iter().try_for_each(apply)?)
+        indexes.into_iter().try_for_each(|name| self.await_index(name))?;
+        Ok(tokens.into_iter().try_for_each(|token| apply(token).map(drop))?)
     }
 
     fn await_index(&self, name: &str) -> Result<(), BackupError> {
@@ -379,8 +393,10 @@ fn plan_metadata(
             warn_about_settings(&plan, client, observer)?;
             return Ok(Some(plan));
         }
-        (Some(_), Err(cause @ Inaccessible::NotAdmin)) => cause.reason(),
-        (Some(_), Err(cause @ Inaccessible::OlderRelease)) => {
+        (Some(metadata), Err(cause @ Inaccessible::NotAdmin)) if !metadata.has_constraints() => {
+            cause.reason()
+        }
+        (Some(_), Err(cause @ (Inaccessible::NotAdmin | Inaccessible::OlderRelease))) => {
             omit(cause.reason()).map(|()| cause.reason())?
         }
     };

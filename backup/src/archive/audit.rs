@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use super::recovery::{Chain, Recovery};
 use super::timeline::Timeline;
 use crate::inspect::{Verifier, read_if_all_exist};
+use crate::listing::DAMAGED;
 use crate::storage::{Error, ErrorKind};
 
 const LIST_INTERVAL_MS: u64 = 10_000;
@@ -22,6 +23,8 @@ pub(super) struct Audit {
     /// The timeline as the archiver knows it.
     expected: Timeline,
     reads_files: bool,
+    /// Whether the last audit that passed found the location marked as damaged.
+    was_marked: bool,
 }
 
 /// The files that a restore of the recovery point needs.
@@ -29,6 +32,8 @@ pub(super) struct Audit {
 pub(super) struct Extent {
     files: u64,
     bytes: u64,
+    /// Whether the location is marked as damaged, although these files are intact.
+    is_marked: bool,
 }
 
 /// Decides when an audit is due.
@@ -46,14 +51,14 @@ impl Auditor {
 
     /// Returns the audit to start now, if any.
     pub(super) fn due(&mut self, timeline: &Timeline, now_ms: u64) -> Option<Audit> {
-        let Extent { files, bytes } = self.extent.unwrap_or_default();
+        let Extent { files, bytes, is_marked: was_marked } = self.extent.unwrap_or_default();
         if now_ms.abs_diff(self.listed_ms) < LIST_INTERVAL_MS + files * LIST_MS_PER_FILE {
             return None;
         }
         let read_interval_ms = READ_INTERVAL_MS + files * READ_MS_PER_FILE + bytes / READ_BYTES_PER_MS;
         let reads_files = self.extent.is_some() && now_ms.abs_diff(self.read_ms) >= read_interval_ms;
         (self.listed_ms, self.read_ms) = (now_ms, if reads_files { now_ms } else { self.read_ms });
-        Some(Audit { expected: timeline.clone(), reads_files })
+        Some(Audit { expected: timeline.clone(), reads_files, was_marked })
     }
 
     pub(super) fn passed(&mut self, extent: Extent) {
@@ -74,14 +79,17 @@ impl Audit {
         // The stored head may be older than a chunk that is lost.
         let timeline = Timeline { head: *head, ..found.ok_or_else(lost)? };
         timeline.check_metadata(u64::MAX)?;
-        let (backup, mut extent) = (timeline.backup_of(base), Extent::default());
-        let mut count = |bytes: u64| extent = Extent { files: extent.files + 1, bytes: extent.bytes + bytes };
+        let (backup, mut extent) =
+            (timeline.backup_of(base), Extent { is_marked: location.has(DAMAGED)?, ..Extent::default() });
+        let mut count =
+            |bytes: u64| extent = Extent { files: extent.files + 1, bytes: extent.bytes + bytes, ..extent };
         read_if_all_exist(&backup)?.parts().for_each(|part| count(part.bytes));
         let mut chain = Chain::new(&timeline, base.after, head.end.version)?;
         while let Some((_, chunk)) = chain.next()? {
             count(chunk.stored.bytes);
         }
-        if self.reads_files {
+        // `verify`, or this archiver before a restart, may have found what a listing cannot show.
+        if self.reads_files || (extent.is_marked && !self.was_marked) {
             Verifier::default().check_restorable(&backup)?;
             Recovery::new(&timeline, head.end).verify_checksums()?;
         }

@@ -298,6 +298,8 @@ impl Deletion<'_> {
         let first_file = base.file();
         self.files(&timeline.folder, |name| name.starts_with("base-") && *name < *first_file)?;
         let superseded = timeline.metadata.windows(2).filter(|pair| pair[1].0 <= base.usable_from.time_ms);
+        let kept_ms = superseded.clone().next_back().map_or(0, |pair| pair[1].0);
+        self.files(&timeline.folder, |name| Timeline::time_of_mark(name).is_some_and(|it| it < kept_ms))?;
         let superseded: BTreeSet<&str> = superseded.map(|pair| &*pair[0].1.file).collect();
         self.files(&timeline.folder, |name| superseded.contains(name))?;
         // A chunk that ends exactly at the base may be the last one, which marks the end of the timeline.

@@ -22,6 +22,7 @@ const HEAD: &str = "head.json";
 const BASE: &str = "base-";
 const DOUBT: &str = "doubt-";
 const METADATA: &str = "metadata-";
+const MARK: &str = "mark-";
 
 /// The contents of `timeline.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -72,6 +73,8 @@ pub(super) struct Timeline {
     pub(super) bases: Vec<Base>,
     /// The copies of the metadata, oldest first, each with the time from which it applies.
     pub(super) metadata: Vec<(u64, StoredFile)>,
+    /// The times of the copies that have been written. Each has an empty file, so that the loss of a copy shows.
+    marks: Vec<u64>,
     /// The periods with unreliable times, oldest first.
     pub(super) doubts: Vec<Doubt>,
     /// The damage that only shortens the window.
@@ -125,6 +128,8 @@ impl Timeline {
             if is_base(&entry.name) {
                 let base = timeline.read_optional::<Base>(&entry.name)?;
                 timeline.bases.extend(base.filter(|base| backups.contains(&base.backup)));
+            } else if let Some(time_ms) = Self::time_of_mark(&entry.name) {
+                timeline.marks.push(time_ms);
             } else if let Some(from_ms) = Self::start_of_doubt(&entry.name) {
                 let doubt = timeline.read_optional(&entry.name)?;
                 timeline.doubts.push(doubt.unwrap_or(Doubt { from_ms, until_ms: None }));
@@ -165,9 +170,13 @@ impl Timeline {
 
     /// Fails if the copy of the metadata that applies at a time is known to be lost.
     pub(super) fn check_metadata(&self, time_ms: u64) -> Result<(), Error> {
-        let last_ms = self.head.metadata_ms;
-        let is_lost = (1..=time_ms).contains(&last_ms) && self.metadata.iter().all(|it| it.0 < last_ms);
-        let message = format!("{}: its last copy of the roles, tokens and settings is missing", self.folder);
+        let present = || self.metadata.iter().map(|(from_ms, _)| *from_ms);
+        let written = || {
+            present().chain(self.marks.iter().copied()).chain([self.head.metadata_ms]).filter(|it| *it > 0)
+        };
+        let needed = written().filter(|from_ms| *from_ms <= time_ms).max().or(written().min());
+        let is_lost = needed.is_some_and(|needed| present().all(|from_ms| from_ms != needed));
+        let message = format!("{}: a copy of the roles, tokens and settings is missing", self.folder);
         if is_lost { Err(Error::new(ErrorKind::NotFound, message)) } else { Ok(()) }
     }
 
@@ -204,6 +213,7 @@ impl Timeline {
     pub(super) fn add_metadata(&mut self, time_ms: u64, metadata: &Metadata) -> Result<(), Error> {
         let text = serde_json::to_vec(metadata).expect("its keys are text");
         chunk::write_named(&self.folder, &format!("{METADATA}{time_ms:015}"), &text)?;
+        self.folder.replace(&format!("{MARK}{time_ms:015}"), Vec::new().into())?;
         self.write_head(Head { metadata_ms: time_ms, ..self.head })
     }
 
@@ -219,6 +229,10 @@ impl Timeline {
         self.doubts.iter().copied().find(|doubt| doubt.covers(time_ms))
     }
 
+    pub(super) fn time_of_mark(file: &str) -> Option<u64> {
+        file.strip_prefix(MARK)?.parse().ok()
+    }
+
     fn start_of_doubt(file: &str) -> Option<u64> {
         file.strip_prefix(DOUBT)?.strip_suffix(".json")?.parse().ok()
     }
@@ -231,6 +245,7 @@ impl Timeline {
             head,
             bases: Vec::new(),
             metadata: Vec::new(),
+            marks: Vec::new(),
             doubts: Vec::new(),
             problems: Vec::new(),
         }

@@ -48,6 +48,18 @@ impl<'a> RestoreRecord<'a> {
         self.enter(Phase::Keys)
     }
 
+    /// Fails unless the restore is still at this progress. Another command may have finished or abandoned it, and
+    /// applications may then be writing.
+    pub(super) fn expect(&self, progress: Progress) -> Result<(), BackupError> {
+        let reply = self.client.change_cluster(Change::RecordRestore(self.request.to_wire()))?;
+        match Progress::from_wire(&reply).is_some_and(|(found, _)| found == progress) {
+            true => Ok(()),
+            false => Err(BackupError::Refused(
+                "another command has continued or ended the restore; see `kritactl events`".to_owned(),
+            )),
+        }
+    }
+
     /// Records a phase durably.
     pub(super) fn enter(&self, phase: Phase) -> Result<(), Error> {
         let request = Request { phase: Some(phase), ..self.request };

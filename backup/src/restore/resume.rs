@@ -13,6 +13,7 @@ use kritaclient::blocking::Client;
 use kritaclient::{Error, Expiry, ScanOptions};
 use serde::{Deserialize, Serialize};
 
+use super::RestoreOptions;
 use super::reconcile::{Cluster, is_equal};
 use super::record::RestoreRecord;
 use super::source::Source;
@@ -88,6 +89,14 @@ impl<'a> Tracker<'a> {
         }
     }
 
+    /// Fails if this command may no longer write keys.
+    pub(super) fn check(&self) -> Result<(), BackupError> {
+        match self {
+            Self::Record(record) => record.expect(Progress::Keys),
+            Self::Marker | Self::Nowhere => Ok(()),
+        }
+    }
+
     pub(super) fn finish(&self, client: &Client, on_timeout: OnTimeout) -> Result<(), Error> {
         // With a record, an earlier attempt may still have left a marker.
         if !matches!(self, Self::Nowhere) && client.get(MARKER_KEY)?.is_some() {
@@ -103,6 +112,7 @@ pub(super) fn check(
     record: Option<&RestoreRecord<'_>>,
     source: &Source,
     state: &mut State<'_>,
+    options: RestoreOptions,
     client: &Client,
 ) -> Result<Remaining, BackupError> {
     let of_other = |state: &str| {
@@ -114,7 +124,8 @@ pub(super) fn check(
     let (progress, recorded) = record.map_or((Progress::Unrecorded, ""), |it| (it.progress, &it.recorded));
     let remaining = match (progress, marker) {
         // The operator may have changed keys, to remove the duplicates of a unique index.
-        (Progress::Indexes, _) => return Ok(Remaining::Metadata),
+        (Progress::Indexes, _) if options.allow_incomplete => return Ok(Remaining::Metadata),
+        (Progress::Indexes, _) => Remaining::Metadata,
         (Progress::Keys, _) => Remaining::Everything,
         (Progress::Finished, _) => Remaining::Nothing,
         (Progress::OtherUnfinished, _) => return Err(of_other(recorded)),
@@ -129,7 +140,16 @@ pub(super) fn check(
         }
         (Progress::Unrecorded | Progress::OtherEnded, None) => return Err(not_interrupted()),
     };
-    compare(remaining, source, state, client).map(|()| remaining)
+    let difference = if progress == Progress::Indexes { Difference::Edit } else { Difference::OtherData };
+    compare(remaining, difference, source, state, client).map(|()| remaining)
+}
+
+/// What it means if the cluster differs from a restore that has written all keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Difference {
+    /// An operator has changed the unfinished restore.
+    Edit,
+    OtherData,
 }
 
 fn refused(reason: &str) -> BackupError {
@@ -145,6 +165,7 @@ fn not_interrupted() -> BackupError {
 
 fn compare(
     remaining: Remaining,
+    difference: Difference,
     source: &Source,
     state: &mut State<'_>,
     client: &Client,
@@ -157,7 +178,11 @@ fn compare(
         for (record, live) in chunk.iter().zip(Cluster::read(client, keys)) {
             match live? {
                 live if is_equal(record, live.as_ref()) => {}
-                _ if must_be_equal => return Err(not_interrupted()),
+                _ if difference == Difference::Edit => {
+                    let (key, advice) = (shown(&record.key), "to keep such changes, add --allow-incomplete");
+                    return Err(refused(&format!("the restored key \"{key}\" was changed or deleted; {advice}")));
+                }
+_ if must_be_equal => return Err(not_interrupted()),
                 None => {}
                 Some(_) => {
                     return Err(refused(&format!(
@@ -172,7 +197,10 @@ fn compare(
         progress(compared.fetch_add(count, Ordering::Relaxed) + count);
         Ok(())
     })?;
-    if must_be_equal && client.count(ScanOptions::default())? > compared.into_inner() {
+    if must_be_equal
+        && difference == Difference::OtherData
+        && client.count(ScanOptions::default())? > compared.into_inner()
+    {
         return Err(not_interrupted());
     }
     Ok(())

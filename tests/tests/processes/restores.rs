@@ -164,7 +164,8 @@ fn restore_with_a_failed_unique_index_stays_unfinished_until_it_is_abandoned_or_
     restore(&[]).expect(FAILED);
     target.client(1, &words("delete user/2")).expect(OK);
     target.control(1, &words("index drop email --yes")).expect(OK);
-    restore(&["--resume"]).expect(OK);
+    assert!(restore(&["--resume"]).expect(FAILED).stderr.contains(r#""user/2" was changed or deleted"#));
+    restore(&["--resume", "--allow-incomplete"]).expect(OK);
     source.app_reads(&target).expect(OK);
     assert!(target.client(1, &["put", "user/2", r#"{"email": "a"}"#]).stderr.contains("UNIQUE_VIOLATION"));
 }

@@ -51,6 +51,30 @@ fn archiver_takes_one_new_base_after_any_needed_file_is_lost_or_corrupted() {
 }
 
 #[test]
+fn lost_copy_of_the_metadata_is_not_replaced_by_another() {
+    for lost in 0..3 {
+        let scene = Scene::new(in_memory(Keys::default()));
+        scene.archive(26, |world| world.setting = (world.now_ms.saturating_sub(START_MS) / 9_000).min(2));
+        let Timeline { folder, mut metadata, .. } = scene.open().timelines.remove(0);
+        let times: Vec<u64> = metadata.iter().map(|(from_ms, _)| *from_ms).collect();
+        folder.remove(vec![metadata.remove(lost).1.file]).unwrap();
+        let timeline = scene.open().timelines.remove(0);
+        let errors: Vec<bool> =
+            times.into_iter().map(|time| timeline.check_metadata(time).is_err()).collect();
+        assert_eq!(errors, [0, 1, 2].map(|copy| copy == lost));
+    }
+}
+
+#[test]
+fn restarted_archiver_repairs_known_damage_at_once() {
+    let (scene, timeline) = archived();
+    timeline.backup_of(&timeline.bases[0]).replace(PART, "dada".into()).unwrap();
+    crate::listing::mark_damaged(&scene.location).unwrap();
+    scene.archive(12, World::write);
+    assert_eq!(scene.open().timelines[0].bases.len(), 2);
+}
+
+#[test]
 fn intact_archive_gets_no_further_base() {
     let (scene, _) = archived();
     scene.archive(45, World::write);
