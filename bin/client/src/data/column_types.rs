@@ -8,16 +8,22 @@ use clap::ValueEnum;
 use kritaclient::Scalar;
 use serde_json::Value;
 
+use super::amount::Amount;
 use super::warnings::listed;
 use crate::output::shown;
 
 /// The most characters of a cell that a message repeats.
 const EXCERPT_CHARACTERS_MAX: usize = 40;
 
+/// The types of amounts, with their decimal separators.
+pub(super) const AMOUNT_TYPES: [(ColumnType, char); 2] =
+    [(ColumnType::Amount, '.'), (ColumnType::AmountComma, ',')];
+
 /// The flags that give columns a type. Without them, every cell is a string.
 #[derive(clap::Args, Clone, Default, PartialEq, Eq, Debug)]
 pub struct ColumnTypes {
-    /// Store a table's column as string, number, number-comma (such as 9,5), boolean, time or json. Can be repeated.
+    /// Store a table's column as string, number, number-comma (such as 9,5), amount (such as $1,234.50), amount-comma,
+    /// boolean, time or json. Can be repeated.
     #[arg(long = "type", value_name = "NAME=TYPE")]
     pub declared: Vec<Declaration>,
     /// Store a table's column as numbers or booleans if all of its cells are. --type takes precedence.
@@ -41,6 +47,9 @@ pub(super) enum ColumnType {
     Number,
     /// A number with a decimal comma.
     NumberComma,
+    /// A number that may have a currency and grouped digits.
+    Amount,
+    AmountComma,
     Boolean,
     /// A string that must be in RFC 3339 form.
     Time,
@@ -80,20 +89,41 @@ impl ColumnTypes {
         self.null_texts.iter().any(|text| text == cell.trim())
     }
 
+    fn type_of(&self, column: &str) -> ColumnType {
+        let position = self.declared.binary_search_by(|known| known.column.as_str().cmp(column));
+        position.map_or(ColumnType::String, |at| self.declared[at].column_type)
+    }
+
+    /// The currency that [`Self::json_of`] drops from a cell.
+    pub(super) fn currency_of<'c>(&self, column: &str, cell: &'c str) -> Option<&'c str> {
+        let (_, point) = AMOUNT_TYPES.into_iter().find(|(amount, _)| *amount == self.type_of(column))?;
+        Some(Amount::parse(cell, point)?.currency)
+            .filter(|currency| !currency.is_empty() && !self.is_null(cell))
+    }
+
     /// Converts a cell to JSON text. An empty cell is null, unless its column holds strings.
     pub(super) fn json_of(&self, column: &str, cell: &str) -> Result<String, String> {
-        let position = self.declared.binary_search_by(|known| known.column.as_str().cmp(column));
-        let column_type = position.map_or(ColumnType::String, |at| self.declared[at].column_type);
+        let column_type = self.type_of(column);
         let text = cell.trim();
         if self.is_null(cell) || (text.is_empty() && column_type != ColumnType::String) {
             return Ok("null".to_owned());
         }
         let (json, expected) = match column_type {
             ColumnType::String => return Ok(Value::from(cell).to_string()),
-            ColumnType::Number => {
-                (number(text, '.'), "a number such as 1234.5; for decimal commas, use the type number-comma")
-            }
-            ColumnType::NumberComma => (number(text, ','), "a number such as 1234,5"),
+            ColumnType::Number => (
+                number(text, '.'),
+                "a number such as 1234.5; for decimal commas, use the type number-comma, and for a currency or \
+                 thousands separators, amount or amount-comma",
+            ),
+            ColumnType::NumberComma => (
+                number(text, ','),
+                "a number such as 1234,5; for a currency or thousands separators, use the type amount-comma",
+            ),
+            ColumnType::Amount => (
+                amount(text, '.'),
+                "an amount such as $1,234.50; for decimal commas, use the type amount-comma",
+            ),
+            ColumnType::AmountComma => (amount(text, ','), "an amount such as 1.234,50 €"),
             ColumnType::Boolean => (boolean(text), "true, false, yes, no, 1 or 0"),
             ColumnType::Time => (
                 Scalar::time(text).ok().map(|_| Value::from(text).to_string()),
@@ -122,7 +152,8 @@ impl FromStr for Declaration {
             Some(Self { column: column.trim().to_owned(), column_type })
         });
         parsed.filter(|parsed| !parsed.column.is_empty()).ok_or_else(|| {
-            "write NAME=TYPE, such as price=number; the types are string, number, number-comma, boolean, time and json"
+            "write NAME=TYPE, such as price=number; the types are string, number, number-comma, amount, \
+             amount-comma, boolean, time and json"
                 .to_owned()
         })
     }
@@ -164,6 +195,11 @@ fn number(text: &str, point: char) -> Option<String> {
     let point = if fraction.is_empty() { "" } else { "." };
     let json = format!("{sign}{whole}{point}{fraction}{exponent}");
     kritaclient::json::is_json(json.as_bytes()).then_some(json)
+}
+
+/// Converts a number that may have a currency and grouped digits.
+pub(super) fn amount(text: &str, point: char) -> Option<String> {
+    number(text, point).or_else(|| number(&Amount::parse(text, point)?.plain, '.'))
 }
 
 fn boolean(text: &str) -> Option<String> {

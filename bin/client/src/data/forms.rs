@@ -14,6 +14,7 @@ use super::column_types::ColumnTypes;
 use super::converted::{ConvertedLine, as_text};
 use super::decode::{NOT_UTF8, Text};
 use super::elements::{Elements, fields};
+use super::extended_json::ExtendedJson;
 use super::lines::{
     DEADLINE, Element, Lines, batch_only_error, checked_deadline, is_batch_only, line_with_deadline,
     pair_line,
@@ -44,6 +45,9 @@ pub struct Columns {
     /// Choose what to do with unquoted spaces around the fields of a table.
     #[arg(long, value_enum, default_value_t = Spaces::Auto)]
     pub spaces: Spaces,
+    /// Choose what to do with MongoDB's Extended JSON, such as $oid and $date.
+    #[arg(long, value_enum, value_name = "MODE", default_value_t = ExtendedJson::Auto, requires = "key_column")]
+    pub extended_json: ExtendedJson,
     #[command(flatten)]
     pub types: ColumnTypes,
 }
@@ -128,6 +132,12 @@ impl Columns {
             if !self.types.are_given() {
                 warnings.store_as_text(row, line, self.key_name());
             }
+            warnings.check_total(find(row, self.key_name()).unwrap_or_default(), line);
+            for (column, cell) in row {
+                if let Some(currency) = self.types.currency_of(column, cell) {
+                    warnings.drop_currency(column, currency)?;
+                }
+            }
             as_object(row, &self.types)
         })
     }
@@ -138,6 +148,8 @@ impl Columns {
         let named = |name: &str| {
             [&self.key_column, &self.value_column].into_iter().flatten().any(|known| known == name)
         };
+        let plain = warnings.extended_json().apply(self.extended_json, object, self.key_name());
+        let object = plain.as_deref().unwrap_or(object);
         let fields = fields(object)?;
         // Only the key and the value are decoded. Other fields are stored as JSON or dropped, so their escapes are not
         // checked.

@@ -25,6 +25,7 @@ use serde_json::{Value, json};
 use super::arguments::AgainArguments;
 use super::column_types::ColumnTypes;
 use super::export::beside;
+use super::extended_json::ExtendedJson;
 use super::forms::Columns;
 use super::inference::infer;
 use super::lines::Line;
@@ -462,6 +463,9 @@ impl State {
                 spaces: text("spaces")
                     .and_then(|name| Spaces::from_str(&name, false).ok())
                     .unwrap_or_default(),
+                extended_json: text("extended_json")
+                    .and_then(|name| ExtendedJson::from_str(&name, false).ok())
+                    .unwrap_or_default(),
                 last_wins: value["last_wins"].as_bool().unwrap_or_default(),
                 types,
             },
@@ -483,6 +487,7 @@ impl State {
             "whole_row": self.columns.whole_row,
             "key_prefix": self.columns.key_prefix,
             "spaces": self.columns.spaces.to_possible_value().map(|value| value.get_name().to_owned()),
+            "extended_json": self.columns.extended_json.to_possible_value().map(|it| it.get_name().to_owned()),
             "last_wins": self.columns.last_wins,
             "types": self.columns.types.declared.iter().map(ToString::to_string).collect::<Vec<_>>(),
             "infer_types": self.columns.types.infer_types,
@@ -567,6 +572,7 @@ mod tests {
     fn state_file_round_trips() {
         let path = std::env::temp_dir().join(format!("krita-import-{}", std::process::id()));
         let columns = Columns {
+            extended_json: ExtendedJson::Convert,
             key_column: Some("id".to_owned()),
             value_column: None,
             whole_row: true,

@@ -6,11 +6,13 @@
 use std::collections::BTreeMap;
 use std::io::BufRead;
 
-use super::column_types::{ColumnType, Declaration, excerpt, header_name};
+use super::amount::Amount;
+use super::column_types::{AMOUNT_TYPES, ColumnType, Declaration, amount, excerpt, header_name};
 use super::decode::Text;
 use super::forms::Columns;
 use super::rows::{Row, Table, rows};
 use super::warnings::listed;
+use crate::output::shown;
 
 /// A longer integer is taken for an ID. Programs that read JSON numbers as 64-bit floats would round it.
 const INTEGER_DIGITS_MAX: usize = 15;
@@ -48,6 +50,9 @@ struct Evidence {
     /// The number of other cells that are not empty, and how many of those look like numbers.
     others: u64,
     near_numbers: u64,
+    /// How many of the other cells are formatted numbers, and how many numbers do not fit each of [`AMOUNT_TYPES`].
+    amounts: u64,
+    misfits: [u64; 2],
     /// The line and the text of the first other cell.
     first_other: Option<(u64, String)>,
     /// Whether a number has a point that may separate thousands, and whether one has a point that cannot.
@@ -76,8 +81,9 @@ pub(super) fn infer(from: impl BufRead, columns: &Columns) -> (Columns, Vec<Stri
             Ok(ColumnType::String) => {}
             Ok(column_type) => inferred.push(Declaration { column, column_type }),
             Err(reason) => notes.push(format!(
-                "the column \"{}\" is stored as text, because {reason}; to change that, use --type or --null",
-                excerpt(&column)
+                "the column \"{}\" is stored as text, because {reason}; to change that, use {}",
+                excerpt(&column),
+                evidence.advice(&column)
             )),
         }
     }
@@ -115,6 +121,7 @@ impl Evidence {
     fn add(&mut self, cell: &str, line: u64) {
         if is_plain_number(cell) {
             self.numbers += 1;
+            self.add_misfits(cell);
             if let Some((whole, fraction)) = cell.trim_start_matches('-').split_once('.') {
                 let may_group = whole.len() <= 3 && whole != "0" && fraction.len() == 3;
                 self.has_grouping_point |= may_group;
@@ -124,10 +131,41 @@ impl Evidence {
             self.booleans += 1;
         } else {
             self.others += 1;
-            let digits = cell.trim_start_matches(['+', '-']);
+            let mut readings = AMOUNT_TYPES.iter().filter_map(|(_, point)| Amount::parse(cell, *point));
+            let is_amount = readings.any(|amount| !amount.may_be_code(cell));
+            if is_amount {
+                self.amounts += 1;
+                self.add_misfits(cell);
+            }
+            let digits = cell.trim_start_matches(['+', '-']).trim_end_matches('%').trim_end();
             let is_near = digits.bytes().all(|byte| byte.is_ascii_digit() || b".,".contains(&byte));
-            self.near_numbers += u64::from(is_near && !digits.is_empty());
+            self.near_numbers += u64::from(is_amount || (is_near && !digits.is_empty()));
             self.first_other.get_or_insert_with(|| (line, excerpt(cell)));
+        }
+    }
+
+    fn add_misfits(&mut self, cell: &str) {
+        for (misfits, (_, point)) in self.misfits.iter_mut().zip(AMOUNT_TYPES) {
+            *misfits += u64::from(amount(cell, point).is_none());
+        }
+    }
+
+    /// The flags that would give a column of text a type.
+    fn advice(&self, column: &str) -> String {
+        let flag = |name: &str| {
+            let declaration = format!("{}={name}", shown(column.as_bytes()));
+            let is_word = column.chars().all(|c| c.is_alphanumeric() || c == '_');
+            let quoted = shlex::try_quote(&declaration).ok().filter(|_| !is_word);
+            format!("--type {}", quoted.as_deref().unwrap_or(&declaration))
+        };
+        match (self.amounts, self.misfits) {
+            (1.., [0, 0]) => format!("{}, or with decimal commas {}", flag("amount"), flag("amount-comma")),
+            (1.., [0, _]) => format!("{}, which reads a currency and thousands separators", flag("amount")),
+            (1.., [_, 0]) => format!(
+                "{}, which reads decimal commas, a currency and thousands separators",
+                flag("amount-comma")
+            ),
+            _ => "--type or --null".to_owned(),
         }
     }
 
@@ -250,6 +288,19 @@ mod tests {
         ] {
             let (values, _) = import(format!("k;{name}\na;{cell}\n").as_bytes(), inferring()).unwrap();
             assert_eq!(values[0].contains(&format!(":{cell}")), is_number, "{values:?}");
+        }
+    }
+
+    #[test]
+    fn formatted_numbers_import_with_the_type_that_the_note_names() {
+        for (cell, declaration) in [("1 212,50 €", "n=amount-comma"), ("$1,212.50", "n=amount")] {
+            let table = format!("k;n\na;{cell}\nb;4\n");
+            let (_, notes) = import(table.as_bytes(), inferring()).unwrap();
+            assert!(notes[1].contains(&format!("use --type {declaration}, which")), "{notes:?}");
+            let types = ColumnTypes { declared: vec![declaration.parse().unwrap()], ..inferring() };
+            assert_eq!(import(table.as_bytes(), types.clone()).unwrap().0[0], r#"{"k":"a","n":1212.50}"#);
+            let error = import(format!("{table}c;£1\n").as_bytes(), types).unwrap_err();
+            assert!(error.contains("line 4") && error.contains("and in £"), "{error}");
         }
     }
 

@@ -1,6 +1,7 @@
 //! `kritaclient`: the commands that read and write keys. [`arguments`] defines the command line.
 
 mod aggregate;
+mod amount;
 pub mod arguments;
 pub(crate) mod batch;
 mod batch_jobs;
@@ -12,6 +13,7 @@ mod destination;
 mod elements;
 mod expiry;
 mod export;
+mod extended_json;
 pub(crate) mod forms;
 mod formula;
 mod import;

@@ -1,9 +1,11 @@
 //! Collects what `import` and `batch` must report about a file that they accept: ignored columns, spaces that were
 //! removed from fields or left in keys, numbers that are stored as text, and patches that replace a whole value.
 
-use std::cell::RefCell;
+use std::cell::{RefCell, RefMut};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use super::extended_json::Findings;
 use super::inference::Survey;
 use super::patch::REPLACES_VALUE;
 use super::rows::Row;
@@ -12,6 +14,9 @@ use crate::output::shown;
 
 /// The most ignored columns that are listed by name. JSON objects can have any number of different fields.
 const NAMES_MAX: usize = 20;
+
+/// The keys that spreadsheets give to a row of totals.
+const TOTAL_LABELS: [&str; 7] = ["total", "totals", "grand total", "subtotal", "sum", "summe", "gesamt"];
 
 /// The warnings for one file. Clones share them, so that each stage of the reader can add its own.
 #[derive(Clone, Default, Debug)]
@@ -26,6 +31,11 @@ struct Collected {
     /// The rows whose cells are all stored as strings, and the name of their key column.
     untyped: Survey,
     key_column: Option<String>,
+    extended_json: Findings,
+    /// The currency of each column of amounts.
+    currencies: BTreeMap<String, String>,
+    /// The line of the first row that seems to hold totals.
+    total_row: Option<u64>,
     padded_keys: u64,
     /// The line and the text of the first key that starts or ends with whitespace.
     first_padded: Option<(u64, String)>,
@@ -60,6 +70,29 @@ impl Warnings {
         collected.key_column.get_or_insert_with(|| key_column.to_owned());
     }
 
+    pub(super) fn extended_json(&self) -> RefMut<'_, Findings> {
+        RefMut::map(self.0.borrow_mut(), |collected| &mut collected.extended_json)
+    }
+
+    /// Records the currency of an amount. It is not stored, so a column must not have two.
+    pub(super) fn drop_currency(&self, column: &str, currency: &str) -> Result<(), String> {
+        let mut collected = self.0.borrow_mut();
+        let first = collected.currencies.entry(column.to_owned()).or_insert_with(|| currency.to_owned());
+        if first != currency {
+            return Err(format!(
+                "the column \"{column}\" has amounts in {first} and in {currency}: move the currency to its own column"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Records a row that is stored as an object, if its key suggests totals. A sum would count those twice.
+    pub(super) fn check_total(&self, key: &str, line: u64) {
+        if TOTAL_LABELS.iter().any(|label| key.trim_matches([' ', ':']).eq_ignore_ascii_case(label)) {
+            self.0.borrow_mut().total_row.get_or_insert(line);
+        }
+    }
+
     /// Records a key from a table if it starts or ends with whitespace.
     pub(super) fn check_key(&self, key: &[u8], line: u64) {
         if std::str::from_utf8(key).is_ok_and(|key| key.trim() != key) {
@@ -83,7 +116,7 @@ impl Warnings {
 
     pub(super) fn messages(&self, file: &str, advice: &Advice) -> Vec<String> {
         let collected = self.0.borrow();
-        let mut messages = Vec::new();
+        let mut messages: Vec<String> = collected.extended_json.messages(file).collect();
         if !collected.ignored.is_empty() {
             let more = if collected.has_more_ignored { " and more" } else { "" };
             messages.push(format!(
@@ -109,6 +142,11 @@ impl Warnings {
                 "note: {file}: these columns are stored as text, so filters cannot compare them as numbers or \
                  booleans: {}{more}; to change that, use --infer-types or --type NAME=TYPE",
                 listed(untyped.into_iter().take(NAMES_MAX))
+            ));
+        }
+        if let Some(line) = collected.total_row {
+            messages.push(format!(
+                "warning: {file}, line {line}: this looks like a row of totals; if it is not data, remove it"
             ));
         }
         if let Some((line, key)) = &collected.first_padded {
@@ -145,6 +183,16 @@ mod tests {
     use super::*;
 
     const ADVICE: Advice = Advice { keep: "keep", trim: "trim" };
+
+    #[test]
+    fn a_row_of_totals_is_reported() {
+        let warnings = Warnings::default();
+        warnings.check_total("totally", 2);
+        warnings.check_total("Grand Total:", 3);
+        assert!(
+            warnings.messages("f", &Advice { keep: "", trim: "" })[0].contains("line 3: this looks like")
+        );
+    }
 
     #[test]
     fn the_list_of_ignored_columns_is_bounded() {
