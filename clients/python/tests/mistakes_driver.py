@@ -17,6 +17,21 @@ async def helper(t: AsyncTransaction) -> None:
     t.put("copy", await t.get("doc/1") or "")
 
 
+async def slow_helper(t: AsyncTransaction) -> None:
+    await asyncio.sleep(60)
+    t.delete("count")
+
+
+async def failing_helper(t: AsyncTransaction) -> None:
+    """Starts a task that writes and then fails, and does not await it."""
+
+    async def fail() -> None:
+        t.delete("count")
+        raise ValueError("the helper failed")
+
+    await asyncio.wait([asyncio.create_task(fail())])
+
+
 def forgetting(call: Callable[[AsyncTransaction], object]) -> Callable[[AsyncTransaction], Any]:
     """Returns a transaction function that writes, and does not await ``call``."""
 

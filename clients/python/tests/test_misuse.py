@@ -177,3 +177,10 @@ def test_copies_of_an_operation_pass_in_strict_mode(prefix: str) -> None:
     assert copy.deepcopy(unset) == Put(**vars(unset)) == unset
     with KritaClient(strict=True) as strict:
         assert strict.batch([dataclasses.replace(Put("other", "v", if_version=0), key=prefix)])[0].ok
+
+
+def test_use_after_the_commit_is_logged(client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture) -> None:
+    ended = client.transact(lambda t: t)
+    with pytest.raises(RuntimeError):
+        ended.put(prefix, "late")
+    assert "may have committed without this call" in caplog.text

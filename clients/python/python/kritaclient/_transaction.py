@@ -7,13 +7,17 @@ function, and rejects uses of it that would silently lose writes.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
+import logging
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _calls, _json, _native
 from ._aggregates import Fields, Groups, aggregation_of, groups_of
 from ._filters import Field, Where, filter_of, path_of
+from ._helper_tasks import has_waiting_helper
 from ._increments import split_patch
 from ._options import guarded
 from ._query import check_limit, selected
@@ -24,6 +28,7 @@ from .errors import KritaError
 T = TypeVar("T")
 
 _UNFINISHED = "the function passed to transact() returned before its calls had finished, so nothing was written"
+_USED_LATE = "a transaction was used after its function had returned, and may have committed without this call"
 
 
 class BaseTransaction(Runner):
@@ -37,6 +42,8 @@ class BaseTransaction(Runner):
         #: The body has returned or raised, so further changes would never be committed.
         self._has_ended = False
         self._was_used_late = False
+        #: The body has passed all checks, so a later use can no longer prevent the commit.
+        self._is_accepted = False
         self._in_flight: set[object] = set()
 
     async def _run(self, call: _native.Call[T]) -> T:
@@ -74,6 +81,9 @@ class BaseTransaction(Runner):
     def _use(self) -> _native.Attempt:
         """Returns the attempt for a read or a write. Raises if the transaction has ended."""
         if self._has_ended:
+            if self._is_accepted and not self._was_used_late:
+                # A future that is never read would hide the exception.
+                logging.getLogger("kritaclient").error(_USED_LATE, stack_info=True)
             self._was_used_late = True
             raise RuntimeError(
                 "cannot use a transaction after the function passed to transact() has returned: "
@@ -292,6 +302,7 @@ class Transaction(BaseTransaction):
         self._check_result(result, "use a plain def, or AsyncKritaClient")
         if self._in_flight or self._was_used_late:
             raise TypeError(f"{_UNFINISHED}: wait for every thread that uses the transaction")
+        self._is_accepted = True
         return result
 
 
@@ -329,10 +340,12 @@ class AsyncTransaction(TransactionMethods, TracksCalls):
         self._coroutines = []
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    async def _run(self, call: _native.Call[T]) -> T:
-        if task := asyncio.current_task():
-            self._tasks.add(task)
-        return await super()._run(call)
+    def _use(self) -> _native.Attempt:
+        # A thread has no event loop.
+        with contextlib.suppress(RuntimeError):
+            if task := asyncio.current_task():
+                self._tasks.add(task)
+        return super()._use()
 
     async def _check_calls(self) -> None:
         """Raises if a call is unfinished, or if a task that made one has failed unnoticed."""
@@ -348,6 +361,7 @@ class AsyncTransaction(TransactionMethods, TracksCalls):
             raise TypeError(f"{_UNFINISHED}: await every read, patch, touch and persist, and every task that makes one")
 
     async def _call(self, body: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
+        references = sys.getrefcount(self)
         try:
             running = body(self)
             if not inspect.isawaitable(running):
@@ -360,4 +374,8 @@ class AsyncTransaction(TransactionMethods, TracksCalls):
             self._has_ended = True
         self._check_result(result, "add the missing await")
         await self._check_calls()
+        # The search is slow, and can succeed only if something still refers to this transaction.
+        if sys.getrefcount(self) > references and has_waiting_helper(self):
+            raise TypeError(f"{_UNFINISHED}: await every task that was given the transaction")
+        self._is_accepted = True
         return result
