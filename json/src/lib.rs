@@ -35,6 +35,7 @@ mod time;
 
 pub use aggregate::{
     Aggregation, Aggregator, Function, GROUP_FIELDS_MAX, GROUPS_BYTES_MAX, GROUPS_MAX, Groups, MEASURES_MAX,
+    SkipCounter,
 };
 pub use arithmetic::{NUMBER_DIGITS_MAX, Number, QUOTIENT_DIGITS, Quotient};
 pub use declaration::{declare_index, declared_fields};

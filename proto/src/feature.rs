@@ -138,6 +138,8 @@ features! {
     CompressedRuns = 21,
     /// Each replica removes stale index entries in its checkpoints, and leaders no longer do so through the log.
     CheckpointCleaning = 21,
+    /// A range delete can spare queues, and its cursor names those that it has deleted from.
+    QueueAwareDeletes = 21,
     /// Shard 0 records a restore of all keys, and nodes reject applications until it has ended.
     RestoreRecord = 21,
     /// The recovery point can go back, after damage to the archive or the correction of a clock.

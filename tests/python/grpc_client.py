@@ -449,6 +449,22 @@ def test_documents_are_patched_queried_and_deleted() -> None:
     assert sum(reply.deleted for reply in replies) == 3
 
 
+def test_jobs_and_skipped_values_are_told_from_documents() -> None:
+    prefix = b"grpc/beside/"
+    send = operation(send=data_pb2.OperationSend(queue=prefix[:-1], id="a" * 32, body=b"{}"))
+    put = operation(put=data_pb2.OperationPut(key=prefix + b"1", value=b'{"n":"1"}'))
+    STUB.Batch(service_pb2.KeyBatch(operations=[send, put], atomic=True), metadata=AUTHORIZED)
+    assert sum(reply.count for reply in all_replies(STUB.Query, data_pb2.Query(prefix=prefix))) == 1
+    total = data_pb2.Measure(function=data_pb2.AGGREGATE_FUNCTION_SUM, field=data_pb2.JsonPath(names=["n"]))
+    query = data_pb2.Query(prefix=prefix, aggregation=data_pb2.Aggregation(measures=[total]))
+    reply = STUB.Aggregate(service_pb2.AggregateQuery(query=query), metadata=AUTHORIZED)
+    assert "sum(n) skipped 1 value" in reply.type_mismatch
+    replies = all_replies(STUB.DeleteRange, data_pb2.DeleteRange(prefix=prefix, cursor="keep-queues"))
+    assert sum(reply.deleted for reply in replies) == 1
+    _, call = STUB.DeleteRange.with_call(data_pb2.DeleteRange(prefix=prefix), metadata=AUTHORIZED)
+    assert dict(call.initial_metadata())["krita-deleted-queue-bin"] == prefix[:-1]
+
+
 def all_replies(method, request):
     while True:
         reply = method(request, metadata=AUTHORIZED)

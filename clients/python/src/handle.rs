@@ -503,19 +503,22 @@ impl Handle {
         })
     }
 
-    /// Deletes the keys in a range. Returns how many were deleted.
+    /// Deletes the keys in a range. Returns their number, and the queues that have lost keys.
     fn delete_range(
         &self,
         py: Python<'_>,
         prefix: Option<&Bound<'_, PyAny>>,
         start: Option<&Bound<'_, PyAny>>,
         end: Option<&Bound<'_, PyAny>>,
+        keep_queues: bool,
         timeout: Option<f64>,
     ) -> PyResult<Call> {
-        let (ScanOptions { start, end, .. }, timeout) =
-            (scan_options(prefix, start, end)?, duration(timeout)?);
+        let (range, timeout) = (scan_options(prefix, start, end)?, duration(timeout)?);
+        let delete = kritaclient::RangeDelete::range(range.start, range.end);
+        let mut delete = if keep_queues { delete.keep_queues() } else { delete };
         self.call(py, move |client| async move {
-            with_timeout(client, timeout).delete_range(start, end).await.map(Reply::Count)
+            let keys = with_timeout(client, timeout).delete_to_end(&mut delete).await?;
+            Ok(Reply::RangeDeleted(keys, delete.queues().map(str::to_owned).collect()))
         })
     }
 

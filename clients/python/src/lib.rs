@@ -59,7 +59,7 @@ mod native {
     #[pymodule_export]
     use crate::process::wait_for_releases;
     #[pymodule_export]
-    use crate::query::{Query, merge_patch};
+    use crate::query::{Query, is_queue_key, merge_patch};
     #[pymodule_export]
     use crate::queue::{Delivery, Queue, Receiver};
     #[pymodule_export]

@@ -36,6 +36,7 @@ impl Query {
             timeout,
             ..scan_options(prefix, start, end)?
         });
+        query.includes_queues = false;
         query.filter = condition.map(filter).transpose()?;
         Ok(Self(query))
     }
@@ -190,4 +191,10 @@ fn filter_of_tree(tree: &Any<'_>, depth: usize) -> PyResult<Filter> {
 fn parse<T>(text: &Bound<'_, PyString>, parser: fn(&str) -> Result<T, json::Error>) -> PyResult<T> {
     let (py, text) = (text.py(), text.to_cow()?);
     parser(&text).map_err(|error| invalid(py, error.annotate(&text)))
+}
+
+/// Whether a key belongs to a queue.
+#[pyfunction]
+pub(crate) fn is_queue_key(key: &[u8]) -> bool {
+    kritaclient::is_queue_key(key)
 }

@@ -99,6 +99,12 @@ pub struct Scan {
     runtime: Arc<Threads>,
 }
 
+impl Scan {
+    fn without_queues(self) -> Self {
+        Self { scan: self.scan.without_queues(), ..self }
+    }
+}
+
 forward! { sync Scan.scan:
     pub fn stale_shard_count(&self) -> usize;
     pub fn versions(&self) -> &BTreeMap<u32, ShardVersion>;

@@ -104,6 +104,7 @@ pub use krita_proto::events;
 /// Bounds of key ranges.
 pub use krita_proto::keys;
 pub use krita_proto::placement::{KeyPlacement, hash_tag};
+pub use krita_proto::queue_keys::is_queue_key;
 pub use krita_proto::ring::{HashRange, slice_of};
 /// Kept for compatibility. It ignores hash tags: see [`KeyPlacement`].
 pub use krita_proto::routing::shard_of;

@@ -31,7 +31,7 @@ pub enum Direction {
     Reverse,
 }
 
-/// A range of keys that the servers filter, project and order. The default selects all keys and values.
+/// A range of keys that the servers filter, project and order. The default selects all keys but those of queues.
 ///
 /// ```
 /// # use kritaclient::{Query, parse_filter, parse_path};
@@ -72,6 +72,9 @@ pub struct Query {
     pub index: Option<String>,
     /// If an index finds nothing, check a few values for [`Explanation::type_mismatch`].
     pub check_types: bool,
+    /// Also return the [keys of queues](crate::is_queue_key), unless the query reads fields. A query that is made from
+    /// [`ScanOptions`] has this set, so it covers the same keys as that scan.
+    pub includes_queues: bool,
     /// The consistency level of each page.
     pub consistency: Consistency,
     /// The timeout for each request, including retries. `None` means the client's default.
@@ -153,7 +156,17 @@ impl Query {
 impl From<ScanOptions> for Query {
     fn from(options: ScanOptions) -> Self {
         let ScanOptions { start, end, keys_only, limit, page_items, consistency, timeout } = options;
-        Self { start, end, keys_only, limit, page_items, consistency, timeout, ..Self::default() }
+        Self {
+            start,
+            end,
+            keys_only,
+            limit,
+            page_items,
+            consistency,
+            timeout,
+            includes_queues: true,
+            ..Self::default()
+        }
     }
 }
 

@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
+use krita_proto::keys::prefix_end;
+use krita_proto::queue_keys::QueueKey;
 use krita_proto::routing::{SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -63,6 +65,8 @@ pub struct Scan {
     waiting: Vec<Fetch>,
     returned: u64,
     has_ended: bool,
+    /// Set for a typed scan.
+    skips_queues: bool,
     /// The snapshot to read, or `None` for the current data.
     snapshot: Option<Arc<PinnedViews>>,
     /// The cluster's id when the scan began.
@@ -85,6 +89,7 @@ impl Scan {
             waiting: Vec::new(),
             returned: 0,
             has_ended: false,
+            skips_queues: false,
             snapshot: None,
             cluster_id: None,
         }
@@ -94,6 +99,11 @@ impl Scan {
         let mut scan = Self::new(cluster, options);
         scan.snapshot = Some(pinned);
         scan
+    }
+
+    pub(crate) fn without_queues(mut self) -> Self {
+        self.skips_queues = true;
+        self
     }
 
     /// Returns the next item in key order, or `None` at the end. An error ends the scan; to resume, start a new scan at
@@ -143,6 +153,10 @@ impl Scan {
 
     fn stop(&mut self) {
         self.has_ended = true;
+        self.end_merge();
+    }
+
+    fn end_merge(&mut self) {
         self.stale_parts = self.stale_shard_count();
         self.fetching = JoinSet::new();
         self.waiting.clear();
@@ -160,10 +174,21 @@ impl Scan {
 
     async fn advance(&mut self) -> Result<Option<v1::ScanItem>> {
         self.snapshot.as_deref().map_or(Ok(()), PinnedViews::check_open)?;
-        if self.merge.is_none() {
-            self.begin(false).await?;
+        loop {
+            if self.merge.is_none() {
+                self.begin(self.returned > 0).await?;
+            }
+            let Some(item) = self.next_merged().await? else { return Ok(None) };
+            let Some(job) = self.skips_queues.then(|| QueueKey::parse(&item.key)).flatten() else {
+                return Ok(Some(item));
+            };
+            // A partition can have millions of jobs, so start again after it.
+            self.options.start = prefix_end(job.prefix);
+            if !self.options.end.is_empty() && self.options.end <= self.options.start {
+                return Ok(None);
+            }
+            self.end_merge();
         }
-        self.next_merged().await
     }
 
     /// Plans the scan. The shards pin their views until it ends, with `must_pin` or if it may need several pages.

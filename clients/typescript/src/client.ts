@@ -49,7 +49,7 @@ import {
   resultOf,
   successOf,
 } from './operations.js';
-import { exactRange } from './options.js';
+import { exactRange, warn } from './options.js';
 import { Changes, type PatchOptions, type Validate } from './patch.js';
 import { Patcher } from './patcher.js';
 import { Queue, type QueueInfo, listQueues } from './queue.js';
@@ -273,9 +273,10 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /**
    * Deletes the keys of a range, not atomically, and returns their number. The range must have a bound. After an error,
-   * call it again. `timeout` applies to each of its requests.
+   * call it again. `timeout` applies to each of its requests. A queue in the range loses its jobs, with a warning,
+   * unless `keepQueues` is set.
    */
-  async deleteRange(range: KeyRange, options: CallOptions = {}): Promise<number> {
+  async deleteRange(range: KeyRange, options: CallOptions & { keepQueues?: boolean } = {}): Promise<number> {
     this.#cluster.options.check('deleteRange', options);
     const bounds = exactRange(range);
     if (Object.values(bounds).every((bound) => bound.length === 0)) {
@@ -285,15 +286,21 @@ export abstract class Client extends Reader implements AsyncDisposable {
       if (bound.length > 0) continue;
       this.#cluster.options.warn(`${name} of deleteRange is empty, which widens the range: pass a value or omit it`);
     }
+    const queues = new Set<string>();
     let [total, cursor]: [number, string | undefined] = [0, undefined];
     do {
       const query: Record<string, string | undefined> = { ...rangeInUrl(bounds), cursor };
+      if (options.keepQueues) query['keep_queues'] = 'true';
       const page = await this.#cluster.fetch<Wire['RangeDeleted']>(options, {
         method: 'DELETE',
         path: '/v1/range',
         query,
       });
       total += page.deleted;
+      for (const queue of page.queues?.filter((name) => !queues.has(name)) ?? []) {
+        queues.add(queue);
+        warn(`the deleted range included the queue "${queue}"; to spare its jobs, pass keepQueues: true`);
+      }
       cursor = page.cursor ?? undefined;
     } while (cursor !== undefined);
     return total;

@@ -33,7 +33,7 @@ const GUARDS: Record<string, string> = {
 const PERMISSIONS = ['overwrite', 'upsert'];
 
 /** An `undefined` in these drops a restriction. In others, such as `cursor`, it is routine. */
-const NEED_VALUES = names('ifVersion ifValue ifExists atLeast atMost fence where ids dead');
+const NEED_VALUES = names('ifVersion ifValue ifExists atLeast atMost fence where ids dead keepQueues');
 
 const BOUNDS = names('prefix start end');
 
@@ -68,7 +68,7 @@ const METHODS = {
   add: takes('write', `atLeast atMost ttl ${CALL}`),
   touch: takes('write', CALL),
   persist: takes('write', CALL),
-  deleteRange: takes('bulkDelete', CALL),
+  deleteRange: takes('bulkDelete', `keepQueues ${CALL}`),
   batch: takes('write', `atomic ${CALL}`),
   transact: takes('write', `fence ${CALL}`),
   scan: takes('range', `keysOnly reverse ${PAGING}`),
@@ -159,10 +159,7 @@ export class OptionChecker {
   /** Reports a probable mistake once per process. In strict mode, it throws instead. */
   warn(message: string): void {
     if (this.#isStrict) throw new TypeError(message);
-    if (warned.has(message) || warned.size === WARNINGS_MAX) return;
-    warned.add(message);
-    // eslint-disable-next-line no-console -- It is the only channel that Node.js and browsers share.
-    console.warn(`kritaclient: warning: ${message}`);
+    warnOnce(message);
   }
 
   #unknown(method: Method, name: string, value: unknown): void {
@@ -182,6 +179,19 @@ export class OptionChecker {
     if (kind === 'bulkDelete' || (isGuard && restricts)) throw new TypeError(message);
     this.warn(message);
   }
+}
+
+/** @internal Reports something that has already happened, so that even strict mode does not throw. */
+export function warn(message: string): void {
+  // eslint-disable-next-line no-console -- It is the only channel that Node.js and browsers share.
+  console.warn(`kritaclient: warning: ${message}`);
+}
+
+/** @internal Like `warn`, once per process. */
+export function warnOnce(message: string): void {
+  if (warned.has(message) || warned.size === WARNINGS_MAX) return;
+  warned.add(message);
+  warn(message);
 }
 
 /** @internal Validates the range of a delete or of a transaction's read, which an `undefined` must not widen. */

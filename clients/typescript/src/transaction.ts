@@ -19,7 +19,7 @@ import {
   expiryOf,
   ttlOf,
 } from './operations.js';
-import { type OptionChecker, exactRange } from './options.js';
+import { type OptionChecker, exactRange, warn } from './options.js';
 import { Changes, type PatchOptions, type Validate } from './patch.js';
 import { PendingCalls, missingAwait } from './pending.js';
 import { RangeQuery } from './queries.js';
@@ -47,6 +47,8 @@ export class Transaction {
   readonly #validations: Promise<unknown>[] = [];
   #hasEnded = false;
   #wasUsedLate = false;
+  /** The function has passed all checks, so a later use can no longer prevent the commit. */
+  #isAccepted = false;
 
   /** @internal */
   constructor(attempt: Attempt, options: OptionChecker) {
@@ -198,6 +200,7 @@ export class Transaction {
       if (/Generator]$/.test(Object.prototype.toString.call(result))) {
         throw new TypeError('the function passed to transact() must not be a generator; nothing was written');
       }
+      this.#isAccepted = true;
       return result;
     } finally {
       this.#hasEnded = true;
@@ -246,6 +249,10 @@ export class Transaction {
 
   #use(): Attempt {
     if (!this.#hasEnded) return this.#attempt;
+    if (this.#isAccepted && !this.#wasUsedLate) {
+      // A helper's `catch` could hide the error.
+      warn('a transaction was used after its function had returned, and may have committed without this call');
+    }
     this.#wasUsedLate = true;
     throw new TypeError('cannot use a transaction after its function has returned: await all its reads inside it');
   }

@@ -13,6 +13,9 @@ import type { AggregateOptions, QueryOptions, ReadOptions, ScanOptions } from '.
 import type { MatchOptions } from './selection.js';
 import type { GetForUpdate, Transaction, TransactionQueryOptions } from './transaction.js';
 
+/** Every key of a queue ends with this. */
+const QUEUE_SUFFIX = '.kq';
+
 export interface TypedOptions<T> extends JsonOptions {
   /**
    * Validates or converts each value that is read, like the `parse` of a schema library. A put or a patch throws
@@ -88,7 +91,22 @@ export class Typed<T> {
   }
 
   async *scan(options?: Omit<ScanOptions, 'keysOnly'>): AsyncGenerator<TypedEntry<T>, void> {
-    for await (const entry of this.#client.scan(this.prefix, options)) yield this.#convert(entry);
+    let [count, job]: [number, string?] = [0];
+    for await (const entry of this.#client.scan(this.prefix, options)) {
+      if (entry.key.endsWith(QUEUE_SUFFIX)) {
+        job = entry.key;
+        break;
+      }
+      count++;
+      yield this.#convert(entry);
+    }
+    if (job === undefined) return;
+    // A query reads the rest, from this key on. The nodes know which keys belong to queues, and skip them.
+    const rest = { prefix: this.prefix, ...(options?.reverse ? { end: `${job}\0` } : { start: job }) };
+    const limit = options?.limit === undefined ? undefined : options.limit - count;
+    for await (const entry of this.#client.query(rest, { ...options, cursor: undefined, limit })) {
+      yield this.#convert(entry);
+    }
   }
 
   async *query(options: Omit<QueryOptions<T>, 'keysOnly' | 'select'>): AsyncGenerator<TypedEntry<T>, void> {

@@ -103,6 +103,9 @@ export interface components {
                 [key: string]: unknown;
             };
             rounded?: string[];
+            skipped?: {
+                [key: string]: number;
+            };
             sum?: {
                 [key: string]: unknown;
             };
@@ -922,6 +925,7 @@ export interface components {
         RangeDeleted: {
             cursor: string | null;
             deleted: number;
+            queues?: string[];
         };
         RangeToLock: {
             end?: string | null;

@@ -12,7 +12,7 @@ import { h } from '../lib/dom.js';
 import { count, plural } from '../lib/format.js';
 import { ONCE, Poll } from '../lib/poll.js';
 import { AGGREGATE_NAMES, AGGREGATE_PARTS, fieldsOf, splitFields, valuesOf } from '../lib/queries.js';
-import { button, code, commandLine, empty, muted } from '../widgets/basics.js';
+import { button, code, commandLine, empty, muted, notice } from '../widgets/basics.js';
 import { form, submitButton, textField } from '../widgets/forms.js';
 import { liveView } from '../widgets/live.js';
 import { table, tableFooter } from '../widgets/table.js';
@@ -91,6 +91,7 @@ export function aggregateView({ session, parameters, signal }, selection) {
     return [
       stale && staleReadNotice(),
       rows[0] ? groupsTable(rows, rows[0], parameters) : empty('No matches', 'There are no groups.'),
+      hasMatches(result) && explain.type_mismatch !== undefined && notice('warning', explain.type_mismatch),
       rows.some((group) => group.rounded?.length) && muted(ROUNDED),
       tableFooter(`${summary} · ${examinedText(result)}`, isCut && button('Show more', showMore)),
       explanation(session, explain, { hasMatches: hasMatches(result) }),

@@ -26,6 +26,8 @@ const PLAIN_EXPONENT_MAX: usize = 40;
 #[derive(Clone, Debug)]
 pub struct Groups {
     functions: Vec<Function>,
+    /// How many of the first functions count toward the limits.
+    pub(super) charged: usize,
     key_fields: usize,
     /// The position in `groups` of each key. A key consists of the terminated, canonical texts of its fields.
     positions: BTreeMap<String, usize>,
@@ -57,6 +59,7 @@ impl Groups {
     pub fn new(aggregation: &Aggregation) -> Self {
         Self {
             functions: aggregation.measures.iter().map(|(function, _)| *function).collect(),
+            charged: aggregation.charged_measures(),
             key_fields: aggregation.group_fields.len(),
             positions: BTreeMap::new(),
             groups: Vec::new(),
@@ -123,7 +126,7 @@ impl Groups {
                  fewer fields"
             )));
         }
-        self.resize(0, key.len() + OVERHEAD_BYTES * (1 + self.functions.len()))?;
+        self.resize(0, key.len() + OVERHEAD_BYTES * (1 + self.charged))?;
         self.positions.insert(key.to_owned(), self.groups.len());
         self.groups.push(Group { rows, states: vec![State::default(); self.functions.len()] });
         Ok(self.groups.len() - 1)

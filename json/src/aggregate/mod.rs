@@ -6,6 +6,7 @@
 
 mod groups;
 mod rows;
+mod skipped;
 #[cfg(test)]
 mod tests;
 
@@ -15,6 +16,7 @@ use krita_proto::v1;
 
 pub use groups::Groups;
 pub use rows::Aggregator;
+pub use skipped::SkipCounter;
 
 use crate::error::check_limit;
 use crate::{Error, Path};

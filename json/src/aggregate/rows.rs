@@ -116,7 +116,7 @@ impl<'a> Aggregator<'a> {
         for (measure, field) in self.measures.iter().enumerate() {
             field.try_each(found, row, |text| {
                 let state_bytes = self.groups.add_field(group, measure, text)?;
-                charge(work_bytes, text.len() + state_bytes)
+                charge(work_bytes, if measure < self.groups.charged { text.len() + state_bytes } else { 0 })
             })?;
         }
         Ok(())

@@ -9,12 +9,13 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use krita_engine::{Slot, Space};
+use krita_engine::{Direction, Slot, Space};
 use krita_node_api::range::planning::IndexRead;
 use krita_node_api::range::query::Query;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_replica::replica::reads::Stopped;
+use krita_proto::queue_keys::QueueKey;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
@@ -212,6 +213,12 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
         turn: &mut Tally,
     ) -> Result<(), Stopped> {
         let (reader, key, terms) = (self.reader, nominee.key(), self.rules.terms);
+        if self.query.skips_queues()
+            && let Some(QueueKey { prefix, .. }) = QueueKey::parse(key)
+        {
+            self.skip_prefix(prefix);
+            return Ok(());
+        }
         if self.query.excepts(key) || !reader.is_visible(key, slot)? {
             return Ok(());
         }
@@ -233,6 +240,18 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
             Ok(())
         };
         reader.with_value(key, slot, query.filter_bytes, inspect).await?.map_err(Stopped::Failed)
+    }
+
+    /// Moves past a prefix in which nothing matches, so that the work does not grow with the depth of a queue.
+    fn skip_prefix(&mut self, prefix: &[u8]) {
+        let last = Bytes::from(match self.query.direction {
+            Direction::Forward => [prefix, &[u8::MAX]].concat(),
+            Direction::Backward => prefix.to_vec(),
+        });
+        if self.query.order_by.is_none() && self.keys.contains(&last) && self.progress.is_ahead(&last) {
+            self.progress.advance(last.clone());
+            self.end = Some(last);
+        }
     }
 
     /// Checks the first values of the range for a type mismatch. An index does not lead to values of another type.

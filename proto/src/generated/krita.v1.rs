@@ -1102,6 +1102,7 @@ pub struct Query {
     #[prost(bool, tag = "51")]
     pub for_check: bool,
     /// Ignore these keys, which the caller's transaction has written. At most 256 KiB.
+    /// The empty key stands for the keys of all queues, which a query that reads fields ignores anyway.
     #[prost(bytes = "bytes", repeated, tag = "52")]
     pub except_keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// Set by nodes only: the number of the transaction that has locked the range, and is checking this query.
@@ -1139,6 +1140,7 @@ pub struct QueryReply {
     #[prost(string, tag = "31")]
     pub suggested_index: ::prost::alloc::string::String,
     /// Set if the page has no match, and the filter compares a field with a constant of another type than its values.
+    /// The gRPC method Aggregate also describes the values that it has skipped here.
     #[prost(string, tag = "32")]
     pub type_mismatch: ::prost::alloc::string::String,
     /// Set if the query has an aggregation. A node below feature version 18 never sets it.
@@ -1312,6 +1314,7 @@ pub struct DeleteRange {
     #[prost(bool, tag = "4")]
     pub all: bool,
     /// From the previous reply; empty = the first request.
+    /// To spare the queues in the range, start with "keep-queues" instead. That requires feature version 21.
     #[prost(string, tag = "5")]
     pub cursor: ::prost::alloc::string::String,
     /// Timeout in milliseconds; 0 = the server's default.

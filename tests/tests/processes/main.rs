@@ -36,6 +36,7 @@ mod hash_tags;
 mod health;
 mod host_check;
 mod inspector;
+mod jobs_and_documents;
 mod joining;
 mod kills;
 mod kubernetes;

@@ -8,6 +8,9 @@ missing await:
     "db.transact(forgetting(lambda t: t.touch('doc/1', 60)))": nothing was written
     "db.transact(forgetting(lambda t: view.within(t).patch('1', {'n': 2})))": nothing was written
     "db.transact(forgetting(lambda t: asyncio.create_task(helper(t))))": nothing was written
+    "db.transact(forgetting(lambda t: asyncio.create_task(slow_helper(t))))": nothing was written
+    "db.transact(forgetting(lambda t: asyncio.gather(slow_helper(view.within(t)))))": nothing was written
+    "db.transact(failing_helper)": the helper failed
   typescript:
     "db.transact(forgetting(helper))": nothing was written
     "db.transact(forgetting((t) => t.scan('doc/')))": nothing was written
@@ -78,17 +81,21 @@ unsupported condition:
 unknown option of a bulk delete:
   python: &bulk
     "db.delete_prefix('doc/', where='n = 2')": where
+    "db.delete_prefix('doc/', keepQueues=True)": keep_queues
     "db.queue('jobs').purge(state='dead')": state
   asyncio: *bulk
   typescript:
     "db.deleteRange('doc/', { where: 'n = 2' })": no option where
+    "db.deleteRange('doc/', { keep_queues: true })": keepQueues
     "db.deleteRange('doc/', 'doc/0')": must be an object
     "db.queue('jobs').purge({ state: 'dead' })": no option state
     "db.queue('jobs').delete({ dryRun: true })": no option dryRun
   cli:
+    "delete --prefix doc/ --yes --keep-queue": --keep-queues
     "delete --prefix doc/ --yes --where n=2": --where
   rest:
     "DELETE /v1/range?prefix=doc/&where=n": where
+    "DELETE /v1/range?prefix=doc/&keepQueues=true": keep_queues
     "DELETE /v1/queues/jobs/jobs?state=dead": state
 
 unset bound:
@@ -127,6 +134,21 @@ unset condition:
     'batch - < {"op": "delete", "key": "count", "if_version": null}': must be a number
   rest:
     'POST /v1/batch < {"atomic": true, "operations": [{"delete": {"key": "count", "if_version": null}}]}': not be null
+    'POST /v1/batch Prefer:handling=strict < {"operations": [{"delete": {"key": "count", "if_value": null}}]}': be null
+    'PUT /v1/kv/count Prefer:handling=strict < {"value": "0", "if_version": null}': if_version must not be null
+    'POST /v1/add/count Prefer:handling=strict < {"delta": -10, "at_least": null}': at_least must not be null
+
+unset filter:
+  python: &unfiltered
+    "strict.count('doc/', where=None)": is None
+  asyncio: *unfiltered
+  typescript:
+    "strict.count('doc/', { where: undefined })": is undefined
+  cli:
+    "query doc/ --where=": --where
+  rest:
+    'POST /v1/query Prefer:handling=strict < {"where": null}': where must not be null
+    'POST /v1/aggregate Prefer:handling=strict < {"where": null}': where must not be null
 
 unreadable typed value:
   python: &typed

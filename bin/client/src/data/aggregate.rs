@@ -69,25 +69,22 @@ pub(super) fn run(
         print.flush()?;
         note::say("note: averages without a finite decimal form are rounded to 34 significant digits");
     }
-    for (column, (function, field)) in aggregation.measures().iter().enumerate() {
-        let with_matches = result.groups.iter().filter(|group| group.count > 0);
-        if may_lack_numbers(*function, with_matches.map(|group| group.values[column].json.as_str())) {
+    let skipped = |at: usize| result.groups.iter().filter_map(|group| group.values[at].skipped).sum();
+    for description in aggregation.describe_skipped(skipped) {
+        print.flush()?;
+        note::say(format_args!("warning: {description}"));
+    }
+    let has_matches = result.groups.iter().any(|group| group.count > 0);
+    for (at, (function, field)) in aggregation.measures().iter().enumerate() {
+        let is_absent = |group: &Group| (group.values[at].count, group.values[at].skipped) == (0, Some(0));
+        if has_matches && *function != Function::Count && result.groups.iter().all(is_absent) {
             print.flush()?;
-            note::say(format_args!("note: {function}({field}) ignores numbers that are stored as strings"));
+            note::say(format_args!(
+                "note: no match has a value for {function}({field}); names are case-sensitive"
+            ));
         }
     }
     Ok(result.explanation)
-}
-
-/// Whether every result is what the function returns for a field without numbers, as after an untyped import.
-fn may_lack_numbers<'r>(function: Function, results: impl Iterator<Item = &'r str>) -> bool {
-    let empty = match function {
-        Function::Sum => "0",
-        Function::Average => "null",
-        Function::Count | Function::Min | Function::Max => return false,
-    };
-    let mut results = results.peekable();
-    results.peek().is_some() && results.all(|result| result == empty)
 }
 
 fn fields(flag: &str, lists: &[String]) -> Result<Vec<Path>> {
@@ -145,14 +142,6 @@ fn print_groups(aggregation: &Aggregation, rows: &[Vec<String>], print: &mut Pri
 mod tests {
     use super::*;
     use crate::output::Style;
-
-    #[test]
-    fn only_empty_sums_and_averages_suggest_strings() {
-        let check = |function, results: &[&str]| may_lack_numbers(function, results.iter().copied());
-        assert!(check(Function::Sum, &["0", "0"]) && check(Function::Average, &["null"]));
-        assert!(!check(Function::Sum, &["0", "3"]) && !check(Function::Sum, &[]));
-        assert!(!check(Function::Average, &["0"]) && !check(Function::Count, &["0"]));
-    }
 
     #[test]
     fn groups_are_printed_with_exact_numbers() {

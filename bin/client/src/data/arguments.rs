@@ -450,6 +450,9 @@ pub struct DeleteArguments {
     #[arg(long, value_name = "KEY", conflicts_with_all = ["key", "if_version", "if_value"])]
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub end: Option<String>,
+    /// Spare the jobs and settings of the queues in the range.
+    #[arg(long, conflicts_with = "key")]
+    pub keep_queues: bool,
     /// Decode the key, prefix or range bounds from base64 (RFC 4648).
     #[arg(long)]
     pub base64: bool,

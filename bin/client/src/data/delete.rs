@@ -3,11 +3,16 @@
 //! It is not atomic. After an interruption, the same command deletes the rest. The servers count and delete the keys;
 //! if the cluster's release cannot, the command lists the keys and deletes them in batches.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
+use krita_proto::keys::prefix_end;
+use krita_proto::queue::{PARTITIONS, partition_prefix};
+use krita_proto::queue_keys::is_queue_key;
 use krita_toolkit::chunks::{self, OnTimeout};
 use krita_toolkit::scan::ResumingScan;
 use kritaclient::blocking::Client;
-use kritaclient::{Error, ErrorCode, RangeDelete, ScanOptions};
+use kritaclient::{Error, ErrorCode, Query, RangeDelete, ScanOptions};
 use serde_json::{Map, Value};
 
 use super::arguments::{DeleteArguments, key_bytes};
@@ -25,6 +30,8 @@ const BATCH_KEYS: usize = 1_000;
 /// How many consecutive requests may find the cluster unavailable. Each gets the full timeout.
 const ATTEMPTS: u32 = 5;
 
+const KEEP_ADVICE: &str = "to spare the jobs of queues, use --keep-queues";
+
 /// Deletes the keys, or counts them.
 pub(super) fn range(delete: &DeleteArguments, target: &Target, print: &mut Printer<'_>) -> Result {
     let selection = Selection::new(delete)?;
@@ -38,10 +45,20 @@ pub(super) fn range(delete: &DeleteArguments, target: &Target, print: &mut Print
         note::say(format_args!("warning: the prefix is empty, so it matches {which}"));
     }
     let client = target.client()?;
+    if (delete.dry_run || !delete.yes) && !delete.keep_queues {
+        // A cluster that cannot list queues can still delete keys.
+        for queue in client.list_queues().unwrap_or_default().iter().filter(|it| selection.overlaps(&it.name))
+        {
+            note::say(format_args!(
+                "warning: the range includes the queue \"{}\"; {KEEP_ADVICE}",
+                queue.name
+            ));
+        }
+    }
     let (verb, keys) = if delete.dry_run {
-        ("would delete", count(client, &selection.range)?)
+        ("would delete", count(client, &selection)?)
     } else {
-        let total = (!delete.yes).then(|| count(client, &selection.range)).transpose()?;
+        let total = (!delete.yes).then(|| count(client, &selection)).transpose()?;
         let progress = match total {
             Some(total) => {
                 confirm(&format!("delete {which} (currently {total})"))?;
@@ -49,7 +66,7 @@ pub(super) fn range(delete: &DeleteArguments, target: &Target, print: &mut Print
             }
             None => Progress::of_unknown("deleting"),
         };
-        ("deleted", remove(client, &selection.range, target.on_timeout(), &progress)?)
+        ("deleted", remove(client, &selection, target.on_timeout(), &progress)?)
     };
     Ok(print.result(
         |out| writeln!(out, "{verb} {keys} keys"),
@@ -68,6 +85,7 @@ struct Selection {
     /// The flags that were given, with their decoded values.
     flags: Vec<(&'static str, Bytes)>,
     range: ScanOptions,
+    keeps_queues: bool,
 }
 
 impl Selection {
@@ -87,6 +105,22 @@ impl Selection {
         Ok(Self {
             flags: flags.collect::<Result<_, _>>()?,
             range: narrowed(prefix, [&delete.start, &delete.end], decode)?.keys_only(),
+            keeps_queues: delete.keep_queues,
+        })
+    }
+
+    /// Whether the range can contain keys of this queue.
+    fn overlaps(&self, queue: &str) -> bool {
+        let ScanOptions { start, end, .. } = &self.range;
+        let mut prefixes = (0..PARTITIONS).map(|partition| partition_prefix(queue, partition));
+        prefixes.any(|prefix| *start < prefix_end(&prefix) && (end.is_empty() || start.max(&prefix) < end))
+    }
+
+    /// Lists the keys, for a cluster that cannot count or delete them itself.
+    fn keys(&self, client: &Client) -> impl Iterator<Item = Result<Bytes, Error>> {
+        let keys = ResumingScan::new(client, self.range.clone()).map(|item| Ok(item?.0));
+        keys.filter(|key: &Result<Bytes, Error>| {
+            !(self.keeps_queues && key.as_deref().is_ok_and(is_queue_key))
         })
     }
 
@@ -106,33 +140,42 @@ fn needs_upgrade(error: &Error) -> bool {
     error.code() == ErrorCode::NotReady
 }
 
-fn count(client: &Client, range: &ScanOptions) -> Result<u64> {
-    match client.count(range.clone()) {
+fn count(client: &Client, selection: &Selection) -> Result<u64> {
+    let mut query = Query::from(selection.range.clone());
+    query.includes_queues = !selection.keeps_queues;
+    match client.count(query) {
         Err(error) if needs_upgrade(&error) => {
-            Ok(ResumingScan::new(client, range.clone()).try_fold(0, |keys, item| item.map(|_| keys + 1))?)
+            Ok(selection.keys(client).try_fold(0, |keys, item| item.map(|_| keys + 1))?)
         }
         keys => Ok(keys?),
     }
 }
 
 /// Deletes the selected keys, and returns how many were deleted.
-fn remove(client: &Client, range: &ScanOptions, on_timeout: OnTimeout, progress: &Progress) -> Result<u64> {
+fn remove(client: &Client, selection: &Selection, on_timeout: OnTimeout, progress: &Progress) -> Result<u64> {
+    let range = &selection.range;
     let mut delete = match range.start.is_empty() && range.end.is_empty() {
         true => RangeDelete::all(),
         false => RangeDelete::range(range.start.clone(), range.end.clone()),
     };
-    let mut failures = 0;
+    if selection.keeps_queues {
+        delete = delete.keep_queues();
+    }
+    let (mut failures, mut warned) = (0, BTreeSet::new());
     while !delete.is_done() {
         match client.delete_next(&mut delete) {
             Ok(()) => failures = 0,
             Err(error) if needs_upgrade(&error) => {
-                return remove_by_key(client, range, delete.deleted(), on_timeout, progress);
+                return remove_by_key(client, selection, delete.deleted(), on_timeout, progress);
             }
             Err(error) if on_timeout.ends_command(&error) => {
                 return Err(interrupted(delete.deleted(), error));
             }
             Err(Error::Unavailable(_)) if failures + 1 < ATTEMPTS => failures += 1,
             Err(error) => return Err(interrupted(delete.deleted(), error)),
+        }
+        for queue in delete.queues().filter(|queue| warned.insert((*queue).to_owned())) {
+            note::say(format_args!("warning: deleting the jobs of the queue \"{queue}\"; {KEEP_ADVICE}"));
         }
         progress.at(delete.deleted());
     }
@@ -141,15 +184,14 @@ fn remove(client: &Client, range: &ScanOptions, on_timeout: OnTimeout, progress:
 
 fn remove_by_key(
     client: &Client,
-    range: &ScanOptions,
+    selection: &Selection,
     mut removed: u64,
     on_timeout: OnTimeout,
     progress: &Progress,
 ) -> Result<u64> {
-    let mut items = ResumingScan::new(client, range.clone());
+    let mut items = selection.keys(client);
     loop {
-        let batch: Result<Vec<Bytes>, Error> =
-            items.by_ref().take(BATCH_KEYS).map(|item| Ok(item?.0)).collect();
+        let batch: Result<Vec<Bytes>, Error> = items.by_ref().take(BATCH_KEYS).collect();
         let batch = batch.map_err(|error| interrupted(removed, error))?;
         if batch.is_empty() {
             return Ok(removed);

@@ -95,6 +95,7 @@ impl QueryArguments {
         let range = narrowed(&self.prefix, [&self.start, &self.end], decode)?;
         note_if_empty(&range);
         let mut query = Query::from(range);
+        query.includes_queues = false;
         query.prefix = decode(&self.prefix)?;
         query.filter = parsed("--where", &self.filter, Filter::parse)?;
         query.select = parsed("--select", &self.select, Path::parse_list)?.unwrap_or_default();

@@ -178,17 +178,24 @@ class RangeAndIndexMethods(Runner):
 
     _handle: _native.Handle
 
-    async def delete_prefix(self, prefix: Bytes, *, timeout: float | None = None) -> int:
+    @guarded()
+    async def delete_prefix(self, prefix: Bytes, *, keep_queues: bool = False, timeout: float | None = None) -> int:
         """Deletes the keys that start with ``prefix``, which must not be empty. Returns their number.
 
         It is not atomic. Every key that existed before the call and was not written during it is deleted, and others
         may be. After an error, call it again. It requires both read and write permission.
 
+        :param keep_queues: spare the queues in the range. Otherwise their jobs are deleted, with a warning.
         :param timeout: the timeout for each of its requests.
         """
-        return await self._run(self._handle.delete_range(_calls.data_of(prefix), None, None, timeout))
+        return _reported(
+            await self._run(self._handle.delete_range(_calls.data_of(prefix), None, None, keep_queues, timeout))
+        )
 
-    async def delete_range(self, start: Bytes | None, end: Bytes | None, *, timeout: float | None = None) -> int:
+    @guarded()
+    async def delete_range(
+        self, start: Bytes | None, end: Bytes | None, *, keep_queues: bool = False, timeout: float | None = None
+    ) -> int:
         """Like :meth:`delete_prefix`, for the keys from ``start`` (inclusive) to ``end`` (exclusive).
 
         One of the bounds may be ``None``, which leaves that side open. So does an empty bound, with a warning.
@@ -199,7 +206,7 @@ class RangeAndIndexMethods(Runner):
             if self._is_strict:
                 raise TypeError(message)
             _logger.warning(message)
-        return await self._run(self._handle.delete_range(None, start, end, timeout))
+        return _reported(await self._run(self._handle.delete_range(None, start, end, keep_queues, timeout)))
 
     async def create_index(
         self,
@@ -252,6 +259,14 @@ class RangeAndIndexMethods(Runner):
         :raises kritaclient.RequestError: there is no such index.
         """
         await self._run(self._handle.drop_index(name))
+
+
+def _reported(result: tuple[int, list[str]]) -> int:
+    """Returns the number of keys that a range delete has deleted, and warns about its queues."""
+    keys, queues = result
+    for queue in queues:
+        _logger.warning("the deleted range included the queue %r; to spare its jobs, pass keep_queues=True", queue)
+    return keys
 
 
 def _index_of(fields: dict[str, Any]) -> Index:

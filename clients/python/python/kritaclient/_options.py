@@ -96,9 +96,10 @@ def _report_none(runner: Runner, name: str, call: str) -> None:
     message = f"{name} of {call} is None, so it has no effect: pass a value or omit it"
     if runner._is_strict:
         raise TypeError(message)
-    _warn_once(message)
+    warn_once(message)
 
 
-@functools.cache
-def _warn_once(message: str) -> None:
+@functools.lru_cache(maxsize=1024)
+def warn_once(message: str) -> None:
+    """Logs a warning, unless it has been logged before."""
     logging.getLogger("kritaclient").warning(message)

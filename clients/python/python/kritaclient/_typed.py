@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from . import _patching
 from ._aggregates import Groups
+from ._native import is_queue_key
 from ._options import check_patch
 from ._query import Query
 from ._records import (
@@ -39,6 +40,7 @@ from ._records import (
 from ._transaction import Transaction
 from ._values import Bytes
 from ._watch import Watch
+from ._without_jobs import Documents, countdown, has_jobs
 from .errors import ConditionFailed
 
 if TYPE_CHECKING:
@@ -73,7 +75,7 @@ class TypedReader(Generic[T]):
 
     def scan(self, prefix: Bytes = b"", **options: Unpack[ScanOptions]) -> Iterator[Record[T]]:
         """See :meth:`kritaclient.KritaClient.scan`."""
-        return map(self._namespace.record, self._source.scan(**self._namespace.range(prefix, options)))
+        return map(self._namespace.record, Documents(self._source, self._namespace.range(prefix, options)))
 
     def query(self, prefix: Bytes = b"", **options: Unpack[QueryOptions]) -> Query[Record[T]]:
         """See :meth:`kritaclient.KritaClient.query`."""
@@ -166,7 +168,11 @@ class TypedTransaction(Generic[T]):
 
     def scan(self, prefix: Bytes = b"", **options: Unpack[RangeOptions]) -> list[Record[T]]:
         """See :meth:`kritaclient.Transaction.scan`."""
-        return list(map(self._namespace.record, self._transaction.scan(**self._namespace.range(prefix, options))))
+        arguments = self._namespace.range(prefix, options)
+        items = self._transaction.scan(**arguments)
+        if has_jobs(items):
+            items = self._transaction.query(**arguments)
+        return list(map(self._namespace.record, items))
 
     def query(self, prefix: Bytes = b"", **options: Unpack[TransactionQueryOptions]) -> list[Record[T]]:
         """See :meth:`kritaclient.Transaction.query`."""
@@ -214,9 +220,15 @@ class TypedWatch(Iterator[TypedChange[T]]):
         self.raw.close()
 
     def __next__(self) -> TypedChange[T]:
-        return TypedChange(self._namespace, next(self.raw))
+        change = next(self.raw)
+        while is_queue_key(change.key):
+            change = next(self.raw)
+        return TypedChange(self._namespace, change)
 
     def poll(self, timeout: float | None) -> TypedChange[T] | None:
         """See :meth:`kritaclient.Watch.poll`."""
+        left = countdown(timeout)
         change = self.raw.poll(timeout)
+        while change is not None and is_queue_key(change.key):
+            change = self.raw.poll(left())
         return None if change is None else TypedChange(self._namespace, change)

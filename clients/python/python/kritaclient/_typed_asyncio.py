@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from . import _patching
 from ._aggregates import Groups
+from ._native import is_queue_key
 from ._options import check_patch
 from ._query import AsyncQuery
 from ._records import (
@@ -35,6 +36,7 @@ from ._records import (
 from ._transaction import AsyncTransaction, TracksCalls
 from ._values import Bytes, Item
 from ._watch import AsyncWatch
+from ._without_jobs import AsyncDocuments, countdown, has_jobs
 from .errors import ConditionFailed
 
 if TYPE_CHECKING:
@@ -69,7 +71,7 @@ class AsyncTypedReader(Generic[T]):
 
     def scan(self, prefix: Bytes = b"", **options: Unpack[ScanOptions]) -> AsyncIterator[Record[T]]:
         """See :meth:`kritaclient.KritaClient.scan`."""
-        return _Records(self._namespace, self._source.scan(**self._namespace.range(prefix, options)))
+        return _Records(self._namespace, AsyncDocuments(self._source, self._namespace.range(prefix, options)))
 
     def query(self, prefix: Bytes = b"", **options: Unpack[QueryOptions]) -> AsyncQuery[Record[T]]:
         """See :meth:`kritaclient.KritaClient.query`."""
@@ -158,7 +160,10 @@ class AsyncTypedTransaction(TracksCalls, Generic[T]):
 
     async def scan(self, prefix: Bytes = b"", **options: Unpack[RangeOptions]) -> list[Record[T]]:
         """See :meth:`kritaclient.Transaction.scan`."""
-        items = await self._transaction.scan(**self._namespace.range(prefix, options))
+        arguments = self._namespace.range(prefix, options)
+        items = await self._transaction.scan(**arguments)
+        if has_jobs(items):
+            items = await self._transaction.query(**arguments)
         return list(map(self._namespace.record, items))
 
     async def query(self, prefix: Bytes = b"", **options: Unpack[TransactionQueryOptions]) -> list[Record[T]]:
@@ -211,11 +216,17 @@ class AsyncTypedWatch(AsyncIterator[TypedChange[T]]):
         self.raw.close()
 
     async def __anext__(self) -> TypedChange[T]:
-        return TypedChange(self._namespace, await anext(self.raw))
+        change = await anext(self.raw)
+        while is_queue_key(change.key):
+            change = await anext(self.raw)
+        return TypedChange(self._namespace, change)
 
     async def poll(self, timeout: float | None) -> TypedChange[T] | None:
         """See :meth:`kritaclient.Watch.poll`."""
+        left = countdown(timeout)
         change = await self.raw.poll(timeout)
+        while change is not None and is_queue_key(change.key):
+            change = await self.raw.poll(left())
         return None if change is None else TypedChange(self._namespace, change)
 
 

@@ -62,6 +62,7 @@ forward! { async Client.client:
     pub fn count(&self, query: impl Into<Query>) -> Result<u64>;
     pub fn aggregate(&self, query: impl Into<Query>, aggregation: &Aggregation) -> Result<Aggregates>;
     pub fn count_explained(&self, query: impl Into<Query>) -> Result<(u64, Explanation)>;
+    pub fn delete_to_end(&self, delete: &mut RangeDelete) -> Result<u64>;
     pub fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<u64>;
     pub fn delete_range(&self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Result<u64>;
     pub fn delete_next(&self, delete: &mut RangeDelete) -> Result<()>;

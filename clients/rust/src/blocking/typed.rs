@@ -9,7 +9,7 @@ use crate::codec::Codec;
 use crate::error::Result;
 use crate::expiry::Expiry;
 use crate::query::{Query, QueryPage};
-use crate::typed::{Decoded, Typed, TypedChange, TypedItem};
+use crate::typed::{Decoded, Typed, TypedChange, TypedItem, is_of_queue};
 use crate::types::{Condition, Deleted, ScanOptions, WriteOptions, Written};
 use crate::watch::WatchOptions;
 
@@ -51,7 +51,7 @@ impl<C: Codec> Typed<Client, C> {
 
     /// See [`crate::Client::scan`].
     pub fn scan(&self, options: ScanOptions) -> Decoded<Scan, C> {
-        self.keys.decoding(self.store.scan(self.keys.scan(options)))
+        self.keys.decoding(self.store.scan(self.keys.scan(options)).without_queues())
     }
 
     /// See [`crate::Client::query`].
@@ -89,7 +89,7 @@ impl<C: Codec> Typed<Snapshot, C> {
 
     /// See [`crate::Snapshot::scan`].
     pub fn scan(&self, options: ScanOptions) -> Decoded<Scan, C> {
-        self.keys.decoding(self.store.scan(self.keys.scan(options)))
+        self.keys.decoding(self.store.scan(self.keys.scan(options)).without_queues())
     }
 
     /// See [`crate::Snapshot::query`].
@@ -192,6 +192,6 @@ impl<C: Codec> Iterator for Decoded<Watch, C> {
     type Item = Result<TypedChange<C::Value>>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        Some(self.items.next()?.and_then(|change| self.keys.change(change)))
+        Some(self.items.find(|change| !is_of_queue(change))?.and_then(|change| self.keys.change(change)))
     }
 }

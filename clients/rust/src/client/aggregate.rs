@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use krita_json::{Aggregation, Groups};
+use krita_json::{Aggregation, Groups, SkipCounter};
 
 use super::Client;
 use super::query::fetch;
@@ -58,6 +58,8 @@ async fn read_all(
     mut pager: Pager,
     aggregation: &Aggregation,
 ) -> Result<Aggregates> {
+    let counter = SkipCounter::new(aggregation);
+    let aggregation = counter.aggregation();
     let mut groups = Groups::new(aggregation);
     while let Some(request) = pager.request()? {
         let request = v1::Query { aggregation: Some(aggregation.to_wire()), ..request };
@@ -65,5 +67,5 @@ async fn read_all(
         merge_page(&mut groups, &page)?;
         pager.received(page)?;
     }
-    Ok(Aggregates::new(groups, pager.explanation().clone()))
+    Ok(Aggregates::new(groups, &counter, pager.explanation().clone()))
 }

@@ -61,16 +61,18 @@ impl Client {
     /// written meanwhile may or may not be. The timeout applies to each of its requests. The count is too low if a
     /// request had to be repeated.
     ///
+    /// A queue in the range loses its jobs, and a warning is logged. [`RangeDelete::keep_queues`] spares it.
+    ///
     /// # Errors
     /// Unlike with other writes, some keys may have been deleted. It is safe to repeat the call.
     pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<u64> {
-        self.delete_to_end(RangeDelete::prefix(prefix)).await
+        self.delete_and_warn(RangeDelete::prefix(prefix)).await
     }
 
     /// Like [`Client::delete_prefix`], for the keys from `start`, inclusive, to `end`, exclusive. One of the bounds may
     /// be empty, which leaves that side unbounded.
     pub async fn delete_range(&self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Result<u64> {
-        self.delete_to_end(RangeDelete::range(start, end)).await
+        self.delete_and_warn(RangeDelete::range(start, end)).await
     }
 
     /// Deletes one batch of keys from a range with a single request, for callers that show progress. Call it until
@@ -83,9 +85,21 @@ impl Client {
         }
     }
 
-    async fn delete_to_end(&self, mut delete: RangeDelete) -> Result<u64> {
+    async fn delete_and_warn(&self, mut delete: RangeDelete) -> Result<u64> {
+        let result = self.delete_to_end(&mut delete).await;
+        for queue in delete.queues() {
+            tracing::warn!(
+                prefix = queue,
+                "a range delete included a queue; to spare its jobs, use keep_queues"
+            );
+        }
+        result
+    }
+
+    /// Like [`Client::delete_prefix`], for the rest of any [`RangeDelete`]. Returns [`RangeDelete::deleted`].
+    pub async fn delete_to_end(&self, delete: &mut RangeDelete) -> Result<u64> {
         while !delete.is_done() {
-            let result = self.delete_next(&mut delete).await;
+            let result = self.delete_next(delete).await;
             result.map_err(|error| partly_deleted(error, delete.deleted()))?;
         }
         Ok(delete.deleted())

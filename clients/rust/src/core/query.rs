@@ -4,9 +4,14 @@
 //! request as a [read](crate::core::call::CallKind::Read) to any shard, and passes the reply back. After an error the
 //! state is unchanged, so the driver may send the request again.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use krita_json::{Filter, Path, Projection};
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
+use krita_proto::queue_keys::without_queues;
+use krita_proto::range_delete::{KEEP_QUEUES, read_report};
 use krita_proto::routing::SCAN_ITEMS_MAX;
 
 use crate::error::{Error, Result};
@@ -66,6 +71,7 @@ impl Pager {
             consistency: query.consistency.to_wire(),
             ..v1::Query::default()
         };
+        let template = if query.includes_queues { template } else { without_queues(template) };
         let page_items = match query.page_items {
             0 => PAGE_ITEMS_DEFAULT,
             items => items.min(SCAN_ITEMS_MAX as u32),
@@ -111,6 +117,11 @@ impl Pager {
     /// Call this after a request was rejected. If the filter needs more than the cluster's `feature` version, the pager
     /// switches to a weaker filter and checks the values itself. Returns whether it did, so that a retry can succeed.
     pub fn fall_back(&mut self, feature: u32) -> bool {
+        // Such a cluster has no queues, and some releases then reject the flag that skips them.
+        let lacks_queues = (Feature::Queries.version()..Feature::Queues.version()).contains(&feature);
+        if lacks_queues && self.template.except_keys.pop().is_some() {
+            return true;
+        }
         let filter = self.template.filter.as_ref().and_then(|filter| Filter::from_wire(filter).ok());
         let is_too_new = |filter: &Filter| filter.required_feature().is_some_and(|it| feature < it.version());
         let Some(filter) = filter.filter(is_too_new) else { return false };
@@ -203,6 +214,7 @@ pub struct RangeDelete {
     template: v1::DeleteRange,
     position: Position,
     deleted: u64,
+    queues: BTreeSet<String>,
 }
 
 impl RangeDelete {
@@ -225,7 +237,17 @@ impl RangeDelete {
     fn new(template: v1::DeleteRange) -> Self {
         let is_empty = is_empty_range(&template.start, &template.end);
         let position = if is_empty { Position::End } else { Position::after(String::new()) };
-        Self { template, position, deleted: 0 }
+        Self { template, position, deleted: 0, queues: BTreeSet::new() }
+    }
+
+    /// Spares the jobs and settings of the queues in the range. A delete that has begun returns to the start of its
+    /// range. Below feature version 21, its requests fail.
+    #[must_use]
+    pub fn keep_queues(mut self) -> Self {
+        if !self.is_done() {
+            self.position = Position::after(KEEP_QUEUES.to_owned());
+        }
+        self
     }
 
     /// Returns the next request, or `None` once the range is deleted.
@@ -245,7 +267,8 @@ impl RangeDelete {
     ///
     /// # Errors
     /// The replies make no progress.
-    pub fn received(&mut self, reply: v1::DeleteRangeReply) -> Result<()> {
+    pub fn received(&mut self, mut reply: v1::DeleteRangeReply) -> Result<()> {
+        reply.cursor = read_report(&reply.cursor, &mut self.queues).to_owned();
         self.deleted = self.deleted.saturating_add(reply.deleted);
         // A node returns the same cursor if it has deleted only some of a page's keys.
         if reply.deleted > 0 && !reply.cursor.is_empty() {
@@ -253,6 +276,11 @@ impl RangeDelete {
             return Ok(());
         }
         self.position.advance(reply.cursor)
+    }
+
+    /// Up to 16 queues whose jobs or settings have been deleted so far. It requires feature version 21.
+    pub fn queues(&self) -> impl Iterator<Item = &str> {
+        self.queues.iter().map(String::as_str)
     }
 
     /// Whether the whole range is deleted.

@@ -1,13 +1,14 @@
 //! Typed access through the async client, its snapshots and its transactions.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_core::Stream;
 use krita_json::Aggregation;
+use krita_proto::queue_keys::is_queue_key;
 
-use super::{Decoded, Typed, TypedChange, TypedItem};
+use super::{Decoded, Typed, TypedChange, TypedItem, is_of_queue};
 use crate::aggregate::Aggregates;
 use crate::client::Client;
 use crate::client::query::QueryResults;
@@ -60,7 +61,7 @@ impl<C: Codec> Typed<Client, C> {
 
     /// See [`Client::scan`].
     pub fn scan(&self, options: ScanOptions) -> Decoded<Scan, C> {
-        self.keys.decoding(self.store.scan(self.keys.scan(options)))
+        self.keys.decoding(self.store.scan(self.keys.scan(options)).without_queues())
     }
 
     /// See [`Client::query`].
@@ -99,7 +100,7 @@ impl<C: Codec> Typed<Snapshot, C> {
 
     /// See [`Snapshot::scan`].
     pub fn scan(&self, options: ScanOptions) -> Decoded<Scan, C> {
-        self.keys.decoding(self.store.scan(self.keys.scan(options)))
+        self.keys.decoding(self.store.scan(self.keys.scan(options)).without_queues())
     }
 
     /// See [`Snapshot::query`].
@@ -133,12 +134,25 @@ impl<C: Codec> Typed<&mut Transaction, C> {
 
     /// See [`Transaction::scan`].
     pub async fn scan(&mut self, options: ScanOptions) -> Result<Vec<TypedItem<C::Value>>> {
-        self.keys.items(self.store.scan_records(self.keys.scan(options), Direction::Forward).await?)
+        self.scan_in(options, Direction::Forward).await
     }
 
     /// See [`Transaction::scan_reverse`].
     pub async fn scan_reverse(&mut self, options: ScanOptions) -> Result<Vec<TypedItem<C::Value>>> {
-        self.keys.items(self.store.scan_records(self.keys.scan(options), Direction::Reverse).await?)
+        self.scan_in(options, Direction::Reverse).await
+    }
+
+    async fn scan_in(
+        &mut self,
+        options: ScanOptions,
+        direction: Direction,
+    ) -> Result<Vec<TypedItem<C::Value>>> {
+        let items = self.store.scan_records(self.keys.scan(options.clone()), direction).await?;
+        if items.iter().any(|(key, _)| is_queue_key(key)) {
+            // In a query, jobs do not count toward the limit.
+            return self.query(Query { direction, ..options.into() }).await;
+        }
+        self.keys.items(items)
     }
 
     /// See [`Transaction::query`].
@@ -210,7 +224,12 @@ impl<C: Codec> Stream for Decoded<QueryResults, C> {
 impl<C: Codec> Decoded<Watch, C> {
     /// See [`Watch::next`].
     pub async fn next(&mut self) -> Option<Result<TypedChange<C::Value>>> {
-        Some(self.items.next().await?.and_then(|change| self.keys.change(change)))
+        loop {
+            let change = self.items.next().await?;
+            if !is_of_queue(&change) {
+                return Some(change.and_then(|change| self.keys.change(change)));
+            }
+        }
     }
 }
 
@@ -219,6 +238,11 @@ impl<C: Codec> Stream for Decoded<Watch, C> {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let Self { items, keys } = self.get_mut();
-        Pin::new(items).poll_next(context).map(|change| Some(change?.and_then(|change| keys.change(change))))
+        loop {
+            let change = ready!(Pin::new(&mut *items).poll_next(context));
+            if !change.as_ref().is_some_and(is_of_queue) {
+                return Poll::Ready(change.map(|change| keys.change(change?)));
+            }
+        }
     }
 }

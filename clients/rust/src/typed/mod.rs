@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use krita_proto::keys::prefix_end;
+use krita_proto::queue_keys::is_queue_key;
 
 use crate::codec::Codec;
 use crate::error::{Error, Result};
@@ -20,7 +21,7 @@ use crate::watch::{Change, WatchOptions};
 ///
 /// Every key that its methods take or return is relative to the prefix, and so are the bounds of scans, queries and
 /// watches. A value that cannot be encoded or decoded gives [`Error::Codec`]. A put decodes its value first, so it
-/// never stores one that a read would fail on.
+/// never stores one that a read would fail on. The keys of queues are skipped.
 ///
 /// ```no_run
 /// # use kritaclient::{Json, ScanOptions};
@@ -110,6 +111,11 @@ impl<I, C> Decoded<I, C> {
     }
 }
 
+/// Whether a typed watch skips this change.
+pub(crate) fn is_of_queue(change: &Result<Change>) -> bool {
+    change.as_ref().is_ok_and(|change| is_queue_key(&change.key))
+}
+
 /// A prefix and a codec.
 #[derive(Debug)]
 pub(crate) struct Keyspace<C> {
@@ -141,7 +147,14 @@ impl<C> Keyspace<C> {
 
     pub(crate) fn query(&self, query: Query) -> Query {
         let (start, end) = self.bounds(&query.start, &query.end);
-        Query { prefix: self.full(&query.prefix), start, end, keys_only: false, ..query }
+        Query {
+            prefix: self.full(&query.prefix),
+            start,
+            end,
+            keys_only: false,
+            includes_queues: false,
+            ..query
+        }
     }
 
     pub(crate) fn watch(&self, options: WatchOptions) -> WatchOptions {

@@ -69,3 +69,41 @@ test('an asynchronous parse function also rejects writes', async () => {
   }
   assert.equal(await view.count(), 0);
 });
+
+test('a transaction that is used after its commit throws and warns', async (t) => {
+  const warn = t.mock.method(console, 'warn', () => {});
+  const ended = await db.transact((transaction) => transaction);
+  assert.throws(() => ended.put('late', '1'), TypeError);
+  assert.match(warn.mock.calls[0].arguments[0], /may have committed/);
+});
+
+test('jobs are not documents, and a range delete spares or names their queue', async (t) => {
+  const warn = t.mock.method(console, 'warn', () => {});
+  const [view, queue, ids] = [db.typed('beside/'), db.queue('beside'), ['a', '~b', '~c.kq', '~d']];
+  await Promise.all([queue.send({}), ...ids.map((id) => view.put(id, {}))]);
+  for (const [options, expected] of [
+    [{ limit: 3 }, ids.slice(0, 3)],
+    [{ reverse: true }, ids.toReversed()],
+  ]) {
+    const found = [];
+    for await (const { id } of view.scan(options)) found.push(id);
+    assert.deepEqual(found, expected);
+  }
+  assert.deepEqual([await view.count(), await db.transact((it) => it.count('beside/'))], [4, 4]);
+  assert.equal(await db.deleteRange('beside/', { keepQueues: true }), 4);
+  assert.equal((await queue.info()).depth, 1);
+  await db.deleteRange('beside/');
+  assert.match(warn.mock.calls[0].arguments[0], /the queue "beside"/);
+});
+
+test('an aggregate reports the values that it skips', async (t) => {
+  const warn = t.mock.method(console, 'warn', () => {});
+  await db.putMany({ 'fees/1': '{"fee":4}', 'fees/2': '{"fee":"12,50"}', 'fees/3': '{"fee":null}' });
+  const measures = { sum: 'fee', max: 'fee' };
+  assert.deepEqual((await db.aggregate('fees/', measures))[0].skipped, { fee: 1 });
+  const [group] = await db.transact((transaction) => {
+    transaction.putJson('fees/4', { fee: [] });
+    return transaction.aggregate('fees/', measures);
+  });
+  assert.deepEqual([group.skipped, warn.mock.callCount()], [{ fee: 2 }, 1]);
+});

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
+use krita_proto::range_delete::{KEEP_QUEUES, without_report};
 use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::v1;
 use prost::Message as _;
@@ -26,6 +27,10 @@ pub struct RangeDelete {
     pub range: KeyRange,
     /// The cursor of the query that lists the keys to delete.
     pub position: String,
+    /// Whether the keys of queues are spared.
+    pub keeps_queues: bool,
+    /// Whether the previous page was the last, and had a cursor only for its report.
+    pub is_finished: bool,
     pub tenant: Tenant,
     /// The caller's name, for the cluster's events.
     pub caller: String,
@@ -52,7 +57,9 @@ impl RangeDelete {
         for kind in [OperationKind::DeleteRange, OperationKind::Query] {
             authorizer.authorize_access(caller, KeyAccess::range(kind, &range.start, &range.end))?;
         }
-        let position = if cursor.is_empty() { Some("") } else { cursor.strip_prefix(CURSOR_TAG) };
+        let rest = without_report(&cursor);
+        let keeping = rest.strip_prefix(KEEP_QUEUES);
+        let position = if rest.is_empty() { Some("") } else { keeping.or(rest.strip_prefix(CURSOR_TAG)) };
         let position = position.ok_or_else(|| {
             Failure::invalid("the cursor must be empty, or from the previous reply for the same range")
         })?;
@@ -63,6 +70,8 @@ impl RangeDelete {
         Ok(Self {
             range,
             position: position.to_owned(),
+            keeps_queues: keeping.is_some(),
+            is_finished: rest.is_empty() && !cursor.is_empty(),
             tenant: caller.tenant(),
             caller: authorizer.name_of(caller),
             timeout,

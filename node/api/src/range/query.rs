@@ -181,7 +181,8 @@ impl ClientQuery {
         if self.query.aggregation.is_some() && feature_version < Feature::Aggregates.version() {
             return Err(Failure::needs_upgrade("aggregates"));
         }
-        let is_in_transaction = self.for_check.is_some() || !self.query.except_keys.is_empty();
+        let is_in_transaction =
+            self.for_check.is_some() || self.query.except_keys.iter().any(|key| !key.is_empty());
         if is_in_transaction && feature_version < Feature::QueryChecks.version() {
             return Err(Failure::needs_upgrade("queries in transactions"));
         }
@@ -243,6 +244,11 @@ impl Query {
             || self.projection.is_some()
             || self.order_by.is_some()
             || self.aggregation.is_some()
+    }
+
+    /// Whether the keys of queues never match. Otherwise the query serves a scan, which must return every key.
+    pub fn skips_queues(&self) -> bool {
+        self.inspects_values() || self.except_keys.first().is_some_and(Bytes::is_empty)
     }
 
     /// Whether the query ignores this key, whatever its value.

@@ -1,13 +1,20 @@
 //! The methods of `krita.v1.Krita`.
 
+use std::collections::BTreeSet;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
 use bytes::Bytes;
-use krita_net::http::{BodySender, Done, HeaderMap, IncomingBody, OutgoingBody, Response};
+use krita_net::http::{BodySender, Done, HeaderMap, HeaderValue, IncomingBody, OutgoingBody, Response};
 use krita_node_base::failure::Failure;
 use krita_proto::frame::{BODY_BYTES_MAX, FrameKind};
+use krita_proto::queue_keys::without_queues;
+use krita_proto::range_delete::read_report;
 use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::{Runtime, TaskClass, timeout};
+use prost::Message as _;
 
 use super::Call;
 use super::cursor::{RangeChecksum, range};
@@ -181,6 +188,34 @@ pub(super) async fn batch<R: Runtime>(
     Ok(response)
 }
 
+/// Reads one page of a query.
+pub(super) async fn query<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let query = without_queues(decode_request(call, body, BODY_BYTES_MAX).await?).encode_to_vec().into();
+    Ok(unary(framed(&call.gateway.execute_encoded(&caller, FrameKind::Query, query, call.left()).await?)))
+}
+
+/// Deletes one page of a range. The response's metadata names the queues that have lost keys.
+pub(super) async fn delete_range<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request = decode_request::<R, v1::DeleteRange>(call, body, BODY_BYTES_MAX).await?;
+    let reply = call.gateway.execute_within(&caller, &request, call.left()).await?;
+    let mut queues = BTreeSet::new();
+    let cursor = read_report(&reply.cursor, &mut queues).to_owned();
+    let mut response = unary(frame(&v1::DeleteRangeReply { cursor, ..reply }));
+    for queue in queues {
+        let name = HeaderValue::try_from(STANDARD_NO_PAD.encode(queue)).expect("base64 is ASCII");
+        response.headers_mut().append("krita-deleted-queue-bin", name);
+    }
+    Ok(response)
+}
+
 /// Aggregates a whole range.
 pub(super) async fn aggregate<R: Runtime>(
     call: &Call<R>,
@@ -195,7 +230,7 @@ pub(super) async fn aggregate<R: Runtime>(
     if !request.snapshot.is_empty() {
         query = Snapshot::from_token(&call.gateway, &request.snapshot)?.bind(query);
     }
-    Ok(unary(frame(&aggregating::aggregate(&call.gateway, &caller, query, call.left()).await?)))
+    Ok(unary(frame(&aggregating::aggregate(&call.gateway, &caller, query, call.left()).await?.reply)))
 }
 
 /// The state of a scan whose pages are being streamed.

@@ -3,6 +3,7 @@
 use krita_net::http::{IncomingBody, OutgoingBody, Response};
 use krita_node_base::failure::Failure;
 use krita_proto::frame::BODY_BYTES_MAX;
+use krita_proto::queue_keys::without_queues;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
@@ -46,6 +47,8 @@ pub(super) async fn query<R: Runtime>(
     if query.snapshot.is_some() {
         return Err(Failure::invalid("query.snapshot must not be set: the token names the snapshot").into());
     }
+    // This method also scans a snapshot, and an export needs the jobs.
+    let query = if query.output() == v1::QueryOutput::Count { without_queues(query) } else { query };
     let query = Snapshot::from_token(&call.gateway, &request.snapshot)?.bind(query);
     Ok(unary(frame(&call.gateway.execute_within(&caller, &query, call.left()).await?)))
 }

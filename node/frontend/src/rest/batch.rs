@@ -33,7 +33,7 @@ pub(crate) async fn batch<R: Runtime>(
         request_id: conditions::request_id(call.headers)?,
         timeout_ms: call.query.timeout_ms()?,
         consistency: call.query.consistency()? as i32,
-        ..parse_json::<BatchBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire()?
+        ..parse_json::<BatchBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire(&call.nulls)?
     };
     let operations = Operations::validate(&request)?;
     let reply = match snapshots::named(gateway, call)? {
@@ -175,7 +175,9 @@ mod tests {
     use crate::rest::bodies;
 
     fn parse(text: &str) -> Result<Operations, RestError> {
-        Operations::validate(&bodies::parse::<BatchBody>(text.as_bytes(), "")?.into_wire()?)
+        Operations::validate(
+            &bodies::parse::<BatchBody>(text.as_bytes(), "")?.into_wire(&Default::default())?,
+        )
     }
 
     /// The response to two adds, to the keys `a` and `b`.

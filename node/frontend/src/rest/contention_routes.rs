@@ -4,6 +4,7 @@ use super::bodies::counter::{AddBody, Added};
 use super::bodies::locks::{LockBody, Locked, Locks, ReleaseBody, Released};
 use super::expiry_routes::TTL;
 use super::management_routes::SHARD_MAX;
+use super::nulls::PREFER;
 use super::routes::{
     Access, Content, Endpoint, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH_PUT, KEY, KEY_ENCODING, Kind,
     Location, Operation, Parameter, READ_ERRORS, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
@@ -44,6 +45,7 @@ const ADD: Operation = Operation {
                           existing key keeps its deadline.",
             ..TTL
         },
+        PREFER,
     ],
     body: &[Content::json::<AddBody>()],
     responses: &[ResponseSpec {

@@ -5,7 +5,7 @@
 //! routing, conditions and deduplication are therefore the same for all protocols. The modules here only translate:
 //!
 //! - `query`, `durations`, `conditions`: parse the URL and the headers. `bodies`: the JSON types.
-//! - `unused`: rejects requests that would be partly ignored.
+//! - `unused`, `nulls`: reject requests that would be partly ignored.
 //! - `kv`, `documents`, `batch`, `scan`, `ranges`, `snapshots`, `indexes`, `watch`, `locks`: data.
 //! - `access`: roles and tokens. `cors`: which web pages may call.
 //! - `management`, `changes`, `dry_run`, `health`, `metrics`, `monitoring`: the cluster.
@@ -31,6 +31,7 @@ use krita_runtime::{Runtime, TaskClass, timeout};
 
 use self::dry_run::Action;
 use self::error::RestError;
+use self::nulls::Nulls;
 use self::query::{Plus, Query, percent_decode};
 use self::queue_routes::QueueEndpoint;
 use self::routes::{Access, Endpoint, Matched, Operation};
@@ -67,6 +68,7 @@ mod management_routes;
 mod metrics;
 mod monitoring;
 mod monitoring_routes;
+mod nulls;
 mod openapi;
 mod query;
 #[cfg(test)]
@@ -94,6 +96,7 @@ pub(crate) struct Call<'a> {
     pub caller: Caller,
     /// The caller has the monitor permission.
     pub(crate) may_monitor: bool,
+    nulls: Nulls,
 }
 
 impl Call<'_> {
@@ -317,8 +320,8 @@ async fn handle<R: Runtime>(
         true => idempotency::attach_key(gateway, caller, headers)?,
         false => caller,
     };
-    let call = Call { headers, query, path_text, caller, may_monitor };
-    match operation.endpoint {
+    let call = Call { headers, query, path_text, caller, may_monitor, nulls: Nulls::requested(headers) };
+    let mut response = match operation.endpoint {
         Endpoint::GetKey => kv::get(gateway, &call).await,
         Endpoint::PutKey => kv::put(gateway, &call, body).await,
         Endpoint::DeleteKey => kv::delete(gateway, &call).await,
@@ -394,7 +397,9 @@ async fn handle<R: Runtime>(
         Endpoint::Ready => health::ready(gateway, &call).await,
         Endpoint::NodeHealth => health::node(gateway, &call).await,
         Endpoint::ClusterHealth => health::cluster(gateway, &call).await,
-    }
+    }?;
+    call.nulls.warn(response.headers_mut());
+    Ok(response)
 }
 
 /// Authenticates the client. An open route accepts a request without a token. An invalid token is an error on every

@@ -71,8 +71,9 @@ fn aggregate_merges_all_pages_into_exact_results() {
     run("", async |server| {
         for (sum, count, cursor) in [("1.10", 1, "a5"), ("2.20", 2, "")] {
             let value = v1::MeasureValue { json: sum.to_owned(), count, rounded: false };
+            // The third measure is the count that reveals skipped values.
             let group =
-                v1::AggregateGroup { key: vec![r#""open""#.to_owned()], count, values: vec![value; 2] };
+                v1::AggregateGroup { key: vec![r#""open""#.to_owned()], count, values: vec![value; 3] };
             let aggregates = Some(v1::Aggregates { groups: vec![group] });
             server.backend.respond(&v1::QueryReply { count, aggregates, ..page(&[], cursor) });
         }

@@ -6,6 +6,7 @@ use krita_proto::routing::SCAN_ITEMS_MAX;
 use super::bodies::aggregate::{AggregateBody, Aggregates};
 use super::bodies::query::{Count, QueryBody, QueryPage, RangeDeleted};
 use super::bodies::scan::Page;
+use super::nulls::PREFER;
 use super::response::NDJSON;
 use super::routes::{
     Access, CONSISTENCY, Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Operation, Parameter,
@@ -83,7 +84,7 @@ const QUERY: Operation = Operation {
                   or of an indexed field. Repeat the request with the cursor until that is null. Requires read \
                   permission on the whole range.",
     access: Access::Token,
-    parameters: &[CONSISTENCY, TIMEOUT, SNAPSHOT],
+    parameters: &[CONSISTENCY, TIMEOUT, SNAPSHOT, PREFER],
     body: &[Content::json::<QueryBody>()],
     responses: &[ResponseSpec {
         status: 200,
@@ -98,8 +99,8 @@ const COUNT: Operation = Operation {
     endpoint: Endpoint::Count,
     id: "count",
     summary: "Count keys",
-    description: "Counts the keys of a range. If that takes more than half of the timeout, the response has the count \
-                  so far and a cursor.",
+    description: "Counts the keys of a range, except those of queues. If that takes more than half of the timeout, the \
+                  response has the count so far and a cursor.",
     parameters: &[PREFIX, START, END, CURSOR, KEY_ENCODING, CONSISTENCY, TIMEOUT, SNAPSHOT],
     responses: &[ResponseSpec {
         status: 200,
@@ -125,6 +126,7 @@ const AGGREGATE: Operation = Operation {
             ..TIMEOUT
         },
         SNAPSHOT,
+        PREFER,
     ],
     body: &[Content::json::<AggregateBody>()],
     responses: &[ResponseSpec {
@@ -152,6 +154,7 @@ const DELETE: Operation = Operation {
         CURSOR,
         KEY_ENCODING,
         TIMEOUT,
+        query("keep_queues", Kind::Switch, "Spare the jobs and settings of the queues in the range."),
     ],
     responses: &[ResponseSpec {
         status: 200,

@@ -2,10 +2,14 @@
 //! send. A count or a delete continues with further pages while time is left, so that most callers need only one HTTP
 //! request.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_node_base::failure::Failure;
 use krita_proto::frame::RequestMessage;
+use krita_proto::queue_keys::without_queues;
+use krita_proto::range_delete::{KEEP_QUEUES, read_report, with_report, without_report};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
@@ -27,13 +31,14 @@ pub(super) async fn query<R: Runtime>(
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
-    let (query, format) = parse_json::<QueryBody>(call, body, QUERY_BYTES_MAX).await?.into_wire()?;
+    let (query, format) =
+        parse_json::<QueryBody>(call, body, QUERY_BYTES_MAX).await?.into_wire(&call.nulls)?;
     let query = v1::Query {
         consistency: call.query.consistency()? as i32,
         timeout_ms: call.query.timeout_ms()?,
         ..query
     };
-    let query = snapshots::bind(gateway, call, query)?;
+    let query = snapshots::bind(gateway, call, without_queues(query))?;
     let reply = match query.output() {
         v1::QueryOutput::Count => execute_steps(gateway, call, query).await?,
         v1::QueryOutput::Values | v1::QueryOutput::Keys => gateway.execute(&call.caller, &query).await?,
@@ -48,7 +53,8 @@ pub(super) async fn aggregate<R: Runtime>(
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
-    let (query, layout) = parse_json::<AggregateBody>(call, body, QUERY_BYTES_MAX).await?.into_wire()?;
+    let (query, layout) =
+        parse_json::<AggregateBody>(call, body, QUERY_BYTES_MAX).await?.into_wire(&call.nulls)?;
     let query = v1::Query {
         consistency: call.query.consistency()? as i32,
         timeout_ms: call.query.timeout_ms()?,
@@ -74,7 +80,7 @@ pub(super) async fn count<R: Runtime>(
         timeout_ms: call.query.timeout_ms()?,
         ..Default::default()
     };
-    let query = snapshots::bind(gateway, call, query)?;
+    let query = snapshots::bind(gateway, call, without_queues(query))?;
     Ok(response::json(StatusCode::OK, &Count::from_wire(&execute_steps(gateway, call, query).await?)))
 }
 
@@ -94,11 +100,18 @@ pub(super) async fn delete<R: Runtime>(
             "{name} must not be empty: omit it to delete without that bound"
         )));
     }
+    let cursor = match (call.query.text("cursor")?.unwrap_or_default(), call.query.switch("keep_queues")?) {
+        ("", true) => KEEP_QUEUES,
+        (cursor, true) if !cursor.starts_with(KEEP_QUEUES) => {
+            return Err(RestError::invalid("the cursor is from a delete without keep_queues: omit it"));
+        }
+        (cursor, _) => cursor,
+    };
     let request = v1::DeleteRange {
         start,
         end,
         all,
-        cursor: call.query.text("cursor")?.unwrap_or_default().to_owned(),
+        cursor: cursor.to_owned(),
         timeout_ms: call.query.timeout_ms()?,
         ..Default::default()
     };
@@ -140,12 +153,15 @@ impl Stepwise for v1::DeleteRange {
     }
 
     fn advance(&mut self, total: &v1::DeleteRangeReply) -> bool {
-        self.cursor.clone_from(&total.cursor);
+        without_report(&total.cursor).clone_into(&mut self.cursor);
         !self.cursor.is_empty()
     }
 
     fn add(total: v1::DeleteRangeReply, next: v1::DeleteRangeReply) -> v1::DeleteRangeReply {
-        v1::DeleteRangeReply { deleted: total.deleted + next.deleted, ..next }
+        let mut queues = BTreeSet::new();
+        read_report(&total.cursor, &mut queues);
+        let rest = read_report(&next.cursor, &mut queues);
+        v1::DeleteRangeReply { deleted: total.deleted + next.deleted, cursor: with_report(&queues, rest) }
     }
 }
 

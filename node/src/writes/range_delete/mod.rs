@@ -8,7 +8,7 @@ mod events;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +21,8 @@ use krita_node_base::failure::Failure;
 use krita_node_base::quota::{Quota, QuotaExceeded, QuotaLimits};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
+use krita_proto::queue_keys::{QueueKey, is_queue_key, without_queues};
+use krita_proto::range_delete::{KEEP_QUEUES, with_report};
 use krita_proto::ring::HashRange;
 use krita_proto::routing::SCAN_ITEMS_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
@@ -90,6 +92,13 @@ impl<R: Runtime> RangeDeleter<R> {
         request: &RangeDelete,
         timeout: Duration,
     ) -> Result<v1::DeleteRangeReply, Failure> {
+        if request.is_finished {
+            return Ok(v1::DeleteRangeReply::default());
+        }
+        let knows_queues = requests.feature() >= Feature::QueueAwareDeletes.version();
+        if request.keeps_queues && !knows_queues {
+            return Err(Failure::needs_upgrade("range deletes that keep queues"));
+        }
         let _slot = self.in_progress.take(request.tenant).map_err(|exceeded| match exceeded {
             QuotaExceeded::PerToken(_) => {
                 Failure::overloaded("this token has too many range deletes in progress; retry later")
@@ -107,6 +116,7 @@ impl<R: Runtime> RangeDeleter<R> {
         // deadline.
         let start_by = listed_at + deadline.since(listed_at) / 2;
         let keys = page.items.len();
+        let queues = if knows_queues { queues_of(&page.items) } else { BTreeSet::new() };
         let batches = into_batches(page.items, &requests.ring(), requests.feature());
         let at_once = (KEYS_AT_ONCE * batches.len() / keys.max(1)).clamp(1, BATCHES_AT_ONCE_MAX);
         let deletes = batches.into_iter().map(async |batch| match self.runtime.now() <= start_by {
@@ -124,10 +134,11 @@ impl<R: Runtime> RangeDeleter<R> {
             }
         }
         self.metrics.range_deleted_keys.update(|count| count + deleted);
+        let tag = if request.keeps_queues { KEEP_QUEUES } else { CURSOR_TAG };
         let cursor = match failure {
             None if page.cursor.is_empty() => String::new(),
-            None => format!("{CURSOR_TAG}{}", page.cursor),
-            Some(_) if deleted > 0 => format!("{CURSOR_TAG}{}", request.position),
+            None => format!("{tag}{}", page.cursor),
+            Some(_) if deleted > 0 => format!("{tag}{}", request.position),
             // A shard has split since the batches were formed. The client's retry forms them again.
             Some(failure) if failure.code == ErrorCode::RangeMoved => {
                 return Err(Failure::unavailable(
@@ -137,13 +148,13 @@ impl<R: Runtime> RangeDeleter<R> {
             // The position within a batch means nothing to the client.
             Some(failure) => return Err(Failure { operation: 0, ..failure }),
         };
-        Ok(v1::DeleteRangeReply { deleted, cursor })
+        Ok(v1::DeleteRangeReply { deleted, cursor: with_report(&queues, &cursor) })
     }
 
     async fn list(
         &self,
         requests: &impl Requests,
-        RangeDelete { range, position, .. }: &RangeDelete,
+        RangeDelete { range, position, keeps_queues, .. }: &RangeDelete,
         deadline: Instant,
     ) -> Result<v1::QueryReply, Failure> {
         let query = v1::Query {
@@ -155,7 +166,9 @@ impl<R: Runtime> RangeDeleter<R> {
             timeout_ms: self.timeout_ms(deadline)?,
             ..Default::default()
         };
-        let page = requests.query(query).await?;
+        let mut page = requests.query(if *keeps_queues { without_queues(query) } else { query }).await?;
+        // The flag only saves work. Jobs must not depend on every node honoring it.
+        page.items.retain(|item| !(*keeps_queues && is_queue_key(&item.key)));
         if page.stale { Err(stale_listing()) } else { Ok(page) }
     }
 
@@ -233,6 +246,11 @@ impl Batch {
         let operations = self.keys.iter().map(delete).collect();
         v1::Batch { shard: self.slice.0, operations, timeout_ms, ..Default::default() }
     }
+}
+
+/// The queues to which some of the keys belong.
+fn queues_of(items: &[v1::ScanItem]) -> BTreeSet<String> {
+    items.iter().filter_map(|item| Some(QueueKey::in_partition(&item.key)?.queue.to_owned())).collect()
 }
 
 /// Groups ascending keys by shard, and also by slice if the feature version requires that. The groups' batches

@@ -74,7 +74,15 @@ impl FakeCluster {
     async fn delete_within(&self, cursor: &str, timeout: Duration) -> Result<(u64, String), ErrorCode> {
         let range = KeyRange { start: "k/".into(), end: "k0".into() };
         let position = cursor.strip_prefix(CURSOR_TAG).unwrap_or_default().to_owned();
-        let request = RangeDelete { range, position, tenant: Tenant::ADMIN, caller: String::new(), timeout };
+        let request = RangeDelete {
+            range,
+            position,
+            keeps_queues: false,
+            is_finished: false,
+            tenant: Tenant::ADMIN,
+            caller: String::new(),
+            timeout,
+        };
         let reply = self.deleter.delete_page(self, &request, timeout).await;
         reply.map(|reply| (reply.deleted, reply.cursor)).map_err(|failure| failure.code)
     }

@@ -9,12 +9,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use super::condition::Field;
 use super::encoding::{self, Base64};
 use super::filter::{FieldBody, Where};
 use super::query::{Explanation, is_embeddable};
 use super::rules;
 use super::scan::CheckedRange;
+use crate::aggregating::Aggregated;
 use crate::rest::error::RestError;
+use crate::rest::nulls::Nulls;
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
@@ -29,7 +32,8 @@ pub(crate) struct AggregateBody {
     /// End of the range, exclusive.
     end: Option<String>,
     end_base64: Option<Base64<String>>,
-    r#where: Option<Where>,
+    #[serde(default)]
+    r#where: Field<Where>,
     /// Return one group for each combination of these fields. A missing field is in the group of null.
     group_by: Option<Vec<FieldBody>>,
     /// Count how often each of these fields is present and not null.
@@ -59,7 +63,7 @@ pub(crate) struct Layout {
 }
 
 impl AggregateBody {
-    pub(crate) fn into_wire(self) -> Result<(v1::Query, Layout), RestError> {
+    pub(crate) fn into_wire(self, nulls: &Nulls) -> Result<(v1::Query, Layout), RestError> {
         let mut aggregation = Aggregation::default();
         for field in self.group_by.into_iter().flatten() {
             aggregation = aggregation.group_by(field.into_path()?);
@@ -79,7 +83,12 @@ impl AggregateBody {
             prefix: encoding::decode_or_empty("prefix", self.prefix, self.prefix_base64)?,
             start: encoding::decode_or_empty("start", self.start, self.start_base64)?,
             end: encoding::decode_or_empty("end", self.end, self.end_base64)?,
-            filter: self.r#where.map(Where::into_filter).transpose()?.map(|filter| filter.to_wire()),
+            filter: self
+                .r#where
+                .value("where", nulls)?
+                .map(Where::into_filter)
+                .transpose()?
+                .map(|filter| filter.to_wire()),
             aggregation: Some(aggregation.to_wire()),
             without_index: self.without_index.unwrap_or_default(),
             index: self.index.unwrap_or_default(),
@@ -133,26 +142,37 @@ struct AggregateGroup {
     /// The fields whose average has no finite decimal form, and was rounded to 34 significant digits.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     rounded: Vec<String>,
+    /// How many values of each field were left out because of their type, such as strings in a sum.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    skipped: BTreeMap<String, u64>,
 }
 
 impl Layout {
     /// Presents a final result.
-    pub(crate) fn response<'a>(&self, reply: &'a v1::QueryReply) -> Result<Aggregates<'a>, RestError> {
+    pub(crate) fn response<'a>(
+        &self,
+        Aggregated { reply, skipped }: &'a Aggregated,
+    ) -> Result<Aggregates<'a>, RestError> {
         let groups = reply.aggregates.iter().flat_map(|aggregates| &aggregates.groups);
         Ok(Aggregates {
-            groups: groups.map(|group| self.group(group)).collect::<Result<_, _>>()?,
+            groups: groups
+                .zip(skipped)
+                .map(|(group, skipped)| self.group(group, skipped))
+                .collect::<Result<_, _>>()?,
             explain: Explanation::of_reply(reply),
             stale: reply.stale,
             check_range: reply.check.as_ref().map(CheckedRange::from_wire),
         })
     }
 
-    fn group(&self, wire: &v1::AggregateGroup) -> Result<AggregateGroup, RestError> {
+    fn group(&self, wire: &v1::AggregateGroup, skipped: &[Option<u64>]) -> Result<AggregateGroup, RestError> {
         let mut group = AggregateGroup { count: wire.count, ..Default::default() };
         for (field, text) in self.aggregation.group_fields().iter().zip(&wire.key) {
             group.key.insert(field.to_string(), self.embed(text)?);
         }
-        for ((function, field), value) in self.aggregation.measures().iter().zip(&wire.values) {
+        for (((function, field), value), skipped) in
+            self.aggregation.measures().iter().zip(&wire.values).zip(skipped)
+        {
             let results = match function {
                 Function::Count => &mut group.count_of,
                 Function::Sum => &mut group.sum,
@@ -161,6 +181,10 @@ impl Layout {
                 Function::Average => &mut group.avg,
             };
             results.insert(field.to_string(), self.embed(&value.json)?);
+            if let Some(count @ 1..) = *skipped {
+                let most = group.skipped.entry(field.to_string()).or_default();
+                *most = count.max(*most);
+            }
             group.rounded.extend(value.rounded.then(|| field.to_string()));
         }
         Ok(group)

@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
-use super::condition::{Conditions, Field, Nulls};
+use super::condition::{Conditions, Field};
 use super::counter::BatchAdd;
 use super::encoding::{self, Base64, EncodedValue};
 use super::error::ErrorDetail;
@@ -27,6 +27,7 @@ use super::rules;
 use super::scan::CheckedRange;
 use crate::rest::durations;
 use crate::rest::error::RestError;
+use crate::rest::nulls::Nulls;
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
@@ -48,13 +49,13 @@ pub(crate) struct BatchBody {
 }
 
 impl BatchBody {
-    pub(crate) fn into_wire(self) -> Result<v1::KeyBatch, RestError> {
+    pub(crate) fn into_wire(self, nulls: &Nulls) -> Result<v1::KeyBatch, RestError> {
         let count = self.operations.len();
         if count == 0 || count > BATCH_OPERATIONS_MAX {
             let message = format!("a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, not {count}");
             return Err(RestError::invalid(message));
         }
-        let nulls = if self.atomic { Nulls::Reject } else { Nulls::Ignore };
+        let nulls = if self.atomic { &Nulls::strict() } else { nulls };
         let mut operations = Vec::with_capacity(count);
         for (position, operation) in self.operations.into_iter().enumerate() {
             let operation = operation.into_wire(nulls);
@@ -151,7 +152,7 @@ struct BatchGet {
 }
 
 impl OperationBody {
-    fn into_wire(self, nulls: Nulls) -> Result<v1::Operation, RestError> {
+    fn into_wire(self, nulls: &Nulls) -> Result<v1::Operation, RestError> {
         let operation = match self {
             Self::Put(put) => put.into_wire(nulls)?,
             Self::Delete(delete) => {
@@ -198,7 +199,7 @@ impl OperationBody {
 }
 
 impl BatchPut {
-    fn into_wire(self, nulls: Nulls) -> Result<Kind, RestError> {
+    fn into_wire(self, nulls: &Nulls) -> Result<Kind, RestError> {
         let Self { if_absent, if_version, if_value, if_value_base64, .. } = self;
         let key = encoding::decode("key", self.key, self.key_base64)?;
         let value = encoding::value_or_json(self.value, self.value_base64, json_text(self.json))?;
@@ -211,7 +212,7 @@ impl BatchPut {
 }
 
 impl ConditionalKey {
-    fn into_parts(self, nulls: Nulls) -> Result<(Bytes, Option<v1::Condition>), RestError> {
+    fn into_parts(self, nulls: &Nulls) -> Result<(Bytes, Option<v1::Condition>), RestError> {
         let Self { key, key_base64, if_absent, if_version, if_value, if_value_base64 } = self;
         let conditions = Conditions { if_absent, if_version, if_value, if_value_base64 };
         Ok((encoding::decode("key", key, key_base64)?, conditions.into_wire(nulls)?))
@@ -448,7 +449,7 @@ mod tests {
     use crate::rest::bodies::parse;
 
     fn read(text: &str) -> Result<v1::KeyBatch, RestError> {
-        BatchBody { atomic: true, ..parse(text.as_bytes(), "")? }.into_wire()
+        BatchBody { atomic: true, ..parse(text.as_bytes(), "")? }.into_wire(&Nulls::default())
     }
 
     #[test]

@@ -8,6 +8,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::encoding::{self, Base64};
 use crate::rest::error::RestError;
+use crate::rest::nulls::Nulls;
 
 // A condition or a bound, which distinguishes null from omitted.
 #[derive(JsonSchema, Default, Debug)]
@@ -25,24 +26,12 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Field<T> {
     }
 }
 
-/// How a condition field that is null is treated.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Nulls {
-    /// A null is treated like an omitted field.
-    Ignore,
-    /// A null is an error. Otherwise, a program that sent null for a version by mistake would make an atomic batch
-    /// overwrite the key unconditionally.
-    Reject,
-}
-
 impl<T> Field<T> {
-    pub(super) fn value(self, nulls: Nulls) -> Result<Option<T>, RestError> {
+    pub(super) fn value(self, name: &'static str, nulls: &Nulls) -> Result<Option<T>, RestError> {
         match self {
             Self::Set(value) => Ok(Some(value)),
-            Self::Null if nulls == Nulls::Reject => Err(RestError::invalid(
-                "a condition in an atomic batch must not be null: omit the field for an unconditional operation",
-            )),
-            Self::Null | Self::Omitted => Ok(None),
+            Self::Null => nulls.check(name).map(|()| None),
+            Self::Omitted => Ok(None),
         }
     }
 }
@@ -57,10 +46,11 @@ pub(super) struct Conditions {
 
 impl Conditions {
     /// Returns the condition that is set, if any. More than one is an error.
-    pub(super) fn into_wire(self, nulls: Nulls) -> Result<Option<v1::Condition>, RestError> {
+    pub(super) fn into_wire(self, nulls: &Nulls) -> Result<Option<v1::Condition>, RestError> {
         use v1::condition::Condition as Kind;
-        let version = self.if_version.value(nulls)?;
-        let (value, value_base64) = (self.if_value.value(nulls)?, self.if_value_base64.value(nulls)?);
+        let version = self.if_version.value("if_version", nulls)?;
+        let (value, value_base64) =
+            (self.if_value.value("if_value", nulls)?, self.if_value_base64.value("if_value_base64", nulls)?);
         let has_value = value.is_some() || value_base64.is_some();
         if self.if_absent && (has_value || version.is_some()) {
             return Err(RestError::invalid("if_absent cannot be combined with other conditions"));

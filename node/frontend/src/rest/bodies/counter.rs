@@ -5,12 +5,13 @@ use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::condition::{Field, Nulls};
+use super::condition::Field;
 use super::encoding::{self, Base64};
 use super::expiry::Ttl;
 use super::kv::Version;
 use super::rules;
 use crate::rest::error::RestError;
+use crate::rest::nulls::Nulls;
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
@@ -28,12 +29,12 @@ pub(crate) struct AddBody {
 }
 
 impl AddBody {
-    pub(crate) fn into_wire(self, key: Bytes) -> Result<v1::OperationAdd, RestError> {
+    pub(crate) fn into_wire(self, key: Bytes, nulls: &Nulls) -> Result<v1::OperationAdd, RestError> {
         Ok(v1::OperationAdd {
             key,
             delta: self.delta,
-            at_least: self.at_least.value(Nulls::Ignore)?,
-            at_most: self.at_most.value(Nulls::Ignore)?,
+            at_least: self.at_least.value("at_least", nulls)?,
+            at_most: self.at_most.value("at_most", nulls)?,
             return_value: self.return_value.unwrap_or(true),
             ..Default::default()
         })
@@ -62,12 +63,12 @@ pub(crate) struct BatchAdd {
 }
 
 impl BatchAdd {
-    pub(super) fn into_wire(self, nulls: Nulls) -> Result<v1::OperationAdd, RestError> {
+    pub(super) fn into_wire(self, nulls: &Nulls) -> Result<v1::OperationAdd, RestError> {
         Ok(v1::OperationAdd {
             key: encoding::decode("key", self.key, self.key_base64)?,
             delta: self.delta,
-            at_least: self.at_least.value(nulls)?,
-            at_most: self.at_most.value(nulls)?,
+            at_least: self.at_least.value("at_least", nulls)?,
+            at_most: self.at_most.value("at_most", nulls)?,
             return_value: self.return_value,
             ttl_ms: self.ttl.map(Ttl::into_ms).transpose()?,
             condition: None,
@@ -101,7 +102,7 @@ mod tests {
     use crate::rest::bodies::parse;
 
     fn add(text: &str) -> Result<v1::OperationAdd, RestError> {
-        parse::<AddBody>(text.as_bytes(), "")?.into_wire("k".into())
+        parse::<AddBody>(text.as_bytes(), "")?.into_wire("k".into(), &Nulls::default())
     }
 
     #[test]

@@ -4,13 +4,14 @@ use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::condition::{Conditions, Field, Nulls};
+use super::condition::{Conditions, Field};
 use super::encoding::{self, Base64};
 use super::kv::Version;
 use super::rules;
 use crate::rest::durations;
 use crate::rest::durations::DURATION_PATTERN;
 use crate::rest::error::RestError;
+use crate::rest::nulls::Nulls;
 
 // Seconds, or text with units.
 #[derive(Deserialize, JsonSchema, Debug)]
@@ -74,7 +75,7 @@ pub(super) struct BatchTouch {
 }
 
 impl BatchTouch {
-    pub(super) fn into_wire(self, nulls: Nulls) -> Result<v1::OperationTouch, RestError> {
+    pub(super) fn into_wire(self, nulls: &Nulls) -> Result<v1::OperationTouch, RestError> {
         let Self { key, key_base64, ttl, persist, if_version, if_value, if_value_base64 } = self;
         durations::check_touch(v1::OperationTouch {
             key: encoding::decode("key", key, key_base64)?,

@@ -5,11 +5,12 @@ use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::condition::{Conditions, Field, Nulls};
+use super::condition::{Conditions, Field};
 use super::encoding::{self, Base64, EncodedValue};
 use super::expiry::Deadline;
 use super::rules;
 use crate::rest::error::RestError;
+use crate::rest::nulls::Nulls;
 
 /// A number that grows with every write to the key and is never reused; 0 = the key does not exist.
 #[derive(Serialize, JsonSchema)]
@@ -66,10 +67,10 @@ pub(crate) struct PutBody {
 
 impl PutBody {
     /// Returns the value and the condition.
-    pub(crate) fn into_parts(self) -> Result<(Bytes, Option<v1::Condition>), RestError> {
+    pub(crate) fn into_parts(self, nulls: &Nulls) -> Result<(Bytes, Option<v1::Condition>), RestError> {
         let Self { value, value_base64, if_version, if_value, if_value_base64 } = self;
         let conditions = Conditions { if_absent: false, if_version, if_value, if_value_base64 };
-        Ok((encoding::decode("value", value, value_base64)?, conditions.into_wire(Nulls::Ignore)?))
+        Ok((encoding::decode("value", value, value_base64)?, conditions.into_wire(nulls)?))
     }
 }
 
@@ -102,7 +103,7 @@ mod tests {
     use crate::rest::bodies::parse;
 
     fn put(text: &str) -> Result<(Bytes, Option<v1::Condition>), RestError> {
-        parse::<PutBody>(text.as_bytes(), "").and_then(PutBody::into_parts)
+        parse::<PutBody>(text.as_bytes(), "").and_then(|body| body.into_parts(&Nulls::default()))
     }
 
     #[test]

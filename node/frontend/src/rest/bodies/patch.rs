@@ -8,11 +8,12 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::condition::{Conditions, Field, Nulls};
+use super::condition::{Conditions, Field};
 use super::encoding::{self, Base64};
 use super::expiry::Ttl;
 use super::rules;
 use crate::rest::error::RestError;
+use crate::rest::nulls::Nulls;
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
@@ -65,7 +66,7 @@ struct IncrementBody {
 
 impl BatchPatch {
     /// Validates the patch before the batch is split, so that no shard applies its part of a malformed batch.
-    pub(super) fn into_wire(self, nulls: Nulls) -> Result<v1::OperationPatchExtended, RestError> {
+    pub(super) fn into_wire(self, nulls: &Nulls) -> Result<v1::OperationPatchExtended, RestError> {
         let Self { if_exists, if_absent, if_version, if_value, if_value_base64, .. } = self;
         let increments = self.increment.map(|text| increments(&text, nulls)).transpose()?;
         let patch = match (json_text(self.json), increments.is_some()) {
@@ -91,13 +92,13 @@ impl BatchPatch {
 }
 
 impl IncrementBody {
-    fn into_increment(self, nulls: Nulls) -> Result<Increment, RestError> {
+    fn into_increment(self, nulls: &Nulls) -> Result<Increment, RestError> {
         let number = |text: &RawValue| Number::parse(text.get().trim_matches('"')).map_err(invalid);
         let mut increment = Increment::new(Path::parse(&self.field).map_err(invalid)?, number(&self.delta)?);
-        if let Some(bound) = self.at_least.value(nulls)? {
+        if let Some(bound) = self.at_least.value("at_least", nulls)? {
             increment = increment.at_least(number(&bound)?);
         }
-        if let Some(bound) = self.at_most.value(nulls)? {
+        if let Some(bound) = self.at_most.value("at_most", nulls)? {
             increment = increment.at_most(number(&bound)?);
         }
         Ok(increment)
@@ -113,7 +114,7 @@ pub(super) fn json_text(json: Field<Box<RawValue>>) -> Option<Bytes> {
     }
 }
 
-fn increments(text: &RawValue, nulls: Nulls) -> Result<Increments, RestError> {
+fn increments(text: &RawValue, nulls: &Nulls) -> Result<Increments, RestError> {
     let bodies: Vec<IncrementBody> = serde_json::from_str(text.get())
         .map_err(|error| RestError::invalid(format!("invalid increment: {error}")))?;
     if bodies.is_empty() {

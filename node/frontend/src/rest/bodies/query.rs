@@ -1,5 +1,8 @@
 //! The bodies of `/v1/query`, `/v1/count` and `/v1/range`.
 
+use std::collections::BTreeSet;
+
+use krita_proto::range_delete::read_report;
 use krita_proto::routing::SCAN_ITEMS_MAX;
 use krita_proto::v1;
 use schemars::JsonSchema;
@@ -7,12 +10,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use super::condition::Field;
 use super::encoding::{self, Base64};
 use super::filter::{FieldBody, Where};
 use super::kv::Item;
 use super::rules;
 use super::scan::CheckedRange;
 use crate::rest::error::RestError;
+use crate::rest::nulls::Nulls;
 
 /// The maximum nesting depth and number length of a value that a page embeds as JSON. Parsers limit both (RFC 8259,
 /// section 9), and would reject the whole page because of one value. These limits suit the parsers of Python and
@@ -33,7 +38,8 @@ pub(crate) struct QueryBody {
     /// End of the range, exclusive.
     end: Option<String>,
     end_base64: Option<Base64<String>>,
-    r#where: Option<Where>,
+    #[serde(default)]
+    r#where: Field<Where>,
     /// Return only these fields of each value.
     #[schemars(length(min = 1))]
     select: Option<Vec<FieldBody>>,
@@ -75,7 +81,7 @@ pub(crate) enum ValueFormat {
 impl QueryBody {
     /// Returns the native query, and the format in which to return values. The format is `None` if the query returns no
     /// values.
-    pub(crate) fn into_wire(self) -> Result<(v1::Query, Option<ValueFormat>), RestError> {
+    pub(crate) fn into_wire(self, nulls: &Nulls) -> Result<(v1::Query, Option<ValueFormat>), RestError> {
         let output = self.output()?;
         if self.limit.is_some_and(|limit| !(1..=SCAN_ITEMS_MAX).contains(&(limit as usize))) {
             return Err(RestError::invalid(format!("limit must be from 1 to {SCAN_ITEMS_MAX}")));
@@ -90,7 +96,12 @@ impl QueryBody {
             prefix: encoding::decode_or_empty("prefix", self.prefix, self.prefix_base64)?,
             start: encoding::decode_or_empty("start", self.start, self.start_base64)?,
             end: encoding::decode_or_empty("end", self.end, self.end_base64)?,
-            filter: self.r#where.map(Where::into_filter).transpose()?.map(|filter| filter.to_wire()),
+            filter: self
+                .r#where
+                .value("where", nulls)?
+                .map(Where::into_filter)
+                .transpose()?
+                .map(|filter| filter.to_wire()),
             select: self.select.into_iter().flatten().map(path).collect::<Result<_, _>>()?,
             order_by: self.order_by.map(path).transpose()?,
             reverse: self.reverse.unwrap_or_default(),
@@ -239,11 +250,16 @@ pub(crate) struct RangeDeleted<'a> {
     deleted: u64,
     /// Null if the whole range was deleted. Otherwise repeat the request with this cursor.
     cursor: Option<&'a str>,
+    /// Up to 16 queues whose jobs or settings this request deleted. To spare queues, pass keep_queues.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    queues: BTreeSet<String>,
 }
 
 impl<'a> RangeDeleted<'a> {
     pub(crate) fn from_wire(reply: &'a v1::DeleteRangeReply) -> Self {
-        Self { deleted: reply.deleted, cursor: non_empty(&reply.cursor) }
+        let mut queues = BTreeSet::new();
+        let cursor = non_empty(read_report(&reply.cursor, &mut queues));
+        Self { deleted: reply.deleted, cursor, queues }
     }
 }
 
@@ -290,7 +306,12 @@ mod tests {
             r#"{"prefix": "a", "prefix_base64": "YQ=="}"#,
             r#"{"filter": "a = 1"}"#,
         ] {
-            assert!(parse(wrong.as_bytes(), "").and_then(QueryBody::into_wire).is_err(), "{wrong}");
+            assert!(
+                parse(wrong.as_bytes(), "")
+                    .and_then(|body: QueryBody| body.into_wire(&Nulls::default()))
+                    .is_err(),
+                "{wrong}"
+            );
         }
     }
 

@@ -529,7 +529,11 @@ mod tests {
         let batch = format!(
             r#"{{"operations": [{{"send": {{"queue": "q", {fields}}}}}, {{"op": "send", "queue": "q", {fields}}}]}}"#
         );
-        let operations = parse::<BatchBody>(batch.as_bytes(), "").unwrap().into_wire().unwrap().operations;
+        let operations = parse::<BatchBody>(batch.as_bytes(), "")
+            .unwrap()
+            .into_wire(&Default::default())
+            .unwrap()
+            .operations;
         assert_eq!(operations, vec![v1::Operation { operation: Some(Kind::Send(expected)) }; 2]);
     }
 

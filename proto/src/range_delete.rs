@@ -1,0 +1,62 @@
+//! What the cursor of a range delete says about queues.
+//!
+//! The option to spare queues is a cursor, because an earlier release rejects a cursor that it does not know. It would
+//! ignore a new field, and delete the jobs. The report of deleted queues is in the reply's cursor, because
+//! `DeleteRangeReply` cannot gain a field. A client that knows nothing of reports sends that cursor back unchanged.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+
+/// The first cursor of a delete that spares queues, and the start of its later ones.
+pub const KEEP_QUEUES: &str = "keep-queues";
+
+/// The most queues that one reply, or one whole delete, reports.
+pub const REPORTED_QUEUES_MAX: usize = 16;
+
+/// Prepends `qNAME-` to a cursor for each queue, with the name in hexadecimal.
+pub fn with_report(queues: &BTreeSet<String>, cursor: &str) -> String {
+    let mut text = String::new();
+    for queue in queues.iter().take(REPORTED_QUEUES_MAX) {
+        text.push('q');
+        queue.bytes().for_each(|byte| write!(text, "{byte:02x}").expect("a string accepts any text"));
+        text.push('-');
+    }
+    text + cursor
+}
+
+/// Adds the queues that a cursor reports to `queues`, and returns the rest. That is empty at the end of the range.
+pub fn read_report<'a>(mut cursor: &'a str, queues: &mut BTreeSet<String>) -> &'a str {
+    while let Some((queue, rest)) = split_name(cursor) {
+        if queues.len() < REPORTED_QUEUES_MAX {
+            queues.insert(queue);
+        }
+        cursor = rest;
+    }
+    cursor
+}
+
+/// Returns a cursor without its report.
+pub fn without_report(cursor: &str) -> &str {
+    read_report(cursor, &mut BTreeSet::new())
+}
+
+fn split_name(cursor: &str) -> Option<(String, &str)> {
+    let (digits, rest) = cursor.strip_prefix('q')?.split_once('-')?;
+    let bytes = (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok());
+    Some((String::from_utf8(bytes.collect::<Option<_>>()?).ok()?, rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_round_trips_and_leaves_other_text_alone() {
+        let queues = BTreeSet::from(["a-b".to_owned(), "é/{x}".to_owned()]);
+        for cursor in ["", "d", "dq61-", KEEP_QUEUES, "q6-", "q6é-", "qff-"] {
+            let mut found = BTreeSet::new();
+            assert_eq!(read_report(&with_report(&queues, cursor), &mut found), cursor);
+            assert_eq!(found, queues);
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! A queue and documents under one prefix, through the Rust client, `kritaclient` and REST.
+
+#![allow(clippy::disallowed_methods, reason = "this test drives real processes")]
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use krita_proto::range_delete::with_report;
+use krita_tests::process::Cluster;
+use krita_tests::rest::Rest;
+use kritaclient::blocking::Client;
+use kritaclient::{Json, NewJob, Query, RangeDelete, ScanOptions, TypedItem, is_queue_key};
+use serde_json::{Value, json};
+
+const JOBS: u64 = 1_000;
+const WAIT: Duration = Duration::from_secs(60);
+
+/// Stores documents on both sides of the queue's keys.
+fn fill(client: &Client) {
+    for (id, value) in [("a", r#"{"n":4}"#), ("~b", r#"{"n":"5"}"#), ("~c", "{}")] {
+        client.put(format!("orders/{id}"), value).unwrap();
+    }
+    let jobs = (0..JOBS).map(|_| NewJob::json(&json!({ "n": 4 })).unwrap());
+    client.queue("orders").send_many(jobs.collect::<Vec<_>>()).unwrap();
+    // This waits until the leader has moved the new jobs.
+    client.queue("orders").info().unwrap();
+}
+
+fn run(cluster: &Cluster, line: &str) -> (String, String) {
+    let result = cluster.client_with_input(1, &line.split(' ').collect::<Vec<_>>(), b"");
+    assert_eq!(result.code, Some(0), "{}", result.stderr);
+    (result.text(), result.stderr)
+}
+
+#[test]
+fn only_untyped_scans_and_exports_return_jobs() {
+    let cluster = Cluster::start_automatic(1);
+    let client = Client::connect(cluster.client_options().timeout(WAIT)).unwrap();
+    fill(&client);
+    for query in [Query::prefix("orders/"), Query::prefix("orders/").reverse()] {
+        let (count, explanation) = client.count_explained(query).unwrap();
+        assert!(count == 3 && explanation.examined < JOBS / 2, "{count} {explanation:?}");
+    }
+    assert_eq!(Rest::of(&cluster, 1).get("/v1/count?prefix=orders/").expect(200).json()["count"], 3);
+    assert_eq!(run(&cluster, "query orders/ --count").0.trim(), "3");
+    assert!(run(&cluster, "query orders/ --sum n").1.contains("sum(n) skipped 1 value"));
+    assert!(run(&cluster, "query orders/ --sum N").1.contains("no match has a value"));
+
+    let orders = client.typed("orders/", Json::<Value>::new());
+    let ids = |items: Vec<TypedItem<Value>>| items.into_iter().map(|item| item.key).collect::<Vec<_>>();
+    let two = || ScanOptions { limit: Some(2), ..ScanOptions::default() };
+    assert_eq!(ids(orders.scan(two()).map(Result::unwrap).collect()), ["a", "~b"]);
+    assert_eq!(ids(client.transact(|t| orders.in_transaction(t).scan(two())).unwrap()), ["a", "~b"]);
+
+    // The commit validates a reverse scan against all keys, and repeats a count without the jobs.
+    let seen = client.transact(|t| {
+        t.put("other", "");
+        Ok((t.scan_reverse(ScanOptions::prefix("orders/"))?, t.count(Query::prefix("orders/"))?))
+    });
+    let (items, count) = seen.unwrap();
+    assert!(count == 3 && is_queue_key(&items[2].0));
+    assert!(run(&cluster, "export - --prefix orders/").0.lines().count() > JOBS as usize);
+}
+
+#[test]
+fn range_delete_names_a_queue_or_spares_it() {
+    let cluster = Cluster::start_automatic(1);
+    let client = Client::connect(cluster.client_options().timeout(WAIT)).unwrap();
+    let rest = Rest::of(&cluster, 1);
+    let delete = |more: &str| rest.call("DELETE", &format!("/v1/range?prefix=orders/{more}"), &[], b"");
+    fill(&client);
+    // This is the last request of a released client, which does not know the report.
+    let cursor = with_report(&BTreeSet::from(["orders".to_owned()]), "");
+    assert_eq!(
+        delete(&format!("&cursor={cursor}")).expect(200).json(),
+        json!({ "deleted": 0, "cursor": null })
+    );
+    delete("&cursor=d&keep_queues=true").expect(400);
+    assert!(run(&cluster, "delete --prefix ord --dry-run").1.contains("the queue \"orders\""));
+    assert_eq!(run(&cluster, "delete --prefix orders/a --dry-run").1, "");
+    assert_eq!(run(&cluster, "delete --prefix ord --dry-run --keep-queues").0.trim(), "would delete 3 keys");
+    assert_eq!(run(&cluster, "delete --prefix ord --yes --keep-queues").0.trim(), "deleted 3 keys");
+    assert_eq!(client.delete_to_end(&mut RangeDelete::prefix("~queues/").keep_queues()).unwrap(), 0);
+    assert!(client.count(ScanOptions::prefix("orders/")).unwrap() >= JOBS);
+    assert!(run(&cluster, "delete --prefix ord --yes").1.contains("the queue \"orders\""));
+}
